@@ -49,7 +49,7 @@ impl Client {
         wanted.sort_unstable();
         wanted.dedup();
         let attempt = self.inner.read("batch_get", options);
-        let shape = BatchSpec {
+        let spec = BatchSpec {
             key: |key| key,
             bytes: Bytes::len,
             max_items: READ_ITEMS,
@@ -62,7 +62,7 @@ impl Client {
             },
         };
         let mut found = HashMap::with_capacity(wanted.len());
-        for part in self.inner.run_parts(&attempt, wanted, &shape).await {
+        for part in self.inner.run_parts(&attempt, wanted, &spec).await {
             let pairs = match part.result? {
                 StoreResponse::Pairs(pairs) => pairs,
                 other => return Err(unexpected(&attempt, &other)),
@@ -108,7 +108,7 @@ impl Client {
                 check_pair(key, value)?;
             }
             let pairs = last_of_each(pairs, |pair| &pair.0);
-            let shape = BatchSpec {
+            let spec = BatchSpec {
                 key: |pair: &KvPair| &pair.0,
                 bytes: |pair| pair.0.len() + pair.1.len() + 8,
                 max_items: WRITE_ITEMS,
@@ -128,7 +128,7 @@ impl Client {
                     })
                 },
             };
-            self.inner.write_parts("batch_put", pairs, &shape).await
+            self.inner.write_parts("batch_put", pairs, &spec).await
         })
     }
 
@@ -141,7 +141,7 @@ impl Client {
         for key in &keys {
             check_key(key)?;
         }
-        let shape = BatchSpec {
+        let spec = BatchSpec {
             key: |key| key,
             bytes: |key: &Bytes| key.len() + 4,
             max_items: WRITE_ITEMS,
@@ -155,7 +155,7 @@ impl Client {
             },
         };
         let keys = last_of_each(keys, |key| key);
-        self.inner.write_parts("batch_delete", keys, &shape).await
+        self.inner.write_parts("batch_delete", keys, &spec).await
     }
 }
 
@@ -164,11 +164,11 @@ impl Inner {
         &self,
         operation: &'static str,
         items: Vec<T>,
-        shape: &BatchSpec<T, impl Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync>,
+        spec: &BatchSpec<T, impl Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync>,
     ) -> Result<()> {
         let attempt = self.write(operation);
         let total = items.len();
-        let parts = self.run_parts(&attempt, items, shape).await;
+        let parts = self.run_parts(&attempt, items, spec).await;
         let only = parts.len() == 1;
         let mut done = 0;
         let mut failures = Vec::new();

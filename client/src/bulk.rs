@@ -106,11 +106,11 @@ impl BulkScan {
                 expires_ms: Some(expires_ms).filter(|ms| *ms < u64::MAX),
             })
         });
-        let broken = || Error::Refused {
+        let missing_expiry = || Error::Refused {
             operation: "scan",
             reason: "the store's response has no expiry time".to_owned(),
         };
-        Ok(Some(records.collect::<Option<_>>().ok_or_else(broken)?))
+        Ok(Some(records.collect::<Option<_>>().ok_or_else(missing_expiry)?))
     }
 }
 
@@ -134,7 +134,7 @@ impl Client {
             key: one.key.clone(),
             value: one.value.clone(),
         };
-        let shape = BatchSpec {
+        let spec = BatchSpec {
             key: |record: &BulkRecord| &record.key,
             bytes: BulkRecord::size,
             max_items: WRITE_ITEMS,
@@ -147,7 +147,7 @@ impl Client {
                 })
             },
         };
-        self.inner.write_parts("load", last_of_each(records, shape.key), &shape).await?;
+        self.inner.write_parts("load", last_of_each(records, spec.key), &spec).await?;
         Ok(expired)
     }
 }

@@ -277,7 +277,7 @@ impl Inner {
                 Some(operation_id) => idempotency::wrap(&operation_id.id, request),
                 None => request,
             };
-            let timed =
+            let timed_read =
                 (req != RequestMode::Leader).then(|| self.replica_selector.begin(peer.store));
             let bytes = command::size(&request);
             let outcome = match self.stores.lane(peer.store, bytes) {
@@ -293,8 +293,8 @@ impl Inner {
                 }
                 Err(why) => Outcome::NotSent(why),
             };
-            if let Some(timed) = timed {
-                timed.end(matches!(outcome, Outcome::Response(_)));
+            if let Some(timed_read) = timed_read {
+                timed_read.end(matches!(outcome, Outcome::Response(_)));
             }
             match outcome {
                 Outcome::Response(StoreResponse::Refused(refusal)) => {
@@ -333,7 +333,7 @@ impl Inner {
 
     /// Returns the deadline of one attempt with a request of `bytes` bytes.
     fn attempt_deadline(&self, attempt: &RetryState, bytes: usize) -> Instant {
-        let times = match attempt.kind {
+        let timeout_factor = match attempt.kind {
             OperationKind::Write if attempt.operation_id.is_none() => return attempt.deadline,
             // Retrying a write that is merely slow would slow it further, and with a fixed timeout
             // no attempt would succeed while disks are slower than that.
@@ -342,7 +342,9 @@ impl Inner {
             }
             OperationKind::Read(_) => 1,
         };
-        attempt.deadline.min(Instant::now() + self.options.read_attempt.min(MAX_TIMEOUT) * times)
+        attempt
+            .deadline
+            .min(Instant::now() + self.options.read_attempt.min(MAX_TIMEOUT) * timeout_factor)
     }
 
     /// Returns the cached route for `lookup`.
@@ -380,19 +382,19 @@ impl Inner {
         }
     }
 
-    /// Selects among the non-leader replicas that `counts` accepts, fastest first. After all have
+    /// Selects among the non-leader replicas that `is_eligible` accepts, fastest first. After all have
     /// failed it selects the leader and starts over. If none is accepted, it selects the leader.
     fn replica(
         &self,
         attempt: &RetryState,
         route: &Route,
-        counts: impl Fn(&Peer) -> bool,
+        is_eligible: impl Fn(&Peer) -> bool,
     ) -> Option<(Peer, RequestMode)> {
         let leader = route.target();
         let is_leader = |peer: &Peer| Some(peer.id) == leader.map(|leader| leader.id);
         let peers = route.region.peers.iter();
         let others: Vec<Peer> =
-            peers.filter(|peer| !is_leader(peer) && counts(peer)).copied().collect();
+            peers.filter(|peer| !is_leader(peer) && is_eligible(peer)).copied().collect();
         if others.is_empty() {
             return leader.map(|peer| (peer, RequestMode::Replica));
         }

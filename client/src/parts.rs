@@ -40,7 +40,7 @@ impl Inner {
         &self,
         attempt: &RetryState,
         items: Vec<T>,
-        shape: &BatchSpec<T, M>,
+        spec: &BatchSpec<T, M>,
     ) -> Vec<BatchPart<T>>
     where
         T: Sync,
@@ -48,10 +48,10 @@ impl Inner {
     {
         // A single item needs no partitioning.
         if items.len() == 1 {
-            return self.run_part(attempt.part(), items, shape).await;
+            return self.run_part(attempt.part(), items, spec).await;
         }
-        let (parts, failed) = self.partition(attempt, items, shape).await;
-        let running = parts.into_iter().map(|part| self.run_part(attempt.part(), part, shape));
+        let (parts, failed) = self.partition(attempt, items, spec).await;
+        let running = parts.into_iter().map(|part| self.run_part(attempt.part(), part, spec));
         let concurrency = self.options.batch_concurrency.max(1);
         let done = stream::iter(running).buffer_unordered(concurrency).collect::<Vec<_>>().await;
         done.into_iter().flatten().chain(failed).collect()
@@ -63,13 +63,13 @@ impl Inner {
         &self,
         attempt: &RetryState,
         mut items: Vec<T>,
-        shape: &BatchSpec<T, M>,
+        spec: &BatchSpec<T, M>,
     ) -> (Vec<Vec<T>>, Option<BatchPart<T>>) {
         let keys = attempt.keys();
         let mut parts = Vec::new();
         items.reverse();
         while let Some(first) = items.last() {
-            let lookup = RegionLookup::At(keys.routing_key((shape.key)(first)));
+            let lookup = RegionLookup::At(keys.routing_key((spec.key)(first)));
             let route = match self.route(&mut attempt.part(), &lookup).await {
                 Ok(route) => route,
                 Err(error) => {
@@ -84,11 +84,11 @@ impl Inner {
             let mut bytes = 0;
             while let Some(next) = items.pop_if(|item| {
                 part.is_empty()
-                    || (part.len() < shape.max_items
-                        && bytes + (shape.bytes)(item) <= PART_BYTES
-                        && route.region.range.contains(&keys.routing_key((shape.key)(item))))
+                    || (part.len() < spec.max_items
+                        && bytes + (spec.bytes)(item) <= PART_BYTES
+                        && route.region.range.contains(&keys.routing_key((spec.key)(item))))
             }) {
-                bytes += (shape.bytes)(&next);
+                bytes += (spec.bytes)(&next);
                 part.push(next);
             }
             parts.push(part);
@@ -101,7 +101,7 @@ impl Inner {
         &self,
         mut attempt: RetryState,
         items: Vec<T>,
-        shape: &BatchSpec<T, M>,
+        spec: &BatchSpec<T, M>,
     ) -> Vec<BatchPart<T>>
     where
         T: Sync,
@@ -112,11 +112,11 @@ impl Inner {
         let mut done = Vec::new();
         while let Some(mut items) = waiting.pop() {
             let (Some(first), Some(last)) = (items.first(), items.last()) else { continue };
-            let lookup = RegionLookup::At(keys.routing_key((shape.key)(first)));
-            let last = keys.routing_key((shape.key)(last));
+            let lookup = RegionLookup::At(keys.routing_key((spec.key)(first)));
+            let last = keys.routing_key((spec.key)(last));
             let exchanged = self
                 .exchange(&mut attempt, &lookup, &|region, context| {
-                    region.range.contains(&last).then(|| (shape.make)(&items, context))
+                    region.range.contains(&last).then(|| (spec.make)(&items, context))
                 })
                 .await;
             let moved = match exchanged {
@@ -146,7 +146,7 @@ impl Inner {
                 Ok(route) => {
                     let range = &route.region.range;
                     let inside = items.partition_point(|item| {
-                        range.contains(&keys.routing_key((shape.key)(item)))
+                        range.contains(&keys.routing_key((spec.key)(item)))
                     });
                     let rest = items.split_off(inside.max(1));
                     waiting.extend([rest, items]);

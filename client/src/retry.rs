@@ -186,8 +186,9 @@ impl Inner {
         {
             let mut router = self.routers.of(attempt.keys()).write();
             let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
-            let elsewhere = |leader: &Peer| leader.id != peer.id && !silent.contains(&leader.store);
-            if !leader.is_some_and(|leader| elsewhere(&leader)) {
+            let is_other_reachable_peer =
+                |leader: &Peer| leader.id != peer.id && !silent.contains(&leader.store);
+            if !leader.is_some_and(|leader| is_other_reachable_peer(&leader)) {
                 // Avoid stores that are known to be unreachable: a write sent there could end with
                 // an unknown outcome.
                 router.try_first(route.region.id, peer.store);
@@ -308,12 +309,12 @@ impl Inner {
                 }
                 let found = match lookup {
                     RegionLookup::At(key) => {
-                        let some = self
+                        let prefetched = self
                             .placement
                             .regions_until(key.clone(), Bytes::new(), PREFETCH, attempt.deadline)
                             .await?;
-                        if some.iter().any(|info| info.region.range.contains(key)) {
-                            some
+                        if prefetched.iter().any(|info| info.region.range.contains(key)) {
+                            prefetched
                         } else {
                             vec![self.placement.region_until(key.clone(), attempt.deadline).await?]
                         }

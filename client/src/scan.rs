@@ -327,8 +327,9 @@ impl Inner {
         };
         let full = pairs.len() >= limit as usize;
         let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-        let grown = page_limit.saturating_mul(PAGE_LIMIT_FACTOR).min(self.max_page_limit());
-        *page_limit = next_page_limit(page_bytes, pairs.len(), bytes).clamp(1, grown);
+        let max_next_limit =
+            page_limit.saturating_mul(PAGE_LIMIT_FACTOR).min(self.max_page_limit());
+        *page_limit = next_page_limit(page_bytes, pairs.len(), bytes).clamp(1, max_next_limit);
         for pair in pairs {
             if let Some(error) = pair.error {
                 let operation = attempt.operation;
@@ -353,8 +354,8 @@ impl Inner {
             Some((last, _)) if full => Some(after(last)),
             Some(_) | None => {
                 let range = &route.region.range;
-                let edge = if scan.reverse { &range.start } else { &range.end };
-                (!edge.is_empty()).then(|| edge.clone())
+                let boundary = if scan.reverse { &range.start } else { &range.end };
+                (!boundary.is_empty()).then(|| boundary.clone())
             }
         })
     }

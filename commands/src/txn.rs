@@ -84,8 +84,8 @@ pub async fn run(command: Txn) -> CliResult {
             let key = parse_bytes(&text, "key")?;
             let client = options.connection.client().await?;
             let versions = client.key_versions(key.clone(), limit).await?;
-            let behind = [key.as_ref(), &[0]].concat();
-            let locks = client.txn_locks(key, behind, 1).await?;
+            let next_key = [key.as_ref(), &[0]].concat();
+            let locks = client.txn_locks(key, next_key, 1).await?;
             let waits = waits(&client, &locks).await?;
             if versions.is_empty() && locks.is_empty() {
                 let message = format!(
@@ -117,8 +117,8 @@ pub async fn run(command: Txn) -> CliResult {
 async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
     let key = parse_bytes(text, "key")?;
     let client = options.connection.client().await?;
-    let behind = [key.as_ref(), &[0]].concat();
-    let Some(lock) = client.txn_locks(key, behind, 1).await?.pop() else {
+    let next_key = [key.as_ref(), &[0]].concat();
+    let Some(lock) = client.txn_locks(key, next_key, 1).await?.pop() else {
         let message = format!("no transaction holds {text}; `quorate txn locks` lists the locks");
         return Err(CliFailure::error(message));
     };
@@ -147,9 +147,9 @@ async fn waits(client: &Client, locks: &[TxnLock]) -> CliResult<Vec<LockWait>> {
 
 /// Returns the start timestamps of the transactions that wait for `lock`.
 fn waiters<'a>(waits: &'a [LockWait], lock: &'a TxnLock) -> impl Iterator<Item = Timestamp> + 'a {
-    let theirs =
+    let waits_for_lock =
         waits.iter().filter(|wait| wait.key == lock.key && wait.holder == lock.start.as_u64());
-    theirs.map(|wait| Timestamp::from_u64(wait.waiter))
+    waits_for_lock.map(|wait| Timestamp::from_u64(wait.waiter))
 }
 
 /// Formats a timestamp's physical part as a UTC time.

@@ -81,8 +81,11 @@ async fn replicas(cluster: &Cluster) {
     let operator = ran.with_code(0).stdout.trim().to_owned();
     let shown = cluster.quorate(&["operator", "show", &operator, "-o", "table"]).with_code(0);
     assert!(shown.stdout.contains("move-replica"), "{}", shown.stdout);
-    let twice = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
-    assert!(twice.code == 0 || twice.code == 1, "expected success or a clean error: {twice:?}");
+    let repeated_move = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
+    assert!(
+        repeated_move.code == 0 || repeated_move.code == 1,
+        "expected success or a clean error: {repeated_move:?}"
+    );
     until("the replica has moved", CHANGE_TIMEOUT, || {
         let peers = cluster.quorate(&["region", "peers", &region]).with_code(0).stdout;
         let (old, new) = (format!("\t{follower}\t"), format!("\t{fourth}\tvoter"));
@@ -99,7 +102,7 @@ async fn replicas(cluster: &Cluster) {
         .unwrap()
         .iter()
         .find(|one| one["operator"].as_u64() == operator.parse().ok());
-    assert_eq!(moved.expect("it is remembered")["ended"], "done", "{ended}");
+    assert_eq!(moved.expect("the finished operator is listed")["ended"], "done", "{ended}");
 
     // Add a permanent learner on the store that lost the replica.
     let add = ["region", "add-replica", &region, &follower, "--learner"];
@@ -112,8 +115,8 @@ async fn replicas(cluster: &Cluster) {
     until("the learner is not promoted", CHANGE_TIMEOUT, || {
         let members = cluster.quorate(&["member", "list", &region]).with_code(0).stdout;
         let line = members.lines().find(|line| line.starts_with(&format!("{member}\t")));
-        let kept = line.is_some_and(|line| line.contains("\tKeepAsLearner\tanalytics\t"));
-        if kept { Ok(()) } else { Err(members) }
+        let stays_learner = line.is_some_and(|line| line.contains("\tKeepAsLearner\tanalytics\t"));
+        if stays_learner { Ok(()) } else { Err(members) }
     });
     let read = cluster.quorate(&["kv", "get", "a", "--read", "learner"]).with_code(0);
     assert_eq!(read.stdout, "1\n");
@@ -126,8 +129,8 @@ async fn replicas(cluster: &Cluster) {
         let peers = cluster.quorate(&["region", "peers", &region]).with_code(0).stdout;
         if peers.lines().count() == 3 { Ok(()) } else { Err(peers) }
     });
-    let gone = cluster.quorate(&["member", "promote", "r999999/s1"]);
-    gone.assert_fails(1, &["r999999"]);
+    let unknown_region = cluster.quorate(&["member", "promote", "r999999/s1"]);
+    unknown_region.assert_fails(1, &["r999999"]);
     cluster.quorate(&["region", "explain", "999999"]).assert_fails(1, &["r999999"]);
     cluster.quorate(&["operator", "cancel", &operator]).assert_fails(1, &[&operator]);
     let member = cluster.quorate(&["member", "list", "placement"]).with_code(0).stdout;
@@ -145,11 +148,11 @@ fn leaders(cluster: &Cluster) {
     let refused = cluster.quorate(&["region", "transfer-leader", &region, &fourth]);
     refused.assert_fails(1, &[&region, &fourth]);
 
-    let leads = |status: &Value| {
+    let placement_leader = |status: &Value| {
         let members = status["placement"].as_array().unwrap().clone();
         members.into_iter().find(|one| one["role"] == "leader").map(|one| one["placement"].clone())
     };
-    let before = leads(&json(cluster, &["status"])).expect("a member leads");
+    let before = placement_leader(&json(cluster, &["status"])).expect("a member leads");
     let ran = cluster.quorate(&["placement", "transfer-leader"]).with_code(0);
     assert!(ran.stderr.contains("placement/"), "{}", ran.stderr);
     // The cluster is unhealthy until the stores have reported to the new leader.
@@ -158,7 +161,7 @@ fn leaders(cluster: &Cluster) {
         if ran.code != 0 {
             return Err(ran.stdout);
         }
-        match leads(&serde_json::from_str(&ran.stdout).unwrap()) {
+        match placement_leader(&serde_json::from_str(&ran.stdout).unwrap()) {
             Some(after) if after != before => Ok(()),
             other => Err(format!("{other:?}")),
         }

@@ -223,8 +223,8 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
     assert!(again.stderr.contains("abandoned too long ago"), "{again:?}");
     assert_ne!(json(again)["name"], name);
 
-    let over = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
-    let running = BackgroundCommand::start(over);
+    let overwrite = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
+    let running = BackgroundCommand::start(overwrite);
     eventually("the restore has started", TIMEOUT, || async {
         client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("no marker".to_owned())
     })

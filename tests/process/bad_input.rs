@@ -117,16 +117,16 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
     // A copied directory, while the original store is running.
     cluster.stores[0].start();
     cluster.wait_healthy().await;
-    let mut twin = another_store(&cluster, "twin", &[]);
-    twin.replace_flag(&format!("--data={}", copy.display()));
-    twin.start();
-    twin.assert_exits_with_error(RECOVERY_TIMEOUT, &["is in use", "empty"]);
+    let mut duplicate = another_store(&cluster, "twin", &[]);
+    duplicate.replace_flag(&format!("--data={}", copy.display()));
+    duplicate.start();
+    duplicate.assert_exits_with_error(RECOVERY_TIMEOUT, &["is in use", "empty"]);
     cluster.wait_healthy().await;
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
 
     // A newer version has written the directory.
-    let has = format!("has format {}", KNOWN_VERSION + 1);
-    let reads = format!("reads up to {KNOWN_VERSION}");
+    let found_format = format!("has format {}", KNOWN_VERSION + 1);
+    let supported_format = format!("reads up to {KNOWN_VERSION}");
     make_newer(
         &copy,
         |bytes| {
@@ -139,7 +139,10 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
     let mut newer = another_store(&cluster, "newer", &[]);
     newer.replace_flag(&format!("--data={}", copy.display()));
     newer.start();
-    newer.assert_exits_with_error(EXIT_TIMEOUT, &[&has, &reads, "start the newer version"]);
+    newer.assert_exits_with_error(
+        EXIT_TIMEOUT,
+        &[&found_format, &supported_format, "start the newer version"],
+    );
 
     other.kill();
     make_newer(
@@ -152,7 +155,10 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
         b"identity",
     );
     other.start();
-    other.assert_exits_with_error(EXIT_TIMEOUT, &[&has, &reads, "newer version"]);
+    other.assert_exits_with_error(
+        EXIT_TIMEOUT,
+        &[&found_format, &supported_format, "newer version"],
+    );
 
     // A member does not start on a store's directory.
     let mut misconfigured =

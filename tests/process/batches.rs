@@ -65,39 +65,39 @@ async fn a_tikv_client_batches_mixed_requests() {
 
 /// Sends every request kind in one full message. Its reads and writes touch different keys.
 async fn mixed(stream: &mut BatchStream, context: &Context) {
-    let some = || Some(context.clone());
+    let request_context = || Some(context.clone());
     let cf = String::new;
     let mut requests: Vec<RawRequest> =
         (0..MAX_BATCH_SIZE - 10).map(|number| get(context, key(number))).collect();
     requests.push(RawRequest::BatchGet(RawBatchGetRequest {
-        context: some(),
+        context: request_context(),
         keys: vec![key(5), b"batch/none".to_vec(), key(3)],
         cf: cf(),
     }));
     let pairs = (900..910).map(|number| KvPair { key: key(number), value: value(number) });
     requests.push(RawRequest::BatchPut(RawBatchPutRequest {
-        context: some(),
+        context: request_context(),
         pairs: pairs.collect(),
         cf: cf(),
     }));
     requests.push(RawRequest::Delete(RawDeleteRequest {
-        context: some(),
+        context: request_context(),
         key: key(300),
         cf: cf(),
     }));
     requests.push(RawRequest::BatchDelete(RawBatchDeleteRequest {
-        context: some(),
+        context: request_context(),
         keys: vec![key(301), key(302)],
         cf: cf(),
     }));
     requests.push(RawRequest::DeleteRange(RawDeleteRangeRequest {
-        context: some(),
+        context: request_context(),
         start_key: key(310),
         end_key: key(320),
         cf: cf(),
     }));
     let scan = RawScanRequest {
-        context: some(),
+        context: request_context(),
         start_key: key(10),
         end_key: key(14),
         limit: 100,
@@ -115,7 +115,7 @@ async fn mixed(stream: &mut BatchStream, context: &Context) {
     let ranges = [(20, 22), (40, 60)]
         .map(|(start, end)| KeyRange { start_key: key(start), end_key: key(end) });
     requests.push(RawRequest::BatchScan(RawBatchScanRequest {
-        context: some(),
+        context: request_context(),
         ranges: ranges.to_vec(),
         each_limit: 3,
     }));
@@ -167,17 +167,18 @@ async fn mixed(stream: &mut BatchStream, context: &Context) {
 
 /// Checks that the mixed message's writes were applied and nothing else changed.
 async fn check_writes(stream: &mut BatchStream, context: &Context) {
-    let gone = [300, 301, 302, 310, 315, 319];
-    let there = [299, 303, 309, 320, 900, 909];
-    let requests = gone.iter().chain(&there).map(|number| get(context, key(*number))).collect();
+    let deleted = [300, 301, 302, 310, 315, 319];
+    let present = [299, 303, 309, 320, 900, 909];
+    let requests =
+        deleted.iter().chain(&present).map(|number| get(context, key(*number))).collect();
     let ids = stream.send(requests);
     let responses = stream.responses().await.unwrap();
     let found = |id: &u64| match &responses[id] {
         RawResponse::Get(got) => (!got.not_found).then(|| got.value.clone()),
         other => panic!("{other:?}"),
     };
-    for (number, id) in gone.iter().chain(&there).zip(&ids) {
-        let wanted = there.contains(number).then(|| value(*number));
+    for (number, id) in deleted.iter().chain(&present).zip(&ids) {
+        let wanted = present.contains(number).then(|| value(*number));
         assert_eq!(found(id), wanted, "{number}");
     }
 }
@@ -185,19 +186,19 @@ async fn check_writes(stream: &mut BatchStream, context: &Context) {
 /// Checks that a rejected request does not affect the others in its message.
 async fn refusals(stream: &mut BatchStream, context: &Context) {
     let epoch = RegionEpoch { conf_ver: 1, version: 1_000 };
-    let nowhere = Context { region_id: 999_999, ..context.clone() };
+    let unknown_region = Context { region_id: 999_999, ..context.clone() };
     let stale = Context { region_epoch: Some(epoch), ..context.clone() };
     let ids = stream.send(vec![
         put(context, b"batch/first".to_vec(), b"1".to_vec()),
-        get(&nowhere, key(1)),
+        get(&unknown_region, key(1)),
         put(&stale, b"batch/stale".to_vec(), b"2".to_vec()),
         put(context, Vec::new(), b"3".to_vec()),
         put(context, b"batch/last".to_vec(), b"4".to_vec()),
     ]);
     let responses = stream.responses().await.unwrap();
     let responses: Vec<&RawResponse> = ids.iter().map(|id| &responses[id]).collect();
-    let taken = RawResponse::Put(RawPutResponse::default());
-    assert_eq!((responses[0], responses[4]), (&taken, &taken));
+    let put_ok = RawResponse::Put(RawPutResponse::default());
+    assert_eq!((responses[0], responses[4]), (&put_ok, &put_ok));
     let not_found = |response: &RawResponse| match response {
         RawResponse::Get(got) => {
             got.region_error.as_ref().is_some_and(|e| e.region_not_found.is_some())
@@ -215,6 +216,6 @@ async fn refusals(stream: &mut BatchStream, context: &Context) {
         ["batch/first", "batch/stale", "batch/last"].map(|key| get(context, key.into())).to_vec(),
     );
     let responses = stream.responses().await.unwrap();
-    let there = |id: &u64| matches!(&responses[id], RawResponse::Get(got) if !got.not_found);
-    assert_eq!([there(&ids[0]), there(&ids[1]), there(&ids[2])], [true, false, true]);
+    let is_found = |id: &u64| matches!(&responses[id], RawResponse::Get(got) if !got.not_found);
+    assert_eq!([is_found(&ids[0]), is_found(&ids[1]), is_found(&ids[2])], [true, false, true]);
 }

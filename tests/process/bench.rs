@@ -17,7 +17,7 @@ async fn workloads_run_and_their_results_are_compared() {
     };
     bench("--load --prepare").with_code(0);
 
-    // Each write is delivered, so watchers count them. Only D and E add keys, in every run.
+    // Watch deliveries count the writes. Only YCSB D and E insert keys, new ones in each run.
     let mut keys = 100;
     for (workload, share, inserts) in [
         ("a", 70..130, false),

@@ -45,7 +45,7 @@ impl Browser {
         }
         let driver =
             spawner::spawn(command).expect("chromedriver on the PATH; scripts/test.sh installs it");
-        // Another test may have installed it already.
+        // Another test may have installed the crypto provider already.
         #[allow(deprecated, reason = "reqwest wants a provider even for plain HTTP")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let http = reqwest::Client::builder().no_proxy().timeout(TIMEOUT);
@@ -60,7 +60,7 @@ impl Browser {
         let mut flags = FLAGS.to_vec();
         // SAFETY: geteuid has no memory effects.
         if unsafe { libc::geteuid() } == 0 {
-            // It does not start as root otherwise.
+            // Chromium refuses to start as root without this flag.
             flags.push("--no-sandbox");
         }
         let wanted = json!({ "goog:chromeOptions": { "args": flags } });

@@ -32,7 +32,7 @@ impl MockBucket {
         let served = Arc::clone(&bucket);
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                // Errors surface on the client side.
+                // Ignore IO errors here: the client under test reports them.
                 let _ = match tls.clone().map(|tls| ServerConnection::new(tls).unwrap()) {
                     Some(tls) => Self::serve(&served, StreamOwned::new(tls, socket)),
                     None => Self::serve(&served, socket),
@@ -74,9 +74,10 @@ impl MockBucket {
         if let Some(prefix) = target.split(['?', '&']).find_map(|it| it.strip_prefix("prefix=")) {
             let prefix = prefix.replace("%2F", "/");
             let keys = self.objects.keys().filter(|key| key.starts_with(&prefix));
-            let about = "<Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
-            let all: String =
-                keys.map(|key| format!("<Contents><Key>{key}</Key>{about}</Contents>")).collect();
+            let metadata = "<Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
+            let all: String = keys
+                .map(|key| format!("<Contents><Key>{key}</Key>{metadata}</Contents>"))
+                .collect();
             return Some((200, format!("<ListBucketResult>{all}</ListBucketResult>").into()));
         }
         match method {

@@ -60,7 +60,7 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     }
     let started_at = Instant::now();
     write_and_read(&old, 5, "placement paused").await;
-    println!("120 operations while placement stood still: {:?}", started_at.elapsed());
+    println!("120 operations while placement was paused: {:?}", started_at.elapsed());
     for node in &cluster.placements {
         node.resume();
     }
@@ -68,8 +68,8 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     for node in &mut cluster.placements {
         node.kill();
     }
-    let gone = Instant::now();
-    while gone.elapsed() < Duration::from_secs(2) {
+    let outage_start = Instant::now();
+    while outage_start.elapsed() < Duration::from_secs(2) {
         write_and_read(&old, 1, "placement killed").await;
     }
     let options = ["--timeout", "1"];

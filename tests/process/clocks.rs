@@ -59,26 +59,26 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
         }
     };
     // Give one member the fake clock, and later make it the leader.
-    let wrong = (cluster.placement_leader().await + 1) % 3;
-    clock.install(&mut cluster.placements[wrong]);
-    cluster.placements[wrong].kill();
-    cluster.placements[wrong].start();
+    let skewed_member = (cluster.placement_leader().await + 1) % 3;
+    clock.install(&mut cluster.placements[skewed_member]);
+    cluster.placements[skewed_member].kill();
+    cluster.placements[skewed_member].start();
     cluster.wait_healthy().await;
     let timestamp_load = TimestampLoad::start(&cluster, 2).await;
     let placement = cluster.placement().await;
-    let right = placement.timestamp().await.unwrap();
+    let before_skew = placement.timestamp().await.unwrap();
     clock.set_ahead(HOUR).unwrap();
-    placement.transfer_placement_leader(wrong as u64 + 1).await.unwrap();
+    placement.transfer_placement_leader(skewed_member as u64 + 1).await.unwrap();
     let ahead = eventually("time is an hour ahead", RECOVERY_TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
-        let ahead = now.physical_ms - right.physical_ms;
+        let ahead = now.physical_ms - before_skew.physical_ms;
         if ahead >= 3_500_000 { Ok(now) } else { Err(format!("{ahead} ms")) }
     })
     .await;
     timestamp_load.await_progress("with a clock an hour ahead").await;
     replicas_serve(&cluster, "an hour ahead").await;
 
-    let name = cluster.placements[wrong].name.clone();
+    let name = cluster.placements[skewed_member].name.clone();
     event(&cluster, "clock-jumped", &[&name, "ahead by 3600 s"]).await;
 
     // Correct the clock by an hour. Timestamps must not go back.
@@ -88,19 +88,19 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     timestamp_load.await_progress("after the clock is corrected").await;
     replicas_serve(&cluster, "corrected").await;
     event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
-    assert_eq!(metric(&cluster.placements[wrong], "quorate_clock_jumps_total"), 2);
+    assert_eq!(metric(&cluster.placements[skewed_member], "quorate_clock_jumps_total"), 2);
     assert_eq!(metric(&cluster.stores[0], "quorate_clock_jumps_total"), 0);
     // Restart a store and change the leader, so that processes that never saw the wrong clock
     // take over.
     cluster.stores[0].kill();
     cluster.stores[0].start();
-    cluster.placements[wrong].kill();
+    cluster.placements[skewed_member].kill();
     eventually("another member leads", RECOVERY_TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
         if now > after { Ok(()) } else { Err(format!("{now:?} after {after:?}")) }
     })
     .await;
-    cluster.placements[wrong].start();
+    cluster.placements[skewed_member].start();
     cluster.wait_healthy().await;
     replicas_serve(&cluster, "another leader").await;
     timestamp_load.await_progress("from another leader").await;

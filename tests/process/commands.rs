@@ -75,7 +75,7 @@ fn up_creates_a_cluster_and_restarts_it() {
 }
 
 #[test]
-fn one_more_store_is_remembered_and_every_process_restarted() {
+fn an_added_store_is_recorded_and_a_rolling_restart_covers_it() {
     let _alone = SERIAL.lock();
     let cluster = UpCluster::new();
     cluster.up(&["--placements", "1"]).with_code(0);

@@ -19,9 +19,9 @@ pub(crate) async fn event(cluster: &Cluster, kind: &str, fragments: &[&str]) -> 
         let events = placement.events(EventsRequest::default()).await;
         let events = events.map_err(|error| error.to_string())?.try_collect().await;
         let events: Vec<Event> = events.map_err(|error| error.to_string())?;
-        let fits =
+        let is_match =
             |it: &Event| it.kind == kind && fragments.iter().all(|word| it.text.contains(word));
-        if events.iter().any(fits) { Ok(events) } else { Err(format!("{events:?}")) }
+        if events.iter().any(is_match) { Ok(events) } else { Err(format!("{events:?}")) }
     })
     .await
 }
@@ -57,16 +57,18 @@ pub(crate) async fn await_condition_end(cluster: &Cluster, node: &TestProcess, k
 
 /// Waits until the process and placement agree on a condition. Returns the process's name in
 /// placement.
-async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, holds: bool) -> String {
+async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, is_active: bool) -> String {
     let page = until("the health page responds", TIMEOUT, || {
         node.health().map_err(|error| error.to_string())
     });
     let name = if page["role"] == "store" { format!("s{}", page["id"]) } else { node.name.clone() };
     let placement = cluster.placement().await;
-    eventually(&format!("{kind} of {name} is {holds}"), TIMEOUT, || async {
+    eventually(&format!("{kind} of {name} is {is_active}"), TIMEOUT, || async {
         let all = placement.status().await.map_err(|error| error.to_string())?.conditions;
-        let is_as_expected = all.iter().any(|it| it.process == name && it.kind == kind) == holds
-            && metric(node, &format!("quorate_condition{{kind=\"{kind}\"}}")) == u64::from(holds);
+        let is_as_expected = all.iter().any(|it| it.process == name && it.kind == kind)
+            == is_active
+            && metric(node, &format!("quorate_condition{{kind=\"{kind}\"}}"))
+                == u64::from(is_active);
         if is_as_expected { Ok(()) } else { Err(format!("{all:?}")) }
     })
     .await;

@@ -37,9 +37,9 @@ fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) 
         let rows: Vec<Value> = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
         let members = cluster.placements.len();
         let expected = |row: &Value| if row["region"] == "placement" { members } else { replicas };
-        let is_whole =
+        let is_complete =
             rows.iter().all(|row| row["checked"].as_array().unwrap().len() == expected(row));
-        if is_whole { Ok((ran.code, rows)) } else { Err(ran.stdout) }
+        if is_complete { Ok((ran.code, rows)) } else { Err(ran.stdout) }
     })
 }
 
@@ -94,7 +94,7 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
     {
         tamper(&mut cluster.stores[victim], cf, &stored, value);
         let store = ids[victim];
-        // The first victim leads its region.
+        // The first replica to be tampered with is its region's leader.
         eventually("the victim leads", TIMEOUT, || async {
             let info = placement.get_region(key).await.map_err(|error| error.to_string())?;
             if victim > 0 || info.leader.is_some_and(|leader| leader.store == store) {
@@ -119,7 +119,7 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_schedule_raises_an_alert_for_replicas_without_a_majority() {
+async fn periodic_check_alerts_if_no_checksum_has_a_majority() {
     let mut cluster = cluster_with_data(1).await;
     tamper(&mut cluster.stores[0], Cf::Data, b"b", Some(b"one\0"));
     tamper(&mut cluster.stores[1], Cf::Data, b"b", Some(b"two\0"));

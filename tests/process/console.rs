@@ -55,7 +55,7 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     }
 
     is_read_only_and_rejects_invalid_input(&browser).await;
-    keys_are_found_and_stay_text(&browser, &cluster).await;
+    keys_are_searchable_and_never_parsed_as_markup(&browser, &cluster).await;
     scheduling_is_explained(&browser, &cluster).await;
     the_heat_map_leads_to_the_hot_region(&browser, &cluster).await;
     load.abort();
@@ -99,10 +99,10 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
     assert!(!browser.errors().await.is_empty(), "a violation shows in the log");
 }
 
-async fn keys_are_found_and_stay_text(browser: &Browser, cluster: &Cluster) {
+async fn keys_are_searchable_and_never_parsed_as_markup(browser: &Browser, cluster: &Cluster) {
     browser.press(&[TAB, TAB, TAB, ENTER].concat()).await;
     browser.shows("#region-list", MARKUP).await;
-    // Pasted: typing 32,768 characters takes too long.
+    // Set the field directly, because typing 32,768 characters takes too long.
     let search = async |text: &str, css: &str, expected: &str| {
         let paste = format!("$('#key').value = {}, $('#key').focus()", json!(text));
         browser.evaluate(&paste).await;
@@ -121,8 +121,8 @@ async fn keys_are_found_and_stay_text(browser: &Browser, cluster: &Cluster) {
 
     browser.evaluate("getSelection().selectAllChildren($('#region-list .key'))").await;
     refreshed(browser).await;
-    let kept = browser.evaluate("[String(getSelection()), $('#key').value]").await;
-    assert_eq!(kept, json!([MARKUP, r"a\q"]));
+    let selection_and_input = browser.evaluate("[String(getSelection()), $('#key').value]").await;
+    assert_eq!(selection_and_input, json!([MARKUP, r"a\q"]));
 }
 
 async fn scheduling_is_explained(browser: &Browser, cluster: &Cluster) {
@@ -138,7 +138,7 @@ async fn the_heat_map_leads_to_the_hot_region(browser: &Browser, cluster: &Clust
     go_to(browser, "heat").await;
     browser.shows("#readout", "hot → read").await;
     browser.shows("#readout a", &region_of(cluster, "hot").await).await;
-    // Of five rows, the third alone has a colour.
+    // In the heat map's newest column, only the third of five rows (the hot region) is coloured.
     browser
         .until(
             "[0, 1, 2, 3, 4].map((y) => $('#plot canvas').getContext('2d')
@@ -203,15 +203,15 @@ async fn a_lost_store_is_explained(browser: &Browser, cluster: &mut Cluster) {
 
 fn agrees_with_the_command_line(cluster: &Cluster, member: &TestProcess) {
     // Compare all field names, but only the stable values.
-    let steady = |status: &Value| {
+    let stable_fields = |status: &Value| {
         let names: Option<Vec<_>> = status.as_object().map(|fields| fields.keys().collect());
         json!([names, status["health"], status["under_replicated"], status["placement"]])
     };
     until("the console shows what `quorate status` prints", RECOVERY_TIMEOUT, || {
         let parsed = |text: &str| serde_json::from_str::<Value>(text).map_err(|_| text.to_owned());
-        let printed = steady(&parsed(&cluster.quorate(&["status", "-o", "json"]).stdout)?);
+        let printed = stable_fields(&parsed(&cluster.quorate(&["status", "-o", "json"]).stdout)?);
         let page = member.page("/console/api/overview").map_err(|error| error.to_string())?;
-        let shown = steady(&parsed(&page.body)?["cluster"]["status"]);
+        let shown = stable_fields(&parsed(&page.body)?["cluster"]["status"]);
         if shown == printed { Ok(()) } else { Err(format!("{shown} is not {printed}")) }
     });
 }

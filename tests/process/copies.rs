@@ -14,7 +14,7 @@ use crate::RECOVERY_TIMEOUT;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_of_a_placement_member_does_not_vote_beside_it() {
+async fn a_copy_of_a_running_placement_member_refuses_to_start() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 3, stores: 1, ..ClusterShape::default() }).await;
     let client = cluster.client().await;
@@ -29,11 +29,12 @@ async fn a_copy_of_a_placement_member_does_not_vote_beside_it() {
     // Start the copy with the original member list, and with only its data directory.
     for list in [vec![format!("--members={}", members.join(","))], Vec::new()] {
         let flags = [&list[..], &["--id=2".to_owned()]].concat();
-        let mut twin = TestProcess::at(cluster.home(), "placement", "twin", free_pair(), flags);
-        twin.replace_flag(&format!("--data={}", copy.display()));
-        twin.start();
+        let mut duplicate =
+            TestProcess::at(cluster.home(), "placement", "twin", free_pair(), flags);
+        duplicate.replace_flag(&format!("--data={}", copy.display()));
+        duplicate.start();
         let words = ["placement-2", "runs at", &known, "stop that one first", "--join"];
-        twin.assert_exits_with_error(EXIT_TIMEOUT, &words);
+        duplicate.assert_exits_with_error(EXIT_TIMEOUT, &words);
     }
     cluster.wait_healthy().await;
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
@@ -70,10 +71,11 @@ async fn a_lone_placement_member_is_started_at_another_port() {
     // A copy is rejected while the original runs.
     let copy = cluster.home().join("copy");
     copy_dir(&lone.data, &copy);
-    let mut twin = TestProcess::at(cluster.home(), "placement", "twin", free_pair(), Vec::new());
-    twin.replace_flag(&format!("--data={}", copy.display()));
-    twin.start();
-    twin.assert_exits_with_error(EXIT_TIMEOUT, &["placement-1", "runs at", &lone.address]);
+    let mut duplicate =
+        TestProcess::at(cluster.home(), "placement", "twin", free_pair(), Vec::new());
+    duplicate.replace_flag(&format!("--data={}", copy.display()));
+    duplicate.start();
+    duplicate.assert_exits_with_error(EXIT_TIMEOUT, &["placement-1", "runs at", &lone.address]);
     cluster.wait_healthy().await;
 }
 
@@ -93,17 +95,17 @@ async fn a_new_store_takes_the_address_of_one_that_has_left() {
     let first = cluster.store_ids()[0];
     let second = cluster.join_store(&[]);
     remove_store(&cluster, first).await;
-    let mut gone = cluster.stores.remove(0);
-    gone.terminate();
-    assert_eq!(gone.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0));
-    gone.start();
-    gone.assert_exits_with_error(
+    let mut removed = cluster.stores.remove(0);
+    removed.terminate();
+    assert_eq!(removed.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0));
+    removed.start();
+    removed.assert_exits_with_error(
         EXIT_TIMEOUT,
         &["was removed from this cluster", "empty data directory"],
     );
 
     let placement = format!("--placement={}", cluster.placement_addresses().join(","));
-    let addresses = (gone.address.clone(), gone.status_address.clone());
+    let addresses = (removed.address.clone(), removed.status_address.clone());
     let mut new = TestProcess::at(cluster.home(), "store", "new", addresses, vec![placement]);
     new.start();
     new.wait_ready(RECOVERY_TIMEOUT);

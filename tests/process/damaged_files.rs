@@ -65,7 +65,7 @@ impl Subject {
         self.seed = seed;
     }
 
-    /// Makes the victim lead, unless it stops first.
+    /// Transfers leadership to the damaged process, unless that process exits first.
     async fn promote(&mut self, is_store: bool) {
         let (placement, store) = (self.cluster.placement().await, self.store);
         let pid = self.victim(is_store).pid().unwrap();
@@ -139,8 +139,8 @@ fn damage(dir: &Path, older: &BTreeMap<PathBuf, Vec<u8>>, seed: u64, rng: &mut S
         "older copy" => {
             // An SST file never changes, so another old one takes its place.
             let stale = |old: &(&PathBuf, &Vec<u8>)| is_of_kind(old.0) && *old.1 != bytes;
-            let same = older.get_key_value(&path).filter(stale);
-            bytes = same.or(older.iter().find(stale)).map_or(Vec::new(), |old| old.1.clone());
+            let same_path = older.get_key_value(&path).filter(stale);
+            bytes = same_path.or(older.iter().find(stale)).map_or(Vec::new(), |old| old.1.clone());
         }
         _ => {}
     }
@@ -180,7 +180,7 @@ async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
         let pid = victim.pid().unwrap();
         let refused = until(&trial, TIMEOUT, || match victim.page("/ready") {
             Ok(page) if page.status == 200 => Ok(false),
-            _ => has_ended(pid).then_some(true).ok_or("it is starting".to_owned()),
+            _ => has_ended(pid).then_some(true).ok_or("the process is still starting".to_owned()),
         });
         subject.promote(is_store).await;
         subject.verify(&trial).await;
@@ -205,7 +205,7 @@ async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
             "stopped"
         };
         *outcomes.entry(outcome).or_default() += 1;
-        // Damage that no read has met yet would confuse the next trial.
+        // Start a new cluster, because undetected damage could surface in the next trial.
         if outcome != "refused" && trial.ends_with(".sst") || outcome == "stopped" {
             drop(subject);
             subject = Subject::start().await;

@@ -22,7 +22,7 @@ async fn unusual_data_round_trips() {
     keys_of_any_bytes(&cluster, &client).await;
     ranges_without_bounds(&client).await;
     import_handles_common_encodings(&cluster, &client).await;
-    // Only a cluster that gave a timestamp has a safe point.
+    // A cluster has a GC safe point only after it has issued a timestamp.
     client.placement().timestamp().await.unwrap();
     output_for_pipes_and_narrow_windows(&cluster);
     only_prose_is_wrapped(&cluster);
@@ -156,7 +156,11 @@ async fn import_handles_common_encodings(cluster: &Cluster, client: &Client) {
         std::fs::write(cluster.home().join(name), bytes).unwrap();
         cluster.quorate(&["kv", "import", name, "--strict"]).assert_fails(1, &[words]);
     }
-    assert_eq!(client.scan_keys("", "", 10).await.unwrap(), [""; 0], "nothing was misread");
+    assert_eq!(
+        client.scan_keys("", "", 10).await.unwrap(),
+        [""; 0],
+        "a rejected file imports no keys"
+    );
     let piped = "printf 'a\\t1\\n' | $Q kv import - && $Q kv import <(printf 'b\\t2\\n')";
     bash(cluster, piped).with_code(0);
     let twice = bash(cluster, "$Q kv import --verify <(printf 'c\\t3\\n')");

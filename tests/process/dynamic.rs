@@ -91,10 +91,10 @@ async fn dynamic_settings_apply_at_once_and_persist() {
     shows(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");
     run_cli(&cluster, "config get s1").assert_fails(3, &["does not respond"]);
 
-    let kept = "block_cache_mib\t6\tconfig set";
-    shows(&cluster, "config show store --data store-1 --origin", kept);
+    let persisted_override = "block_cache_mib\t6\tconfig set";
+    shows(&cluster, "config show store --data store-1 --origin", persisted_override);
     cluster.stores[0].start();
-    shows(&cluster, "config get s1", kept);
+    shows(&cluster, "config get s1", persisted_override);
     shows(&cluster, "config reset s1 engine.block_cache_mib", "\t1\tflag --engine-block-cache-mib");
 
     let store = &mut cluster.stores[0];

@@ -44,7 +44,15 @@ impl Replica {
         let batch =
             futures::stream::iter([BatchCommandsRequest { requests, request_ids: vec![1] }]);
         let mut responses = self.store.batch_commands(batch).await.unwrap().into_inner();
-        responses.next().await.unwrap().unwrap().responses.remove(0).cmd.expect("it has a kind")
+        responses
+            .next()
+            .await
+            .unwrap()
+            .unwrap()
+            .responses
+            .remove(0)
+            .cmd
+            .expect("the response is not empty")
     }
 }
 
@@ -81,7 +89,7 @@ async fn request_fields_are_honoured_or_rejected() {
     .await;
     client.put("a", "raw").await.unwrap();
     let mut replica = eventually("the region has a leader", RECOVERY_TIMEOUT, || async {
-        client.placement().get_region("a").await.unwrap().leader.ok_or("none is known")?;
+        client.placement().get_region("a").await.unwrap().leader.ok_or("no leader is known")?;
         Ok(Replica::find(&client, &Dialer::default(), true).await)
     })
     .await;

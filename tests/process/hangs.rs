@@ -44,16 +44,13 @@ async fn clients_fail_over_from_a_hung_store() {
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     let started_at = load.elapsed();
     load.wait_for_progress(&all, 50, RECOVERY_TIMEOUT).await;
-    println!(
-        "50 writes of each letter in {:?} beside a store that hangs",
-        load.elapsed() - started_at
-    );
+    println!("50 writes per key prefix in {:?} while one store hangs", load.elapsed() - started_at);
     cluster.stores[0].resume();
     cluster.wait_healthy().await;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     match disk {
         Ok(disk) => a_disk_hangs_and_then_fails(&mut cluster, &disk, &load).await,
-        Err(error) => println!("the disk's part is skipped: {error}"),
+        Err(error) => println!("skipped the disk faults: {error}"),
     }
     load.stop().await.check(500);
 }
@@ -139,12 +136,12 @@ async fn clients_and_stores_fail_over_from_a_hung_placement_member() {
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].pause();
     let after =
-        retried("another member gives timestamps", RECOVERY_TIMEOUT, || placement.timestamp())
+        retried("another member issues timestamps", RECOVERY_TIMEOUT, || placement.timestamp())
             .await;
     assert!(after > before, "{after:?} after {before:?}");
     // A split needs ids from placement, so this checks that stores report to the new leader.
     cluster.split(&placement, vec!["m".into()]).await;
-    let shown = cluster.quorate(&["kv", "put", "n", "a new client finds its way"]);
+    let shown = cluster.quorate(&["kv", "put", "n", "written by a new client"]);
     shown.with_code(0);
     let ran = cluster.quorate(&["status", "-o", "json"]);
     assert!(ran.stdout.contains("\"up\""), "{}{}", ran.stdout, ran.stderr);
@@ -174,13 +171,13 @@ async fn clients_and_stores_fail_over_from_a_placement_leader_with_a_stalled_dis
     disk.set_stuck(true).unwrap();
     eventually("another member leads", RECOVERY_TIMEOUT, || async {
         let leader = cluster.placement_leader().await;
-        if leader == member { Err("the same one".to_owned()) } else { Ok(()) }
+        if leader == member { Err("the leader is unchanged".to_owned()) } else { Ok(()) }
     })
     .await;
     let after = eventually("transactions commit again", RECOVERY_TIMEOUT, commit).await;
     assert!(after > before, "{after:?} after {before:?}");
     cluster.split(&placement, vec!["m".into()]).await;
-    cluster.quorate(&["kv", "put", "n", "a new client finds its way"]).with_code(0);
+    cluster.quorate(&["kv", "put", "n", "written by a new client"]).with_code(0);
     await_condition(&cluster, &cluster.placements[member], "disk-stalled").await;
     disk.set_stuck(false).unwrap();
     cluster.wait_healthy().await;

@@ -11,8 +11,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start(placements: usize) -> Cluster {
     let cluster = Cluster::start(ClusterShape { placements, ..ClusterShape::default() }).await;
-    let never = ["settings", "set", "store.suspect_ms=3600000", "store.down_ms=7200000"];
-    cluster.quorate(&never).with_code(0);
+    let set_long_timeouts =
+        ["settings", "set", "store.suspect_ms=3600000", "store.down_ms=7200000"];
+    cluster.quorate(&set_long_timeouts).with_code(0);
     cluster
 }
 

@@ -49,13 +49,13 @@ async fn every_process_serves_health_readiness_and_metrics() {
     alerts_are_about_metrics_that_exist(&cluster);
     // Counters are exported at zero before their first event, so that alerts see the increase.
     let page = cluster.stores[0].page("/metrics").unwrap().body;
-    let none = r#"quorate_store_requests_total{kind="raw_delete",outcome="ok"} 0"#;
-    assert!(page.lines().any(|line| line == none), "{page}");
+    let zero_counter = r#"quorate_store_requests_total{kind="raw_delete",outcome="ok"} 0"#;
+    assert!(page.lines().any(|line| line == zero_counter), "{page}");
     eventually("events are counted by kind, and once", RECOVERY_TIMEOUT, || async {
         let page = cluster.placements[0].page("/metrics").map_err(|error| error.to_string())?;
-        let has = |sample: &str| page.body.lines().any(|line| line == sample);
-        let joined = has(r#"quorate_placement_events_total{kind="store-joined"} 1"#);
-        let partition = has(r#"quorate_placement_events_total{kind="partition-found"} 0"#);
+        let has_sample = |sample: &str| page.body.lines().any(|line| line == sample);
+        let joined = has_sample(r#"quorate_placement_events_total{kind="store-joined"} 1"#);
+        let partition = has_sample(r#"quorate_placement_events_total{kind="partition-found"} 0"#);
         let memory = page.body.contains("\nprocess_resident_memory_bytes ");
         if joined && partition && memory { Ok(()) } else { Err(page.body) }
     })

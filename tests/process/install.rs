@@ -227,7 +227,7 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
     assert_eq!(processes.len(), 6);
     for process in &mut processes {
         process.wait_ready(TIMEOUT);
-        assert!(process.data.exists(), "{} writes beside its volume", process.name);
+        assert!(process.data.exists(), "{} keeps its data outside its volume", process.name);
     }
     let placement = on_loopback(value("QUORATE_PLACEMENT"), "");
     until("the cluster tolerates one failure", TIMEOUT, || {

@@ -59,7 +59,7 @@ impl InteractiveCommand {
     pub(crate) fn on_terminal(cluster: &Cluster, line: &str) -> Self {
         let mut ends = [0; 2];
         let [ours, theirs] = &mut ends;
-        // SAFETY: both numbers outlive the call, and the rest may be null.
+        // SAFETY: both output pointers outlive the call, and the other arguments may be null.
         assert_eq!(unsafe { libc::openpty(ours, theirs, null_mut(), null_mut(), null_mut()) }, 0);
         // SAFETY: both are open and owned only here. Children do not inherit the clones.
         let [ours, theirs] = ends.map(|end| unsafe { File::from_raw_fd(end) }.try_clone().unwrap());
@@ -129,7 +129,7 @@ impl InteractiveCommand {
 
     /// Returns whether the terminal is in raw mode: no echo and no line buffering.
     pub(crate) fn is_raw(&self) -> bool {
-        // SAFETY: plain numbers, which the call fills in.
+        // SAFETY: `termios` holds only integers, so all zeros is a valid value.
         let mut modes: libc::termios = unsafe { std::mem::zeroed() };
         // SAFETY: the descriptor is open, and `modes` outlives the call.
         assert_eq!(unsafe { libc::tcgetattr(self.input.as_raw_fd(), &raw mut modes) }, 0);

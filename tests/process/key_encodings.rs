@@ -14,7 +14,7 @@ use tikv_client::{RawClient, TransactionClient};
 
 use crate::RECOVERY_TIMEOUT;
 
-/// The keys 248, 504, 760 and so on are memcomparable forms.
+/// The keys 248, 504, 760 and so on happen to be valid memcomparable encodings.
 fn key(number: u64) -> Vec<u8> {
     [&b"p"[..], &number.to_be_bytes()].concat()
 }
@@ -62,7 +62,7 @@ async fn a_wrong_guess_of_the_key_encoding_loses_no_keys() {
     connect().await.delete_range(key(248)..key(1_999)).await.unwrap();
     assert_eq!(connect().await.scan_keys(key(0)..key(2_000), 10_000).await.unwrap().len(), 249);
 
-    // A transactional client works with the tagged routes.
+    // A transactional client accepts region ids tagged with the guessed encoding (ADR 0058).
     let client = TransactionClient::new(addresses.clone()).await.unwrap();
     let keys = [b"p".to_vec(), key(2 << 8), key(9 << 8)];
     let mut writer = client.begin_pessimistic().await.unwrap();
@@ -121,7 +121,7 @@ async fn tikv_clients_split_regions_through_a_store() {
     let raw = split(&[b"t", b"c", b"t"], true, 0).await;
     assert_eq!(boundaries(&raw.regions), [&b""[..], b"c", b"t", last]);
     assert_eq!(raw.regions[2].id, before.region_id, "the Go client scatters all but the last");
-    // The route is tagged here, and the response has rounded boundaries.
+    // This request has a tagged region id. The response rounds boundaries to memcomparable form.
     let transactional = split(&[b"m"], false, 0).await;
     assert_eq!(boundaries(&transactional.regions), [b"c", b"m", b"t"].map(|key| encode(key)));
     assert_eq!(transactional.left.as_ref(), transactional.regions.first());

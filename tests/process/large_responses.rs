@@ -191,7 +191,7 @@ async fn every_kind_of_large_read_is_served_whole() {
         RequestCmd::ScanLock(
             ScanLockRequest { context: txn, max_version: version, ..Default::default() }.into(),
         ),
-        // Its error quotes the name, which takes five bytes for each of these.
+        // The error quotes the column family name, and escapes each character as five bytes.
         RequestCmd::RawGet(RawGetRequest {
             context,
             key: "k".into(),
@@ -251,7 +251,7 @@ async fn stalled_clients_do_not_block_others() {
     eventually("the end of the stalled connection", RECOVERY_TIMEOUT, || async {
         assert!(scan(10_240).await? == rows);
         let is_closed = cluster.stores[0].log_text().contains("does not read its responses");
-        if is_closed { Ok(()) } else { Err("it is still open".to_owned()) }
+        if is_closed { Ok(()) } else { Err("the connection is still open".to_owned()) }
     })
     .await;
     let ended = async { while unread.message().await.is_ok_and(|message| message.is_some()) {} };

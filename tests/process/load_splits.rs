@@ -15,8 +15,8 @@ use crate::{retried, run_cli};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Reads at most 100 random keys per second. Even the sum of all readers is too little for the
-/// moving averages, so only the recent load keeps the parts apart.
+/// Reads at most 100 random keys per second. All readers together are too slow for the moving
+/// averages to block a merge, so only the recent load keeps the split regions from merging.
 async fn read(client: Client, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     loop {

@@ -53,9 +53,10 @@ impl Clients {
         for store in &cluster.stores {
             until(&format!("{} keeps {address}", store.name), RECOVERY_TIMEOUT, || {
                 let log = store.log_text();
-                let kept = log.lines().rfind(|line| line.contains("saving placement member list"));
-                let kept = kept.unwrap_or_default();
-                if kept.contains(address) { Ok(()) } else { Err(kept.to_owned()) }
+                let last_saved =
+                    log.lines().rfind(|line| line.contains("saving placement member list"));
+                let last_saved = last_saved.unwrap_or_default();
+                if last_saved.contains(address) { Ok(()) } else { Err(last_saved.to_owned()) }
             });
         }
     }
@@ -95,7 +96,7 @@ fn outage_duration() -> Duration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_lived_clients_survive_cluster_changes() {
-    let absence = outage_duration();
+    let outage = outage_duration();
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     // Shorten the store address cache's TTL from a minute to a second.
     let options = ClientOptions { address_ttl: Duration::from_secs(1), ..ClientOptions::default() };
@@ -158,7 +159,7 @@ async fn long_lived_clients_survive_cluster_changes() {
         node.kill();
     }
     let started_at = std::time::Instant::now();
-    while started_at.elapsed() < absence {
+    while started_at.elapsed() < outage {
         clients.work("placement is gone").await;
     }
     cluster.stores[1].kill();

@@ -43,10 +43,10 @@ pub(crate) async fn settled(placement: &PlacementClient, letter: u8, stores: &[S
     let wanted = &wanted;
     eventually("the replicas are where they should be", CHANGE_TIMEOUT, || async {
         let region = region_of(placement, letter).await;
-        let mut on: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();
-        on.sort_unstable();
-        let plain = region.peers.iter().all(|peer| peer.role == Role::Voter);
-        if on == *wanted && plain {
+        let mut peer_stores: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();
+        peer_stores.sort_unstable();
+        let only_voters = region.peers.iter().all(|peer| peer.role == Role::Voter);
+        if peer_stores == *wanted && only_voters {
             return Ok(region);
         }
         let why = placement.explain_region(region.id).await.map_err(|error| error.to_string())?;
@@ -61,8 +61,13 @@ pub(crate) async fn pause_balance(placement: &PlacementClient) {
     }
 }
 
-pub(crate) fn with_replacement(stores: &[StoreId], gone: StoreId, new: StoreId) -> Vec<StoreId> {
-    let mut stores: Vec<StoreId> = stores.iter().copied().filter(|store| *store != gone).collect();
+pub(crate) fn with_replacement(
+    stores: &[StoreId],
+    removed_store: StoreId,
+    new: StoreId,
+) -> Vec<StoreId> {
+    let mut stores: Vec<StoreId> =
+        stores.iter().copied().filter(|store| *store != removed_store).collect();
     stores.push(new);
     stores.sort_unstable();
     stores
@@ -191,11 +196,11 @@ async fn a_store_leaves_and_does_not_come_back() {
         settled(&placement, letter, &wanted).await;
     }
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
-    let mut gone = cluster.stores.remove(0);
-    gone.terminate();
-    gone.wait_for_exit(Duration::from_secs(60));
-    gone.start();
-    gone.assert_exits_with_error(
+    let mut removed_store = cluster.stores.remove(0);
+    removed_store.terminate();
+    removed_store.wait_for_exit(Duration::from_secs(60));
+    removed_store.start();
+    removed_store.assert_exits_with_error(
         RECOVERY_TIMEOUT,
         &["was removed from this cluster", "empty data directory"],
     );
@@ -221,9 +226,9 @@ async fn all_stores_are_exchanged_for_others_at_once() {
     for letter in all.iter().copied() {
         settled(&placement, letter, &new).await;
     }
-    for mut gone in cluster.stores.drain(..old.len()) {
-        gone.terminate();
-        gone.wait_for_exit(Duration::from_secs(60));
+    for mut removed_store in cluster.stores.drain(..old.len()) {
+        removed_store.terminate();
+        removed_store.wait_for_exit(Duration::from_secs(60));
     }
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(300);

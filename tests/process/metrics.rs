@@ -35,7 +35,7 @@ fn families(page: &str) -> BTreeMap<String, Family> {
             let family = parts.iter().filter_map(|part| name.strip_suffix(part));
             let family = family.into_iter().find(|family| families.contains_key(*family));
             let family = families.get_mut(family.unwrap_or(name)).unwrap_or_else(|| {
-                panic!("{line:?} belongs to nothing that has a type");
+                panic!("{line:?} belongs to no metric family with a TYPE line");
             });
             // Skip `le`, the histogram bucket label.
             let names = labels.split(',').filter_map(|label| Some(label.split_once('=')?.0));
@@ -75,8 +75,8 @@ async fn metrics_page_lists_every_metric() {
         (name, generate_table(&node.page("/metrics").unwrap().body, old))
     });
     let command = "cargo test --workspace --test process metrics_page_lists";
-    let held = tables::hold(&workspace, PATH, &tables, command);
-    held.unwrap_or_else(|wrong| panic!("{wrong}"));
+    let checked = tables::hold(&workspace, PATH, &tables, command);
+    checked.unwrap_or_else(|wrong| panic!("{wrong}"));
     for (name, table) in tables {
         let unknown = table.lines().find(|row| row.contains(&format!(" | {UNKNOWN} | ")));
         assert_eq!(unknown, None, "{PATH}, table {name}: write its labels there");

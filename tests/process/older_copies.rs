@@ -1,4 +1,6 @@
 //! A data directory that was restored from an older copy is refused, regardless of the leader.
+//!
+//! A *witness* is a process that has seen the restored process in a later state than the copy.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,7 +48,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
 
-    // No leader survives, and the witnesses know only what they have stored.
+    // Stop the witnesses too, so that no leader remains and detection relies on persisted state.
     for (processes, copy) in [&mut cluster.stores, &mut cluster.placements].into_iter().zip(&copies)
     {
         let [stale, witness, _] = &mut processes[..] else { panic!("three processes") };

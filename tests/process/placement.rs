@@ -23,28 +23,28 @@ struct IssuedTimestamp {
 pub(crate) struct TimestampLoad {
     clients: Vec<JoinHandle<Vec<IssuedTimestamp>>>,
     stop: Arc<AtomicBool>,
-    given: Arc<AtomicUsize>,
+    issued: Arc<AtomicUsize>,
 }
 
 impl TimestampLoad {
     pub(crate) async fn start(cluster: &Cluster, clients: usize) -> TimestampLoad {
         let mut timestamp_load =
-            TimestampLoad { clients: Vec::new(), stop: Arc::default(), given: Arc::default() };
+            TimestampLoad { clients: Vec::new(), stop: Arc::default(), issued: Arc::default() };
         for _ in 0..clients {
             let client = cluster.placement().await;
-            let (stop, given) =
-                (Arc::clone(&timestamp_load.stop), Arc::clone(&timestamp_load.given));
-            timestamp_load.clients.push(tokio::spawn(request_timestamps(client, stop, given)));
+            let (stop, issued) =
+                (Arc::clone(&timestamp_load.stop), Arc::clone(&timestamp_load.issued));
+            timestamp_load.clients.push(tokio::spawn(request_timestamps(client, stop, issued)));
         }
         timestamp_load
     }
 
     /// Waits for 20 more timestamps, so that every phase of a test is covered.
     pub(crate) async fn await_progress(&self, when: &str) {
-        let enough = self.given.load(Ordering::Relaxed) + 20;
-        eventually(&format!("timestamps are given {when}"), RECOVERY_TIMEOUT, || async {
-            let given = self.given.load(Ordering::Relaxed);
-            if given >= enough { Ok(()) } else { Err(format!("{given} of {enough}")) }
+        let enough = self.issued.load(Ordering::Relaxed) + 20;
+        eventually(&format!("timestamps are issued {when}"), RECOVERY_TIMEOUT, || async {
+            let issued = self.issued.load(Ordering::Relaxed);
+            if issued >= enough { Ok(()) } else { Err(format!("{issued} of {enough}")) }
         })
         .await;
     }
@@ -52,12 +52,12 @@ impl TimestampLoad {
     /// Stops the clients and checks that their timestamps are unique and ordered.
     pub(crate) async fn check(self) {
         self.stop.store(true, Ordering::Relaxed);
-        let mut given = Vec::new();
+        let mut issued = Vec::new();
         for client in self.clients {
-            given.extend(client.await.unwrap());
+            issued.extend(client.await.unwrap());
         }
-        println!("{} timestamps", given.len());
-        check_order(given);
+        println!("{} timestamps", issued.len());
+        check_order(issued);
     }
 }
 
@@ -67,29 +67,29 @@ async fn request_timestamps(
     stop: Arc<AtomicBool>,
     count: Arc<AtomicUsize>,
 ) -> Vec<IssuedTimestamp> {
-    let mut given = Vec::new();
+    let mut issued = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let requested = Instant::now();
         if let Ok(timestamp) = client.timestamp().await {
-            given.push(IssuedTimestamp { requested, received: Instant::now(), timestamp });
+            issued.push(IssuedTimestamp { requested, received: Instant::now(), timestamp });
             count.fetch_add(1, Ordering::Relaxed);
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    given
+    issued
 }
 
 /// Asserts that timestamps are unique and consistent with real-time order.
-fn check_order(mut given: Vec<IssuedTimestamp>) {
-    let mut all: Vec<Timestamp> = given.iter().map(|one| one.timestamp).collect();
+fn check_order(mut issued: Vec<IssuedTimestamp>) {
+    let mut all: Vec<Timestamp> = issued.iter().map(|one| one.timestamp).collect();
     all.sort_unstable();
-    assert!(all.windows(2).all(|pair| pair[0] < pair[1]), "a timestamp was given twice");
-    given.sort_unstable_by_key(|one| one.requested);
+    assert!(all.windows(2).all(|pair| pair[0] < pair[1]), "a timestamp was issued twice");
+    issued.sort_unstable_by_key(|one| one.requested);
     let mut ended: Vec<(Instant, Timestamp)> =
-        given.iter().map(|one| (one.received, one.timestamp)).collect();
+        issued.iter().map(|one| (one.received, one.timestamp)).collect();
     ended.sort_unstable();
     let (mut latest, mut ended) = (None, ended.into_iter().peekable());
-    for one in &given {
+    for one in &issued {
         while let Some((_, timestamp)) = ended.next_if(|(received, _)| *received < one.requested) {
             latest = latest.max(Some(timestamp));
         }
@@ -103,7 +103,7 @@ async fn timestamps_and_routes_survive_leader_kills() {
     let before = cluster.split_and_spread_leaders().await;
     let timestamp_load = TimestampLoad::start(&cluster, 3).await;
     let leading = cluster.placement().await;
-    retried("timestamps are given", RECOVERY_TIMEOUT, || leading.timestamp()).await;
+    retried("timestamps are issued", RECOVERY_TIMEOUT, || leading.timestamp()).await;
     for _ in 0..2 {
         let leader = cluster.placement_leader().await;
         let last = leading.timestamp().await.unwrap();
@@ -125,7 +125,7 @@ async fn timestamps_and_routes_survive_leader_kills() {
             assert!(before.values().any(|store| *store == known.store));
         }
         for letter in key_prefixes() {
-            eventually("a route is as new as the stores", RECOVERY_TIMEOUT, || async {
+            eventually("placement's route reflects the split", RECOVERY_TIMEOUT, || async {
                 let info = fresh.get_region(Bytes::copy_from_slice(&[letter])).await;
                 let info = info.map_err(|error| error.to_string())?;
                 let start = info.region.range.start.first().copied();

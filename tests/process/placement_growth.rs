@@ -13,9 +13,12 @@ use crate::{RECOVERY_TIMEOUT, retried};
 pub(crate) const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns the name and state of each placement member, as listed by the CLI.
-pub(crate) fn members(cluster: &Cluster, through: &str) -> Result<Vec<(String, String)>, String> {
-    let given = format!("--placement={through}");
-    let ran = cluster.quorate(&["member", "list", "placement", "-o", "json", &given]);
+pub(crate) fn members(
+    cluster: &Cluster,
+    placement_address: &str,
+) -> Result<Vec<(String, String)>, String> {
+    let placement_flag = format!("--placement={placement_address}");
+    let ran = cluster.quorate(&["member", "list", "placement", "-o", "json", &placement_flag]);
     if ran.code != 0 {
         return Err(ran.stderr);
     }
@@ -53,8 +56,10 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
     for store in &cluster.stores {
         // The store was configured with the first member only.
         eventually("the store learns of the new members", RECOVERY_TIMEOUT, || async {
-            let learnt = store.log_text().matches("discovered a placement member").count();
-            (learnt >= 2).then_some(()).ok_or_else(|| format!("{learnt} are learnt"))
+            let discovered = store.log_text().matches("discovered a placement member").count();
+            (discovered >= 2)
+                .then_some(())
+                .ok_or_else(|| format!("{discovered} members discovered"))
         })
         .await;
     }
@@ -73,12 +78,12 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
     assert_eq!(fresh.get("a/after").await.unwrap().as_deref(), Some(&b"two of three"[..]));
     // Restart a store whose flags name only the dead member.
     let all: Vec<String> = cluster.placements.iter().map(|node| node.address.clone()).collect();
-    eventually("the store keeps the members", RECOVERY_TIMEOUT, || async {
+    eventually("the store persists the member list", RECOVERY_TIMEOUT, || async {
         let log = cluster.stores[0].log_text();
-        let kept = log.lines().any(|line| {
+        let is_saved = log.lines().any(|line| {
             line.contains("saving placement member list") && all.iter().all(|a| line.contains(a))
         });
-        kept.then_some(()).ok_or_else(|| "not yet".to_owned())
+        is_saved.then_some(()).ok_or_else(|| "not yet".to_owned())
     })
     .await;
     cluster.stores[0].kill();
@@ -88,7 +93,7 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
         let reports = page.body.lines().find_map(|line| {
             line.strip_prefix("quorate_store_reports_total ")?.trim().parse::<u64>().ok()
         });
-        // Counted only once placement has let it join.
+        // The store counts reports only after placement has accepted its join request.
         reports.filter(|count| *count > 0).map(|_| ()).ok_or_else(|| format!("{reports:?}"))
     })
     .await;

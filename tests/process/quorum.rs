@@ -19,10 +19,10 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
     let ids = cluster.store_ids();
     // The leader has the write; the followers may not yet.
     let leader_store = client.locate("k").await.unwrap().leader.store;
-    let (kept, gone): (Vec<usize>, Vec<usize>) =
+    let (survivors, killed): (Vec<usize>, Vec<usize>) =
         (0..3).partition(|place| ids[*place] == leader_store);
-    assert_eq!(kept.len(), 1, "{leader_store} of {ids:?}");
-    gone.iter().for_each(|place| cluster.stores[*place].kill());
+    assert_eq!(survivors.len(), 1, "{leader_store} of {ids:?}");
+    killed.iter().for_each(|place| cluster.stores[*place].kill());
 
     // Once the remaining store detects the lost quorum, it returns that as the reason.
     let refused = eventually("a write is refused with the reason", RECOVERY_TIMEOUT, || async {
@@ -32,7 +32,7 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
         }
     })
     .await;
-    let mut names: Vec<StoreId> = gone.iter().map(|place| ids[*place]).collect();
+    let mut names: Vec<StoreId> = killed.iter().map(|place| ids[*place]).collect();
     names.sort_unstable();
     let silent = format!("2 of its 3 voters are unreachable ({}, {})", names[0], names[1]);
     assert!(refused.to_string().contains(&silent), "{refused}");
@@ -48,7 +48,7 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
     assert!(client.get_with("k", hour).await.unwrap().is_some());
 
     // One more store restores the quorum.
-    cluster.stores[gone[0]].start();
+    cluster.stores[killed[0]].start();
     retried("writes succeed again", RECOVERY_TIMEOUT, || client.put("k", "3")).await;
     assert_eq!(client.get("k").await.unwrap().as_deref(), Some(&b"3"[..]));
 }

@@ -71,7 +71,7 @@ fn kill_store(cluster: &mut Cluster, id: StoreId) -> TestProcess {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovery_from_one_of_three_stores_bars_the_others() {
+async fn recovery_from_one_of_three_stores_fences_the_others() {
     let mut cluster = Cluster::start(ClusterShape { placements: 1, ..Default::default() }).await;
     cluster.split(&cluster.placement().await, vec!["m".into()]).await;
     let (client, ids) = (cluster.client().await, cluster.store_ids());

@@ -138,7 +138,7 @@ fn version_7_cluster_gets_cas_ttls_and_watches_after_the_upgrade() {
 }
 
 #[test]
-fn a_cluster_of_version_6_gets_transactions_once_it_is_raised() {
+fn version_6_cluster_gets_transactions_after_the_upgrade() {
     let up = open("b60c4ca");
     let refused = up.run(&["txn", "locks"]);
     assert!(

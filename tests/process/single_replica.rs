@@ -55,9 +55,9 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
         assert_eq!(region.peers[0].role, Role::Voter);
     }
     // The first store is no longer needed.
-    let mut gone = cluster.stores.remove(0);
-    gone.terminate();
-    gone.wait_for_exit(Duration::from_secs(60));
+    let mut removed = cluster.stores.remove(0);
+    removed.terminate();
+    removed.wait_for_exit(Duration::from_secs(60));
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
 
     // Every move's outcome is recorded, including those finished by the former placement leader.

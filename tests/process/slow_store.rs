@@ -26,7 +26,7 @@ async fn leaders_leave_a_slow_store_and_return() {
         .await;
     };
 
-    // The cluster is idle throughout, so only the probe can tell.
+    // The cluster is idle throughout, so only the store's disk probe can detect the slow disk.
     disk.set_slow(true).unwrap();
     let slow = format!("{id} has a slow disk");
     event(cluster, "store-slow", &[&slow]).await;

@@ -31,11 +31,11 @@ async fn a_hundred_splits_under_load() {
         let mut keys: Vec<Bytes> =
             key_prefixes().map(|letter| prefixed_key(letter, (round + 1) * STEP)).collect();
         // Do one of the splits through the CLI.
-        let typed = keys.pop().unwrap();
+        let cli_key = keys.pop().unwrap();
         splits += keys.len() + 1;
         cluster.split(&placement, keys).await;
-        let typed = String::from_utf8(typed.to_vec()).unwrap();
-        cluster.quorate(&["region", "split", &typed]).with_code(0);
+        let cli_key = String::from_utf8(cli_key.to_vec()).unwrap();
+        cluster.quorate(&["region", "split", &cli_key]).with_code(0);
     }
     let took = load.elapsed() - started_at;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;

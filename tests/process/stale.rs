@@ -110,7 +110,7 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     let last = written.before(Instant::now());
 
     // The group becomes quiescent. The two remaining stores' liveness heartbeats keep it fresh.
-    eventually("all groups sleep", RECOVERY_TIMEOUT * 2, || async {
+    eventually("all groups are quiescent", RECOVERY_TIMEOUT * 2, || async {
         let asleep = metric(&cluster, "quorate_store_regions_asleep");
         let all = metric(&cluster, "quorate_store_regions");
         if asleep == all { Ok(()) } else { Err(format!("{asleep} of {all}")) }
@@ -136,7 +136,7 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
         })
         .await;
     }
-    eventually("a read of the last second is refused", RECOVERY_TIMEOUT, || async {
+    eventually("a read with a short staleness bound is refused", RECOVERY_TIMEOUT, || async {
         match read(&client, &written, second).await {
             Ok(number) => Err(format!("read {number}")),
             Err(_) => Ok(()),

@@ -152,9 +152,10 @@ async fn kill_in_joint(
         ChangeGoal::Growth => None,
         ChangeGoal::Swap { from, .. } => Some(from),
     };
-    let stays = |store: &StoreId| Some(*store) != progress.leader && Some(*store) != departing;
+    let is_remaining_follower =
+        |store: &StoreId| Some(*store) != progress.leader && Some(*store) != departing;
     let mut paused = newcomers.to_vec();
-    paused.extend(progress.with(Role::Voter).into_iter().find(stays));
+    paused.extend(progress.with(Role::Voter).into_iter().find(is_remaining_follower));
 
     scenario.pause(&paused);
     scenario.hold(change, held, false).await;

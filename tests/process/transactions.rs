@@ -50,7 +50,11 @@ async fn tikv_transactional_client_reads_writes_and_conflicts() {
     new.put(account(1), "new").await.unwrap();
     new.delete(account(2)).await.unwrap();
     new.commit().await.unwrap();
-    assert_eq!(old.get(account(2)).await.unwrap().unwrap(), b"2", "a snapshot does not move");
+    assert_eq!(
+        old.get(account(2)).await.unwrap().unwrap(),
+        b"2",
+        "a snapshot ignores later commits"
+    );
     old.put(account(1), "lost").await.unwrap();
     let conflict = old.commit().await.unwrap_err();
     assert!(format!("{conflict:?}").contains("conflict"), "{conflict:?}");
@@ -64,8 +68,8 @@ async fn tikv_transactional_client_reads_writes_and_conflicts() {
     assert_eq!(rows[1].value(), b"new");
     let backwards = reader.scan_keys_reverse(account(0)..account(ACCOUNTS), 3).await.unwrap();
     assert_eq!(Vec::<u8>::from(backwards.last().unwrap()), account(9));
-    let some = reader.batch_get([account(0), account(2), account(9)]).await.unwrap();
-    assert_eq!(some.count(), 2);
+    let found = reader.batch_get([account(0), account(2), account(9)]).await.unwrap();
+    assert_eq!(found.count(), 2);
     reader.commit().await.unwrap();
 
     let mut pessimistic = client.begin_pessimistic().await.unwrap();

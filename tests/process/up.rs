@@ -77,24 +77,27 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     up.up(&[]).with_code(0);
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     let memory = up.run(&["config", "get", "s1", "memory_mib"]).with_code(0).stdout;
-    assert!(memory.contains("\t896\t"), "the store has all but placement's share: {memory}");
+    assert!(
+        memory.contains("\t896\t"),
+        "the store gets the total minus placement's share: {memory}"
+    );
 
     // Restart from another working directory, after all processes were killed.
     let pids = up.pids();
     kill_9(&pids);
     up.run(&["status", "--timeout", "1"]).assert_fails(3, &["placement", "unreachable"]);
-    let far = up.home().join("a/b c");
-    std::fs::create_dir_all(&far).unwrap();
+    let other_dir = up.home().join("a/b c");
+    std::fs::create_dir_all(&other_dir).unwrap();
     let dir = up.data.display().to_string();
     // Share the CLI state of the original working directory.
-    let link = far.join("state");
+    let link = other_dir.join("state");
     std::os::unix::fs::symlink(up.home().join("state"), &link).unwrap();
-    run(&far, &["up", "--data", &dir]).with_code(0);
-    assert_eq!(run(&far, &["kv", "get", "hello"]).with_code(0).stdout, "world\n");
+    run(&other_dir, &["up", "--data", &dir]).with_code(0);
+    assert_eq!(run(&other_dir, &["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     assert!(up.pids().iter().all(|pid| !pids.contains(pid)));
 
     // A stale pid is ignored, even if another process now has it.
-    run(&far, &["down"]).with_code(0);
+    run(&other_dir, &["down"]).with_code(0);
     let text = std::fs::read_to_string(up.data.join("cluster.toml")).unwrap();
     let stale =
         text.replace(&format!("pid = {}", up.pids()[1]), &format!("pid = {}", std::process::id()));
@@ -209,8 +212,8 @@ fn placement_grows_and_its_first_member_is_removed() {
     up.run(&["member", "replace", "placement/1", "--with", &id]).with_code(0);
     until("the first member has left", PROMOTION_TIMEOUT, || {
         let ran = up.run(&["member", "list", "placement", "-o", "plain"]);
-        let gone = active(&ran) == 3 && !is_alive(up.pids()[0]);
-        if gone { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+        let is_replaced = active(&ran) == 3 && !is_alive(up.pids()[0]);
+        if is_replaced { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });
     up.down().with_code(0);
     let last = up.up(&[]).with_code(0);

@@ -56,15 +56,15 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
                 let named = [&store, "placement-3 runs an older"].map(|it| ran.stderr.contains(it));
                 if named == [true; 2] { Ok(()) } else { Err(ran.stderr) }
             });
-            let some = cluster.quorate(&["config", "get", "stores"]);
-            assert!(some.stdout.contains("log.level"), "{some:?}");
+            let config_output = cluster.quorate(&["config", "get", "stores"]);
+            assert!(config_output.stdout.contains("log.level"), "{config_output:?}");
             assert_eq!(
-                some.stderr.contains("older version"),
+                config_output.stderr.contains("older version"),
                 version < OPERATIONS_SINCE,
-                "{some:?}"
+                "{config_output:?}"
             );
         }
-        // One program proposes a split and the other applies it.
+        // One version proposes a split and the other applies it.
         let key = vec![all[machine], b'~'];
         cluster.split(&cluster.placement().await, vec![key.into()]).await;
     }

@@ -93,8 +93,8 @@ async fn a_tikv_client_starts_reads_and_writes() {
     for count in [1u32, 10, 3] {
         let response = stream.message().await.unwrap().unwrap();
         assert_eq!(response.count, count);
-        let given = response.timestamp.unwrap();
-        let highest = given.physical << 18 | given.logical;
+        let issued = response.timestamp.unwrap();
+        let highest = issued.physical << 18 | issued.logical;
         assert!(highest - i64::from(count) >= last, "{highest} after {last}");
         last = highest;
     }
@@ -168,16 +168,17 @@ async fn refusals(cluster: &mut Cluster, client: &mut TikvClient) {
     assert!(current.iter().any(|region| region.id == old.region_id), "{current:?}");
 
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
-    let nowhere = Context { region_id: 999_999, region_epoch: epoch, ..old.clone() };
-    let response: RawGetResponse = leader.kv("RawGet", get(&nowhere)).await.unwrap();
+    let unknown_region = Context { region_id: 999_999, region_epoch: epoch, ..old.clone() };
+    let response: RawGetResponse = leader.kv("RawGet", get(&unknown_region)).await.unwrap();
     assert!(response.region_error.unwrap().region_not_found.is_some());
 
     // A new lookup returns the new route once the split is done.
     let found = eventually("the new route is known", RECOVERY_TIMEOUT, || async {
         let mut again = TikvClient::connect(cluster).await;
         let (_, context) = again.route(b"scan5").await;
-        let same = context.region_id == old.region_id && context.region_epoch == old.region_epoch;
-        if same { Err(format!("{context:?}")) } else { Ok(again.get(b"scan5").await) }
+        let is_old_route =
+            context.region_id == old.region_id && context.region_epoch == old.region_epoch;
+        if is_old_route { Err(format!("{context:?}")) } else { Ok(again.get(b"scan5").await) }
     });
     assert_eq!(found.await.value, b"v");
 

@@ -49,7 +49,7 @@ struct Tally {
     right: u64,
     failed: Vec<String>,
     wrong: Vec<String>,
-    /// Requests that a store refused for their tag.
+    /// Requests that a store refused because their route was tagged with the wrong key encoding.
     refused: u64,
 }
 

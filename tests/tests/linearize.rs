@@ -113,8 +113,8 @@ fn names_the_operations_of_a_violation() {
         let bad = history.iter().position(mutate::reads_never_written).expect("was mutated");
         assert!(check(&KvModel::default(), &prefix).is_linearizable(), "seed {seed}: {why:?}");
         assert_eq!(why.stuck, bad, "seed {seed}: {}", why.explanation);
-        let over = |op: &KeyOperation| op.ret < history[bad].ret;
-        let explained = (0..history.len()).filter(|&i| over(&history[i]));
+        let returned_earlier = |op: &KeyOperation| op.ret < history[bad].ret;
+        let explained = (0..history.len()).filter(|&i| returned_earlier(&history[i]));
         assert!(explained.into_iter().all(|i| why.prefix.contains(&i)), "seed {seed}: {why:?}");
         assert!(why.explanation.starts_with("cannot be placed: "), "{}", why.explanation);
     }
@@ -184,7 +184,7 @@ fn thousands_of_lost_writes_do_not_hide_a_violation() {
 }
 
 #[test]
-fn names_the_first_key_at_fault() {
+fn reports_the_first_non_linearizable_key() {
     let mut history = many_keys(0);
     for key in ["key31", "key07"] {
         let read = history

@@ -97,8 +97,9 @@ fn sweep_seeds(count: u64, case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcom
     let results = for_all(&cases, |case| {
         run_case(case.clone()).map_err(|message| format!("QUORATE_SEED={}: {message}", case.seed))
     });
-    let broken: Vec<String> = results.iter().filter_map(|results| results.clone().err()).collect();
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    let failures: Vec<String> =
+        results.iter().filter_map(|results| results.clone().err()).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
     results.into_iter().flatten().collect()
 }
 
@@ -106,15 +107,15 @@ fn sweep_seeds(count: u64, case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcom
 fn unsafe_recovery_restores_a_lost_majority() {
     let outcomes = sweep(|seed| Case::from_seed(seed).with_disaster());
     let recoveries: Vec<_> = outcomes.iter().map(|outcome| outcome.recovered).collect();
-    let whole = recoveries.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
+    let lossless = recoveries.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
     let counts = recoveries.iter().map(|it| [it.ranges, it.holes, it.merging, it.crashes]);
     let [ranges, holes, merging, crashes] =
         counts.fold([0; 4], |sum, one| std::array::from_fn(|at| sum[at] + one[at]));
     println!(
-        "{ranges} ranges, {holes} holes, {merging} merging, {crashes} crashes; {whole} without loss"
+        "{ranges} ranges, {holes} holes, {merging} merging, {crashes} crashes; {lossless} without loss"
     );
     assert!(
-        recoveries.len() < 30 || (whole > 0 && holes > 0 && crashes > 0),
+        recoveries.len() < 30 || (lossless > 0 && holes > 0 && crashes > 0),
         "the seeds covered too little"
     );
 }
@@ -197,8 +198,9 @@ fn seeds_keep_all_promises() {
             format!("{message}\nreplay it with:\n  QUORATE_SEED={seed} {REPLAY}\n")
         })
     });
-    let broken: Vec<String> = results.iter().filter_map(|results| results.clone().err()).collect();
-    assert!(broken.is_empty(), "\n{}", broken.join("\n"));
+    let failures: Vec<String> =
+        results.iter().filter_map(|results| results.clone().err()).collect();
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     let outcomes: Vec<SeedOutcome> = results.into_iter().flatten().collect();
     let sum = |of: fn(&SeedOutcome) -> u64| outcomes.iter().map(of).sum::<u64>();
     // Minimum coverage of each kind of event, well below the typical counts.
@@ -253,7 +255,7 @@ fn read(path: &Path) -> Case {
 
 #[test]
 fn pinned_cases_pass() {
-    let broken = for_all(&pinned(), |(path, case)| {
+    let failures = for_all(&pinned(), |(path, case)| {
         run_case(case.clone()).err().map(|message| {
             let (name, story) = (path.display(), &case.story);
             format!(
@@ -261,8 +263,8 @@ fn pinned_cases_pass() {
             )
         })
     });
-    let broken: Vec<String> = broken.into_iter().flatten().collect();
-    assert!(broken.is_empty(), "\n{}", broken.join("\n"));
+    let failures: Vec<String> = failures.into_iter().flatten().collect();
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
 /// Number of following seeds to try with a pinned case's settings. Code changes shift a seed's
@@ -275,7 +277,7 @@ const NEARBY_SEEDS: u64 = 400;
 fn pinned_cases_show_their_bugs() {
     let rewrites = std::env::var("QUORATE_REWRITE").is_ok();
     let max_seeds = from_environment("QUORATE_SEEDS").filter(|_| rewrites).unwrap_or(NEARBY_SEEDS);
-    let hidden = for_all(&pinned(), |(path, case)| {
+    let not_reproduced = for_all(&pinned(), |(path, case)| {
         let mutant = case.bug_mutant?;
         let reproduces = |seed: &u64| {
             let case = case.with_seed(*seed);
@@ -293,8 +295,8 @@ fn pinned_cases_show_their_bugs() {
         }
         None
     });
-    let hidden: Vec<String> = hidden.into_iter().flatten().collect();
-    assert!(hidden.is_empty(), "\n{}", hidden.join("\n"));
+    let not_reproduced: Vec<String> = not_reproduced.into_iter().flatten().collect();
+    assert!(not_reproduced.is_empty(), "\n{}", not_reproduced.join("\n"));
 }
 
 #[test]

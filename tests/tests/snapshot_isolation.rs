@@ -73,7 +73,7 @@ fn valid_snapshot_isolation_histories_pass() {
     // A transaction reads its own writes, and never uncommitted writes of others.
     expect("A 10-20 w:x=1 r:x=1 w:x=- r:x=- \n B 15-15 r:x=- \n C 20-25 r:x=- w:x=3 r:x=3", &[]);
     expect("A 10-! w:x=1 \n B 11-20 r:x=- w:x=2 \n C 21-21 r:x=2", &[]);
-    // A read of the newest may or may not see what is being committed.
+    // A read at the maximum timestamp may or may not see a concurrent commit.
     expect("A 10-20 w:x=1 \n B 15-22 newest:x=1", &[]);
     expect("A 10-20 w:x=1 \n B 15-22 newest:x=-", &[]);
 }
@@ -81,10 +81,10 @@ fn valid_snapshot_isolation_histories_pass() {
 #[test]
 fn known_faults_are_found() {
     use ViolationKind::*;
-    // Lost update, also where both only write.
+    // Lost update, including the case of two blind writes.
     expect("A 10-20 r:x=- w:x=1 \n B 11-21 r:x=- w:x=2", &[LostUpdate]);
     expect("A 10-20 w:x=1 \n B 11-20 w:x=2", &[LostUpdate]);
-    // Read skew: two keys of different moments.
+    // Read skew: two keys are read from different snapshots.
     expect("A 10-20 w:x=1 w:y=1 \n B 15-15 r:x=1 r:y=-", &[WrongRead]);
     expect("A 10-20 w:x=1 w:y=1 \n B 25-25 r:x=1 r:y=-", &[WrongRead]);
     // Long fork: two readers see two writers in different order.
@@ -138,16 +138,16 @@ fn unknown_outcomes_are_inferred_from_versions() {
     for torn in ["x@20=1", "x@20=1 y@21=2", "x@20=1 x@21=1 y@20=2"] {
         assert_eq!(kinds(outcome(torn).map(drop)), [ViolationKind::Torn].into(), "{torn}");
     }
-    let settled_kinds =
+    let violation_kinds =
         |line: &str, found: &str| kinds(resolve_unknown(&mut history(line), &versions(found)));
-    assert_eq!(settled_kinds("A 10-20 w:x=1", "x@20=1"), [].into());
-    assert_eq!(settled_kinds("A 10-20 w:x=1", "x@21=1"), [ViolationKind::Torn].into());
-    assert_eq!(settled_kinds("A 10-20 w:x=1", ""), [ViolationKind::Torn].into());
+    assert_eq!(violation_kinds("A 10-20 w:x=1", "x@20=1"), [].into());
+    assert_eq!(violation_kinds("A 10-20 w:x=1", "x@21=1"), [ViolationKind::Torn].into());
+    assert_eq!(violation_kinds("A 10-20 w:x=1", ""), [ViolationKind::Torn].into());
     assert_eq!(
-        settled_kinds("A 10-! w:x=1", "x@20=1"),
+        violation_kinds("A 10-! w:x=1", "x@20=1"),
         [ViolationKind::AbortedWriteVisible].into()
     );
-    assert_eq!(settled_kinds("A 10-? w:x=-", ""), [ViolationKind::Undecidable].into());
+    assert_eq!(violation_kinds("A 10-? w:x=-", ""), [ViolationKind::Undecidable].into());
 }
 
 /// Generates a valid history from a fault-free store with one clock.
@@ -219,7 +219,7 @@ fn a_correct_history_passes_and_each_mutation_is_detected() {
         let mut rng = SmallRng::seed_from_u64(seed);
         let history = random(&mut rng);
         assert_eq!(check(&history), Ok(()), "seed {seed}");
-        // One read returns something else.
+        // Change the result of one read.
         let mut changed = history.clone();
         let reads: Vec<_> = changed
             .iter()
@@ -236,12 +236,12 @@ fn a_correct_history_passes_and_each_mutation_is_detected() {
         assert_eq!(kinds(check(&changed)), [ViolationKind::WrongRead].into(), "seed {seed}");
         // Mark one aborted writer as committed, after all others.
         let mut changed = history;
-        let undone = changed.iter_mut().find(|of| {
+        let aborted_writer = changed.iter_mut().find(|of| {
             of.outcome == Outcome::Aborted
                 && of.steps.iter().any(|step| matches!(step, Step::Write { .. }))
         });
-        if let Some(undone) = undone {
-            undone.outcome = Outcome::Committed(u64::MAX);
+        if let Some(aborted_writer) = aborted_writer {
+            aborted_writer.outcome = Outcome::Committed(u64::MAX);
             assert_eq!(kinds(check(&changed)), [ViolationKind::LostUpdate].into(), "seed {seed}");
             noticed += 1;
         }

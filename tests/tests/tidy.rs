@@ -62,7 +62,7 @@ fn doc_links_and_paths_exist() {
     }
     for (path, text) in workspace.texts("rs").unwrap() {
         for target in docs::mentions(&text).iter().filter(|target| !workspace.has(target)) {
-            // The rules' own examples.
+            // The link checker's unit tests mention made-up paths.
             if path != "tests/tidy/src/docs.rs" {
                 wrong.push(format!("{path} mentions {}, which does not exist", target.display()));
             }
@@ -81,7 +81,7 @@ fn scripts_can_be_run_and_stop_at_errors() {
     let mut wrong = Vec::new();
     for (path, full) in &scripts {
         let text = std::fs::read_to_string(full).unwrap();
-        // A library is sourced, not run; what is packaged is for dpkg, systemd and Docker.
+        // `lib.sh` is only sourced, and the packaging files are inputs of dpkg, systemd and Docker.
         if path.ends_with("lib.sh") || path.starts_with("scripts/packaging/") {
             continue;
         }

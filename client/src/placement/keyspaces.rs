@@ -29,8 +29,9 @@ impl PlacementClient {
             match client.list(ListKeyspacesRequest {}).await {
                 // An older release has the default keyspace only.
                 Err(status) if status.code() == Code::Unimplemented => {
-                    let only = KeyspaceEntry { name: DEFAULT_NAME.into(), ..Default::default() };
-                    Ok(Response::new(ListKeyspacesResponse { keyspaces: vec![only] }))
+                    let default_keyspace =
+                        KeyspaceEntry { name: DEFAULT_NAME.into(), ..Default::default() };
+                    Ok(Response::new(ListKeyspacesResponse { keyspaces: vec![default_keyspace] }))
                 }
                 response => response,
             }

@@ -241,8 +241,8 @@ impl LeaderClient {
             // Evict the addresses of former members.
             let members = self.members.lock();
             let should_keep = |known: &Arc<str>| {
-                let is = |other: &String| other.as_str() == known.as_ref();
-                self.configured.iter().chain(members.iter()).any(is)
+                let is_same_address = |other: &String| other.as_str() == known.as_ref();
+                self.configured.iter().chain(members.iter()).any(is_same_address)
             };
             channels.retain(|known, _| should_keep(known));
         }

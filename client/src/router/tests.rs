@@ -91,7 +91,7 @@ fn stale_epoch_from_a_store_causes_a_backoff() {
 }
 
 #[test]
-fn a_refusal_without_regions_asks_placement() {
+fn epoch_error_without_regions_needs_a_placement_lookup() {
     let mut router = router(&[(1, "a", "z")]);
     let action = router.epoch_not_match(&region(1, "a", "z", 1), StoreId(1), Vec::new());
     assert_eq!(action, RetryAction::Ask);

@@ -127,9 +127,9 @@ impl Committer {
     pub(super) fn prewrite(&self, mutations: &[Mutation], all: &[Mutation]) -> PrewriteRequest {
         let primary = &self.primary;
         // Only the primary lock lists the secondaries.
-        let lists = self.protocol == CommitProtocol::Async
+        let lists_secondaries = self.protocol == CommitProtocol::Async
             && mutations.iter().any(|one| one.key == *primary);
-        let secondaries = all.iter().filter(|one| lists && one.key != *primary);
+        let secondaries = all.iter().filter(|one| lists_secondaries && one.key != *primary);
         let mut mutations = mutations.to_vec();
         for one in mutations.iter_mut().filter(|one| self.held.contains(&one.key)) {
             // For a pessimistically locked key, the store checks only explicit assertions.

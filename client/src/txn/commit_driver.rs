@@ -158,12 +158,13 @@ impl CommitDriver {
         // Each lock stores a copy of the primary key.
         let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
         let mut attempt = self.attempt();
-        let shape = BatchSpec { key, bytes, max_items, make: () };
+        let spec = BatchSpec { key, bytes, max_items, make: () };
         let mut parts = 1;
         if self.mutations.len() > 1 {
-            let (cut, failed) = inner.partition(&attempt, self.mutations.clone(), &shape).await;
+            let (partitions, failed) =
+                inner.partition(&attempt, self.mutations.clone(), &spec).await;
             failed.map(|part| part.result).transpose()?;
-            parts = cut.len();
+            parts = partitions.len();
         }
         let (start, held) = (self.txn_start.start, self.held.clone());
         let mut commit = Committer::new(start, &self.mutations, parts)
@@ -182,8 +183,8 @@ impl CommitDriver {
                     let request = commit.prewrite(mutations, &self.mutations);
                     PrewriteRequest { lock_ttl, ..request }.command(context)
                 };
-                let shape = BatchSpec { key, bytes, max_items, make };
-                inner.run_parts(&attempt, std::mem::take(&mut left), &shape).await
+                let spec = BatchSpec { key, bytes, max_items, make };
+                inner.run_parts(&attempt, std::mem::take(&mut left), &spec).await
             };
             let mut locks = Vec::new();
             for part in parts {
@@ -241,9 +242,9 @@ impl CommitDriver {
                     }
                 }
             };
-            let shape = BatchSpec { key, bytes: |one| one.key.len(), max_items: WRITE_ITEMS, make };
+            let spec = BatchSpec { key, bytes: |one| one.key.len(), max_items: WRITE_ITEMS, make };
             let attempt = self.attempt();
-            for part in self.client.inner.run_parts(&attempt, self.mutations, &shape).await {
+            for part in self.client.inner.run_parts(&attempt, self.mutations, &spec).await {
                 if let Err(error) = part.result {
                     debug!(%error, "failed to release a transaction's locks");
                 }

@@ -143,8 +143,8 @@ fn a_conflict_fails_at_once_unless_a_lost_request_may_have_committed() {
         let mut commit = committer(2, parts);
         commit.on_prewrite_result(2, true, refusal(conflict()));
         assert!(matches!(commit.next(), CommitStep::DetermineOutcome));
-        let settled = commit.on_outcome(Ok(TxnOutcome::RolledBack));
-        assert!(matches!(failure(settled), TxnError::Conflict { .. }));
+        let final_step = commit.on_outcome(Ok(TxnOutcome::RolledBack));
+        assert!(matches!(failure(final_step), TxnError::Conflict { .. }));
     }
 }
 
@@ -196,13 +196,13 @@ fn primary_status_decides_after_a_lost_commit() {
 fn unsent_commit_or_missing_lock_is_a_definite_failure() {
     let mut commit = committer(2, 1);
     commit.on_prewrite_result(2, false, prewrite_ok(0, 0));
-    let never = commit.primary(Tso(130), false, Err(timeout()));
-    assert!(!failure(never).is_undetermined());
+    let unsent = commit.primary(Tso(130), false, Err(timeout()));
+    assert!(!failure(unsent).is_undetermined());
     let missing =
         KeyError { txn_lock_not_found: Some(TxnLockNotFound::default()), ..KeyError::default() };
-    let gone = CommitResponse { error: Some(missing), ..CommitResponse::default() };
-    let gone = failure(commit.primary(Tso(130), true, Ok(gone)));
-    assert!(matches!(gone, TxnError::RolledBack { .. }));
+    let lock_missing = CommitResponse { error: Some(missing), ..CommitResponse::default() };
+    let lock_missing = failure(commit.primary(Tso(130), true, Ok(lock_missing)));
+    assert!(matches!(lock_missing, TxnError::RolledBack { .. }));
 }
 
 #[test]

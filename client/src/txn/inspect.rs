@@ -127,9 +127,9 @@ impl Client {
         limit: usize,
     ) -> TxnResult<Vec<LockInfo>> {
         let mut attempt = self.inner.transactional("txn_locks");
-        let (mut found, mut longest) = (Vec::new(), PAGE);
+        let (mut found, mut max_page) = (Vec::new(), PAGE);
         while found.len() < limit {
-            let page = (limit - found.len()).min(longest);
+            let page = (limit - found.len()).min(max_page);
             let make = |region_end: &Bytes| ScanLockRequest {
                 max_version: Tso::MAX.0,
                 start_key: cursor.clone(),
@@ -137,11 +137,11 @@ impl Client {
                 limit: page as u32,
                 ..ScanLockRequest::default()
             };
-            let called = self.inner.call(&mut attempt, &cursor, make).await?;
-            let (response, region_end) = match called {
+            let reply = self.inner.call(&mut attempt, &cursor, make).await?;
+            let (response, region_end) = match reply {
                 RegionResponse::Response(response, region_end) => (response, region_end),
                 RegionResponse::TooLarge(_) if page > 1 => {
-                    longest = page / 2;
+                    max_page = page / 2;
                     continue;
                 }
                 RegionResponse::TooLarge(reason) => {

@@ -74,10 +74,10 @@ impl Client {
     /// As [`Client::get`]. The call can be repeated for the remaining locks.
     pub async fn end_transactions(&self, locks: Vec<LockInfo>) -> TxnResult<()> {
         // At `Tso::MAX`, every lock has expired.
-        let ending: Vec<_> =
+        let resolutions: Vec<_> =
             by_transaction(locks).map(|locks| self.end_transaction(locks, Tso::MAX)).collect();
         // A failure of one transaction must not hold up the others.
-        let ended: Vec<_> = stream::iter(ending).buffer_unordered(CONCURRENCY).collect().await;
+        let ended: Vec<_> = stream::iter(resolutions).buffer_unordered(CONCURRENCY).collect().await;
         ended.into_iter().collect()
     }
 
@@ -99,11 +99,14 @@ impl Client {
         let now = if force { Tso::MAX } else { Tso(self.placement().timestamp().await?.as_u64()) };
         let locks = self.locks_of(lock.start).await?;
         let mut resolved = ResolvedTransaction { committed: None, locks: locks.len() };
-        let named = locks.iter().find(|found| found.key == lock.key).ok_or_else(|| {
+        let requested_lock = locks.iter().find(|found| found.key == lock.key).ok_or_else(|| {
             Error::Refused { operation, reason: "the lock was released meanwhile".to_owned() }
         })?;
-        match self.outcome(&mut self.inner.transactional(operation), named, Tso::ZERO, now).await? {
-            TxnOutcome::Alive { .. } => return Err(blocked(named)),
+        match self
+            .outcome(&mut self.inner.transactional(operation), requested_lock, Tso::ZERO, now)
+            .await?
+        {
+            TxnOutcome::Alive { .. } => return Err(blocked(requested_lock)),
             TxnOutcome::Committed(at) => resolved.committed = Some(Timestamp::from_u64(at.0)),
             TxnOutcome::RolledBack => {}
         }

@@ -91,9 +91,9 @@ impl TxnShared {
                 match response.errors.pop() {
                     None => {
                         self.txn_start.lock().is_fixed = true;
-                        let was_alive = self
+                        let had_heartbeat_task = self
                             .with(|pending| std::mem::replace(&mut pending.held.is_alive, true));
-                        match was_alive {
+                        match had_heartbeat_task {
                             Ok(true) => {}
                             Ok(false) => self.keep_alive(start, at, primary),
                             // The transaction ended while the request was in flight.
@@ -112,8 +112,8 @@ impl TxnShared {
                     }
                     Some(error) => {
                         let error = refused("get_for_update", error);
-                        let is_late = matches!(error, TxnError::Conflict { .. });
-                        if !(is_late && is_first && self.advance_start().await?) {
+                        let is_conflict = matches!(error, TxnError::Conflict { .. });
+                        if !(is_conflict && is_first && self.advance_start().await?) {
                             return Err(into_rollback(error));
                         }
                         if attempt.maybe_applied {
@@ -131,11 +131,11 @@ impl TxnShared {
         let at = Instant::now();
         let start = Tso(self.client.placement().timestamp().await?.as_u64());
         let mut txn_start = self.txn_start.lock();
-        let moves = !txn_start.is_fixed;
-        if moves {
+        let can_advance = !txn_start.is_fixed;
+        if can_advance {
             *txn_start = TxnStart { start, at, is_fixed: false };
         }
-        Ok(moves)
+        Ok(can_advance)
     }
 
     /// Spawns a task that sends heartbeats to the primary lock until the transaction ends.

@@ -50,8 +50,8 @@ impl TxnSnapshot<'_> {
     ) -> BoxFuture<'a, TxnResult<(Vec<KvPair>, Option<Bytes>)>> {
         Box::pin(async move {
             let mut attempt = self.client.inner.transactional("scan");
-            let longest = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
-            let mut limit = u32::try_from(limit).unwrap_or(longest).clamp(1, longest);
+            let max_page = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
+            let mut limit = u32::try_from(limit).unwrap_or(max_page).clamp(1, max_page);
             loop {
                 let context = self.resolved_locks.context();
                 let make = |region_end: &Bytes| ScanRequest {

@@ -98,16 +98,16 @@ impl Client {
                     LockResolver::Writer => Tso::ZERO,
                 };
                 let outcome = self.outcome(attempt, &locks[0], reader, now).await?;
-                let passes = match caller {
+                let can_bypass = match caller {
                     LockResolver::Reader(at, resolved_locks) => {
                         resolved_locks.add(start, outcome, at)
                     }
                     LockResolver::Writer => false,
                 };
                 match outcome {
-                    TxnOutcome::Alive { .. } if passes => {}
+                    TxnOutcome::Alive { .. } if can_bypass => {}
                     TxnOutcome::Alive { .. } => waits_for = Some(locks[0].clone()),
-                    TxnOutcome::Committed(_) | TxnOutcome::RolledBack if passes => {
+                    TxnOutcome::Committed(_) | TxnOutcome::RolledBack if can_bypass => {
                         let (client, attempt) = (self.clone(), attempt.part());
                         let release = async move { client.release(&attempt, locks, outcome).await };
                         self.inner.stores.directory().runtime().spawn(release);
@@ -187,9 +187,10 @@ impl Client {
         let Some(outcome) = self.check_secondaries(attempt, primary).await? else {
             return Ok(None);
         };
-        let of = |key| LockInfo { key, lock_version: primary.lock_version, ..LockInfo::default() };
+        let lock_on =
+            |key| LockInfo { key, lock_version: primary.lock_version, ..LockInfo::default() };
         let keys = primary.secondaries.iter().chain([&primary.primary_lock]);
-        let all = keys.cloned().map(of).collect();
+        let all = keys.cloned().map(lock_on).collect();
         self.release(attempt, all, outcome).await;
         Ok(Some(outcome))
     }
@@ -199,7 +200,7 @@ impl Client {
         attempt: &RetryState,
         primary: &LockInfo,
     ) -> TxnResult<Option<TxnOutcome>> {
-        let shape = BatchSpec {
+        let spec = BatchSpec {
             key: |key: &Bytes| key,
             bytes: Bytes::len,
             max_items: WRITE_ITEMS,
@@ -215,7 +216,7 @@ impl Client {
         let mut keys = primary.secondaries.clone();
         keys.sort_unstable();
         let mut responses = Vec::new();
-        for part in self.inner.run_parts(attempt, keys, &shape).await {
+        for part in self.inner.run_parts(attempt, keys, &spec).await {
             let response = CheckSecondaryLocksRequest::reply(attempt, part.result?)?;
             if let Some(error) = response.error {
                 return Err(super::error::refused("check_secondary_locks", error));
@@ -238,13 +239,13 @@ impl Client {
             TxnOutcome::RolledBack | TxnOutcome::Alive { .. } => 0,
         };
         locks.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        let shape = BatchSpec {
+        let spec = BatchSpec {
             key: |lock: &LockInfo| &lock.key,
             bytes: |lock| lock.key.len(),
             max_items: WRITE_ITEMS,
             make: |locks: &[LockInfo], context| unlock(locks, commit_version, context),
         };
-        for part in self.inner.run_parts(attempt, locks, &shape).await {
+        for part in self.inner.run_parts(attempt, locks, &spec).await {
             if let Err(error) = part.result {
                 debug!(%error, "failed to release locks");
             }
@@ -258,7 +259,7 @@ impl Client {
         start: Tso,
         primary: &Bytes,
     ) -> TxnResult<TxnOutcome> {
-        let gone = LockInfo {
+        let abandoned_lock = LockInfo {
             primary_lock: primary.clone(),
             lock_version: start.0,
             key: primary.clone(),
@@ -267,7 +268,8 @@ impl Client {
         let within = self.inner.options.deadline.saturating_mul(super::DEADLINE_MULTIPLIER);
         let mut attempt = RetryState::new("commit", OperationKind::Transactional, within);
         loop {
-            let last = match self.outcome(&mut attempt, &gone, Tso::ZERO, Tso::MAX).await {
+            let last = match self.outcome(&mut attempt, &abandoned_lock, Tso::ZERO, Tso::MAX).await
+            {
                 Ok(TxnOutcome::RolledBack) => {
                     // A garbage-collected commit also looks rolled back. In that case, a read at
                     // the start timestamp fails.

@@ -111,11 +111,12 @@ impl Cursors {
 
     /// Inserts a cursor and merges it with neighbours at the same position.
     fn insert(&mut self, mut cursor: Cursor) {
-        let is_level = |other: &&Cursor| {
+        let has_same_position = |other: &&Cursor| {
             (&other.feed_start, other.revision) == (&cursor.feed_start, cursor.revision)
         };
-        let level: Vec<Cursor> = self.neighbours(&cursor).filter(is_level).cloned().collect();
-        for other in level {
+        let mergeable: Vec<Cursor> =
+            self.neighbours(&cursor).filter(has_same_position).cloned().collect();
+        for other in mergeable {
             self.all.remove(&other.start);
             self.idle.remove(&other.start);
             if other.start < cursor.start {

@@ -49,8 +49,8 @@ async fn client_finds_the_new_leader_soon_after_an_election() {
     assert!(!writer.is_finished());
     let elected = Instant::now();
     cluster.set_leader(1, Some(2));
-    let late = writer.await.unwrap().unwrap() - elected;
-    assert!(late < Duration::from_millis(100), "{late:?} after the election");
+    let delay = writer.await.unwrap().unwrap() - elected;
+    assert!(delay < Duration::from_millis(100), "{delay:?} after the election");
     assert_eq!(cluster.state().applied, 2, "rejected requests are not applied");
 }
 
@@ -118,8 +118,8 @@ async fn batch_is_repartitioned_after_a_split() {
     let cluster = MockCluster::new(&["m"]);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
-    for cut in ["c", "e", "g", "r"] {
-        cluster.state().split(cut);
+    for split_key in ["c", "e", "g", "r"] {
+        cluster.state().split(split_key);
     }
     let pairs: Vec<KvPair> =
         (b'a'..=b'z').map(|key| (Bytes::from(vec![key]), Bytes::from("2"))).collect();
@@ -176,8 +176,11 @@ async fn request_is_retried_during_a_merge() {
     // If the region stays frozen, the write fails at its deadline.
     let client = cluster.client_with(short_deadline(300)).await;
     cluster.inject(all.leader.store.0, (0..10_000).map(|_| merging()));
-    let late = client.put("a", "4").await.unwrap_err();
-    assert!(!late.is_undetermined() && late.to_string().contains("merged"), "{late}");
+    let timed_out = client.put("a", "4").await.unwrap_err();
+    assert!(
+        !timed_out.is_undetermined() && timed_out.to_string().contains("merged"),
+        "{timed_out}"
+    );
 }
 
 #[tokio::test]
@@ -284,8 +287,8 @@ async fn writes_fail_over_after_the_leader_is_killed() {
     assert!(!writer.is_finished());
     let elected = Instant::now();
     cluster.set_leader(1, Some(3));
-    let late = writer.await.unwrap() - elected;
-    assert!(late < Duration::from_millis(100), "{late:?} after the election");
+    let delay = writer.await.unwrap() - elected;
+    assert!(delay < Duration::from_millis(100), "{delay:?} after the election");
     let values = client.batch_get(vec![Bytes::from("k")]).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("1")));
     let value = client.get_with("k", ReadOptions::follower()).await.unwrap();

@@ -1,4 +1,4 @@
-// Sizes of messages do not matter here.
+// The mock servers pass large protobuf messages by value; their speed does not matter.
 #![allow(clippy::unwrap_used, clippy::large_enum_variant, clippy::result_large_err)]
 //! Tests of the client against real gRPC servers on loopback with scripted responses.
 

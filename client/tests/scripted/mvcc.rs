@@ -118,7 +118,7 @@ impl Mvcc {
         self.keys.iter().filter(|(_, key)| key.lock.is_some()).map(|(key, _)| key).collect()
     }
 
-    pub(crate) fn serve(&mut self, command: RequestCmd, fresh: u64) -> ResponseCmd {
+    pub(crate) fn serve(&mut self, command: RequestCmd, fresh_ts: u64) -> ResponseCmd {
         match command {
             RequestCmd::Get(m) => {
                 let context = m.context.unwrap();
@@ -145,7 +145,7 @@ impl Mvcc {
                 let pairs = found.take(m.limit as usize).collect();
                 ResponseCmd::Scan(Box::new(kv::ScanResponse { pairs, ..Default::default() }))
             }
-            RequestCmd::Prewrite(m) => ResponseCmd::Prewrite(self.prewrite(*m, fresh).into()),
+            RequestCmd::Prewrite(m) => ResponseCmd::Prewrite(self.prewrite(*m, fresh_ts).into()),
             RequestCmd::Commit(m) => ResponseCmd::Commit(self.commit(&m).into()),
             RequestCmd::BatchRollback(m) => {
                 for key in &m.keys {
@@ -218,7 +218,7 @@ impl Mvcc {
         }
     }
 
-    fn prewrite(&mut self, m: kv::PrewriteRequest, fresh: u64) -> kv::PrewriteResponse {
+    fn prewrite(&mut self, m: kv::PrewriteRequest, fresh_ts: u64) -> kv::PrewriteResponse {
         let checked = m.mutations.iter().map(|one| self.key(&one.key).check(one, &m));
         let checked: Vec<_> = checked.collect();
         let errors: Vec<_> = checked.iter().filter_map(|one| one.clone().err()).collect();
@@ -227,7 +227,8 @@ impl Mvcc {
         }
         let repeated = checked.iter().flatten().flatten().max().copied();
         let wants_fast_commit = m.try_one_pc || m.use_async_commit;
-        let at = if wants_fast_commit && !self.falls_back { repeated.unwrap_or(fresh) } else { 0 };
+        let at =
+            if wants_fast_commit && !self.falls_back { repeated.unwrap_or(fresh_ts) } else { 0 };
         for (one, _) in m.mutations.iter().zip(&checked).filter(|(_, done)| **done == Ok(None)) {
             let lock = LockInfo {
                 primary_lock: m.primary_lock.clone(),

@@ -114,11 +114,11 @@ impl Store {
             let epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
             return Err(errorpb::Error { epoch_not_match, ..Default::default() });
         }
-        let held = match mvcc::is_transactional(command) {
+        let region_range = match mvcc::is_transactional(command) {
             false => led.region.range.clone(),
             true => mvcc::round(led.region.clone()).unwrap().range,
         };
-        assert!(held.covers(&range), "{range} is not in {held}");
+        assert!(region_range.covers(&range), "{range} is not in {region_range}");
         if context.stale_read {
             *state.stale_reads.entry(self.id).or_default() += 1;
         }
@@ -303,8 +303,8 @@ fn apply(state: &mut State, command: RequestCmd) -> ResponseCmd {
         other => {
             state.applied += 1;
             state.timestamp += 1;
-            let fresh = state.now();
-            state.mvcc.serve(other, fresh)
+            let fresh_ts = state.now();
+            state.mvcc.serve(other, fresh_ts)
         }
     }
 }
@@ -316,7 +316,7 @@ macro_rules! unary {
         impl Tikv for Store {
             $(async fn $call(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 match self.unary(RequestCmd::$kind(request.into_inner().into()))? {
-                    // Some are boxed.
+                    // Some response variants are boxed; `Box::from` accepts both forms.
                     ResponseCmd::$kind(reply) => Ok(Response::new(*Box::<$response>::from(reply))),
                     other => panic!("unexpected response {other:?}"),
                 }

@@ -31,10 +31,10 @@ async fn read(client: &Client, key: &'static str) -> Option<Bytes> {
 
 async fn all(client: &Client) -> String {
     let pairs = client.begin().await.unwrap().scan("", "", 100).await.unwrap();
-    let word = |(key, value): &(Bytes, Bytes)| {
+    let format_pair = |(key, value): &(Bytes, Bytes)| {
         format!("{}={}", str::from_utf8(key).unwrap(), str::from_utf8(value).unwrap())
     };
-    pairs.iter().map(word).collect::<Vec<_>>().join(" ")
+    pairs.iter().map(format_pair).collect::<Vec<_>>().join(" ")
 }
 
 /// Waits until the background release of locks has finished.
@@ -170,13 +170,13 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
         "the transaction reads its own write"
     );
     // A transaction that has read nothing waits for the lock, then sees the new value.
-    let waits = async {
+    let waiter = async {
         let seen = second.get_for_update("a").await.unwrap();
         second.put("a", "3").unwrap();
         second.commit().await.unwrap();
         seen
     };
-    let (_, seen) = tokio::join!(first.commit(), waits);
+    let (_, seen) = tokio::join!(first.commit(), waiter);
     assert_eq!(seen.as_deref(), Some(&b"2"[..]));
     unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=3 h=2");
@@ -187,11 +187,11 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
     let error = late.get_for_update("a").await.unwrap_err();
     assert!(matches!(&error, TxnError::Conflict { .. }) && error.is_retryable(), "{error}");
     drop(late);
-    for ends in [Transaction::rollback, |_dropped| Ok(())] {
+    for end_txn in [Transaction::rollback, |_dropped| Ok(())] {
         let txn = client.begin().await.unwrap();
         txn.get_for_update("a").await.unwrap();
         txn.get_for_update("q").await.unwrap();
-        ends(txn).unwrap();
+        end_txn(txn).unwrap();
         unlocked(&cluster).await;
     }
     let txn = client.begin().await.unwrap();

@@ -148,11 +148,11 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         unknown.push(format!("only {reported} of {of} stores have reported to the new leader"));
     }
     minor.extend(status.stores.iter().filter_map(|store| store_problem(report, store)));
-    let mut lasting = Vec::new();
+    let mut tolerable = Vec::new();
     for condition in &status.conditions {
         let problems = match condition.kind.as_str() {
             KEYS_WITHOUT_REGION => &mut severe,
-            RULE_UNSATISFIABLE | STORE_SLOW => &mut lasting,
+            RULE_UNSATISFIABLE | STORE_SLOW => &mut tolerable,
             // Already reported through the store's state.
             STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
             _ => &mut minor,
@@ -169,8 +169,8 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
             minor.push(format!("{} is catching up", member.name));
         }
     }
-    let tolerable_problems = lasting.len();
-    minor.extend(lasting);
+    let tolerable_problems = tolerable.len();
+    minor.extend(tolerable);
     let level = match (severe.is_empty(), unknown.is_empty(), minor.is_empty()) {
         (false, _, _) => Level::Unavailable,
         (true, false, _) => Level::Unknown,

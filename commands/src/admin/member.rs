@@ -221,7 +221,7 @@ mod tests {
     use crate::output::Format;
 
     #[test]
-    fn a_lifecycle_is_a_row() {
+    fn each_member_lifecycle_is_formatted_as_a_row() {
         let member = MemberLifecycle {
             region_id: 7,
             peer_id: 19,

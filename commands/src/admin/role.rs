@@ -125,13 +125,14 @@ pub async fn role(command: RoleCommand) -> CliResult {
     if table.is_empty() {
         output::note("no grants: every client that can connect may do everything");
     }
-    let behind: Vec<String> = response.behind_store_ids.iter().map(|id| format!("s{id}")).collect();
-    if behind.is_empty() {
+    let unconfirmed: Vec<String> =
+        response.behind_store_ids.iter().map(|id| format!("s{id}")).collect();
+    if unconfirmed.is_empty() {
         return Ok(());
     }
     let message = format!(
         "changed, but not confirmed by {}: a store enforces the old roles until it reaches placement",
-        behind.join(", ")
+        unconfirmed.join(", ")
     );
     Err(CliFailure::new(Code::Degraded, message))
 }

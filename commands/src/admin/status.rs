@@ -43,20 +43,22 @@ pub async fn status(args: &StatusArgs) -> CliResult {
 fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
     let (status, builds) = (&report.status, builds(report));
     let (members, stores) = (members(&status.members), stores(&status.stores));
-    let kept = status.collection.as_ref().and_then(safe_point_line);
+    let gc_line = status.collection.as_ref().and_then(safe_point_line);
     let tls = transport::lines(&status.transports, crate::cert::now_ms());
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     match format {
         Format::Table => {
             let health = output::folded(&health.to_string());
-            let kept = kept.map(|message| output::folded(&message) + "\n").unwrap_or_default();
+            let gc_line =
+                gc_line.map(|message| output::folded(&message) + "\n").unwrap_or_default();
             let tls: String = tls.iter().map(|line| output::folded(line) + "\n").collect();
             let [members, stores] =
                 [members, stores].map(|it| with_builds(it, builds).render(format));
-            format!("{health}\n{tls}{kept}\n{members}\n{stores}\n{program}\n")
+            format!("{health}\n{tls}{gc_line}\n{members}\n{stores}\n{program}\n")
         }
         Format::Plain => {
-            let kept = kept.map(|message| format!("collection\t{message}\n")).unwrap_or_default();
+            let gc_line =
+                gc_line.map(|message| format!("collection\t{message}\n")).unwrap_or_default();
             let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
             let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
             // Builds get separate lines, so that the fields of the other lines stay stable.
@@ -64,7 +66,7 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
                 format!("build\t{}\t{}\t{}\n", it.process, it.version, it.commit)
             };
             let builds: String = builds.iter().map(line).collect();
-            format!("health\t{health}\n{tls}{kept}program\t{program}\n{members}{stores}{builds}")
+            format!("health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}")
         }
         Format::Json => format!("{}\n", document(report, health)),
     }

@@ -31,9 +31,9 @@ pub(super) fn lines(all: &[TransportStatus], now_ms: u64) -> Vec<String> {
             exposed.join(", ")
         ));
     }
-    for stuck in all.iter().filter(|it| !it.reload_error.is_empty()) {
-        let why = stuck.reload_error.replace(char::is_control, " ");
-        lines.push(format!("warning: {} keeps its old certificates: {why}", stuck.process));
+    for failed_reload in all.iter().filter(|it| !it.reload_error.is_empty()) {
+        let why = failed_reload.reload_error.replace(char::is_control, " ");
+        lines.push(format!("warning: {} keeps its old certificates: {why}", failed_reload.process));
     }
     lines
 }

@@ -111,9 +111,9 @@ impl CertificateDir<'_> {
     /// Returns the certificate and key of the authority that signs new certificates.
     pub(super) fn authority(self) -> CliResult<(CertificateDer<'static>, KeyPair)> {
         let path = self.key(AUTHORITY);
-        let wrong = |message| CliFailure::error(format!("{} {message}", path.display()));
+        let key_error = |message| CliFailure::error(format!("{} {message}", path.display()));
         if !path.exists() {
-            return Err(wrong(
+            return Err(key_error(
                 "does not exist; run `quorate cert ca`, or pass its directory with --dir",
             ));
         }
@@ -122,9 +122,9 @@ impl CertificateDir<'_> {
         match all.find(|(_, info)| info.public_key == key.public_key_raw()) {
             Some((der, info)) if info.expires_ms > now_ms() => Ok((der, key)),
             Some(_) => {
-                Err(wrong("belongs to an expired authority; run `quorate cert ca --rotate`"))
+                Err(key_error("belongs to an expired authority; run `quorate cert ca --rotate`"))
             }
-            None => Err(wrong("belongs to no authority in ca.crt; restore the two together")),
+            None => Err(key_error("belongs to no authority in ca.crt; restore the two together")),
         }
     }
 
@@ -150,19 +150,19 @@ impl CertificateDir<'_> {
     }
 
     fn write(self, path: &Path, text: &str, mode: u32) -> CliResult {
-        let fresh = self.0.join(format!(".new-{:016x}", rand::random::<u64>()));
+        let temp_path = self.0.join(format!(".new-{:016x}", rand::random::<u64>()));
         let write = || {
             fs::create_dir_all(self.0)?;
             let mut file =
-                OpenOptions::new().write(true).create_new(true).mode(mode).open(&fresh)?;
+                OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            fs::rename(&fresh, path)?;
+            fs::rename(&temp_path, path)?;
             File::open(self.0)?.sync_all()
         };
         write().map_err(|error| {
             // There may be nothing to remove.
-            let _ = fs::remove_file(&fresh);
+            let _ = fs::remove_file(&temp_path);
             CliFailure::error(format!("cannot write {}: {error}", path.display()))
         })
     }

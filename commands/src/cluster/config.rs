@@ -52,8 +52,8 @@ pub(super) fn save_copy<S: RoleSettings>(dir: &Path, from: Option<&Path>) -> Cli
     if fs::read_to_string(&path).is_ok_and(|before| before == text) {
         return Ok(false);
     }
-    let fresh = dir.join(format!("{}.toml.new", S::ROLE));
-    fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path)).map_err(|error| {
+    let temp_path = dir.join(format!("{}.toml.new", S::ROLE));
+    fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path)).map_err(|error| {
         CliFailure::error(format!("cannot write {}: {error}; check the disk", path.display()))
     })?;
     Ok(true)

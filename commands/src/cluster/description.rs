@@ -222,12 +222,12 @@ impl ClusterDescription {
         let text = toml::to_string(self).map_err(|error| {
             CliFailure::error(format!("cannot serialize the cluster description: {error}"))
         })?;
-        let fresh = dir.join(format!("{FILE}.new"));
+        let temp_path = dir.join(format!("{FILE}.new"));
         let write = || {
-            let mut file = fs::File::create(&fresh)?;
+            let mut file = fs::File::create(&temp_path)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            fs::rename(&fresh, &path)?;
+            fs::rename(&temp_path, &path)?;
             fs::File::open(dir)?.sync_all()
         };
         write().map_err(|error: std::io::Error| {

@@ -63,12 +63,12 @@ pub fn down(args: &DownArgs) -> CliResult {
     if cluster.ephemeral {
         discard(&dir, &cluster)?;
     }
-    let kept = if cluster.ephemeral { "data discarded" } else { "data kept" };
+    let data_note = if cluster.ephemeral { "data discarded" } else { "data kept" };
     let message = if stopped == 0 {
-        format!("not running; {kept} ({})\n", dir.display())
+        format!("not running; {data_note} ({})\n", dir.display())
     } else {
         let took = started_at.elapsed().as_secs_f64();
-        format!("stopped {stopped} processes in {took:.1} s; {kept} ({})\n", dir.display())
+        format!("stopped {stopped} processes in {took:.1} s; {data_note} ({})\n", dir.display())
     };
     output::emit(&message)
 }

@@ -96,7 +96,7 @@ impl LocalCluster {
     /// # Errors
     /// A port is in use, a process exits, or a store does not join in time.
     pub async fn start_missing(&mut self, deadline: Instant) -> CliResult {
-        let fresh = self.cluster.members.iter().all(|member| member.process.is_none());
+        let is_new_cluster = self.cluster.members.iter().all(|member| member.process.is_none());
         let missing = |local: &Self, role| -> Vec<ProcessDescription> {
             let members = local.cluster.of(role);
             members.filter(|member| member.running().is_none()).cloned().collect()
@@ -114,12 +114,12 @@ impl LocalCluster {
             return Ok(());
         }
         self.wait_ready(|member| member.role == ProcessRole::Placement, deadline).await?;
-        if !fresh {
+        if !is_new_cluster {
             self.forget_removed(deadline).await?;
         }
         for member in missing(self, ProcessRole::Store) {
             self.start(&member.name())?;
-            if fresh {
+            if is_new_cluster {
                 self.wait_joined(usize::from(member.number), deadline).await?;
             }
         }
@@ -133,23 +133,23 @@ impl LocalCluster {
     /// Placement does not respond, or the directory cannot be written.
     pub async fn forget_removed(&mut self, deadline: Instant) -> CliResult {
         let status = self.status(deadline).await?;
-        let has = |member: &ProcessDescription, left: bool| {
+        let is_listed = |member: &ProcessDescription, left: bool| {
             status.stores.iter().any(|entry| {
-                let is_there =
+                let has_address =
                     entry.store.as_ref().is_some_and(|store| store.address == member.address);
-                is_there && (entry.state == store_state::LEFT) == left
+                has_address && (entry.state == store_state::LEFT) == left
             })
         };
         let has_left = |member: &&ProcessDescription| match member.role {
-            ProcessRole::Store => has(member, true) && !has(member, false),
+            ProcessRole::Store => is_listed(member, true) && !is_listed(member, false),
             ProcessRole::Placement => {
                 let mut members = status.members.iter();
                 members.len() > 0 && members.all(|one| one.address != member.address)
             }
         };
-        let gone: Vec<ProcessDescription> =
+        let removed: Vec<ProcessDescription> =
             self.cluster.members.iter().filter(has_left).cloned().collect();
-        for member in &gone {
+        for member in &removed {
             shutdown::stop(&[member], false)?;
             output::note(&format!(
                 "{} has left the cluster and is not started any more; {} can be removed",
@@ -157,8 +157,8 @@ impl LocalCluster {
                 ClusterDescription::data_dir_of(&self.dir, member).display()
             ));
         }
-        self.cluster.members.retain(|member| !gone.contains(member));
-        if gone.is_empty() { Ok(()) } else { self.cluster.save(&self.dir) }
+        self.cluster.members.retain(|member| !removed.contains(member));
+        if removed.is_empty() { Ok(()) } else { self.cluster.save(&self.dir) }
     }
 
     /// Starts one member and records its process.

@@ -82,7 +82,7 @@ mod tests {
 
     impl Drop for Process {
         fn drop(&mut self) {
-            // It may have ended by itself.
+            // The child may have exited already.
             let _ = self.0.kill();
             let _ = self.0.wait();
         }

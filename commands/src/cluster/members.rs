@@ -28,7 +28,7 @@ pub(super) fn save(dir: &Path, cluster: &ClusterDescription, placement: &Placeme
     if named.is_empty() || others == load(dir) {
         return;
     }
-    let (path, fresh) = (dir.join(FILE), dir.join(format!("{FILE}.new")));
+    let (path, temp_path) = (dir.join(FILE), dir.join(format!("{FILE}.new")));
     let lines: String = others.iter().map(|one| format!("{one}\n")).collect();
-    let _ = fs::write(&fresh, lines).and_then(|()| fs::rename(&fresh, &path));
+    let _ = fs::write(&temp_path, lines).and_then(|()| fs::rename(&temp_path, &path));
 }

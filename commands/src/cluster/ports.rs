@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_beyond_the_last_are_refused() {
+    fn ports_above_65535_are_refused() {
         assert_eq!(fixed(65_530, 3), Err(None));
         assert!(choose(65_530, 3).is_none());
     }

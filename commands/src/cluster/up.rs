@@ -119,11 +119,13 @@ pub async fn up(args: UpArgs) -> CliResult {
     let status = match started {
         Ok(status) => status,
         Err(mut failure) => {
-            let runs = local.cluster().members.iter().filter(|one| one.running().is_some()).count();
-            if runs > 0 {
-                let runs = output::plural(runs as u64, "process").replace("processs", "processes");
+            let still_running =
+                local.cluster().members.iter().filter(|one| one.running().is_some()).count();
+            if still_running > 0 {
+                let still_running = output::plural(still_running as u64, "process")
+                    .replace("processs", "processes");
                 failure.message.push_str(&format!(
-                    "; {runs} of this cluster left running: try again, or stop them with `quorate \
+                    "; {still_running} of this cluster left running: try again, or stop them with `quorate \
                      down`"
                 ));
             }
@@ -318,7 +320,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
         };
         format!("✔ {name:<16} {what:<25} {}\n", addresses.join(" "))
     };
-    let kept = if cluster.ephemeral {
+    let retention = if cluster.ephemeral {
         "discarded by `quorate down`"
     } else {
         "kept; --ephemeral discards"
@@ -329,7 +331,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
     let console =
         console.map(|member| format!("Console {scheme}://{}/console/\n", member.status_address));
     format!(
-        "{}{}{}Data    {data} ({kept})\nTry     {program} kv put hello world      Stop  {program} down\n",
+        "{}{}{}Data    {data} ({retention})\nTry     {program} kv put hello world      Stop  {program} down\n",
         line(ProcessRole::Placement, &leader),
         line(ProcessRole::Store, &regions),
         console.unwrap_or_default() + &super::tls::summary(cluster, data),

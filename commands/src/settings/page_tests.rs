@@ -30,14 +30,14 @@ fn shown(key: &str, text: &str) -> String {
 fn of_cluster() -> String {
     let mut table = "| Name | Default | Takes | Meaning |\n|---|---|---|---|\n".to_owned();
     for known in DEFINITIONS {
-        let takes = match known.kind {
+        let allowed_values = match known.kind {
             SettingKind::Odd => "1, 3, 5 or 7".to_owned(),
             SettingKind::Number(_, max) => format!("{} to {max}", known.minimum),
             SettingKind::Switch => "`on` or `off`".to_owned(),
             SettingKind::Text(max) => format!("a text of up to {max} bytes"),
         };
         let (name, default) = (format!("`{}`", known.name), shown(known.name, known.default));
-        table += &tables::row([name.as_str(), &default, &takes, known.help]);
+        table += &tables::row([name.as_str(), &default, &allowed_values, known.help]);
     }
     table
 }
@@ -93,6 +93,6 @@ fn settings_page_lists_every_setting() {
         ("placement ranges", of_ranges::<PlacementConfig>()),
     ];
     let command = "cargo test -p quorate-commands settings_page_lists";
-    let held = tables::hold(&Workspace::open().unwrap(), "docs/settings.md", &tables, command);
-    held.unwrap_or_else(|wrong| panic!("{wrong}"));
+    let checked = tables::hold(&Workspace::open().unwrap(), "docs/settings.md", &tables, command);
+    checked.unwrap_or_else(|wrong| panic!("{wrong}"));
 }

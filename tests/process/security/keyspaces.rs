@@ -25,8 +25,8 @@ impl SmallCluster {
         let (home, certs) = (dir.path(), dir.path().join("certs"));
         make_certificates(home);
         quorate(home, "cert client app").with_code(0);
-        let alone = ["--initial-stores=1", "--replicas=1"].map(str::to_owned);
-        let mut member = TestProcess::new(home, "placement", 1, alone.into());
+        let single_store_flags = ["--initial-stores=1", "--replicas=1"].map(str::to_owned);
+        let mut member = TestProcess::new(home, "placement", 1, single_store_flags.into());
         let flags = vec![format!("--placement={}", member.address)];
         let mut store = TestProcess::new(home, "store", 1, flags);
         for node in [&mut member, &mut store] {
@@ -148,7 +148,7 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     let shop = cluster.open("shop").await.unwrap();
     shop.put("z", "rice").await;
     assert_eq!(shop.values().await, ["tea", "rice", "tea", "rice"]);
-    // The client ends keyspace 255 just after the end of the granted prefix.
+    // For keyspace 255, the client sends an end key just past the end of the granted prefix.
     shop.txn.unsafe_destroy_range(..).await.unwrap();
     assert_eq!(shop.values().await, ["tea", "rice"]);
     shop.put_txn("a", "tea").await.unwrap();

@@ -11,8 +11,8 @@ fn a_placement_that_is_rebuilt_from_the_stores_has_their_roles() {
     let home = dir.path();
     make_certificates(home);
     quorate(home, "cert client shop").with_code(0);
-    let alone = ["--initial-stores=1", "--replicas=1"].map(str::to_owned);
-    let mut member = TestProcess::new(home, "placement", 1, alone.into());
+    let single_store_flags = ["--initial-stores=1", "--replicas=1"].map(str::to_owned);
+    let mut member = TestProcess::new(home, "placement", 1, single_store_flags.into());
     let address = member.address.clone();
     let mut store = TestProcess::new(home, "store", 1, vec![format!("--placement={address}")]);
     for node in [&mut member, &mut store] {

@@ -15,7 +15,7 @@ use super::*;
 
 #[track_caller]
 fn assert_lacks_role<T, E: Debug>(result: Result<T, E>, role: &str) {
-    let error = format!("{:?}", result.err().expect("it is refused"));
+    let error = format!("{:?}", result.err().expect("the request is refused"));
     assert!(error.contains(&format!("lacks the role {role}")), "{error}");
     assert!(!error.contains("Timeout"), "the request was retried: {error}");
 }
@@ -27,8 +27,9 @@ async fn clients_can_do_only_what_is_granted() {
     let (home, certs) = (dir.path(), &dir.path().join("certs"));
     make_certificates(home);
     quorate(home, "cert client shop").with_code(0);
-    let alone = ["--initial-stores=1", "--replicas=1", "--tls-client-auth=optional"];
-    let mut member = TestProcess::new(home, "placement", 1, alone.map(str::to_owned).into());
+    let single_store_flags = ["--initial-stores=1", "--replicas=1", "--tls-client-auth=optional"];
+    let mut member =
+        TestProcess::new(home, "placement", 1, single_store_flags.map(str::to_owned).into());
     let members = [member.address.clone()];
     let mut store = TestProcess::new(home, "store", 1, vec![format!("--placement={}", members[0])]);
     let anonymous = Dialer::tls(TlsFiles::new(certs.join("ca.crt"))).unwrap();
@@ -109,8 +110,10 @@ async fn clients_can_do_only_what_is_granted() {
     await_put_result(&shop, false).await;
     run("admin", "role clear --yes");
     await_put_result(&shop, true).await;
-    for act in ["asked to revoke shop=write:shop/", "failed to revoke admin=admin"] {
-        await_text(&format!("\"admin\" at 127.0.0.1 {act}"), || run("admin", "events").stdout);
+    for audit_text in ["asked to revoke shop=write:shop/", "failed to revoke admin=admin"] {
+        await_text(&format!("\"admin\" at 127.0.0.1 {audit_text}"), || {
+            run("admin", "events").stdout
+        });
     }
 }
 
@@ -186,7 +189,7 @@ async fn tikv_client_is_confined_to_its_prefix(certs: &Path, members: &[String])
     );
 }
 
-/// The Java client never names the end of a scan.
+/// The Java client sends scans without an end key.
 async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop: &Dialer) {
     use quorate_wire::kvrpcpb as wire;
 

@@ -129,7 +129,7 @@ impl KillScenario {
 
     /// Waits for a step. Returns `None` if the region is already past it.
     pub(super) async fn await_step(&self, change: Change, step: Step) -> Option<ChangeProgress> {
-        eventually(&format!("{} comes to {step:?}", change.region), CHANGE_TIMEOUT, || async {
+        eventually(&format!("{} reaches {step:?}", change.region), CHANGE_TIMEOUT, || async {
             let current = ChangeProgress::at(&self.placement, change.region).await?;
             match (current.is_at(step, change.wanted), current.is_past(step, change.wanted)) {
                 (true, _) => Ok(Some(current)),

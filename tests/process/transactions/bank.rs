@@ -108,9 +108,9 @@ async fn transfer(
         let (low, high) = (from.min(to), from.max(to));
         let (first, second) =
             (balance(&mut txn, mode, low).await?, balance(&mut txn, mode, high).await?);
-        let up = if low == to { 1 } else { -1 };
-        txn.put(account(low), (first + up).to_string()).await?;
-        txn.put(account(high), (second - up).to_string()).await
+        let delta = if low == to { 1 } else { -1 };
+        txn.put(account(low), (first + delta).to_string()).await?;
+        txn.put(account(high), (second - delta).to_string()).await
     }
     .await;
     match moved {
@@ -151,9 +151,9 @@ async fn sum(client: &TransactionClient) -> Result<(), Error> {
     let expected = (ACCOUNTS as usize, INITIAL_BALANCE * i64::from(ACCOUNTS));
     let at = txn.start_timestamp();
     assert_eq!((values.len(), values.iter().sum()), expected, "at {at:?}: {values:?}");
-    let some = txn.batch_get((0..ACCOUNTS).map(account)).await?;
-    let again: i64 = some.map(|row| number(Some(row.value().clone()))).sum();
-    assert_eq!(again, expected.1, "at {at:?}, by keys");
+    let batch_rows = txn.batch_get((0..ACCOUNTS).map(account)).await?;
+    let batch_sum: i64 = batch_rows.map(|row| number(Some(row.value().clone()))).sum();
+    assert_eq!(batch_sum, expected.1, "at {at:?}, by keys");
     Ok(())
 }
 
@@ -198,7 +198,7 @@ async fn bank_total_is_constant_across_kills_and_splits() {
         ended.unwrap();
     }
     println!("{:?} transfers and sums; {:#?}", stats.progress(), stats.errors.lock());
-    eventually("the last sum", TIMEOUT, || async {
+    eventually("the final audit", TIMEOUT, || async {
         sum(&client).await.map_err(|error| error.to_string())
     })
     .await;

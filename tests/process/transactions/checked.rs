@@ -40,10 +40,10 @@ impl Load {
             let (name, started_at) = (format!("t{seed}.{}", history.len()), self.now());
             let Ok(txn) = self.client.begin().await else { continue };
             let mut steps = Vec::new();
-            let worked = work(&txn, &name, &mut rng, &mut steps).await;
+            let work_result = work(&txn, &name, &mut rng, &mut steps).await;
             let start_ts = txn.start().as_u64();
             let outcome = match async {
-                worked?;
+                work_result?;
                 txn.commit().await
             }
             .await
@@ -141,7 +141,7 @@ async fn histories_satisfy_snapshot_isolation() {
     for one in clients {
         history.extend(one.await.unwrap());
     }
-    eventually("the end of all locks", RECOVERY_TIMEOUT, || async {
+    eventually("all locks are resolved", RECOVERY_TIMEOUT, || async {
         // A scan resolves the locks that it hits.
         let _ = client.begin().await.unwrap().scan("", "", 100).await;
         let mut locks = client.txn_locks("", "", 100).await.unwrap();

@@ -113,14 +113,14 @@ async fn locks_of_crashed_clients_are_resolved() {
         ("async", "after"),
         ("locked", "before"),
     ] {
-        let what = format!("reads of what a client left: {crash_point}");
+        let what = format!("reads of a crashed client's keys: {crash_point}");
         let found = eventually(&what, TIMEOUT, || async {
             read(&client, crash_point).await.map_err(|error| error.to_string())
         });
         assert_eq!(found.await, [value; 3], "{crash_point}");
     }
     for crash_point in CRASH_POINTS {
-        let what = format!("writes of what a client left: {crash_point}");
+        let what = format!("writes to a crashed client's keys: {crash_point}");
         eventually(&what, TIMEOUT, || async {
             write(&client, crash_point).await.map_err(|error| error.to_string())
         })

@@ -33,7 +33,7 @@ async fn the_largest_pair_and_many_keys_are_committed_and_destroyed() {
     let now = tikv.current_timestamp().await.unwrap();
     let mut snapshot = tikv.snapshot(now.clone(), options.clone());
     let rows = snapshot.scan("m".to_owned().."n".to_owned(), u32::MAX).await.unwrap();
-    assert_eq!(rows.count(), 20_000, "applications name any limit");
+    assert_eq!(rows.count(), 20_000, "a scan accepts any limit");
     let later = Timestamp { physical: now.physical + 3_600_000, ..now };
     let refused = tikv.snapshot(later, options).get(account(1)).await.unwrap_err();
     assert!(format!("{refused:?}").contains("lies in the future"), "{refused:?}");
@@ -90,11 +90,11 @@ async fn deadlock_aborts_one_transaction() {
     let (one, other) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     one.get_for_update(account(0)).await.unwrap();
     other.get_for_update(account(9)).await.unwrap();
-    let wants = |txn: quorate_client::Transaction, number| async move {
+    let lock_account = |txn: quorate_client::Transaction, number| async move {
         txn.get_for_update(account(number)).await?;
         txn.commit().await
     };
-    match tokio::join!(wants(one, 9), wants(other, 0)) {
+    match tokio::join!(lock_account(one, 9), lock_account(other, 0)) {
         (Ok(_), Err(TxnError::Deadlock { .. })) | (Err(TxnError::Deadlock { .. }), Ok(_)) => {}
         ends => panic!("{ends:?}"),
     }

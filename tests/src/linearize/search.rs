@@ -122,7 +122,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             Some(_) => CandidatePass::Known,
         };
         let mut latest = HashMap::new();
-        let twin = |(id, &i): (usize, &usize)| match &ops[i].output {
+        let equal_predecessor = |(id, &i): (usize, &usize)| match &ops[i].output {
             None => latest.insert(&ops[i].input, OpId(id)),
             Some(_) => None,
         };
@@ -130,7 +130,12 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             model,
             ops,
             passes: timeline.indices().iter().map(pass).collect(),
-            equal_predecessors: timeline.indices().iter().enumerate().map(twin).collect(),
+            equal_predecessors: timeline
+                .indices()
+                .iter()
+                .enumerate()
+                .map(equal_predecessor)
+                .collect(),
             placed: Placed::new(timeline.completed(), ops.len()),
             seen: SeenNodes::default(),
             stack: Vec::new(),
@@ -151,9 +156,9 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             (TimelineEvent::Call(id), pass) => {
                 let node = self.cursor;
                 self.cursor = self.timeline.after(node);
-                let twin_first =
-                    self.equal_predecessors[id.0].is_some_and(|twin| !self.placed.contains(twin));
-                if self.passes[id.0] != pass || twin_first {
+                let awaits_predecessor = self.equal_predecessors[id.0]
+                    .is_some_and(|earlier| !self.placed.contains(earlier));
+                if self.passes[id.0] != pass || awaits_predecessor {
                     return SearchProgress::Continue;
                 }
                 if self.steps >= budget {

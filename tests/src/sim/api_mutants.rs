@@ -140,7 +140,7 @@ pub(super) fn command(data: Bytes, cx: &SimContext) -> Bytes {
     let mut changed = BytesMut::new();
     for mut command in Commands::new(data).flatten() {
         change(&mut command, cx);
-        command.encode_length_delimited(&mut changed).expect("a buffer grows");
+        command.encode_length_delimited(&mut changed).expect("the buffer grows as needed");
     }
     changed.freeze()
 }
@@ -154,8 +154,9 @@ fn change(command: &mut Command, cx: &SimContext) {
     }
     if cx.has_mutant(Mutant::CommitWithoutStartTs) {
         // Skip records with a long value, which is looked up by the start timestamp.
-        let signed = |write: &&mut Write| is_in(write, Cf::Write) && !write.value.starts_with(b"V");
-        for write in command.writes.iter_mut().filter(signed) {
+        let can_drop_start_ts =
+            |write: &&mut Write| is_in(write, Cf::Write) && !write.value.starts_with(b"V");
+        for write in command.writes.iter_mut().filter(can_drop_start_ts) {
             let mut value = write.value.to_vec();
             value.iter_mut().skip(1).take(8).for_each(|byte| *byte = 0);
             write.value = value.into();
@@ -166,12 +167,12 @@ fn change(command: &mut Command, cx: &SimContext) {
         // its position: it is the only record of a key that is removed after older versions.
         let all = std::mem::take(&mut command.writes);
         let is_collected = |write: &Write| is_in(write, Cf::Write) && write.delete;
-        let stays = |at: usize| {
+        let escapes_gc = |at: usize| {
             is_collected(&all[at])
                 && all.get(at + 1).is_some_and(|next| is_collected(next) && next.key < all[at].key)
         };
         command.writes =
-            (0..all.len()).filter(|at| !stays(*at)).map(|at| all[at].clone()).collect();
+            (0..all.len()).filter(|at| !escapes_gc(*at)).map(|at| all[at].clone()).collect();
     }
     if cx.has_mutant(Mutant::AppliedInAnyTerm) {
         command.term = 0;

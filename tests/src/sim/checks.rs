@@ -41,7 +41,7 @@ pub(crate) struct Checks {
     /// Replicas that were destroyed.
     destroyed: BTreeSet<(RegionId, PeerId)>,
     /// Regions that were merged away, each with its final epoch version.
-    gone: BTreeMap<RegionId, u64>,
+    merged_away: BTreeMap<RegionId, u64>,
     /// The newest descriptor of each region that any replica has applied.
     newest: BTreeMap<RegionId, Arc<Region>>,
     /// The contents of snapshots, by snapshot id.
@@ -148,12 +148,12 @@ impl Checks {
             }
             before = Some(index.0);
             self.applied += 1;
-            let mine = (entry.term, fnv(&[&entry.data]));
-            let known = *self.entries.entry((group, index.0)).or_insert(mine);
-            if known != mine {
+            let observed = (entry.term, fnv(&[&entry.data]));
+            let known = *self.entries.entry((group, index.0)).or_insert(observed);
+            if known != observed {
                 self.fail(|| {
                     format!(
-                        "{node} applied a different entry of {group} at {index}: {mine:?}, not {known:?}"
+                        "{node} applied a different entry of {group} at {index}: {observed:?}, not {known:?}"
                     )
                 });
             }
@@ -165,10 +165,10 @@ impl Checks {
         let all = (group, NodeId(0))..=(group, NodeId(u64::MAX));
         let ahead = self.applied_index.range(all).max_by_key(|(_, applied_index)| **applied_index);
         let Some((&(_, other), &ahead)) = ahead else { return };
-        let here = self.applied_index.get(&(group, node)).copied().unwrap_or_default();
-        if here < ahead {
+        let reader_applied = self.applied_index.get(&(group, node)).copied().unwrap_or_default();
+        if reader_applied < ahead {
             self.fail(|| {
-                format!("{node} reads {group} at {here}, and {other} has applied {ahead}")
+                format!("{node} reads {group} at {reader_applied}, and {other} has applied {ahead}")
             });
         }
     }
@@ -204,8 +204,8 @@ impl Checks {
                 self.fail(|| format!("{node} has two regions at {start:?}"));
             }
             end = (!region.range.end.is_empty()).then(|| region.range.end.clone());
-            let ended = self.gone.get(&region.id).copied();
-            if ended.is_some_and(|version| region.epoch.version >= version)
+            let final_version = self.merged_away.get(&region.id).copied();
+            if final_version.is_some_and(|version| region.epoch.version >= version)
                 && matches!(&*state, ReplicaState::Serving(_))
             {
                 self.fail(|| format!("{} was merged, and serves on {node}", region.id));
@@ -258,9 +258,9 @@ impl Checks {
     }
 
     /// Records that a region was merged into its neighbour.
-    pub(crate) fn gone(&mut self, region: &Arc<Region>) {
+    pub(crate) fn record_merge(&mut self, region: &Arc<Region>) {
         self.newest.remove(&region.id);
-        if self.gone.insert(region.id, region.epoch.version).is_none() {
+        if self.merged_away.insert(region.id, region.epoch.version).is_none() {
             self.merges += 1;
             self.merged(region);
         }
@@ -268,7 +268,7 @@ impl Checks {
 
     /// Returns whether any replica has applied the merge of this region into a neighbour.
     pub(crate) fn is_merged_away(&self, region: RegionId) -> bool {
-        self.gone.contains_key(&region)
+        self.merged_away.contains_key(&region)
     }
 
     /// Records a destroyed replica and checks that it was no longer a member.
@@ -283,20 +283,22 @@ impl Checks {
 
     fn region(&mut self, node: NodeId, region: &Arc<Region>) {
         let (id, epoch) = (region.id, region.epoch);
-        let mine = (region.range.clone(), region.peers.clone());
+        let observed = (region.range.clone(), region.peers.clone());
         let key = (id, epoch.version, epoch.conf_ver);
         match self.regions.get(&key) {
-            Some(known) if *known == mine => return,
+            Some(known) if *known == observed => return,
             Some(known) => {
                 let known = known.clone();
-                self.fail(|| format!("{node} has {id} at {epoch:?} as {mine:?}, not {known:?}"));
+                self.fail(|| {
+                    format!("{node} has {id} at {epoch:?} as {observed:?}, not {known:?}")
+                });
             }
             None => {
-                self.regions.insert(key, mine);
+                self.regions.insert(key, observed);
                 self.configuration(region);
             }
         }
-        if self.gone.contains_key(&id) {
+        if self.merged_away.contains_key(&id) {
             // This store has not applied the merge yet.
             return;
         }
@@ -306,8 +308,8 @@ impl Checks {
             return;
         };
         if newest.epoch.is_stale_against(epoch) {
-            let gone = newest.peers.iter().filter(|peer| region.peer(peer.id).is_none());
-            self.removed.extend(gone.map(|peer| ((id, peer.id), epoch.conf_ver)));
+            let removed_peers = newest.peers.iter().filter(|peer| region.peer(peer.id).is_none());
+            self.removed.extend(removed_peers.map(|peer| ((id, peer.id), epoch.conf_ver)));
             self.newest.insert(id, Arc::clone(region));
         }
     }

@@ -219,9 +219,9 @@ impl SimClient {
         let random =
             region.peers[cx.random_index(StreamId::Client(self.number), region.peers.len())];
         let reads_follower = current.follower && !current.operation.is_write();
-        let here = self.pinned_to.and_then(|store| region.peer_on(store).copied());
-        let peer = match here.or(route.leader) {
-            Some(here) if self.pinned_to.is_some() => here,
+        let pinned_peer = self.pinned_to.and_then(|store| region.peer_on(store).copied());
+        let peer = match pinned_peer.or(route.leader) {
+            Some(pinned_peer) if self.pinned_to.is_some() => pinned_peer,
             Some(leader) if !reads_follower && !std::mem::take(&mut current.ignores_leader) => {
                 leader
             }

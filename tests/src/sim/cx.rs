@@ -272,9 +272,12 @@ impl SimContext {
     /// Breaks a snapshot stream. Each of `ends` detects that after its own random delay.
     pub(crate) fn break_stream(&mut self, call: SnapshotCall, ends: &[NodeId]) {
         for &node in ends {
-            let own = StreamId::Transfers(node);
-            let soon = self.random_bool(own, 0.5);
-            let after = self.random_in(own, (0, if soon { 50 * MS } else { KEEPALIVE_TIMEOUT }));
+            let transfer_stream = StreamId::Transfers(node);
+            let detects_quickly = self.random_bool(transfer_stream, 0.5);
+            let after = self.random_in(
+                transfer_stream,
+                (0, if detects_quickly { 50 * MS } else { KEEPALIVE_TIMEOUT }),
+            );
             self.after(after, SimEvent::StreamBroken { node, call });
         }
     }
@@ -282,13 +285,13 @@ impl SimContext {
     fn transmit(&mut self, packet: Packet, may_repeat: bool) -> SendResult {
         let now = self.now();
         let rng = self.streams.of(packet.stream_id());
-        let fate = self.net.send(packet.link(), now, &self.settings, rng);
-        let broken = fate.broken;
-        if fate.held {
+        let delivery = self.net.send(packet.link(), now, &self.settings, rng);
+        let broken = delivery.broken;
+        if delivery.held {
             let lost = !self.net.hold(packet);
             return SendResult { broken, lost };
         }
-        let mut arrivals = fate.arrivals.into_iter();
+        let mut arrivals = delivery.arrivals.into_iter();
         let Some(first) = arrivals.next() else { return SendResult { broken, lost: true } };
         if may_repeat && let Some(again) = arrivals.next() {
             self.at(again, SimEvent::Packet(Box::new(packet.clone())));

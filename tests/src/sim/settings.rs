@@ -201,59 +201,61 @@ pub(crate) struct FaultWeights {
 
 impl SimSettings {
     pub(crate) fn draw(seed: u64) -> Self {
-        let of = |name: &str| stream(seed, name);
-        let tick_ms = pick(&mut of("tick"), &[50, 100, 100]);
+        let rng_for = |name: &str| stream(seed, name);
+        let tick_ms = pick(&mut rng_for("tick"), &[50, 100, 100]);
         // With a short log, a replica that misses a few entries needs a snapshot.
-        let short = of("short log").random_bool(0.4);
+        let short = rng_for("short log").random_bool(0.4);
         let raft = RaftOptions {
             tick_ms,
             election_ticks: 600 / tick_ms as usize,
             election_stagger_ticks: 200 / tick_ms as usize,
-            sleep_after_ticks: pick(&mut of("sleep"), &[0, 3, 8, 20]),
-            truncate_entries: if short { 1 } else { pick(&mut of("truncate"), &[3, 10, 40]) },
+            sleep_after_ticks: pick(&mut rng_for("sleep"), &[0, 3, 8, 20]),
+            truncate_entries: if short { 1 } else { pick(&mut rng_for("truncate"), &[3, 10, 40]) },
             max_log_entries: if short {
-                pick(&mut of("short log entries"), &[3, 8])
+                pick(&mut rng_for("short log entries"), &[3, 8])
             } else {
-                pick(&mut of("max log entries"), &[12, 60, 400])
+                pick(&mut rng_for("max log entries"), &[12, 60, 400])
             },
-            max_log_bytes: pick(&mut of("max log bytes"), &[4_000, 1 << 20]),
-            max_append_bytes: pick(&mut of("append"), &[200, 4_000, 512 * 1024]),
-            max_inflight: pick(&mut of("inflight"), &[1, 4, 64]),
-            entry_bytes: pick(&mut of("entry"), &[100, 256 * 1024]),
-            wakes_per_tick: pick(&mut of("wakes"), &[1, 8, 1_000]),
-            request_timeout_ms: pick(&mut of("request timeout"), &[1_000, 5_000]),
+            max_log_bytes: pick(&mut rng_for("max log bytes"), &[4_000, 1 << 20]),
+            max_append_bytes: pick(&mut rng_for("append"), &[200, 4_000, 512 * 1024]),
+            max_inflight: pick(&mut rng_for("inflight"), &[1, 4, 64]),
+            entry_bytes: pick(&mut rng_for("entry"), &[100, 256 * 1024]),
+            wakes_per_tick: pick(&mut rng_for("wakes"), &[1, 8, 1_000]),
+            request_timeout_ms: pick(&mut rng_for("request timeout"), &[1_000, 5_000]),
             ..RaftOptions::default()
         };
-        let calm = of("calm").random_bool(0.15);
-        let some = |name: &str, max: f64| {
-            let mut rng = of(name);
-            if calm || rng.random_bool(0.4) { 0.0 } else { rng.random_range(0.0..max) }
+        let zero_fault_rates = rng_for("calm").random_bool(0.15);
+        let fault_rate = |name: &str, max: f64| {
+            let mut rng = rng_for(name);
+            if zero_fault_rates || rng.random_bool(0.4) { 0.0 } else { rng.random_range(0.0..max) }
         };
-        let moving = of("moving").random_bool(0.6);
-        let stores = pick(&mut of("stores"), &[1, 3, 3, 3, 3, 3, 3, 4, 5]);
-        let stores = if moving { stores.max(3) + of("spare").random_range(0..=2) } else { stores };
-        let weight = |name: &str, weights: &[u64]| pick(&mut of(name), weights);
-        let schedulers_run = of("planned").random_bool(0.5);
-        let leaving = schedulers_run && moving && of("leaving").random_bool(0.7);
-        let placement_grows = schedulers_run && of("growth").random_bool(0.6);
+        let moving = rng_for("moving").random_bool(0.6);
+        let stores = pick(&mut rng_for("stores"), &[1, 3, 3, 3, 3, 3, 3, 4, 5]);
+        let stores =
+            if moving { stores.max(3) + rng_for("spare").random_range(0..=2) } else { stores };
+        let weight = |name: &str, weights: &[u64]| pick(&mut rng_for(name), weights);
+        let schedulers_run = rng_for("planned").random_bool(0.5);
+        let leaving = schedulers_run && moving && rng_for("leaving").random_bool(0.7);
+        let placement_grows = schedulers_run && rng_for("growth").random_bool(0.6);
         let merge = weight("merge", &[0, 2, 4, 8]);
-        let txn_clients = pick(&mut of("transactors"), &[0, 2, 3]);
-        let single_writers = if txn_clients == 0 { pick(&mut of("owners"), &[0, 2]) } else { 0 };
+        let txn_clients = pick(&mut rng_for("transactors"), &[0, 2, 3]);
+        let single_writers =
+            if txn_clients == 0 { pick(&mut rng_for("owners"), &[0, 2]) } else { 0 };
         // MVCC versions and journals enlarge regions by this factor. Scale the chunk size to keep
         // the number of chunks per snapshot similar.
-        let bulk = if txn_clients + single_writers > 0 { 50 } else { 1 };
-        let down_ms = pick(&mut of("down"), &[2_500, 4_000, 7_000]);
+        let size_factor = if txn_clients + single_writers > 0 { 50 } else { 1 };
+        let down_ms = pick(&mut rng_for("down"), &[2_500, 4_000, 7_000]);
         Self {
             stores,
-            members: if placement_grows { 1 } else { pick(&mut of("members"), &[1, 3, 3, 3]) },
-            replicas: pick(&mut of("replicas"), &[1, 3, 3, 3, 5, 5]),
-            workers: of("workers").random_range(1..=3),
-            clients: of("clients").random_range(2..=6),
-            keys: pick(&mut of("keys"), &[1, 2, 4, 12, 40, 80]),
+            members: if placement_grows { 1 } else { pick(&mut rng_for("members"), &[1, 3, 3, 3]) },
+            replicas: pick(&mut rng_for("replicas"), &[1, 3, 3, 3, 5, 5]),
+            workers: rng_for("workers").random_range(1..=3),
+            clients: rng_for("clients").random_range(2..=6),
+            keys: pick(&mut rng_for("keys"), &[1, 2, 4, 12, 40, 80]),
             raft,
-            split_keys: bulk.min(5) * pick(&mut of("split keys"), &[3, 8, 20, 1_000]),
-            fault_phase: of("chaos").random_range(8_000..16_000) * MS,
-            nemesis: (100 * MS, pick(&mut of("nemesis"), &[500, 1_500, 3_000]) * MS),
+            split_keys: size_factor.min(5) * pick(&mut rng_for("split keys"), &[3, 8, 20, 1_000]),
+            fault_phase: rng_for("chaos").random_range(8_000..16_000) * MS,
+            nemesis: (100 * MS, pick(&mut rng_for("nemesis"), &[500, 1_500, 3_000]) * MS),
             fault_weights: FaultWeights {
                 kill: weight("kill", &[0, 1, 1, 3]),
                 pause: weight("pause", &[0, 1, 1, 3]),
@@ -281,50 +283,54 @@ impl SimSettings {
                 disk: weight("disk", &[0, 0, 2]),
                 damage: 0,
             },
-            delay: pick(&mut of("delay"), &[(MS / 10, MS), (MS / 5, 5 * MS), (MS, 40 * MS)]),
-            loss: some("loss", 0.08),
-            duplicate: some("duplicate", 0.05),
-            reorder: some("reorder", 0.2),
-            late: pick(&mut of("late"), &[0.0, 0.0, 0.3]),
-            held: pick(&mut of("held"), &[0.0, 0.5]),
-            sync: pick(&mut of("sync"), &[(MS / 20, MS / 5), (MS / 2, 3 * MS), (MS, 30 * MS)]),
-            stall: some("stall", 0.003),
-            sync_failure: some("sync failure", 0.000_5),
-            apply: pick(&mut of("apply"), &[(0, MS / 20), (MS / 20, 2 * MS), (MS, 25 * MS)]),
-            rates: rates(&mut of("rates")),
-            think_time: pick(&mut of("think"), &[(0, 2 * MS), (MS, 20 * MS), (5 * MS, 150 * MS)]),
-            deadline: pick(&mut of("deadline"), &[800, 3_000, 6_000]) * MS,
-            writes: pick(&mut of("writes"), &[0.2, 0.5, 0.9]),
-            followers: pick(&mut of("followers"), &[0.0, 0.3]),
-            stale: pick(&mut of("stale"), &[0.0, 0.5]),
-            hot: pick(&mut of("hot"), &[0.0, 0.3, 0.7]),
-            pinned_clients: pick(&mut of("sticking"), &[false, true, true]),
-            apply_stall: some("apply stall", 0.01),
-            random_replica_fraction: pick(&mut of("wander"), &[0.0, 0.05, 0.25]),
+            delay: pick(&mut rng_for("delay"), &[(MS / 10, MS), (MS / 5, 5 * MS), (MS, 40 * MS)]),
+            loss: fault_rate("loss", 0.08),
+            duplicate: fault_rate("duplicate", 0.05),
+            reorder: fault_rate("reorder", 0.2),
+            late: pick(&mut rng_for("late"), &[0.0, 0.0, 0.3]),
+            held: pick(&mut rng_for("held"), &[0.0, 0.5]),
+            sync: pick(&mut rng_for("sync"), &[(MS / 20, MS / 5), (MS / 2, 3 * MS), (MS, 30 * MS)]),
+            stall: fault_rate("stall", 0.003),
+            sync_failure: fault_rate("sync failure", 0.000_5),
+            apply: pick(&mut rng_for("apply"), &[(0, MS / 20), (MS / 20, 2 * MS), (MS, 25 * MS)]),
+            rates: rates(&mut rng_for("rates")),
+            think_time: pick(
+                &mut rng_for("think"),
+                &[(0, 2 * MS), (MS, 20 * MS), (5 * MS, 150 * MS)],
+            ),
+            deadline: pick(&mut rng_for("deadline"), &[800, 3_000, 6_000]) * MS,
+            writes: pick(&mut rng_for("writes"), &[0.2, 0.5, 0.9]),
+            followers: pick(&mut rng_for("followers"), &[0.0, 0.3]),
+            stale: pick(&mut rng_for("stale"), &[0.0, 0.5]),
+            hot: pick(&mut rng_for("hot"), &[0.0, 0.3, 0.7]),
+            pinned_clients: pick(&mut rng_for("sticking"), &[false, true, true]),
+            apply_stall: fault_rate("apply stall", 0.01),
+            random_replica_fraction: pick(&mut rng_for("wander"), &[0.0, 0.05, 0.25]),
             moves: if moving {
-                (20 * MS, pick(&mut of("moves"), &[100, 400, 1_500]) * MS)
+                (20 * MS, pick(&mut rng_for("moves"), &[100, 400, 1_500]) * MS)
             } else {
                 (0, 0)
             },
             schedulers_run,
-            destroy_orders: pick(&mut of("destroy orders"), &[0.0, 0.5, 1.0]),
-            allow_uninitialized_voters: of("hollow").random_bool(0.5),
-            pause_in_read: if calm {
+            destroy_orders: pick(&mut rng_for("destroy orders"), &[0.0, 0.5, 1.0]),
+            allow_uninitialized_voters: rng_for("hollow").random_bool(0.5),
+            pause_in_read: if zero_fault_rates {
                 0.0
             } else {
-                pick(&mut of("pause in read"), &[0.0, 0.000_5, 0.003])
+                pick(&mut rng_for("pause in read"), &[0.0, 0.000_5, 0.003])
             },
-            stall_in_read: some("stall in read", 0.01),
+            stall_in_read: fault_rate("stall in read", 0.01),
             snapshots: SnapshotSettings {
-                chunk_bytes: pick(&mut of("chunk"), &[1, 1, 30, 100]) + 20 * (bulk as usize - 1),
-                checkpoint_bytes: pick(&mut of("checkpoint"), &[1, 60, 1 << 20]),
-                rate: bulk * pick(&mut of("rate"), &[0, 4_000, 40_000]),
-                sending: pick(&mut of("sending"), &[1, 2, 2]),
-                receiving: pick(&mut of("receiving"), &[1, 2, 2]),
-                resume: pick(&mut of("resume"), &[1_500, 5_000, 60_000]) * MS,
-                damage: some("damage", 0.05),
-                breaks: some("breaks", 0.2),
-                crashes: some("deaths", 0.1),
+                chunk_bytes: pick(&mut rng_for("chunk"), &[1, 1, 30, 100])
+                    + 20 * (size_factor as usize - 1),
+                checkpoint_bytes: pick(&mut rng_for("checkpoint"), &[1, 60, 1 << 20]),
+                rate: size_factor * pick(&mut rng_for("rate"), &[0, 4_000, 40_000]),
+                sending: pick(&mut rng_for("sending"), &[1, 2, 2]),
+                receiving: pick(&mut rng_for("receiving"), &[1, 2, 2]),
+                resume: pick(&mut rng_for("resume"), &[1_500, 5_000, 60_000]) * MS,
+                damage: fault_rate("damage", 0.05),
+                breaks: fault_rate("breaks", 0.2),
+                crashes: fault_rate("deaths", 0.1),
             },
             down_ms: if leaving || placement_grows { down_ms } else { 0 },
             placement_grows,
@@ -336,15 +342,15 @@ impl SimSettings {
             slow_disks: false,
             load_splits: false,
             raise_at: match schedulers_run && txn_clients + single_writers == 0 {
-                true => pick(&mut of("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
+                true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
                 false => 0,
             },
-            tail_key_interval: pick(&mut of("beyond"), &[0, 0, 2, 5]),
+            tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             txn_clients,
             single_writers,
-            accounts: pick(&mut of("accounts"), &[2, 5, 12]),
+            accounts: pick(&mut rng_for("accounts"), &[2, 5, 12]),
             retention_ms: if schedulers_run {
-                pick(&mut of("retention"), &[0, 1_000, 3_000])
+                pick(&mut rng_for("retention"), &[0, 1_000, 3_000])
             } else {
                 0
             },

@@ -52,10 +52,10 @@ fn resolve_one(
     }
     let mut kinds = seen.iter();
     let first = kinds.next();
-    if let (Some((one, here)), Some((other, there))) = (first, kinds.next()) {
+    if let (Some((one, one_key)), Some((other, other_key))) = (first, kinds.next()) {
         let at = |ts: &Option<u64>| ts.map_or("never".to_owned(), |ts| format!("at {ts}"));
-        let (here, there) = (show(here), show(there));
-        let message = format!("{name} wrote {here} {}, and {there} {}", at(one), at(other));
+        let (one_key, other_key) = (show(one_key), show(other_key));
+        let message = format!("{name} wrote {one_key} {}, and {other_key} {}", at(one), at(other));
         return wrong(ViolationKind::Torn, message);
     }
     match (transaction.outcome, first.map(|(ts, _)| *ts)) {

@@ -253,7 +253,7 @@ impl ModelClient {
             let is_same = |it: &Region| it.id == id && it.region_epoch == route.region_epoch;
             cluster.refused += u64::from(current.iter().any(is_same));
             for region in current {
-                let region = self.decode(region).expect("a store knows the client's form");
+                let region = self.decode(region).expect("a store uses the client's key encoding");
                 if self.language != Language::Rust {
                     self.insert(region);
                 }
@@ -310,7 +310,7 @@ impl ModelClient {
         found.map(|info| self.decode((&info.region).into())).transpose()
     }
 
-    /// Decodes the boundaries as clients do: bytes after a complete form are ignored.
+    /// Decodes the boundaries as clients do: bytes after a complete encoded key are ignored.
     fn decode(&self, region: Region) -> Outcome<Region> {
         let decode = |boundary: &Bytes| {
             if self.kind == ClientKind::RawV1 || boundary.is_empty() {

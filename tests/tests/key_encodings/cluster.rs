@@ -50,7 +50,7 @@ impl ClientKind {
 
 pub(crate) struct ModelCluster {
     pub(crate) tree: RegionTree,
-    /// Counts requests that were refused for their tag. The client maintains it.
+    /// Number of requests whose route was tagged with the wrong key encoding. The client counts them.
     pub(crate) refused: u64,
     kind: ClientKind,
     engine: MemoryEngine,

@@ -8,11 +8,12 @@ pub fn links(page: &str, text: &str) -> Vec<PathBuf> {
     let mut targets = Vec::new();
     let mut rest = text;
     while let Some((_, after)) = rest.split_once("](") {
-        let Some((target, behind)) = after.split_once(')') else { break };
-        rest = behind;
+        let Some((target, after_link)) = after.split_once(')') else { break };
+        rest = after_link;
         let path = target.split(['#', ' ']).next().unwrap_or("");
-        let elsewhere = path.is_empty() || path.contains("://") || path.starts_with("mailto:");
-        if !elsewhere {
+        let is_anchor_or_url =
+            path.is_empty() || path.contains("://") || path.starts_with("mailto:");
+        if !is_anchor_or_url {
             targets.push(normalize(&dir.join(path)));
         }
     }

@@ -26,8 +26,8 @@ pub fn table<'a>(page: &'a str, name: &str) -> Option<&'a str> {
 fn with_table(page: &str, name: &str, table: &str) -> Option<String> {
     let mark = mark(name);
     let (before, after) = page.split_once(&mark)?;
-    let (_, behind) = after.split_once(END)?;
-    Some(format!("{before}{mark}{table}{END}{behind}"))
+    let (_, after_table) = after.split_once(END)?;
+    Some(format!("{before}{mark}{table}{END}{after_table}"))
 }
 
 /// Formats a Markdown table row, escaping its cells.

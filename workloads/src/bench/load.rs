@@ -121,8 +121,8 @@ async fn work(
                 if let Some(sent) = sent {
                     tally.service.saturating_record(micros(sent));
                 }
-                let side = if reads { &mut tally.reads } else { &mut tally.writes };
-                side.saturating_record(micros(due));
+                let latencies = if reads { &mut tally.reads } else { &mut tally.writes };
+                latencies.saturating_record(micros(due));
                 tally.misses += u64::from(!found);
             }
             Err(message) => {

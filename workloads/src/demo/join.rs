@@ -59,8 +59,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     cluster.screen.println(&format!("all regions have five voters after {}", output::time(took)));
 
     cluster.change_settings(&[("replicas", "7")]).await?;
-    let (name, alone) = cluster.add_store().await?;
-    let standby = observer.standby(&mut cluster, &load, alone.get()).await?;
+    let (name, lone_store) = cluster.add_store().await?;
+    let standby = observer.standby(&mut cluster, &load, lone_store.get()).await?;
     cluster.screen.clear();
     let tally = load.stop(cluster.deadline).await?;
 
@@ -78,9 +78,9 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         REGIONS,
         output::time(took)
     ));
-    let alone: Vec<String> =
+    let unpaired: Vec<String> =
         ordinary_ids.difference(&pairs).map(|region| region.to_string()).collect();
-    outcome.check(alone.is_empty(), format!("not promoted as a pair: {}", alone.join(", ")));
+    outcome.check(unpaired.is_empty(), format!("not promoted as a pair: {}", unpaired.join(", ")));
     // Each event reports a configuration that was applied.
     let even = promoted.iter().filter(|one| one.voters % 2 == 0);
     observer.even.extend(even.map(|one| format!("{} had {} voters", one.region, one.voters)));
@@ -160,10 +160,10 @@ impl JoinObserver {
             let last = self.sentinel(cluster).await?;
             let request = MembersRequest { region_id: 0, placement: false };
             let members = cluster.placement.lifecycles(request).await?;
-            let alone = members
+            let lone_learners = members
                 .iter()
                 .filter(|one| one.node_id == store && one.region_id != 0 && one.region_id != last);
-            let standby_count = alone.filter(|one| one.state == "StandbyLearner").count();
+            let standby_count = lone_learners.filter(|one| one.state == "StandbyLearner").count();
             if standby_count >= regions && self.events.has_printed("member-standby") {
                 return Ok(standby_count);
             }

@@ -60,14 +60,14 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
             CliFailure::error(format!("{} {message}", path.display()))
         })
     });
-    let (former, remains) = former.transpose()?.unzip();
-    let remains = remains.unwrap_or_default();
-    let stores = find_stores(args, &remains).await?;
-    check_stopped(args, &remains, &stores).await?;
+    let (former, surviving) = former.transpose()?.unzip();
+    let surviving = surviving.unwrap_or_default();
+    let stores = find_stores(args, &surviving).await?;
+    check_stopped(args, &surviving, &stores).await?;
 
     let (name, address) = ("placement-1".to_owned(), args.advertise.clone());
     let member = PlacementMember { id: NodeId(1), name, address, role: Role::Voter };
-    let rebuilt = remains.rebuild(&stores.surveys, member).map_err(CliFailure::error)?;
+    let rebuilt = surviving.rebuild(&stores.surveys, member).map_err(CliFailure::error)?;
     output::emit(&summary(args, &rebuilt, &stores).render(args.admin.shape.format()))?;
     output::note(match former {
         Some(_) => "Lost: running operators, and changes that this member had not received.",
@@ -82,12 +82,12 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     }
 
     let data = args.data.to_string_lossy();
-    let taken =
+    let not_empty =
         || CliFailure::error(format!("{data} is not empty: pass a new directory with --data"));
     if args.from.as_ref() == Some(&args.data) {
-        return Err(taken());
+        return Err(not_empty());
     }
-    let dir = MemberDataDir::open_empty(&args.data).map_err(failed)?.ok_or_else(taken)?;
+    let dir = MemberDataDir::open_empty(&args.data).map_err(failed)?.ok_or_else(not_empty)?;
     let lost = args.lost.iter().map(|store| store.0).collect();
     let id_floor = rebuilt.counters.last_id;
     stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
@@ -104,9 +104,9 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
 }
 
 /// Surveys the stores given on the command line and, transitively, all stores that they know.
-async fn find_stores(args: &RebuildArgs, remains: &SurvivingState) -> CliResult<SurveyedStores> {
+async fn find_stores(args: &RebuildArgs, surviving: &SurvivingState) -> CliResult<SurveyedStores> {
     let mut stores = SurveyedStores::default();
-    stores.cluster_id = remains.state().cluster().map_or(0, |cluster| cluster.id);
+    stores.cluster_id = surviving.state().cluster().map_or(0, |cluster| cluster.id);
     stores.survey_addresses(args.stores.clone(), &args.admin.connection).await;
     if let Some((address, Some(why))) = stores.contacted.iter().find(|(_, why)| why.is_some()) {
         let message =
@@ -114,13 +114,15 @@ async fn find_stores(args: &RebuildArgs, remains: &SurvivingState) -> CliResult<
         return Err(CliFailure::unavailable(message));
     }
     let known = loop {
-        let known = remains.stores(&stores.surveys);
+        let known = surviving.stores(&stores.surveys);
         // Try every address from every source, because some may be out of date.
         let reported =
             stores.surveys.iter().flat_map(|it| &it.stores).map(|it| (StoreId(it.id), &it.address));
-        let all = reported.chain(remains.state().stores().values().map(|it| (it.id, &it.address)));
-        let staying = all.filter(|(id, _)| known[id].persisted_state != PersistedStoreState::Left);
-        let mut new: BTreeSet<String> = staying.map(|(_, address)| address.clone()).collect();
+        let all =
+            reported.chain(surviving.state().stores().values().map(|it| (it.id, &it.address)));
+        let not_removed =
+            all.filter(|(id, _)| known[id].persisted_state != PersistedStoreState::Left);
+        let mut new: BTreeSet<String> = not_removed.map(|(_, address)| address.clone()).collect();
         new.retain(|address| !stores.contacted.contains_key(address));
         if new.is_empty() {
             break known;
@@ -140,12 +142,12 @@ async fn find_stores(args: &RebuildArgs, remains: &SurvivingState) -> CliResult<
 /// Checks that the old placement group is stopped. Otherwise both would allocate timestamps.
 async fn check_stopped(
     args: &RebuildArgs,
-    remains: &SurvivingState,
+    surviving: &SurvivingState,
     stores: &SurveyedStores,
 ) -> CliResult {
     let connection = &args.admin.connection;
     let mut members: BTreeSet<_> = stores.surveys.iter().flat_map(|it| &it.placement).collect();
-    members.extend(remains.state().members().values().map(|member| &member.address));
+    members.extend(surviving.state().members().values().map(|member| &member.address));
     members.extend(&connection.placement);
     members.insert(&args.advertise);
     let probes = members.into_iter().map(|address| async move {

@@ -51,8 +51,8 @@ impl SurveyedStores {
             link.survey().await.map(|survey| (link, survey))
         });
         for (response, address) in join_all(responses).await.into_iter().zip(addresses) {
-            let taken = response.and_then(|(link, survey)| self.record(link, survey));
-            self.contacted.insert(address, taken.err());
+            let recorded = response.and_then(|(link, survey)| self.record(link, survey));
+            self.contacted.insert(address, recorded.err());
         }
     }
 

@@ -82,14 +82,14 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
     let (dialer, timeout) =
         (common.connection.dialer()?, Duration::from_secs(common.connection.timeout));
     let checks = groups.iter().map(|group| check_group(&placement, &dialer, *group, timeout));
-    let ends: Vec<CheckOutcome> =
+    let outcomes: Vec<CheckOutcome> =
         futures::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).try_collect().await?;
 
     let columns =
         ["region", "verdict", "index", "entries", "bytes", "checked", "divergent", "note"];
     let mut table = Table::new(&columns).with_sentences(&["note"]);
     let (mut degraded, mut unavailable) = (0, 0);
-    for (group, end) in groups.iter().zip(&ends) {
+    for (group, end) in groups.iter().zip(&outcomes) {
         let name = json!(CheckHistory::group_name(*group));
         let unchecked = |outcome: &str, note: &str| {
             let (none, empty) = (|| Value::Null, || json!([]));

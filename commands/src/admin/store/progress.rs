@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_estimated_from_the_rate_so_far() {
+    fn eta_is_estimated_from_the_rate_so_far() {
         let mut leaving = RemovalProgress::new(24);
         assert_eq!(leaving.eta(), None);
         leaving.sample(sample(0, 24));

@@ -127,20 +127,20 @@ fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<Strin
             "{old} cannot replace itself: name another store with --with"
         )));
     }
-    let (gone, fresh) = (find(old)?, find(new)?);
-    if fresh.state != store_state::UP {
+    let (old_store, new_store) = (find(old)?, find(new)?);
+    if new_store.state != store_state::UP {
         return Err(CliFailure::error(format!(
             "{new} is {}: start it first, or name a store that is up",
-            fresh.state.to_lowercase()
+            new_store.state.to_lowercase()
         )));
     }
-    if gone.state == store_state::UP {
+    if old_store.state == store_state::UP {
         return Err(CliFailure::error(format!(
             "{old} is up: remove it with `quorate store remove {old}`, which moves its replicas \
              while it still serves"
         )));
     }
-    Ok(output::time(std::time::Duration::from_millis(gone.silent_ms)))
+    Ok(output::time(std::time::Duration::from_millis(old_store.silent_ms)))
 }
 
 #[cfg(test)]

@@ -82,9 +82,10 @@ impl Checks {
         while let Some(region) = self.acknowledged.merged.pop() {
             let (id, frozen) = (region.id, self.acknowledged.frozen[&region.id]);
             // A replica without Raft state has already applied the merge.
-            let lacks = |disk| number(disk, id, HARD_STATE).is_some() && !has(disk, id, frozen.0);
+            let lacks_log =
+                |disk| number(disk, id, HARD_STATE).is_some() && !has_entry(disk, id, frozen.0);
             let mut nodes = region.peers.iter().map(|peer| NodeId::from(peer.store));
-            if let Some(node) = nodes.find(|node| disk_of(*node).is_some_and(lacks)) {
+            if let Some(node) = nodes.find(|node| disk_of(*node).is_some_and(lacks_log)) {
                 self.fail(|| format!("{id} is merged, and {node} lacks its log up to {frozen}"));
             }
         }
@@ -99,8 +100,9 @@ impl Checks {
                 // A replica without Raft state was destroyed, and `forget_log` will follow.
                 let now = number(disk, *group, HARD_STATE)?;
                 // In a newer term, another leader may have overwritten the acknowledged entries.
-                let keeps = now > term || (now == term && (last == 0 || has(disk, *group, last)));
-                (!keeps).then(|| {
+                let is_durable =
+                    now > term || (now == term && (last == 0 || has_entry(disk, *group, last)));
+                (!is_durable).then(|| {
                     format!("{node} lost acknowledged state of {group}: {last} in term {term}")
                 })
             });
@@ -117,7 +119,7 @@ impl Checks {
 }
 
 /// Returns whether a group's log contains the entry or was truncated past it.
-fn has(disk: &MemoryEngine, group: RegionId, index: u64) -> bool {
+fn has_entry(disk: &MemoryEngine, group: RegionId, index: u64) -> bool {
     disk.get(Cf::Raft, &record(group, ENTRY, Some(index))).is_ok_and(|entry| entry.is_some())
         || number(disk, group, TRUNCATED).is_some_and(|truncated| truncated >= index)
 }

@@ -73,7 +73,7 @@ impl Checks {
     /// Records that unsafe recovery reassigned the region's range to another region.
     pub(crate) fn retire(&mut self, region: RegionId) {
         self.newest.remove(&region);
-        self.gone.entry(region).or_insert(u64::MAX);
+        self.merged_away.entry(region).or_insert(u64::MAX);
     }
 
     /// Term and index of the last entry of a region that any replica has applied.

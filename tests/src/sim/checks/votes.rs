@@ -27,13 +27,15 @@ impl Checks {
         message: &Envelope,
         (now, promise_ms): (Instant, u64),
     ) {
-        let is = |kind: MessageType| message.kind == kind as u32 && !message.reject;
+        let is_accepting = |kind: MessageType| message.kind == kind as u32 && !message.reject;
         let group = message.group;
-        if is(MessageType::MsgHeartbeatResponse) || is(MessageType::MsgAppendResponse) {
+        if is_accepting(MessageType::MsgHeartbeatResponse)
+            || is_accepting(MessageType::MsgAppendResponse)
+        {
             self.vote_responses.0.insert((node, group), (run_number, now));
-        } else if is(MessageType::MsgRequestPreVoteResponse)
-            && let Some(&(then, at)) = self.vote_responses.0.get(&(node, group))
-            && then < run_number
+        } else if is_accepting(MessageType::MsgRequestPreVoteResponse)
+            && let Some(&(response_run, at)) = self.vote_responses.0.get(&(node, group))
+            && response_run < run_number
             && now.0 < at.0 + promise_ms * MS
         {
             let after = now.since(at);

@@ -86,9 +86,9 @@ impl MemberRole {
         let is_listed = tree.iter().any(|info| info.region.peer_on(store.id).is_some());
         let is_empty = leader.stores().is_lost(store, host.now)
             || leader.stores().last(store.id).is_some_and(|contact| contact.stats.regions == 0);
-        let errs =
+        let appears_empty =
             self.ever_reported_empty.contains(&store.id) || (is_empty && !ignored.is_empty());
         cx.has_mutant(Mutant::StoreRemovedWithReplicas)
-            || (errs && !is_listed && checked.is_empty())
+            || (appears_empty && !is_listed && checked.is_empty())
     }
 }

@@ -96,9 +96,9 @@ impl MemberRole {
         }
         cx.checks.check_placement_voters(id, members);
         let membership_status = membership_status.unwrap_or(MembershipStatus::NoCheckNeeded);
-        let is_out = cx.ended.contains(&id);
-        let (outside, groups) = match membership_status {
-            _ if is_out => (None, Vec::new()),
+        let is_removed = cx.ended.contains(&id);
+        let (deferred, groups) = match membership_status {
+            _ if is_removed => (None, Vec::new()),
             MembershipStatus::Unchecked => (Some(Box::new(group)), Vec::new()),
             MembershipStatus::ConfirmedByVoters
             | MembershipStatus::NoCheckNeeded
@@ -115,7 +115,7 @@ impl MemberRole {
             next: 0,
             // Wall clocks differ by seconds between machines, and jump on restart.
             wall_offset: WALL_MS + cx.random_in(StreamId::Services(id), (0, 10_000)),
-            deferred_group: outside,
+            deferred_group: deferred,
             ever_reported_empty: BTreeSet::new(),
         };
         Ok((role, groups))

@@ -245,21 +245,21 @@ impl Process {
         mut chunk: SnapshotChunk,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
-        let (own, now) = (StreamId::Transfers(self.id), self.local(cx));
+        let (random_stream, now) = (StreamId::Transfers(self.id), self.local(cx));
         let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get(&call) else { return Ok(()) };
         sending.queue.record_progress(outgoing.ticket, (chunk.sequence, 0), now);
         self.check_log(call, cx)?;
         let last = chunk.last;
         let damage = if cx.net.faulty { cx.settings.snapshots.damage } else { 0.0 };
-        if !chunk.data.is_empty() && cx.random_bool(own, damage) {
+        if !chunk.data.is_empty() && cx.random_bool(random_stream, damage) {
             cx.checks.transfers.damaged += 1;
             let mut data = chunk.data.to_vec();
-            let at = cx.random_index(own, data.len());
+            let at = cx.random_index(random_stream, data.len());
             data[at] ^= 1;
             chunk.data = data.into();
         }
-        let breaks = cx.net.faulty && cx.random_bool(own, cx.settings.snapshots.breaks);
+        let breaks = cx.net.faulty && cx.random_bool(random_stream, cx.settings.snapshots.breaks);
         if breaks && let Some(outgoing) = self.running().sending.calls.get(&call) {
             cx.break_stream(call, &[call.from, outgoing.request.node]);
         }

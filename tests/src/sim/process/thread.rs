@@ -112,7 +112,7 @@ impl Process {
         index: usize,
         cx: &mut SimContext,
     ) -> Result<u64, EngineError> {
-        let own = StreamId::Process(self.id);
+        let random_stream = StreamId::Process(self.id);
         loop {
             if worker.next().is_some() {
                 worker.step(&mut SimEnvironment { process: self, worker: index, cx })?;
@@ -124,9 +124,9 @@ impl Process {
                 break;
             }
             // Usually no delay, but sometimes the thread waits for a CPU.
-            match cx.random_in(own, (0, 99)) {
-                0 => return Ok(cx.random_in(own, (1, 20 * MS))),
-                1..=19 => return Ok(cx.random_in(own, (1, MS / 20))),
+            match cx.random_in(random_stream, (0, 99)) {
+                0 => return Ok(cx.random_in(random_stream, (1, 20 * MS))),
+                1..=19 => return Ok(cx.random_in(random_stream, (1, MS / 20))),
                 _ => {}
             }
         }
@@ -140,7 +140,7 @@ impl Process {
                 // Round up, so that the thread never wakes early.
                 Ok(clock.to_virtual(until.since(now).as_nanos() as u64) + 3)
             }
-            None => Ok(cx.random_in(own, (0, MS / 10))),
+            None => Ok(cx.random_in(random_stream, (0, MS / 10))),
         }
     }
 
@@ -216,8 +216,15 @@ impl Process {
                 let environment = &mut SimEnvironment { process: self, worker: index, cx };
                 let mut outcome = Some(job.run(environment)?);
                 if let Some(at) = self.running().threads[index].synced_at.take() {
-                    let held = outcome.take_if(|_| !cx.has_mutant(Mutant::PersistedBeforeSync));
-                    self.continue_job(index, lane, RunningJob::Syncing(held), at - cx.now(), cx);
+                    let deferred_outcome =
+                        outcome.take_if(|_| !cx.has_mutant(Mutant::PersistedBeforeSync));
+                    self.continue_job(
+                        index,
+                        lane,
+                        RunningJob::Syncing(deferred_outcome),
+                        at - cx.now(),
+                        cx,
+                    );
                     if outcome.is_none() {
                         return Ok(());
                     }

@@ -227,8 +227,8 @@ impl StoreRole {
             self.check((new.group, new.applied.0.0, true), host)?;
         }
         for (group, _) in &outcome.merged {
-            if let Some(gone) = self.directory.merged_into(*group) {
-                host.cx.checks.gone(&gone.region);
+            if let Some(merged) = self.directory.merged_into(*group) {
+                host.cx.checks.record_merge(&merged.region);
             }
         }
         self.check_directory(host);
@@ -276,9 +276,9 @@ impl StoreRole {
         peer: PeerId,
         host: &mut Host<'_>,
     ) -> Result<(), EngineError> {
-        let stays = host.cx.has_mutant(Mutant::RemovedReplicaKeepsData)
-            && self.directory.get(group).is_some_and(|here| here.peer() == peer);
-        if stays || !self.applier.remove_replica(group, peer)? {
+        let keeps_data = host.cx.has_mutant(Mutant::RemovedReplicaKeepsData)
+            && self.directory.get(group).is_some_and(|hosted| hosted.peer() == peer);
+        if keeps_data || !self.applier.remove_replica(group, peer)? {
             return Ok(());
         }
         host.cx.checks.destroyed(host.node, group, peer);

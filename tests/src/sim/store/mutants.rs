@@ -100,9 +100,10 @@ impl StoreRole {
             return true;
         }
         let region = self.directory.get(id).and_then(|local| local.region());
-        let passing = |role| matches!(role, Role::IncomingVoter | Role::DemotingVoter);
-        let leaves = region.is_some_and(|it| it.peers.iter().any(|peer| passing(peer.role)));
-        !leaves || self.joint_entered.contains(&id)
+        let is_joint_role = |role| matches!(role, Role::IncomingVoter | Role::DemotingVoter);
+        let leaves_joint =
+            region.is_some_and(|it| it.peers.iter().any(|peer| is_joint_role(peer.role)));
+        !leaves_joint || self.joint_entered.contains(&id)
     }
 
     fn stamp(&self, region: &Region, host: &Host<'_>) -> Stamp {

@@ -160,10 +160,10 @@ impl StoreRole {
             timestamp = self.tasks.get(&number).and_then(|task| task.offered).or(timestamp);
         }
         let is_mutated = host.cx.has_mutant(Mutant::ReadersNotWoken) && timestamp.is_none();
-        let forgotten: Vec<u64> = self.jobs.keys().copied().filter(|_| is_mutated).collect();
+        let lost_wakeups: Vec<u64> = self.jobs.keys().copied().filter(|_| is_mutated).collect();
         self.step(number, host, |transaction, all, woken| {
             let step = transaction.on_timestamp(all, timestamp, time_ms, woken);
-            woken.retain(|called| !forgotten.contains(called));
+            woken.retain(|woken_job| !lost_wakeups.contains(woken_job));
             step
         });
     }

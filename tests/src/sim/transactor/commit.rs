@@ -180,8 +180,8 @@ impl TxnClient {
             let PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, .. } = *response;
             match errors.first() {
                 None if one_pc_commit_ts > 0 => {
-                    let is_taken = !txn.sets_bounds && one_pc_commit_ts == offered;
-                    self.sim.0.borrow_mut().client_commit_ts_used += u64::from(is_taken);
+                    let used_offered_ts = !txn.sets_bounds && one_pc_commit_ts == offered;
+                    self.sim.0.borrow_mut().client_commit_ts_used += u64::from(used_offered_ts);
                     return Ok(PrewriteOutcome::Committed(one_pc_commit_ts));
                 }
                 None if min_commit_ts > 0 => return Ok(PrewriteOutcome::Async(min_commit_ts)),

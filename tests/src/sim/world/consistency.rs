@@ -102,7 +102,7 @@ impl World {
             }
             other => self.cx.checks.fail(|| format!("{} diverged; found {other:?}", victim.id)),
         }
-        let process = self.processes.get_mut(&node).expect("it has a replica");
+        let process = self.processes.get_mut(&node).expect("the divergent replica's store exists");
         process.with_store(&mut self.cx, |store, host| store.rebuild(region.id, host));
         self.until(REBUILD_TIMEOUT, "the rebuild of a divergent replica", |world| {
             world.stores().all(|store| rebuilding(&store.directory).is_empty())
@@ -146,7 +146,7 @@ impl World {
         (state.running, state.outcome) = (Some(check), None);
         (state.peers, state.started, state.count) = (region.peers.clone(), now, state.count + 1);
         state.checksums.clear();
-        let process = self.processes.get_mut(&leader).expect("it leads a region");
+        let process = self.processes.get_mut(&leader).expect("the leader's process exists");
         process.with_store(&mut self.cx, |store, host| store.propose_marker(region, check, host));
     }
 

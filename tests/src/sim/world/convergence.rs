@@ -58,8 +58,9 @@ impl World {
                 world.awake().is_empty()
             }) {
                 let awake = self.awake();
-                let broken = self.cx.checks.violation.take();
-                self.cx.checks.violation = broken.map(|message| format!("{message}: {awake:?}"));
+                let first_violation = self.cx.checks.violation.take();
+                self.cx.checks.violation =
+                    first_violation.map(|message| format!("{message}: {awake:?}"));
                 return;
             }
             let before = self.cx.envelopes;
@@ -120,8 +121,10 @@ impl World {
             }
         }
         // A store that was down may have missed a region's merge, and also its own removal from it.
-        if let Some((id, on)) = hosts.iter().find(|(id, _)| self.cx.checks.newest(**id).is_none()) {
-            return Some(format!("{id} no longer exists, but is hosted on {on:?}"));
+        if let Some((id, host_stores)) =
+            hosts.iter().find(|(id, _)| self.cx.checks.newest(**id).is_none())
+        {
+            return Some(format!("{id} no longer exists, but is hosted on {host_stores:?}"));
         }
         self.store_lifecycle_problem()
             .or_else(|| self.membership_problem())
@@ -163,16 +166,16 @@ impl World {
         let mut first = None;
         for store in wanted.keys() {
             let process = self.processes.get(&NodeId::from(*store))?;
-            let here = process.store()?.directory.get(id)?;
-            let Some(here) = here.region() else {
+            let replica = process.store()?.directory.get(id)?;
+            let Some(replica) = replica.region() else {
                 return Some(format!("{id} is uninitialized on {store}"));
             };
-            if here.is_sentinel()
-                && count_in(&process.disk, Cf::contents(&here.range.start, b"")) > 0
+            if replica.is_sentinel()
+                && count_in(&process.disk, Cf::contents(&replica.range.start, b"")) > 0
             {
                 return Some(format!("{id} is the last region, and has keys on {store}"));
             }
-            match region_hash(&process.disk, &here) {
+            match region_hash(&process.disk, &replica) {
                 Ok(hash) if *first.get_or_insert(hash) == hash => {}
                 Ok(_) => return Some(format!("{id} differs on {store}")),
                 Err(error) => return Some(format!("{store}: {error}")),
@@ -196,9 +199,9 @@ fn stray_data(process: &Process, store: &StoreRole) -> Option<String> {
         Ok(states) => states,
         Err(error) => return Some(format!("{node}: {error}")),
     };
-    let gone = |state: &RegionState| state.state() == PeerState::Tombstone;
-    let gone: BTreeSet<u64> =
-        states.iter().filter(|(_, state)| gone(state)).map(|(id, _)| id.0).collect();
+    let is_tombstone = |state: &RegionState| state.state() == PeerState::Tombstone;
+    let tombstones: BTreeSet<u64> =
+        states.iter().filter(|(_, state)| is_tombstone(state)).map(|(id, _)| id.0).collect();
     let hosted: BTreeSet<u64> = store.directory.hosted().iter().map(|local| local.id().0).collect();
     let mut stray = None;
     let scanned = process.disk.scan(Cf::Raft, b"", b"", Direction::Forward, &mut |key, _| {
@@ -206,7 +209,7 @@ fn stray_data(process: &Process, store: &StoreRole) -> Option<String> {
         // vote remains if its store was never notified of the removal.
         let group = key.get(..8).and_then(|group| group.try_into().ok()).map(u64::from_be_bytes);
         let is_entry = key.len() > 9;
-        stray = group.filter(|it| is_entry && gone.contains(it) && !hosted.contains(it));
+        stray = group.filter(|it| is_entry && tombstones.contains(it) && !hosted.contains(it));
         if stray.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     assert!(scanned.is_ok(), "the disk of a running process can be read");

@@ -21,6 +21,6 @@ impl World {
         let leader = self.processes.get_mut(&ingestion.leader).expect("the leader has just run");
         leader
             .with_store(&mut self.cx, |store, host| store.staged(&ingestion, files.flatten(), host))
-            .expect("it is a store");
+            .expect("the leader is a running store");
     }
 }

@@ -133,14 +133,14 @@ impl World {
 
     /// Adds a process that starts at a random time within `within`.
     fn add(&mut self, node: NodeId, within: u64) {
-        let own = StreamId::Process(node);
+        let random_stream = StreamId::Process(node);
         let clock = SimClock {
-            rate: self.cx.random_in(own, self.cx.settings.rates),
-            origin: self.cx.random_in(own, (1_000 * MS, 1_000_000 * MS)),
+            rate: self.cx.random_in(random_stream, self.cx.settings.rates),
+            origin: self.cx.random_in(random_stream, (1_000 * MS, 1_000_000 * MS)),
         };
         self.known.insert(node);
         self.processes.insert(node, Process::new(node, clock));
-        let delay = self.cx.random_in(own, (0, within));
+        let delay = self.cx.random_in(random_stream, (0, within));
         self.cx.after(delay, SimEvent::Start(node));
     }
 

@@ -106,10 +106,10 @@ impl World {
     pub(super) fn replenish_members(&mut self) {
         let members = self.placement_members();
         let is_lost = |node: &NodeId| self.cx.checks.lifecycle.is_lost(*node);
-        let there = members.iter().filter(|(node, _)| !is_lost(node)).count();
-        let lost = members.len() - there;
-        let stand_by = |(node, role): &&(NodeId, Role)| *role == Role::Learner && !is_lost(node);
-        let stand_by = members.iter().filter(stand_by).count();
+        let surviving = members.iter().filter(|(node, _)| !is_lost(node)).count();
+        let lost = members.len() - surviving;
+        let is_standby = |(node, role): &&(NodeId, Role)| *role == Role::Learner && !is_lost(node);
+        let standby_count = members.iter().filter(is_standby).count();
         let is_joining = |node: &&NodeId| {
             self.processes.contains_key(*node)
                 && !self.cx.checks.lifecycle.is_retired(**node)
@@ -118,7 +118,8 @@ impl World {
         let joining_count =
             self.candidates.len() + self.cx.joined_members.keys().filter(is_joining).count();
         let has_members = self.cx.settings.placement_grows && !members.is_empty();
-        let wanted = there + joining_count < TARGET_MEMBERS || stand_by + joining_count < lost;
+        let wanted =
+            surviving + joining_count < TARGET_MEMBERS || standby_count + joining_count < lost;
         if has_members && wanted && self.added_processes < MAX_ADDED_PROCESSES {
             self.add_a_member(0);
         }
@@ -133,8 +134,8 @@ impl World {
             return Some(format!("the process with data id {data_id} has not joined placement"));
         }
         let members = self.placement_members();
-        let gone = members.iter().find(|(node, _)| !self.processes.contains_key(node));
-        if let Some((node, role)) = gone {
+        let lost_member = members.iter().find(|(node, _)| !self.processes.contains_key(node));
+        if let Some((node, role)) = lost_member {
             return Some(format!("placement has {node} as {role:?}, which is lost"));
         }
         let other = self.processes.keys().find(|node| {
@@ -145,9 +146,9 @@ impl World {
         }
         let voters = members.iter().filter(|(_, role)| *role == Role::Voter).count();
         let settled = members.iter().all(|(_, role)| matches!(role, Role::Voter | Role::Learner));
-        let as_wanted =
+        let has_converged =
             settled && voters >= TARGET_MEMBERS && voters == round_down_to_odd(members.len());
-        (!as_wanted).then(|| format!("placement has the members {members:?}"))
+        (!has_converged).then(|| format!("placement has the members {members:?}"))
     }
 
     /// Returns the number of voters that joined placement after bootstrap.

@@ -113,10 +113,11 @@ impl World {
         let halves = if is_brief { &[region.id][..] } else { &[region.id, other] };
         let is_out =
             self.repeat_until(if is_brief { UNDETECTED_ABSENCE } else { STEP_TIMEOUT }, |it| {
-                let names = |id: &RegionId| it.cx.checks.newest(*id)?.peer_on(store).map(|_| *id);
-                let held: Vec<RegionId> = halves.iter().filter_map(names).collect();
-                held.iter().for_each(|id| it.order_next_change(*id, false, Some(store)));
-                held.is_empty()
+                let if_on_store =
+                    |id: &RegionId| it.cx.checks.newest(*id)?.peer_on(store).map(|_| *id);
+                let still_on_store: Vec<RegionId> = halves.iter().filter_map(if_on_store).collect();
+                still_on_store.iter().for_each(|id| it.order_next_change(*id, false, Some(store)));
+                still_on_store.is_empty()
             });
         self.run_for(UNDETECTED_ABSENCE / 4);
         if is_out && !is_brief {
