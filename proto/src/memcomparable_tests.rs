@@ -34,7 +34,7 @@ fn boundary() -> impl Strategy<Value = Vec<u8>> {
 
 /// Returns keys whose encodings may be adjacent to `boundary`: its data bytes, truncated or with an
 /// altered end.
-fn near(boundary: &[u8]) -> Vec<Vec<u8>> {
+fn keys_near(boundary: &[u8]) -> Vec<Vec<u8>> {
     let data: Vec<u8> = boundary
         .chunks(ENCODED)
         .flat_map(|group| &group[..group.len().min(GROUP)])
@@ -121,7 +121,7 @@ proptest! {
         prop_assert!(rounded >= bound);
         prop_assert!(bound.is_empty() == rounded.is_empty());
         prop_assert!(bound.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is not a valid encoding");
-        for key in near(&bound).iter().chain(&any) {
+        for key in keys_near(&bound).iter().chain(&any) {
             let encoded = encode(key);
             prop_assert_eq!(encoded >= bound, encoded >= rounded, "{:?} lies in between", key);
             // The same holds for all versions of the key.

@@ -173,8 +173,8 @@ impl Region {
     /// joint consensus.
     pub fn voters(&self) -> (usize, usize) {
         let count = |joint_role| {
-            let votes = |peer: &&Peer| peer.role == Role::Voter || peer.role == joint_role;
-            self.peers.iter().filter(votes).count()
+            let is_voter = |peer: &&Peer| peer.role == Role::Voter || peer.role == joint_role;
+            self.peers.iter().filter(is_voter).count()
         };
         (count(Role::DemotingVoter), count(Role::IncomingVoter))
     }
@@ -282,9 +282,9 @@ mod tests {
     fn first_hole_finds_a_gap_at_any_position() {
         let ranges = [("", "g"), ("g", "p"), ("p", "")].map(|(from, to)| KeyRange::new(from, to));
         assert_eq!(KeyRange::default().first_hole(&ranges), None);
-        for lacking in &ranges {
-            let others = ranges.iter().filter(|range| *range != lacking);
-            assert_eq!(KeyRange::default().first_hole(others), Some(lacking.start.clone()));
+        for omitted in &ranges {
+            let others = ranges.iter().filter(|range| *range != omitted);
+            assert_eq!(KeyRange::default().first_hole(others), Some(omitted.start.clone()));
         }
         assert_eq!(KeyRange::new("a", "g").first_hole(&ranges[..1]), None);
     }

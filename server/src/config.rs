@@ -75,12 +75,12 @@ impl<C: 'static> ConfigService<C> {
                 "a different process is listening at the target's address",
             ));
         }
-        let fixed = || {
+        let unsupported = || {
             Status::failed_precondition(
                 "this process does not support changing settings at runtime",
             )
         };
-        let source = self.source.clone().ok_or_else(fixed)?;
+        let source = self.source.clone().ok_or_else(unsupported)?;
         match tokio::task::spawn_blocking(move || operation(source.as_ref())).await {
             Ok(Ok(entries)) => Ok(Response::new(ConfigResponse { entries })),
             Ok(Err(message)) => Err(Status::invalid_argument(message)),

@@ -93,10 +93,10 @@ impl ServiceContext {
         R::Response: Send,
     {
         self.check_leader()?;
-        let (_, extensions, act) = request.into_parts();
-        let (caller, message) = (Caller::of(&extensions)?, act.description());
+        let (_, extensions, action) = request.into_parts();
+        let (caller, message) = (Caller::of(&extensions)?, action.description());
         self.audit(caller, format!("asked to {message}")).await?;
-        let result = self.execute(into(act)).await;
+        let result = self.execute(into(action)).await;
         if let Err(status) = &result {
             // Ignore an audit failure: the caller must get the original error.
             let _ = self.audit(caller, format!("failed to {message}: {}", status.message())).await;

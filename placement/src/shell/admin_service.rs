@@ -24,7 +24,7 @@ pub(crate) struct AdminService(pub(crate) Arc<ServiceContext>);
 /// Generates the service's methods. Each one but the event stream delegates to its request type.
 /// The methods in the second list change the cluster and are audited.
 macro_rules! admin_methods {
-    ($($name:ident($request:ident),)* ; $($act:ident($change:ident),)*) => {
+    ($($name:ident($request:ident),)* ; $($action:ident($change:ident),)*) => {
         #[tonic::async_trait]
         impl admin_server::Admin for AdminService {
             $(
@@ -41,15 +41,15 @@ macro_rules! admin_methods {
                 request: Request<wire::ChangeSettingsRequest>,
             ) -> GrpcResult<wire::SettingsResponse> {
                 upgrade::check(&self.0, request.get_ref()).await?;
-                self.0.administer(request, |act| act).await
+                self.0.administer(request, |action| action).await
             }
 
             $(
-                async fn $act(
+                async fn $action(
                     &self,
                     request: Request<wire::$change>,
                 ) -> GrpcResult<<wire::$change as driver::LeaderRequest>::Response> {
-                    self.0.administer(request, |act| act).await
+                    self.0.administer(request, |action| action).await
                 }
             )*
 

@@ -69,13 +69,13 @@ impl MemberChecks {
                 Some(_) = running.join_next() => {}
                 () = sleep(TICK) => {}
             }
-            let leads = self.cluster.with_leader(|leader, state| {
+            let as_leader = self.cluster.with_leader(|leader, state| {
                 let is_allowed = state.cluster().is_some_and(|it| it.version >= CONSISTENCY_SINCE);
                 let interval = if is_allowed { state.settings().number(CHECK_INTERVAL) } else { 0 };
                 let regions = leader.tree().iter().map(|info| info.region.id);
                 schedule.advance(clock::wall_ms(), interval, regions.chain([GROUP]));
             });
-            if leads.is_none() {
+            if as_leader.is_none() {
                 schedule = CheckSchedule::default();
             }
             while running.len() < CONCURRENT
@@ -108,10 +108,10 @@ fn diverged(reason: String) -> EngineError {
 }
 
 /// Starts one scheduled check. The replicas themselves report what it finds.
-async fn check(cluster: Arc<ServiceContext>, own: ConsistencyService, group: RegionId) {
+async fn check(cluster: Arc<ServiceContext>, local_service: ConsistencyService, group: RegionId) {
     for attempt in 1..=ATTEMPTS {
         let result = match group {
-            GROUP => own.lead(group).await.map(drop),
+            GROUP => local_service.lead(group).await.map(drop),
             region => check_region(&cluster, region).await,
         };
         match result {
@@ -154,8 +154,8 @@ impl CheckHost for MemberCheckHost {
 
     fn led_members(&self, group: RegionId) -> Option<Vec<GroupMember>> {
         let (local, state) = (&self.cluster.local, self.cluster.state.read());
-        let leads = group == GROUP && local.view.is_leader();
-        leads.then(|| local.members(&state).map(PlacementMember::raft).collect())
+        let is_leader = group == GROUP && local.view.is_leader();
+        is_leader.then(|| local.members(&state).map(PlacementMember::raft).collect())
     }
 
     fn propose_marker(&self, group: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {

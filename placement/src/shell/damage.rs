@@ -57,9 +57,9 @@ fn handle_damage(
     };
     let can_rebuild = problem.is_some() && !voters.is_empty();
     // A quarantined leader accepts no proposals, so keep serving if no voter can take over.
-    let leads = local.view.is_leader();
-    local.view.set_quarantined(can_rebuild && !leads);
-    if can_rebuild && leads {
+    let is_leader = local.view.is_leader();
+    local.view.set_quarantined(can_rebuild && !is_leader);
+    if can_rebuild && is_leader {
         node.transfer_leader(GROUP, voters[round % voters.len()]);
     } else if can_rebuild {
         node.wake(GROUP);

@@ -239,9 +239,9 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     for cf in Cf::ALL {
         engine.scan(cf, b"", b"", Direction::Forward, &mut |key, _| {
             // A directory that holds only its pending bootstrap id counts as empty.
-            let waited = cf == Cf::Meta && key == DATA_DIR_IDS;
-            empty &= waited;
-            if waited { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            let is_pending_dir_id = cf == Cf::Meta && key == DATA_DIR_IDS;
+            empty &= is_pending_dir_id;
+            if is_pending_dir_id { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
     }
     Ok(empty)

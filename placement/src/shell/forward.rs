@@ -107,15 +107,17 @@ impl Forwarder {
     /// Returns the leader's address if the request is to be forwarded.
     fn target(&self, request: &Request<Body>) -> Option<String> {
         let headers = request.headers();
-        let named = headers.get(FORWARDED_HOST).and_then(|url| url.to_str().ok()).unwrap_or("");
+        let requested_leader =
+            headers.get(FORWARDED_HOST).and_then(|url| url.to_str().ok()).unwrap_or("");
         // The Go client opens `QueryRegion` streams to followers without any metadata.
-        let is_wanted = !named.is_empty()
+        let is_wanted = !requested_leader.is_empty()
             || headers.contains_key(FOLLOWER_HANDLE)
             || request.uri().path() == "/pdpb.PD/QueryRegion";
         if !is_wanted || headers.contains_key(FORWARDED) {
             return None;
         }
-        self.cluster.with_driver(|driver, state, _| driver.forwarding_target(named, state))
+        self.cluster
+            .with_driver(|driver, state, _| driver.forwarding_target(requested_leader, state))
     }
 
     /// Returns the caller's connection to `address`, replacing one to a former leader.

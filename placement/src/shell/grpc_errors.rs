@@ -41,18 +41,18 @@ impl From<PlacementRefusal> for Status {
 }
 
 fn encode_group(
-    KnownGroup { version, votes, required_confirmations: enough }: KnownGroup,
+    KnownGroup { version, votes, required_confirmations: required }: KnownGroup,
 ) -> String {
-    format!("{version} {} {enough}", u8::from(votes))
+    format!("{version} {} {required}", u8::from(votes))
 }
 
 fn decode_group(text: &str) -> Option<KnownGroup> {
     let numbers: Vec<u64> = text.split(' ').map(str::parse).collect::<Result<_, _>>().ok()?;
-    let [version, votes, enough] = numbers[..] else { return None };
+    let [version, votes, required] = numbers[..] else { return None };
     Some(KnownGroup {
         version,
         votes: votes == 1,
-        required_confirmations: usize::try_from(enough).ok()?,
+        required_confirmations: usize::try_from(required).ok()?,
     })
 }
 

@@ -276,11 +276,11 @@ async fn serve(
     // The other half of the timeout is reserved for the Raft worker.
     let limit = Duration::from_secs(config.shutdown_secs) / 2;
     let transfer_leadership = async {
-        let is_wanted = |driver: &mut PlacementDriver, state: &ClusterState, _| {
+        let should_transfer = |driver: &mut PlacementDriver, state: &ClusterState, _| {
             let voters = driver.local().members(state).filter(|member| member.votes());
             driver.is_leader() && voters.count() > 1
         };
-        if !cluster.with_driver(is_wanted) {
+        if !cluster.with_driver(should_transfer) {
             return;
         }
         match cluster.execute(TransferPlacementLeader::default()).await {

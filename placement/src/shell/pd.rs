@@ -294,10 +294,10 @@ async fn serve_tso(
         // too, but send nothing.
         mark_as_decoding_client(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
-        let given = counts.iter().sum();
+        let timestamp_count = counts.iter().sum();
         let timestamps = cluster.execute(Timestamps(counts)).await?;
         let cluster_id = cluster.cluster_id();
-        cluster.metrics.timestamps.add(given);
+        cluster.metrics.timestamps.add(timestamp_count);
         for (request, timestamp) in batch.into_iter().zip(timestamps) {
             let theirs = request.header.as_ref().map_or(0, |header| header.cluster_id);
             if theirs != 0 && theirs != cluster_id {

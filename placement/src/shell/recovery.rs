@@ -75,7 +75,7 @@ impl MemberDataDir {
         if disk::identity(&dir.engine, path)?.is_none() {
             return Ok(None);
         }
-        Ok(SurvivingState::read(&dir.engine)?.map(|remains| (dir, remains)))
+        Ok(SurvivingState::read(&dir.engine)?.map(|state| (dir, state)))
     }
 
     /// Opens a directory for the new group. Returns `None` if it is not empty.

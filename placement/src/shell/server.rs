@@ -125,16 +125,20 @@ pub(crate) async fn serve_until<T>(
         .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
     let health = ProcessHealth::serving(&SERVICES).await;
     let server = serve(config, cluster, routes(cluster, bootstrap_service, &health), incoming);
-    let about = MemberPages {
+    let member_pages = MemberPages {
         cluster: Arc::clone(cluster),
         engine: Arc::clone(engine),
         extra: sockets.extra,
     };
     let pages = async {
         if let Some(socket) = sockets.pages.as_ref().and_then(|socket| socket.try_clone().ok())
-            && let Err(error) =
-                serve_pages(socket, Arc::new(about), &sockets.security, shutdown_signal(cluster))
-                    .await
+            && let Err(error) = serve_pages(
+                socket,
+                Arc::new(member_pages),
+                &sockets.security,
+                shutdown_signal(cluster),
+            )
+            .await
         {
             tracing::error!(%error, "cannot serve the status pages during startup");
         }

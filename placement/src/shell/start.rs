@@ -108,7 +108,7 @@ pub(crate) async fn start(
 ) -> Result<StartState, PlacementError> {
     super::recovery::check_not_superseded(engine.as_ref(), &config.data)?;
     let known = disk::identity(engine.as_ref(), &config.data)?;
-    let history = match &known {
+    let dir_state = match &known {
         None => DataDirState::Empty,
         Some(Identity { joined: None, member, .. }) => DataDirState::InitialMember(*member),
         Some(Identity { member: NodeId(0), .. }) => DataDirState::Joining,
@@ -116,7 +116,7 @@ pub(crate) async fn start(
     };
     // 1 is the default, so treat it as unset.
     let id = (config.id != 1).then_some(NodeId(config.id));
-    let path = history.path(!config.join.is_empty(), id).map_err(|why| refused(config, why))?;
+    let path = dir_state.path(!config.join.is_empty(), id).map_err(|why| refused(config, why))?;
     let (joined, first) =
         known.map(|known| (known.joined, known.initial_members)).unwrap_or_default();
     match path {
@@ -224,8 +224,8 @@ async fn confirm_membership(
     mut start: StartState,
     mut joined: JoinedMember,
 ) -> Result<StartState, PlacementError> {
-    let moves = joined.address != start.me.address;
-    if moves {
+    let has_new_address = joined.address != start.me.address;
+    if has_new_address {
         tracing::info!(
             from = joined.address,
             to = start.me.address,
@@ -244,24 +244,24 @@ async fn confirm_membership(
     let mut driver_tasks = JoinSet::new();
     driver_tasks.spawn(drive(Arc::clone(&cluster), event_rx));
     let mut membership = cluster.membership.subscribe();
-    let mut entered = std::pin::pin!(async {
+    let mut confirmation = std::pin::pin!(async {
         tokio::select! {
             Ok(membership) = membership.wait_for(|now| *now != MembershipStatus::Unchecked) => Ok(*membership),
-            ending = cluster.exit_requested() => Err(PlacementError::from(ending)),
+            exit_reason = cluster.exit_requested() => Err(PlacementError::from(exit_reason)),
         }
     });
-    let entered = match tokio::time::timeout(QUICK_CHECK_TIMEOUT, &mut entered).await {
-        Ok(entered) => entered,
+    let confirmation = match tokio::time::timeout(QUICK_CHECK_TIMEOUT, &mut confirmation).await {
+        Ok(confirmation) => confirmation,
         Err(_) => {
             tracing::info!("waiting for the group to confirm this member and its address");
             let bootstrap_service =
                 BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
-            server::serve_until(entered, config, engine, &cluster, bootstrap_service, sockets)
+            server::serve_until(confirmation, config, engine, &cluster, bootstrap_service, sockets)
                 .await?
         }
     };
-    start.membership = entered?;
-    if moves {
+    start.membership = confirmation?;
+    if has_new_address {
         tracing::info!(to = start.me.address, "the group registered this member's new address");
         joined.address.clone_from(&start.me.address);
         disk::save_address(engine.as_ref(), start.me.id, &joined, &start.join_members)?;
@@ -270,8 +270,8 @@ async fn confirm_membership(
 }
 
 impl From<ExitReason> for PlacementError {
-    fn from(ending: ExitReason) -> Self {
-        match ending {
+    fn from(exit_reason: ExitReason) -> Self {
+        match exit_reason {
             ExitReason::Removed(message) => PlacementError::Left(message),
             ExitReason::WrongAddress(message) => PlacementError::MoveRefused(message),
         }

@@ -93,9 +93,9 @@ fn a_crash_loses_only_what_the_log_replays() {
     let replica = Replica::bootstrapped();
     assert!(replica.engine.unsynced() > 0, "applying does not sync");
     // No write survives the crash, so the member starts over and replays the log.
-    let again = Replica::open(replica.engine.crash(|_| 0));
-    assert_eq!(again.applied.index, LogIndex(INITIAL_INDEX));
-    assert!(again.state.cluster().is_none());
+    let recovered = Replica::open(replica.engine.crash(|_| 0));
+    assert_eq!(recovered.applied.index, LogIndex(INITIAL_INDEX));
+    assert!(recovered.state.cluster().is_none());
     assert_eq!(Replica::bootstrapped().state, replica.state);
 }
 
@@ -126,8 +126,8 @@ fn a_snapshot_replaces_everything_and_the_next_entry_follows_it() {
     assert_eq!(receiver.state.counters(), sender.state.counters());
     assert_eq!(receiver.state.stores(), sender.state.stores());
     assert!(receiver.engine.staged().unwrap().is_empty());
-    let more = [Command::AllocateIds { count: 1 }];
-    assert_eq!(receiver.apply(&more), sender.apply(&more));
+    let next_commands = [Command::AllocateIds { count: 1 }];
+    assert_eq!(receiver.apply(&next_commands), sender.apply(&next_commands));
     let reopened = Replica::open(receiver.engine.crash(|written| written));
     assert_eq!(reopened.applied, receiver.applied);
 }

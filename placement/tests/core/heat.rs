@@ -123,8 +123,8 @@ fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_id() {
         assert!((100..=MAX_ROWS).contains(&rows.len()));
         let hot = rows.iter().rposition(|row| *row <= "07000").unwrap();
         for column in columns {
-            let above = (0..rows.len()).filter(|row| column.counts[*row] > 500);
-            assert_eq!(above.collect::<Vec<_>>(), [hot]);
+            let hot_rows = (0..rows.len()).filter(|row| column.counts[*row] > 500);
+            assert_eq!(hot_rows.collect::<Vec<_>>(), [hot]);
             assert_eq!(column.regions[hot], Some(RegionId(7_100)));
         }
     }

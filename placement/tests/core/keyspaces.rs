@@ -71,7 +71,7 @@ fn a_keyspace_id_is_never_reused() {
     let successor = machine.state.keyspaces().named("shop").unwrap();
     assert_eq!((successor.id, successor.state()), (1, Enabled));
 
-    // A restore brings the first one back.
+    // A restore can recreate the first keyspace with its old id, once the name is free.
     refused(machine, "shop", 2, Enabled, "exists already");
     change(machine, "shop", 1, Removing);
     change(machine, "shop", 1, Removed);

@@ -17,7 +17,7 @@ fn locations(levels: &Levels, stores: &[BTreeMap<String, String>]) -> Vec<Locati
 }
 
 #[test]
-fn levels_are_read_and_shown() {
+fn isolation_levels_are_parsed_and_formatted() {
     assert_eq!(Levels::default().to_string(), "zone,rack,host");
     assert_eq!(Levels::parse(" zone , host ").unwrap().to_string(), "zone,host");
     assert_eq!(Levels::parse("").unwrap().names().len(), 0);
@@ -37,12 +37,12 @@ fn stores_are_separated_at_the_widest_level_that_differs() {
         labels(&[("zone", "a"), ("rack", "r1"), ("host", "h2")]),
         labels(&[]),
     ];
-    let at = locations(&levels, &stores);
-    assert_eq!(at[0].separated_at(&at[0]), None);
-    assert_eq!(at[0].separated_at(&at[1]), Some(1));
-    assert_eq!(at[0].separated_at(&at[2]), Some(0));
-    assert_eq!(at[0].separated_at(&at[3]), Some(2));
-    assert_eq!(at[0].separated_at(&at[4]), None, "a store without labels may be anywhere");
+    let places = locations(&levels, &stores);
+    assert_eq!(places[0].separated_at(&places[0]), None);
+    assert_eq!(places[0].separated_at(&places[1]), Some(1));
+    assert_eq!(places[0].separated_at(&places[2]), Some(0));
+    assert_eq!(places[0].separated_at(&places[3]), Some(2));
+    assert_eq!(places[0].separated_at(&places[4]), None, "a store without labels may be anywhere");
 }
 
 #[test]
@@ -50,15 +50,15 @@ fn a_wider_level_outweighs_narrower_ones() {
     let levels = Levels::default();
     let store = |zone, host| labels(&[("zone", zone), ("host", host)]);
     let all = [store("a", "1"), store("a", "2"), store("b", "1"), store("b", "2"), store("c", "1")];
-    let at = locations(&levels, &all);
+    let places = locations(&levels, &all);
     let group = |stores: &[usize]| {
-        Isolation::among(&stores.iter().map(|store| at[*store]).collect::<Vec<_>>())
+        Isolation::among(&stores.iter().map(|store| places[*store]).collect::<Vec<_>>())
     };
-    assert!(group(&[0, 2, 4]) > group(&[0, 1, 2]), "three zones before two");
-    assert!(group(&[0, 1, 2]) > group(&[0, 1, 1]), "two zones before two hosts");
+    assert!(group(&[0, 2, 4]) > group(&[0, 1, 2]), "three zones are better than two");
+    assert!(group(&[0, 1, 2]) > group(&[0, 1, 1]), "two zones are better than two hosts");
     assert_eq!(group(&[0, 1, 2]).worse_at(&group(&[0, 2, 4])), Some(0));
     assert_eq!(group(&[0, 2, 4]).worse_at(&group(&[0, 1, 2])), None);
-    // Five replicas in three zones: 2 + 2 + 1 before 3 + 1 + 1.
+    // Five replicas in three zones: 2 + 2 + 1 is better than 3 + 1 + 1.
     assert!(group(&[0, 1, 2, 3, 4]) > group(&[0, 1, 1, 2, 4]));
 }
 
@@ -69,18 +69,18 @@ proptest! {
         stores in proptest::collection::vec((0u8..3, 0u8..3, 0u8..3), 1..7),
     ) {
         let levels = Levels::default();
-        let named = stores.iter().map(|(zone, rack, host)| {
+        let store_labels = stores.iter().map(|(zone, rack, host)| {
             let all = [("zone", zone), ("rack", rack), ("host", host)];
             // 0: no label.
             let set = all.iter().filter(|(_, value)| **value != 0);
             set.map(|(name, value)| (name.to_string(), value.to_string())).collect()
         });
-        let named: Vec<BTreeMap<String, String>> = named.collect();
-        let at = locations(&levels, &named);
-        let (last, others) = at.split_last().unwrap();
-        let (with, without) = (Isolation::among(&at), Isolation::among(others));
-        let more = Isolation::of(last, others.iter().copied());
-        prop_assert!(with >= without);
-        prop_assert_eq!(with == without, more == Isolation::default());
+        let store_labels: Vec<BTreeMap<String, String>> = store_labels.collect();
+        let places = locations(&levels, &store_labels);
+        let (last, others) = places.split_last().unwrap();
+        let (with_last, without_last) = (Isolation::among(&places), Isolation::among(others));
+        let contribution = Isolation::of(last, others.iter().copied());
+        prop_assert!(with_last >= without_last);
+        prop_assert_eq!(with_last == without_last, contribution == Isolation::default());
     }
 }

@@ -25,14 +25,18 @@ fn add(to: StoreId) -> OperatorGoal {
 fn a_bucket_empties_and_fills_again() {
     let mut limits = limits(30.0);
     let tokens = |limits: &StoreLimits, now| limits.tokens(S1, LimitKind::Addition, now);
-    assert_eq!(tokens(&limits, seconds(0)), 5.0, "ten seconds' worth");
+    assert_eq!(tokens(&limits, seconds(0)), 5.0, "a full bucket holds ten seconds of tokens");
     let mut started = 0;
     while tokens(&limits, seconds(0)) > 0.0 {
         limits.consume(&add(S1), FULL_REGION_BYTES, seconds(0));
         started += 1;
     }
     assert_eq!(started, 5);
-    assert_eq!(limits.tokens(S2, LimitKind::Addition, seconds(0)), 5.0, "each store has its own");
+    assert_eq!(
+        limits.tokens(S2, LimitKind::Addition, seconds(0)),
+        5.0,
+        "each store has its own bucket"
+    );
     assert!((tokens(&limits, seconds(3)) - 1.5).abs() < 1e-9);
     assert_eq!(tokens(&limits, seconds(60)), 5.0, "tokens are capped at the burst size");
 }

@@ -9,7 +9,7 @@ use quorate_proto::{RegionId, StoreId};
 use crate::support::{led, region, report, seconds};
 
 /// Reports region 7 from `store`, with the counts since its last report.
-fn counted(loads: &mut Loads, store: u64, at: u64, written: u64, read: u64) {
+fn report_counts(loads: &mut Loads, store: u64, at: u64, written: u64, read: u64) {
     let mut info = led(&region(7, "a", "b", 1), store, 6);
     info.stats.written_keys = written;
     info.stats.written_bytes = written * 100;
@@ -21,60 +21,63 @@ fn load(loads: &Loads, at: u64) -> RegionLoad {
     loads.of(RegionId(7), seconds(at))
 }
 
-fn near(a: f64, b: f64) -> bool {
+fn approx_eq(a: f64, b: f64) -> bool {
     (a - b).abs() <= b.abs() * 0.01
 }
 
 #[test]
 fn a_steady_rate_is_independent_of_the_report_interval() {
-    for every in [1, 7, 30] {
+    for interval in [1, 7, 30] {
         let mut loads = Loads::default();
-        for report in 0..=(600 / every) {
-            counted(&mut loads, 1, report * every, 50 * every, 300 * every);
+        for report in 0..=(600 / interval) {
+            report_counts(&mut loads, 1, report * interval, 50 * interval, 300 * interval);
         }
-        let at = 600 / every * every;
+        let at = 600 / interval * interval;
         let load = load(&loads, at);
-        assert!(near(load.written_keys, 50.0), "{load:?}");
-        assert!(near(load.written_bytes, 5_000.0));
-        assert!(near(load.read_keys, 300.0));
-        assert!(near(load.writes(), 50.0 + 5_000.0 / 1_024.0));
+        assert!(approx_eq(load.written_keys, 50.0), "{load:?}");
+        assert!(approx_eq(load.written_bytes, 5_000.0));
+        assert!(approx_eq(load.read_keys, 300.0));
+        assert!(approx_eq(load.writes(), 50.0 + 5_000.0 / 1_024.0));
     }
 }
 
 #[test]
 fn rate_needs_two_reports_and_smooths_bursts() {
     let mut loads = Loads::default();
-    counted(&mut loads, 1, 0, 1_000_000, 0);
+    report_counts(&mut loads, 1, 0, 1_000_000, 0);
     assert_eq!(load(&loads, 0), RegionLoad::default(), "the interval is unknown");
-    counted(&mut loads, 1, 6, 6_000, 0);
+    report_counts(&mut loads, 1, 6, 6_000, 0);
     let burst = load(&loads, 6).written_keys;
-    assert!((90.0..100.0).contains(&burst), "a tenth of 1000 a second: {burst}");
+    assert!(
+        (90.0..100.0).contains(&burst),
+        "expected a tenth of the burst's 1000 writes per second: {burst}"
+    );
 }
 
 #[test]
 fn a_rate_decays_without_reports() {
     let mut loads = Loads::default();
     for at in 0..=600 {
-        counted(&mut loads, 1, at, 100, 0);
+        report_counts(&mut loads, 1, at, 100, 0);
     }
     let later = 600 + TIME_CONSTANT.as_secs();
-    assert!(near(load(&loads, later).written_keys, 100.0 / std::f64::consts::E));
+    assert!(approx_eq(load(&loads, later).written_keys, 100.0 / std::f64::consts::E));
     // A late report with the counts for the whole interval restores the rate.
-    counted(&mut loads, 1, later, 100 * TIME_CONSTANT.as_secs(), 0);
-    assert!(near(load(&loads, later).written_keys, 100.0));
+    report_counts(&mut loads, 1, later, 100 * TIME_CONSTANT.as_secs(), 0);
+    assert!(approx_eq(load(&loads, later).written_keys, 100.0));
 }
 
 #[test]
 fn a_new_leader_keeps_the_rate() {
     let mut loads = Loads::default();
     for at in 0..=600 {
-        counted(&mut loads, 1, at, 100, 0);
+        report_counts(&mut loads, 1, at, 100, 0);
     }
     // The new leader's counts start at its election.
-    counted(&mut loads, 2, 603, 0, 0);
-    assert!(near(load(&loads, 603).written_keys, 100.0));
-    counted(&mut loads, 2, 604, 100, 0);
-    assert!(near(load(&loads, 604).written_keys, 100.0));
+    report_counts(&mut loads, 2, 603, 0, 0);
+    assert!(approx_eq(load(&loads, 603).written_keys, 100.0));
+    report_counts(&mut loads, 2, 604, 100, 0);
+    assert!(approx_eq(load(&loads, 604).written_keys, 100.0));
 }
 
 #[test]
@@ -92,15 +95,15 @@ fn cpu_usage_is_measured_and_reset_by_a_restart() {
     for second in 1..=600 {
         cores = report_cpu(second, 1, 5_000_000 + second * 1_500_000);
     }
-    assert!(near(cores, 1.5), "{cores}");
-    assert_eq!(report_cpu(601, 2, 10), 0.0, "another process");
+    assert!(approx_eq(cores, 1.5), "{cores}");
+    assert_eq!(report_cpu(601, 2, 10), 0.0, "a restart resets the CPU usage");
 }
 
 #[test]
 fn regions_that_are_gone_are_forgotten() {
     let mut loads = Loads::default();
     for at in 0..=60 {
-        counted(&mut loads, 1, at, 100, 0);
+        report_counts(&mut loads, 1, at, 100, 0);
     }
     let mut tree = RegionTree::default();
     tree.insert(led(&region(7, "a", "b", 1), 1, 6)).unwrap();

@@ -19,7 +19,7 @@ fn at(wall_ms: u64) -> ClockReading {
     ClockReading { now: Instant::from_millis(wall_ms - START_MS + 3_600_000), wall_ms }
 }
 
-fn pass(at: &mut ClockReading, millis: u64) {
+fn advance_clocks(at: &mut ClockReading, millis: u64) {
     at.now = at.now + Duration::from_millis(millis);
     at.wall_ms += millis;
 }
@@ -45,12 +45,12 @@ fn raise(machine: &mut TestState, oracle: &mut TimestampOracle, at: ClockReading
 }
 
 #[test]
-fn follows_the_clock_and_counts_within_a_millisecond() {
+fn the_physical_part_follows_the_clock_and_the_logical_part_counts_up() {
     let mut oracle = take_over(&mut TestState::default(), at(START_MS));
-    let given = |physical_ms, logical| Ok(GrantedTimestamp { physical_ms, logical });
-    assert_eq!(oracle.allocate(1, at(START_MS)), given(START_MS, 0));
-    assert_eq!(oracle.allocate(10, at(START_MS)), given(START_MS, 10));
-    assert_eq!(oracle.allocate(1, at(START_MS + 5)), given(START_MS + 5, 0));
+    let granted = |physical_ms, logical| Ok(GrantedTimestamp { physical_ms, logical });
+    assert_eq!(oracle.allocate(1, at(START_MS)), granted(START_MS, 0));
+    assert_eq!(oracle.allocate(10, at(START_MS)), granted(START_MS, 10));
+    assert_eq!(oracle.allocate(1, at(START_MS + 5)), granted(START_MS + 5, 0));
     let composed = oracle.allocate(1, at(START_MS + 5)).unwrap().composed();
     assert_eq!(composed, ((START_MS + 5) << 18) | 1);
 }
@@ -95,7 +95,7 @@ fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
         let started_at = oracle.clock_ms(at);
         assert!(started_at >= START_MS + hour);
         for _ in 0..10_000 {
-            pass(&mut at, 1);
+            advance_clocks(&mut at, 1);
             raise(&mut machine, &mut oracle, at);
             oracle.allocate(1, at).unwrap();
         }
@@ -104,10 +104,10 @@ fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
     }
     let mut polls = 0;
     while oracle.clock_ms(at) > at.wall_ms {
-        pass(&mut at, 1_000);
+        advance_clocks(&mut at, 1_000);
         polls += 1;
         raise(&mut machine, &mut oracle, at);
-        assert!(polls < 80 * 3_600, "an hour takes less than 80 hours");
+        assert!(polls < 80 * 3_600, "an hour of clock skew is absorbed within 80 hours");
     }
     assert_eq!(oracle.clock_ms(at), at.wall_ms);
 }
@@ -141,7 +141,7 @@ fn no_timestamp_is_issued_at_or_above_the_ceiling() {
 }
 
 #[test]
-fn the_ceiling_is_raised_when_half_of_it_is_used() {
+fn the_ceiling_is_raised_when_half_of_the_headroom_is_used() {
     let oracle = take_over(&mut TestState::default(), at(START_MS));
     assert_eq!(oracle.next_ceiling(at(START_MS)), None);
     assert_eq!(oracle.next_ceiling(at(START_MS + CEILING_AHEAD_MS / 2 - 1)), None);
@@ -175,7 +175,7 @@ enum OracleStep {
     },
 }
 
-fn moves() -> impl Strategy<Value = OracleStep> {
+fn steps() -> impl Strategy<Value = OracleStep> {
     prop_oneof![
         6 => (1u64..LOGICAL_PER_MS).prop_map(|count| OracleStep::Ask { count }),
         3 => Just(OracleStep::Raise),
@@ -189,14 +189,14 @@ fn moves() -> impl Strategy<Value = OracleStep> {
 proptest! {
     #[test]
     fn timestamps_are_strictly_increasing(
-        moves in proptest::collection::vec(moves(), 1..200)
+        steps in proptest::collection::vec(steps(), 1..200)
     ) {
         let mut machine = TestState::default();
         let mut at = at(START_MS);
         let mut oracle = take_over(&mut machine, at);
         let mut deposed: Option<TimestampOracle> = None;
         let (mut last, mut last_clock) = (0u64, 0u64);
-        for step in moves {
+        for step in steps {
             match step {
                 OracleStep::Ask { count } => {
                     if let Ok(timestamp) = oracle.allocate(count, at) {
@@ -221,10 +221,10 @@ proptest! {
                     deposed = Some(std::mem::replace(&mut oracle, next));
                 }
                 OracleStep::Deposed { count } => {
-                    if let Some(Ok(late)) = deposed.as_mut().map(|old| old.allocate(count, at)) {
+                    if let Some(Ok(stale)) = deposed.as_mut().map(|old| old.allocate(count, at)) {
                         let mut probe = oracle.clone();
                         if let Ok(new) = probe.allocate(1, at) {
-                            prop_assert!(late < new, "two leaders gave overlapping timestamps");
+                            prop_assert!(stale < new, "two leaders gave overlapping timestamps");
                         }
                     }
                 }

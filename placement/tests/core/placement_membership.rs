@@ -94,12 +94,12 @@ impl Group {
 
     fn raft_progress(&self) -> RaftProgress {
         let others = self.machine.state.members().values().filter(|member| member.id != self.me);
-        let reached = |member| LogIndex(self.stuck.get(&member).copied().unwrap_or(self.last));
+        let match_index = |member| LogIndex(self.stuck.get(&member).copied().unwrap_or(self.last));
         let other = |member: &PlacementMember| MemberProgress {
             stalled: false,
             member: member.id,
-            matched: reached(member.id),
-            applied: Some(reached(member.id)),
+            matched: match_index(member.id),
+            applied: Some(match_index(member.id)),
             snapshot: None,
             silent_ms: self
                 .dead
@@ -161,8 +161,8 @@ impl Group {
             assert!(alive * 2 > voters.len(), "{wanted:?} has no live majority");
         }
         let leader = wanted.iter().find(|peer| peer.node == self.me).unwrap();
-        let stays = leader.is_incoming() || replaces_only_voter(&present, &wanted);
-        assert!(stays, "the leader is demoted: {wanted:?}");
+        let is_leader_allowed = leader.is_incoming() || replaces_only_voter(&present, &wanted);
+        assert!(is_leader_allowed, "the leader is demoted: {wanted:?}");
     }
 
     fn elect(&mut self, to: NodeId) {
@@ -184,9 +184,9 @@ impl Group {
         self.elect(*next.unwrap());
     }
 
-    fn until(&mut self, what: &str, is: impl Fn(&Self) -> bool) {
+    fn until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
         for _ in 0..3_000 {
-            if is(self) {
+            if condition(self) {
                 return;
             }
             self.tick();
@@ -268,13 +268,13 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
         group.events().iter().any(|text| text.ends_with("promoted, voters 5"))
     });
     let events = group.events();
-    let has = |text: String| assert!(events.contains(&text), "{text} in {events:#?}");
-    has(format!("placement-{two} joined as learner"));
-    has(format!("placement-{two} ready, waiting for a partner (voters 1, target 3)"));
-    has(format!(
+    let assert_event = |text: String| assert!(events.contains(&text), "{text} in {events:#?}");
+    assert_event(format!("placement-{two} joined as learner"));
+    assert_event(format!("placement-{two} ready, waiting for a partner (voters 1, target 3)"));
+    assert_event(format!(
         "placement-{two} is now a standby learner: no second learner became ready in time"
     ));
-    has(format!("placement-{two}+placement-{three} promoted, voters 3"));
+    assert_event(format!("placement-{two}+placement-{three} promoted, voters 3"));
     // A sixth member stays on standby: the group has at most five voters.
     let sixth = group.request_join(6);
     group.until("the learner is on standby", |group| {
@@ -352,12 +352,12 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
         !group.machine.state.members().contains_key(&two)
     });
     assert_eq!(group.voters(), [NodeId(1), NodeId(3), new].into());
-    let back = MemberJoinRequest {
+    let rejoin = MemberJoinRequest {
         id: Some(two),
         address: "10.0.1.2:2379".to_owned(),
         ..MemberJoinRequest::default()
     };
-    assert_eq!(group.machine.state.may_join_group(&back), Err(MemberRefusal::Left(two)));
+    assert_eq!(group.machine.state.may_join_group(&rejoin), Err(MemberRefusal::Left(two)));
     let again = group.machine.state.may_join_group(&joining(4));
     assert_eq!(again, Ok(Some(new)), "an existing member gets its id");
     group.until("the event is recorded", |group| {

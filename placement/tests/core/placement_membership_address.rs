@@ -50,10 +50,11 @@ fn address(group: &Group, id: NodeId) -> String {
 #[test]
 fn a_joined_member_moves_once_its_old_address_is_silent() {
     let (mut group, second) = group();
-    let there = MemberRefusal::StillRunning { member: second, address: "10.0.0.2:2379".to_owned() };
+    let still_running =
+        MemberRefusal::StillRunning { member: second, address: "10.0.0.2:2379".to_owned() };
     assert_eq!(
         decide(&group, &moved(second)),
-        Err(there),
+        Err(still_running),
         "the member or a copy runs at the old address"
     );
     group.dead.insert(second, group.now);
@@ -61,7 +62,7 @@ fn a_joined_member_moves_once_its_old_address_is_silent() {
     assert_eq!(decide(&group, &moved(second)), Ok(None));
     let before = group.machine.state.counters();
     let version = before.members_version;
-    // Apply it twice, as after a retried proposal.
+    // Apply the command twice, as after a retried proposal.
     for _ in 0..2 {
         let response = group.machine.apply(command(second));
         assert_eq!(response, CommandOutcome::MemberJoined(second));
@@ -86,8 +87,8 @@ fn only_the_member_itself_can_change_its_address() {
     group.now = group.now + Duration::from_secs(6);
     // A different data directory, or none.
     for data_id in [103, 7_777, 0] {
-        let asks_for = MemberJoinRequest { data_id, ..moved(second) };
-        let refused = decide(&group, &asks_for);
+        let impostor = MemberJoinRequest { data_id, ..moved(second) };
+        let refused = decide(&group, &impostor);
         assert_eq!(refused, Err(MemberRefusal::Unknown(second)), "data id {data_id}");
     }
     // A live member has the address.

@@ -37,12 +37,12 @@ fn a_lone_member_is_replaced_by_the_one_that_joined() {
     );
     assert_eq!((group.voters(), group.me), ([new].into(), new));
     assert_eq!(group.machine.state.may_join_group(&joining(2)), Ok(Some(new)));
-    let back = super::MemberJoinRequest {
+    let rejoin = super::MemberJoinRequest {
         id: Some(FIRST),
         address: "10.0.1.1:2379".to_owned(),
         ..Default::default()
     };
-    assert_eq!(group.machine.state.may_join_group(&back), Err(MemberRefusal::Left(FIRST)));
+    assert_eq!(group.machine.state.may_join_group(&rejoin), Err(MemberRefusal::Left(FIRST)));
 }
 
 #[test]

@@ -63,15 +63,15 @@ fn survivors_rank_by_last_term_then_last_index_including_learners() {
 
 #[test]
 fn a_quorum_needs_real_votes_in_both_halves() {
-    let of = |one: &str, other: &str, index| {
+    let plan_for = |one: &str, other: &str, index| {
         let (one, other) = (region(1, ALL, 1, one), region(1, ALL, 1, other));
         describe_plan(&[store(1, &[(&one, (6, 9))]), store(2, &[(&other, (6, index))])])
     };
-    assert_eq!(of("VVDI", "VVDI", 9), "");
-    assert_eq!(of("VDVI", "VDVI", 9), "[, ∞) r1/s1");
-    assert_eq!(of("VIVD", "VIVD", 9), "[, ∞) r1/s1");
+    assert_eq!(plan_for("VVDI", "VVDI", 9), "");
+    assert_eq!(plan_for("VDVI", "VDVI", 9), "[, ∞) r1/s1");
+    assert_eq!(plan_for("VIVD", "VIVD", 9), "[, ∞) r1/s1");
     // The first replica needs a vote that it can never get.
-    assert_eq!(of("VVVL", "LVVV", 11), "[, ∞) r1/s2");
+    assert_eq!(plan_for("VVVL", "LVVV", 11), "[, ∞) r1/s2");
     // A voter without data is created on its first Raft message.
     assert_eq!(
         describe_plan(&[store(1, &[(&region(1, ALL, 1, "VVV"), (6, 9))]), store(2, &[])]),
@@ -149,9 +149,9 @@ fn survivors(rng: &mut SmallRng) -> Vec<StoreSurvey> {
             _ => {}
         }
         for (id, _) in (1..).zip(moments).filter(|(_, moment)| *moment == now) {
-            let here = regions.iter().filter(|region| region.peer_on(StoreId(id)).is_some());
-            let here: Vec<_> = here.map(|it| (it, (now, rng.random_range(5..99)))).collect();
-            surveys.push(store(id, &here));
+            let hosted = regions.iter().filter(|region| region.peer_on(StoreId(id)).is_some());
+            let hosted: Vec<_> = hosted.map(|it| (it, (now, rng.random_range(5..99)))).collect();
+            surveys.push(store(id, &hosted));
         }
     }
     surveys
@@ -205,28 +205,30 @@ fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
         let after = execute_plan(&planned, before.clone(), seed);
         assert_eq!(plan(&known(), &after).unwrap().orders, [], "seed {seed}");
         for key in (b'a'..=b'z').map(|letter| [letter]) {
-            let (had, mut has) = (holders(&before, &key).pop(), holders(&after, &key));
-            let (now, _) =
-                has.pop().unwrap_or_else(|| panic!("seed {seed}: no replica has {key:?}"));
+            let (newest_before, mut holders_after) =
+                (holders(&before, &key).pop(), holders(&after, &key));
+            let (now, _) = holders_after
+                .pop()
+                .unwrap_or_else(|| panic!("seed {seed}: no replica has {key:?}"));
             let Some(range) = planned.ranges.iter().find(|range| range.keys().contains(&key))
             else {
                 kept += 1;
-                assert_eq!(Some(now), had.map(|(region, _)| region), "seed {seed}");
+                assert_eq!(Some(now), newest_before.map(|(region, _)| region), "seed {seed}");
                 continue;
             };
             assert_eq!(
-                (now.id, now.voters(), has.len()),
+                (now.id, now.voters(), holders_after.len()),
                 (range.region_id(), (1, 1), 0),
                 "seed {seed}"
             );
             assert!(
-                had.iter().all(|(old, _)| old.epoch.version < now.epoch.version),
+                newest_before.iter().all(|(old, _)| old.epoch.version < now.epoch.version),
                 "seed {seed}"
             );
-            let which = |it: &ReplicaSurvey| (it.region_id(), it.log_end());
+            let region_and_log_end = |it: &ReplicaSurvey| (it.region_id(), it.log_end());
             assert_eq!(
-                range.survivor.as_ref().map(which),
-                had.map(|it| which(&it.1)),
+                range.survivor.as_ref().map(region_and_log_end),
+                newest_before.map(|it| region_and_log_end(&it.1)),
                 "seed {seed}"
             );
             holes += u64::from(range.survivor.is_none());

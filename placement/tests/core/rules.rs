@@ -11,10 +11,10 @@ type Stores = BTreeMap<StoreId, BTreeMap<String, String>>;
 
 /// Stores 1, 2, … with the labels given.
 fn stores(labels: &[&[(&str, &str)]]) -> Stores {
-    let named = |labels: &&[(&str, &str)]| {
+    let to_map = |labels: &&[(&str, &str)]| {
         labels.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
     };
-    (1..).map(StoreId).zip(labels.iter().map(named)).collect()
+    (1..).map(StoreId).zip(labels.iter().map(to_map)).collect()
 }
 
 fn peers(voters: &[u64], learners: &[u64]) -> Vec<Peer> {
@@ -23,7 +23,7 @@ fn peers(voters: &[u64], learners: &[u64]) -> Vec<Peer> {
     voters.chain(learners.iter().map(peer(Role::Learner))).collect()
 }
 
-fn on(peers: &[Peer]) -> Vec<u64> {
+fn store_ids(peers: &[Peer]) -> Vec<u64> {
     peers.iter().map(|peer| peer.store.0).collect()
 }
 
@@ -82,7 +82,7 @@ fn invalid_rule_sets_are_refused() {
 }
 
 #[test]
-fn the_narrowest_range_governs_each_role_by_itself() {
+fn the_narrowest_rule_applies_separately_for_each_role() {
     let text = "5 voters from \"b\" to \"y\"; 1 voter from \"c\" to \"d\"; 2 learners from \"c\" \
                 to \"m\" where tier=analytics";
     let set = RuleSet::parse(text, 3).unwrap();
@@ -113,10 +113,10 @@ fn missing_and_surplus_replicas_are_found() {
     assert_eq!(exact.lacking().count(), 0);
     assert!(exact.surplus.is_empty() && exact.misplaced.is_empty());
     assert_eq!(fit(rules, &peers(&[1, 2], &[]), &stores).lacking_voters(), 1);
-    let more = peers(&[1, 2, 3, 4], &[5]);
-    let more = fit(rules, &more, &stores);
-    assert_eq!((on(&more.surplus), on(&more.spare)), (vec![4], vec![5]));
-    assert!(more.misplaced.is_empty());
+    let oversized = peers(&[1, 2, 3, 4], &[5]);
+    let oversized = fit(rules, &oversized, &stores);
+    assert_eq!((store_ids(&oversized.surplus), store_ids(&oversized.spare)), (vec![4], vec![5]));
+    assert!(oversized.misplaced.is_empty());
 }
 
 #[test]
@@ -132,12 +132,12 @@ fn a_voter_that_matches_no_rule_is_misplaced() {
     let rules = set.at(b"");
     let now = peers(&[1, 2, 3], &[4]);
     let now = fit(rules, &now, &stores);
-    assert_eq!((on(&now.misplaced), on(&now.spare)), (vec![3], vec![4]));
+    assert_eq!((store_ids(&now.misplaced), store_ids(&now.spare)), (vec![3], vec![4]));
     let lacking: Vec<(RuleRole, u32)> =
         now.lacking().map(|(rule, missing)| (rule.role, missing)).collect();
     assert_eq!(lacking, [(RuleRole::Voters, 1), (RuleRole::Learners, 1)]);
-    let without = peers(&[1, 2], &[]);
-    let wanted = |role, store| fills_slot(rules, role, without.iter(), StoreId(store), &stores);
+    let two_voters = peers(&[1, 2], &[]);
+    let wanted = |role, store| fills_slot(rules, role, two_voters.iter(), StoreId(store), &stores);
     assert!(wanted(RuleRole::Voters, 4) && !wanted(RuleRole::Voters, 5));
     assert!(wanted(RuleRole::Learners, 5) && !wanted(RuleRole::Learners, 4));
     assert!(!wanted(RuleRole::Voters, 9), "the store is unknown");
@@ -152,8 +152,8 @@ fn a_replica_that_fits_two_rules_is_matched_to_the_free_one() {
     let both = fit(set.at(b""), &both, &stores);
     assert!(both.misplaced.is_empty() && both.surplus.is_empty());
     assert_eq!(both.lacking_voters(), 1);
-    let served: Vec<Vec<u64>> = both.matched.iter().map(|(_, peers)| on(peers)).collect();
-    assert_eq!(served, [vec![2], vec![1]]);
+    let assigned: Vec<Vec<u64>> = both.matched.iter().map(|(_, peers)| store_ids(peers)).collect();
+    assert_eq!(assigned, [vec![2], vec![1]]);
 }
 
 #[test]
@@ -210,11 +210,11 @@ proptest! {
             Rule::parse(&format!("{count} {role}{place}{}", conditions.join(", "))).unwrap()
         }).collect();
         let found = fit(&rules, &peers, &stores);
-        let served: usize = found.matched.iter().map(|(_, peers)| peers.len()).sum();
+        let assigned: usize = found.matched.iter().map(|(_, peers)| peers.len()).sum();
         let mut left = rules.iter().map(|rule| rule.count).collect();
-        prop_assert_eq!(served, max_matching_size(&rules, &peers, &stores, &mut left));
-        let out = found.surplus.len() + found.misplaced.len() + found.spare.len();
-        prop_assert_eq!(served + out, peers.len());
+        prop_assert_eq!(assigned, max_matching_size(&rules, &peers, &stores, &mut left));
+        let unmatched = found.surplus.len() + found.misplaced.len() + found.spare.len();
+        prop_assert_eq!(assigned + unmatched, peers.len());
     }
 
     #[test]
@@ -222,12 +222,12 @@ proptest! {
         count in 1u32..9,
         learner in any::<bool>(),
         start in proptest::collection::vec(any::<u8>(), 0..6),
-        more in proptest::collection::vec(any::<u8>(), 0..6),
+        end_suffix in proptest::collection::vec(any::<u8>(), 0..6),
     ) {
         let mut end = start.clone();
-        end.extend(&more);
+        end.extend(&end_suffix);
         // An empty end key means unbounded, so the range is never empty.
-        let end = if more.is_empty() { Vec::new() } else { end };
+        let end = if end_suffix.is_empty() { Vec::new() } else { end };
         let role = if learner { RuleRole::Learners } else { RuleRole::Voters };
         let range = KeyRange::new(start, end);
         let rule = Rule { role, count, range, conditions: Vec::new() };

@@ -73,7 +73,7 @@ fn first_regions_have_an_odd_number_of_voters() {
     for (stores, voters) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)] {
         let machine = TestState::cluster(stores as u32, stores);
         for region in machine.state.initial_regions().unwrap() {
-            assert_eq!(region.peers.len(), voters, "of {stores} stores");
+            assert_eq!(region.peers.len(), voters, "with {stores} initial stores");
         }
     }
 }
@@ -83,7 +83,7 @@ fn rejoining_returns_the_same_store_id() {
     let mut machine = TestState::cluster(1, 1);
     // The response was lost, so the store has no id yet.
     assert_eq!(machine.apply(Command::JoinStore(joining(1))), CommandOutcome::Joined(StoreId(1)));
-    // It restarts with its id, at another address.
+    // The store restarts with its id, at another address.
     let restarted = StoreJoinRequest {
         cluster_id: 77,
         store: Some(StoreId(1)),
@@ -265,15 +265,15 @@ mod random {
             commands in proptest::collection::vec(commands(), 1..60),
             restart_every in 1usize..20,
         ) {
-            let (mut steady, mut restarting) = (TestState::default(), TestState::default());
-            steady.apply(initialize(7, 2));
+            let (mut uninterrupted, mut restarting) = (TestState::default(), TestState::default());
+            uninterrupted.apply(initialize(7, 2));
             restarting.apply(initialize(7, 2));
             for (number, command) in commands.into_iter().enumerate() {
-                let responses = (steady.apply(command.clone()), restarting.apply(command));
+                let responses = (uninterrupted.apply(command.clone()), restarting.apply(command));
                 prop_assert_eq!(responses.0, responses.1);
                 if number % restart_every == 0 {
                     restarting.state = restarting.reloaded();
-                    assert_same(&restarting.state, &steady.state);
+                    assert_same(&restarting.state, &uninterrupted.state);
                 }
             }
         }

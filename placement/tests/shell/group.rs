@@ -26,7 +26,7 @@ async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
     let id = cluster_id(&mut member.pd()).await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     store.split_at("m").await;
-    let given: BTreeSet<u64> = store.regions.keys().copied().collect();
+    let used_ids: BTreeSet<u64> = store.regions.keys().copied().collect();
     let before = timestamp(&mut member.pd()).await.unwrap();
     // Routes are saved asynchronously, so wait for that.
     eventually("the new route is written", async || {
@@ -39,7 +39,7 @@ async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
         serde_json::from_str::<serde_json::Value>(&text).unwrap()["applied"].as_u64().unwrap()
     };
     let seen = applied(&member).await;
-    eventually("more is applied", async || applied(&member).await > seen + 1).await;
+    eventually("two more entries are applied", async || applied(&member).await > seen + 1).await;
     member.stop().await;
 
     let member = Member::serving(config).await;
@@ -48,7 +48,7 @@ async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
     assert!(timestamp(&mut pd).await.unwrap() > before);
     let find = pdpb::GetRegionRequest { header: header(id), region_key: "x".into() };
     let found = pd.get_region(find).await.unwrap().into_inner();
-    assert_eq!(found.region.unwrap().start_key, "m", "before any store has reported");
+    assert_eq!(found.region.unwrap().start_key, "m", "the saved route is served before any report");
     assert_eq!(found.leader.unwrap().store_id, 1);
     let mut client = member.placement();
     let again = wire::JoinRequest { store_id: 1, cluster_id: id, ..join_request(1) };
@@ -57,7 +57,7 @@ async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
     let region = store.regions.values().next().unwrap().0.clone();
     let request = wire::AskSplitRequest { cluster_id: id, region: Some(region), count: 5 };
     for ids in client.ask_split(request).await.unwrap().into_inner().ids {
-        assert!(!given.contains(&ids.region_id), "{} was given before", ids.region_id);
+        assert!(!used_ids.contains(&ids.region_id), "{} was allocated twice", ids.region_id);
     }
     member.stop().await;
 }
@@ -77,7 +77,7 @@ async fn timestamps_continue_across_leader_transfers() {
     for member in members.iter().flatten() {
         ids.insert(cluster_id(&mut member.pd()).await);
     }
-    assert_eq!(ids.len(), 1, "one cluster");
+    assert_eq!(ids.len(), 1, "all members have the same cluster id");
     let id = *ids.first().unwrap();
 
     // A follower refuses the request and names the leader.

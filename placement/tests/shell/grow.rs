@@ -21,12 +21,12 @@ use crate::support::{
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the configuration of a member that joins.
-pub fn newcomer(dir: &Path, name: &str, through: &[&Member]) -> PlacementConfig {
+pub fn newcomer(dir: &Path, name: &str, seeds: &[&Member]) -> PlacementConfig {
     PlacementConfig {
         listen: free_address(),
         status_address: free_address(),
         data: dir.join(name),
-        join: through.iter().map(|member| member.address.clone()).collect(),
+        join: seeds.iter().map(|member| member.address.clone()).collect(),
         ..PlacementConfig::default()
     }
 }
@@ -87,16 +87,16 @@ pub async fn change(
 async fn request_timestamps(addresses: Vec<String>, stop: Arc<AtomicBool>) -> usize {
     let mut pds: Vec<PdClient<Channel>> =
         addresses.iter().map(|address| PdClient::new(channel(address))).collect();
-    let (mut last, mut given) = (0, 0);
+    let (mut last, mut granted) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
         for pd in &mut pds {
             let Some(timestamp) = timestamp(pd).await else { continue };
             assert!(timestamp > last, "{timestamp} after {last}");
-            (last, given) = (timestamp, given + 1);
+            (last, granted) = (timestamp, granted + 1);
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    given
+    granted
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -118,38 +118,43 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     })
     .await;
     let third = Member::start(configs[1].clone());
-    within(CHANGE_TIMEOUT, "three vote", async || active(&all).await.len() == 3).await;
-    let three = active(&all).await;
+    within(CHANGE_TIMEOUT, "the group has three voters", async || active(&all).await.len() == 3)
+        .await;
+    let voter_ids = active(&all).await;
     assert_eq!(cluster_id(&mut third.pd()).await, id, "the new member knows the cluster id");
-    assert_eq!(second.members().await.unwrap().members.len(), 3, "every member knows all");
+    assert_eq!(
+        second.members().await.unwrap().members.len(),
+        3,
+        "a joined member lists the whole group"
+    );
 
     // The second member dies and is replaced.
-    let refused = change(&all, three[1], Action::Remove, 0).await.unwrap_err();
+    let refused = change(&all, voter_ids[1], Action::Remove, 0).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("only in exchange for another one"), "{refused}");
     let dead = eventually_listed(&first, &configs[0].listen).await;
     second.stop().await;
     let fourth = Member::start(configs[2].clone());
-    let mut fresh = 0;
+    let mut replacement_id = 0;
     within(CHANGE_TIMEOUT, "the fourth one is ready", async || {
         let listed = members(&all).await;
-        let ready = listed
-            .iter()
-            .find(|(id, state)| !three.contains(id) && (state == "Pairing" || state == "Ready"));
-        fresh = ready.map_or(0, |(id, _)| *id);
-        fresh != 0
+        let ready = listed.iter().find(|(id, state)| {
+            !voter_ids.contains(id) && (state == "Pairing" || state == "Ready")
+        });
+        replacement_id = ready.map_or(0, |(id, _)| *id);
+        replacement_id != 0
     })
     .await;
-    change(&all, dead, Action::Replace, fresh).await.unwrap();
-    within(CHANGE_TIMEOUT, "it votes in the place of the dead one", async || {
+    change(&all, dead, Action::Replace, replacement_id).await.unwrap();
+    within(CHANGE_TIMEOUT, "the new member has replaced the dead one", async || {
         let now = active(&all).await;
-        now.len() == 3 && now.contains(&fresh) && !now.contains(&dead)
+        now.len() == 3 && now.contains(&replacement_id) && !now.contains(&dead)
     })
     .await;
 
     stop.store(true, Ordering::Relaxed);
-    let given = timestamp_load.await.unwrap();
-    assert!(given > 50, "only {given} timestamps were given");
+    let granted = timestamp_load.await.unwrap();
+    assert!(granted > 50, "only {granted} timestamps were granted");
     for member in [fourth, third, first] {
         member.stop().await;
     }
@@ -161,8 +166,8 @@ async fn eventually_listed(member: &Member, address: &str) -> u64 {
     eventually("the member is listed", async || {
         let members = member.members().await.unwrap_or_default().members;
         let url = format!("http://{address}");
-        let of = members.iter().find(|member| member.client_urls.contains(&url));
-        found = of.map_or(0, |member| member.member_id);
+        let matching = members.iter().find(|member| member.client_urls.contains(&url));
+        found = matching.map_or(0, |member| member.member_id);
         found != 0
     })
     .await;
@@ -177,10 +182,10 @@ async fn a_refused_join_reports_the_reason() {
         tokio::time::timeout(crate::support::TIMEOUT, ended).await.unwrap().unwrap_err().to_string()
     };
     // The data directory of another group's initial member.
-    let founded = alone(&dir.path().join("founded"));
-    let other = Member::serving(founded.clone()).await;
+    let other_group = alone(&dir.path().join("founded"));
+    let other = Member::serving(other_group.clone()).await;
     other.stop().await;
-    let mut config = founded;
+    let mut config = other_group;
     config.join = vec![first.address.clone()];
     let message = refused(config).await;
     assert!(message.contains("remove --join, or use an empty data directory"), "{message}");

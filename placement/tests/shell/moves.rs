@@ -25,28 +25,31 @@ async fn a_lone_member_is_replaced_and_its_replacement_changes_address() {
     let config = newcomer(dir.path(), "b", &[&first]);
     let all = [first.address.clone(), config.listen.clone()];
     let second = Member::start(config.clone());
-    let mut fresh = 0;
+    let mut replacement_id = 0;
     within(CHANGE_TIMEOUT, "the second one is ready", async || {
         let listed = members(&all).await;
         let ready = listed.iter().find(|(_, state)| state == "Pairing" || state == "Ready");
-        fresh = ready.map_or(0, |(id, _)| *id);
-        fresh != 0
+        replacement_id = ready.map_or(0, |(id, _)| *id);
+        replacement_id != 0
     })
     .await;
-    change(&all, 1, Action::Replace, fresh).await.unwrap();
-    within(CHANGE_TIMEOUT, "it is alone", async || active(&all[1..]).await == [fresh]).await;
+    change(&all, 1, Action::Replace, replacement_id).await.unwrap();
+    within(CHANGE_TIMEOUT, "the replacement is the only member", async || {
+        active(&all[1..]).await == [replacement_id]
+    })
+    .await;
     let ended = first.ended().await.unwrap_err().to_string();
     assert!(ended.contains("was removed from its placement group"), "{ended}");
     assert_eq!(cluster_id(&mut second.pd()).await, id);
     second.stop().await;
 
-    // With no other member to ask, it records the new address itself.
+    // A sole member records its new address without asking for confirmation.
     let config = at_new_address(&config);
     let to = config.listen.clone();
     let moved = Member::start(config);
     within(CHANGE_TIMEOUT, "it leads at its new address", async || {
         addresses_known_to(&moved).await == [to.clone()]
-            && active(std::slice::from_ref(&to)).await == [fresh]
+            && active(std::slice::from_ref(&to)).await == [replacement_id]
     })
     .await;
     assert_eq!(cluster_id(&mut moved.pd()).await, id);

@@ -52,17 +52,18 @@ async fn an_address_of_a_live_store_is_refused_until_it_is_gone() {
     let (_dir, member) = Member::lone().await;
     let store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut client = member.placement();
-    let same = wire::JoinRequest { data_id: 99, ..join_request(1) };
-    let refused = client.join(same.clone()).await.unwrap_err();
+    let same_address = wire::JoinRequest { data_id: 99, ..join_request(1) };
+    let refused = client.join(same_address.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::AlreadyExists);
     assert!(refused.message().contains("s1, which is alive"), "{refused}");
     drop(store);
-    eventually("the address is free", async || client.join(same.clone()).await.is_ok()).await;
+    eventually("the address is free", async || client.join(same_address.clone()).await.is_ok())
+        .await;
     member.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn splits_on_request_go_to_the_leader_and_show_at_once() {
+async fn a_manual_split_is_sent_to_the_region_leader_and_updates_routes_at_once() {
     let (_dir, member) = Member::lone().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     let cluster = store.joined.cluster_id;
@@ -154,8 +155,8 @@ async fn requested_leader_transfer_shows_in_the_status() {
         states == ["Up", "Up", "Joining"] && status.leaderless == 0
     })
     .await;
-    let nowhere = wire::TransferLeaderRequest { region_id: region.id, to_store: 9 };
-    let refused = client.transfer_leader(nowhere).await.unwrap_err();
+    let to_unknown_store = wire::TransferLeaderRequest { region_id: region.id, to_store: 9 };
+    let refused = client.transfer_leader(to_unknown_store).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("s1, s2, s3"), "{refused}");
     member.stop().await;

@@ -94,7 +94,7 @@ impl Member {
         Self { address, status_address, stop: Some(stop), running }
     }
 
-    /// Starts it, and waits until it is ready.
+    /// Starts a member and waits until it is ready.
     pub async fn serving(config: PlacementConfig) -> Self {
         let member = Self::start(config);
         member.ready().await;

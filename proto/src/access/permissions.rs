@@ -74,13 +74,13 @@ impl Permissions {
             (Principal::Client(names), Some(rules)) => {
                 let grants: Vec<&RoleGrant> =
                     names.iter().flat_map(|name| rules.of(name)).collect();
-                let has = |role| grants.iter().any(|grant| grant.role == role);
-                match rules.is_empty() || has(AccessRole::Admin) {
+                let has_role = |role| grants.iter().any(|grant| grant.role == role);
+                match rules.is_empty() || has_role(AccessRole::Admin) {
                     true => PermissionScope::Admin,
                     false => PermissionScope::Granted {
                         read: ranges(&grants, AccessRole::Read),
                         write: ranges(&grants, AccessRole::Write),
-                        monitor: has(AccessRole::Monitor),
+                        monitor: has_role(AccessRole::Monitor),
                     },
                 }
             }

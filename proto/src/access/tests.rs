@@ -49,22 +49,22 @@ fn every_call_of_the_proto_files_is_classified() {
 fn requirements_by_principal() {
     use Requirement::*;
     let all = [Connected, Authenticated, AnyRole, Reader, WriteAll, Monitor, Admin, Node];
-    let some = granted(bindings("a=admin m=monitor r=read w=write p=write:p")).unwrap();
+    let roles = granted(bindings("a=admin m=monitor r=read w=write p=write:p")).unwrap();
     let none = AccessRules::default();
     for (principal, rules, expected) in [
         (Principal::Node, None, "xxxxxxxx"),
         (Principal::Plain, Some(&none), "xxxxxxxx"),
-        (Principal::Plain, Some(&some), "x......."),
+        (Principal::Plain, Some(&roles), "x......."),
         (Principal::LacksTls, Some(&none), "........"),
         (Principal::LacksCertificate, Some(&none), "x......."),
         (client("a"), None, "xx......"),
         (client("z"), Some(&none), "xxxxxxx."),
-        (client("z"), Some(&some), "xx......"),
-        (client("a"), Some(&some), "xxxxxxx."),
-        (client("m"), Some(&some), "xxx..x.."),
-        (client("r"), Some(&some), "xxxx...."),
-        (client("p"), Some(&some), "xxxx...."),
-        (client("w"), Some(&some), "xxxxx..."),
+        (client("z"), Some(&roles), "xx......"),
+        (client("a"), Some(&roles), "xxxxxxx."),
+        (client("m"), Some(&roles), "xxx..x.."),
+        (client("r"), Some(&roles), "xxxx...."),
+        (client("p"), Some(&roles), "xxxx...."),
+        (client("w"), Some(&roles), "xxxxx..."),
     ] {
         let permissions = Permissions::new(principal, rules);
         let met = all.map(|needed| if permissions.check(needed).is_ok() { "x" } else { "." });
@@ -115,7 +115,7 @@ fn rules_have_an_administrator_or_are_cleared() {
 
 #[test]
 fn only_a_smaller_readable_range_is_a_loss_of_read_access() {
-    let of = |grants: &str| {
+    let permissions_with = |grants: &str| {
         let rules = granted(bindings(&format!("root=admin {grants}"))).unwrap();
         Permissions::new(client("a"), Some(&rules))
     };
@@ -128,7 +128,11 @@ fn only_a_smaller_readable_range_is_a_loss_of_read_access() {
         ("a=admin", "a=read:x/", false),
         ("a=read", "", false),
     ] {
-        assert_eq!(of(after).reads_all_of(&of(before)), is_kept, "{before} to {after}");
+        assert_eq!(
+            permissions_with(after).reads_all_of(&permissions_with(before)),
+            is_kept,
+            "{before} to {after}"
+        );
     }
 }
 
@@ -155,15 +159,18 @@ proptest! {
         let read = bindings("r=read").remove(0);
         grant.extend(prefixes.iter().map(|it| RoleBinding { prefix: it.clone().into(), ..read.clone() }));
         let permissions = Permissions::new(client("r"), Some(&granted(grant).unwrap()));
-        let has = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
-        prop_assert_eq!(permissions.check_key(AccessRole::Read, &start).is_ok(), has(&start));
+        let is_granted = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        prop_assert_eq!(
+            permissions.check_key(AccessRole::Read, &start).is_ok(),
+            is_granted(&start)
+        );
         prop_assert!(permissions.check_key(AccessRole::Write, &start).is_err());
 
         let bytes = [0, 1, 2, 254, 255];
         let mut keys: Vec<Vec<u8>> = bytes.map(|a| vec![a]).into();
         keys.extend(bytes.iter().flat_map(|a| bytes.map(|b| vec![*a, b])));
         keys.retain(|key| *key >= start && (end.is_empty() || *key < end));
-        let expected = has(&start) && keys.iter().all(|key| has(key));
+        let expected = is_granted(&start) && keys.iter().all(|key| is_granted(key));
         prop_assert_eq!(permissions.check_range(AccessRole::Read, &start, &end).is_ok(), expected);
     }
 }

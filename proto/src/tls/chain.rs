@@ -75,6 +75,8 @@ impl<'a> PathSearch<'a> {
                 self.path.pop();
             }
         }
-        latest.or(is_trusted.then_some(u64::MAX)).map(|above| above.min(info.expires_ms))
+        latest
+            .or(is_trusted.then_some(u64::MAX))
+            .map(|issuer_expiry| issuer_expiry.min(info.expires_ms))
     }
 }

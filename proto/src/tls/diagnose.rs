@@ -105,14 +105,14 @@ fn path_fault(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) ->
     for _ in chain {
         let (der, info) = current;
         let name = &info.issuer;
-        let named = |issuer: &&ParsedCertificate| issuer.1.subject == *name;
-        let signs = |issuer: &&ParsedCertificate| is_signed_by(der, &issuer.0);
-        if authorities.iter().filter(named).any(|issuer| signs(&issuer)) {
+        let has_issuer_name = |issuer: &&ParsedCertificate| issuer.1.subject == *name;
+        let is_signer = |issuer: &&ParsedCertificate| is_signed_by(der, &issuer.0);
+        if authorities.iter().filter(has_issuer_name).any(|issuer| is_signer(&issuer)) {
             return None;
         }
-        let sent = || chain[1..].iter().filter(named).filter(|issuer| issuer.0 != *der);
-        let Some(issuer) = sent().find(signs) else {
-            let Some(same_name) = authorities.iter().find(named).or(sent().next()) else {
+        let sent = || chain[1..].iter().filter(has_issuer_name).filter(|issuer| issuer.0 != *der);
+        let Some(issuer) = sent().find(is_signer) else {
+            let Some(same_name) = authorities.iter().find(has_issuer_name).or(sent().next()) else {
                 return Some(format!(
                     "is signed by {name:?}, which tls.ca does not hold; add that authority first, or \
                      append it to this file if it is an intermediate"
@@ -264,8 +264,9 @@ fn unsupported_key(certificate: &X509Certificate<'_>, max_rsa_bits: usize) -> Op
         }
         "1.2.840.10045.2.1" => {
             // `as_oid` does not check the tag.
-            let named = key.algorithm.parameters.as_ref().filter(|curve| curve.tag() == Tag::Oid);
-            let curve = named.and_then(|curve| curve.as_oid().ok());
+            let curve_parameter =
+                key.algorithm.parameters.as_ref().filter(|curve| curve.tag() == Tag::Oid);
+            let curve = curve_parameter.and_then(|curve| curve.as_oid().ok());
             match curve.map(|curve| curve.to_id_string()).as_deref() {
                 Some("1.2.840.10045.3.1.7" | "1.3.132.0.34") => {
                     if key.subject_public_key.data.first() == Some(&4) {

@@ -152,7 +152,7 @@ impl StreamOpener {
                 tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
             }
             let stream: Box<dyn DialedStream> = match certificates {
-                Some(own) => Box::new(handshake(own, &uri, stream).await?),
+                Some(certificates) => Box::new(handshake(certificates, &uri, stream).await?),
                 None => Box::new(stream),
             };
             Ok::<_, DialError>(stream)
@@ -181,29 +181,29 @@ struct HandshakeError(String);
 type DialError = Box<dyn Error + Send + Sync>;
 
 async fn handshake(
-    own: Arc<Certificates>,
+    certificates: Arc<Certificates>,
     uri: &Uri,
     stream: TcpStream,
 ) -> Result<TlsStream<BufReader<TcpStream>>, DialError> {
     let address = uri.authority().map_or("", |authority| authority.as_str());
     // Nodes reload their files periodically. Clients reload before each handshake.
-    let is_node = !own.node_names().is_empty();
+    let is_node = !certificates.node_names().is_empty();
     if !is_node {
-        let own = Arc::clone(&own);
+        let certificates = Arc::clone(&certificates);
         if let ReloadOutcome::Failed(error) =
-            tokio::task::spawn_blocking(move || own.reload()).await?
+            tokio::task::spawn_blocking(move || certificates.reload()).await?
         {
             tracing::warn!(%error, "certificate reload failed; the old certificate stays in use");
         }
     }
-    let connector = TlsConnector::from(Arc::clone(&own.current().client));
+    let connector = TlsConnector::from(Arc::clone(&certificates.current().client));
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
     let stream =
         connector.connect(server_name(address)?, stream).await.map_err(explain_handshake_error)?;
     if is_node {
-        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let shown = shown.and_then(|der| CertificateInfo::parse(der));
-        if !shown.is_some_and(|shown| shown.is_named(own.node_names())) {
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let presented = presented.and_then(|der| CertificateInfo::parse(der));
+        if !presented.is_some_and(|presented| presented.is_named(certificates.node_names())) {
             return Err(
                 HandshakeError("its certificate has none of tls.node_names".to_owned()).into()
             );

@@ -80,7 +80,7 @@ impl PemTexts {
         let (mut server, mut expires_ms) = (None, 0);
         if let Some((cert, key)) = &files.identity {
             let mut chain = certificates(cert, &self.cert)?;
-            let own = Arc::new(self.certified(&mut chain, cert, key, &provider)?);
+            let certified_key = Arc::new(self.certified(&mut chain, cert, key, &provider)?);
             expires_ms = chain_expiry(&chain, &authorities);
             if chain[0].1.expires_ms / 1_000 < UnixTime::now().as_secs() {
                 return Err(CertificateError::new(
@@ -91,10 +91,18 @@ impl PemTexts {
             if let Some(fault) = diagnose::leaf_fault(&chain[0].0) {
                 return Err(CertificateError::new(cert, fault));
             }
-            client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(Arc::clone(&own)));
+            client.client_auth_cert_resolver =
+                Arc::new(SingleCertAndKey::from(Arc::clone(&certified_key)));
             if !node_names.is_empty() {
                 let (chain, authorities) = (&chain[..], &authorities[..]);
-                let node = NodeCertificate { path: cert, chain, authorities, own, roots, provider };
+                let node = NodeCertificate {
+                    path: cert,
+                    chain,
+                    authorities,
+                    certified_key,
+                    roots,
+                    provider,
+                };
                 server = Some(node.server(node_names, address)?);
             }
         }
@@ -129,9 +137,10 @@ impl PemTexts {
         if let Some(leaf) = chain.iter().position(has_key) {
             chain[..=leaf].rotate_right(1);
         }
-        let own = CertifiedKey::new(chain.iter().map(|(der, _)| der.clone()).collect(), secret);
-        match own.keys_match() {
-            Ok(()) => Ok(own),
+        let certified_key =
+            CertifiedKey::new(chain.iter().map(|(der, _)| der.clone()).collect(), secret);
+        match certified_key.keys_match() {
+            Ok(()) => Ok(certified_key),
             Err(rustls::Error::InconsistentKeys(_)) => {
                 let reason = format!(
                     "is not the key of {}; use a matching certificate and key",
@@ -155,7 +164,7 @@ struct NodeCertificate<'a> {
     /// The certificate chain, starting with the node's own certificate.
     chain: &'a [ParsedCertificate],
     authorities: &'a [ParsedCertificate],
-    own: Arc<CertifiedKey>,
+    certified_key: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
 }
@@ -166,7 +175,7 @@ impl NodeCertificate<'_> {
         node_names: &[String],
         address: Option<&str>,
     ) -> Result<ServerConfig, CertificateError> {
-        let Self { path, chain, authorities, own, roots, provider } = self;
+        let Self { path, chain, authorities, certified_key, roots, provider } = self;
         let info = &chain[0].1;
         if !info.is_named(node_names) {
             let reason = format!(
@@ -180,7 +189,7 @@ impl NodeCertificate<'_> {
             let address = address.unwrap_or_default();
             CertificateError::new(path, diagnose::node_fault(&error, chain, authorities, address))
         };
-        let (leaf, rest, now) = (&own.cert[0], &own.cert[1..], UnixTime::now());
+        let (leaf, rest, now) = (&certified_key.cert[0], &certified_key.cert[1..], UnixTime::now());
         // Clients without a certificate are rejected after the handshake, when an error message can
         // be sent.
         let clients =
@@ -197,7 +206,7 @@ impl NodeCertificate<'_> {
             .with_safe_default_protocol_versions()
             .map_err(unusable(path))?
             .with_client_cert_verifier(clients)
-            .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         Ok(server)
@@ -237,9 +246,9 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<CertificateList, CertificateE
 
 fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
     let failed = |error| CertificateError::new(path, format!("cannot be read: {error}"));
-    let about = fs::metadata(path).map_err(failed)?;
+    let metadata = fs::metadata(path).map_err(failed)?;
     // A pipe could not be reloaded, and reading it could block.
-    if !about.is_file() || about.len() > MAX_FILE_BYTES {
+    if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
         return Err(CertificateError::new(
             path,
             "is not a regular file of at most 1 MiB; name a PEM file",

@@ -28,8 +28,8 @@ fn an_advertised_address_must_be_dialable() {
         assert!(refusal.contains(word), "{refusal} does not say {word:?}");
         assert!(refusal.contains("advertise"), "{refusal} does not name the setting");
     }
-    let everywhere = "0.0.0.0:20160".parse().unwrap();
-    let refusal = advertised("", everywhere).unwrap_err().to_string();
+    let wildcard = "0.0.0.0:20160".parse().unwrap();
+    let refusal = advertised("", wildcard).unwrap_err().to_string();
     assert!(refusal.contains("set advertise"), "{refusal}");
 }
 

@@ -29,13 +29,13 @@ async fn pair(incoming: &mut Incoming, address: SocketAddr) -> (TcpStream, Conne
 #[tokio::test(start_paused = true)]
 async fn accepting_pauses_when_the_system_has_no_descriptors_left() {
     let (mut accepting, mut tried) = (Acceptor::default(), 0);
-    let endless = std::future::poll_fn(|cx| {
+    let failing_accept = std::future::poll_fn(|cx| {
         accepting.poll(cx, |_| {
             tried += 1;
             Poll::Ready(Err::<(), _>(io::Error::from_raw_os_error(libc::EMFILE)))
         })
     });
-    assert!(timeout(Duration::from_secs(1), endless).await.is_err());
+    assert!(timeout(Duration::from_secs(1), failing_accept).await.is_err());
     assert!((5..=11).contains(&tried), "tried {tried} times in a second");
 }
 
@@ -50,10 +50,11 @@ async fn only_a_connection_without_a_preface_is_closed() {
 
     tokio::time::pause();
     let mut byte = [0; 1];
-    let late = timeout(PREFACE_TIMEOUT + PEER_HANDSHAKE_TIMEOUT, silent.read_exact(&mut byte))
-        .await
-        .unwrap();
-    assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    let read_result =
+        timeout(PREFACE_TIMEOUT + PEER_HANDSHAKE_TIMEOUT, silent.read_exact(&mut byte))
+            .await
+            .unwrap();
+    assert_eq!(read_result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert!(
         timeout(PREFACE_TIMEOUT * 10, active.read_exact(&mut byte)).await.is_err(),
         "a connection that sent the preface must stay open"
@@ -89,8 +90,8 @@ async fn clients_cannot_lock_peers_out() {
     let (_other, mut other) = pair(&mut incoming, address).await;
     assert_eq!(open.load(Ordering::Relaxed), 2);
     tokio::time::pause();
-    let late = timeout(PEER_HANDSHAKE_TIMEOUT * 2, other.read_u8()).await.unwrap();
-    assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    let read_result = timeout(PEER_HANDSHAKE_TIMEOUT * 2, other.read_u8()).await.unwrap();
+    assert_eq!(read_result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     drop(other);
     assert_eq!(open.load(Ordering::Relaxed), 1);
 }

@@ -74,14 +74,15 @@ impl Security {
     /// # Errors
     /// The certificate does not cover the host.
     pub fn advertise(&self, address: &str) -> Result<(), String> {
-        let checked = self.certificates().map_or(Ok(()), |own| own.advertise(address));
+        let checked =
+            self.certificates().map_or(Ok(()), |certificates| certificates.advertise(address));
         checked.map_err(|error| error.to_string())
     }
 
     /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
-        let own = self.certificates.clone().filter(|_| self.config.mode != TlsMode::Allow);
-        own.map(Dialer::from).unwrap_or_default()
+        let certificates = self.certificates.clone().filter(|_| self.config.mode != TlsMode::Allow);
+        certificates.map(Dialer::from).unwrap_or_default()
     }
 
     /// Returns true if plaintext connections are rejected.
@@ -109,7 +110,9 @@ impl Security {
             process: String::new(),
             tls_mode: self.certificates().map_or("off", |_| self.config.mode.name()).to_owned(),
             exposed: self.exposed.clone(),
-            expires_ms: self.certificates().map_or(0, |own| own.current().expires_ms),
+            expires_ms: self
+                .certificates()
+                .map_or(0, |certificates| certificates.current().expires_ms),
             reload_error: self.reload_error.lock().clone(),
             rules_revision: self.rules_revision(),
         }

@@ -138,9 +138,9 @@ impl EventLog {
         }
         let mut dropped = Vec::new();
         for (severe, max) in [(false, MAX_INFO_EVENTS), (true, MAX_SEVERE_EVENTS)] {
-            let of = self.kept.values().filter(|event| event.content.is_severe() == severe);
-            let surplus = of.clone().count().saturating_sub(max);
-            dropped.extend(of.take(surplus).map(|event| event.sequence));
+            let matching = self.kept.values().filter(|event| event.content.is_severe() == severe);
+            let surplus = matching.clone().count().saturating_sub(max);
+            dropped.extend(matching.take(surplus).map(|event| event.sequence));
         }
         dropped.sort_unstable();
         for sequence in &dropped {

@@ -183,9 +183,9 @@ impl Loads {
             return;
         }
         let rate = (used_us - known.used_us) as f64 / 1e6 / elapsed.as_secs_f64();
-        let keep = decay_factor(elapsed);
+        let decay = decay_factor(elapsed);
         *known =
-            CpuUsage { at: now, used_us, rate: known.rate * keep + rate * (1.0 - keep), ..fresh };
+            CpuUsage { at: now, used_us, rate: known.rate * decay + rate * (1.0 - decay), ..fresh };
     }
 
     fn region(&mut self, store: StoreId, info: &RegionStatus, now: Instant) {
@@ -196,9 +196,10 @@ impl Loads {
         if known.leader != store || elapsed.is_zero() {
             return regions.set(id, Some(KnownLoad { load: known.load, ..fresh }));
         }
-        let keep = decay_factor(elapsed);
+        let decay = decay_factor(elapsed);
         let seconds = elapsed.as_secs_f64();
-        let mean = |rate: f64, counted: u64| rate * keep + counted as f64 / seconds * (1.0 - keep);
+        let mean =
+            |rate: f64, counted: u64| rate * decay + counted as f64 / seconds * (1.0 - decay);
         let load = RegionLoad {
             written_bytes: mean(known.load.written_bytes, info.stats.written_bytes),
             written_keys: mean(known.load.written_keys, info.stats.written_keys),

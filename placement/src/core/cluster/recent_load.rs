@@ -99,13 +99,13 @@ impl RecentLoads {
     /// Returns the [work](RegionLoad::work) of all replicas of a region, in the last window or the
     /// incomplete one, whichever is more.
     pub fn work(&self, region: &Region) -> f64 {
-        let of = |store: &StoreWindows| {
+        let work_on_store = |store: &StoreWindows| {
             let counts = store.counts.get(&region.id).copied().unwrap_or_default();
             let current = rates(counts, store.last_report.since(store.start));
             let last = store.last.as_ref().map(|window| window.of(region.id)).unwrap_or_default();
             current.work().max(last.work())
         };
-        region.peers.iter().filter_map(|peer| self.0.get(&peer.store)).map(of).sum()
+        region.peers.iter().filter_map(|peer| self.0.get(&peer.store)).map(work_on_store).sum()
     }
 }
 

@@ -222,11 +222,11 @@ impl StoreContacts {
             self.last_seen.get(&store).filter(|last_seen| last_seen.incarnation == incarnation);
         let complete = full || before.is_some_and(|last_seen| last_seen.complete);
         let operations_per_second = before.map_or(0, |last_seen| {
-            let done = stats.operations.saturating_sub(last_seen.stats.operations);
+            let new_operations = stats.operations.saturating_sub(last_seen.stats.operations);
             match u64::try_from(now.since(last_seen.at).as_millis()).unwrap_or(u64::MAX) {
                 // Reports can arrive in quick succession; a rate needs a minimum interval.
                 0..100 => last_seen.operations_per_second,
-                millis => done.saturating_mul(1_000) / millis,
+                millis => new_operations.saturating_mul(1_000) / millis,
             }
         });
         // Responses from another placement leader do not count.

@@ -81,12 +81,12 @@ impl AppliedStatus {
     /// # Errors
     /// If the engine fails or its contents cannot be decoded.
     pub fn load(engine: &dyn Engine) -> Result<Option<(Self, ClusterState)>, EngineError> {
-        if let Some(mark) = engine.get(Cf::Meta, INSTALLING)? {
+        if let Some(marker) = engine.get(Cf::Meta, INSTALLING)? {
             let what = "the marker of an unfinished snapshot installation";
-            let mark: wire::Installing = decode(what, mark)?;
-            let applied = mark.applied.ok_or_else(|| corrupt(what, "it has no applied state"))?;
-            Self::from_wire(applied)?.finish_install(engine, &mark.file)?;
-            tracing::info!(file = %mark.file, "finished the installation of a snapshot");
+            let marker: wire::Installing = decode(what, marker)?;
+            let applied = marker.applied.ok_or_else(|| corrupt(what, "it has no applied state"))?;
+            Self::from_wire(applied)?.finish_install(engine, &marker.file)?;
+            tracing::info!(file = %marker.file, "finished the installation of a snapshot");
         }
         let Some(bytes) = engine.get(Cf::Meta, APPLIED)? else { return Ok(None) };
         let applied = Self::from_wire(decode("the applied state", bytes)?)?;
@@ -192,9 +192,9 @@ impl AppliedStatus {
         }
         let members = members(state.members).map_err(|error| bad(error.to_string()))?;
         let applied = Self { index: install.index, term: install.term, members };
-        let (file, mark) = (install.id.clone(), Some(applied.to_wire()));
+        let (file, marker) = (install.id.clone(), Some(applied.to_wire()));
         let mut batch = install.batch;
-        batch.put(Cf::Meta, INSTALLING, wire::Installing { file, applied: mark }.encode_to_vec());
+        batch.put(Cf::Meta, INSTALLING, wire::Installing { file, applied: marker }.encode_to_vec());
         engine.write_synced(batch)?;
         applied.finish_install(engine, &install.id)?;
         *self = applied;

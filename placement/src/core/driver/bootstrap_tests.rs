@@ -12,8 +12,8 @@ fn member(id: u64) -> PlacementMember {
 
 /// Decides for member 1, with directory id 11, in a group of three.
 fn decide(second: PollResult, third: PollResult) -> BootstrapDecision {
-    let asker = BootstrapMember { me: NodeId(1), dir_id: 11, fingerprint: LIST };
-    asker.decide(&[(member(2), second), (member(3), third)])
+    let local_member = BootstrapMember { me: NodeId(1), dir_id: 11, fingerprint: LIST };
+    local_member.decide(&[(member(2), second), (member(3), third)])
 }
 
 fn dir_ids(all: &[(u64, u64)]) -> DataDirIds {
@@ -62,7 +62,7 @@ fn a_member_that_lost_its_directory_never_bootstraps_again() {
     }
     // A member without a bootstrap record: it joined later, or an older version bootstrapped it.
     assert_eq!(decide(bootstrapped(2, &[]), waiting(3, 33)), BootstrapDecision::Refuse(member(2)));
-    // A member that never started proves nothing: the unreachable one may have started.
+    // One waiting member is not enough: the unreachable member may have bootstrapped the group.
     assert!(matches!(decide(no_response(), waiting(3, 33)), BootstrapDecision::Wait(_)));
 }
 

@@ -142,7 +142,7 @@ impl LeaderSearch {
     ) -> bool {
         let groups = self.followers.iter().filter_map(|follower| follower.group);
         let newest = groups.chain([own]).max_by_key(|group| group.version).unwrap_or(own);
-        let votes = |follower: &FollowerResponse| match follower.group {
+        let is_from_voter = |follower: &FollowerResponse| match follower.group {
             Some(group) if group.version >= own.version => group.votes,
             // A member that has not yet applied its own promotion still votes.
             Some(_) | None => voters.iter().any(|voter| voter.address == follower.address),
@@ -150,7 +150,7 @@ impl LeaderSearch {
         let agree = self
             .followers
             .iter()
-            .filter(|it| it.recorded_address == me.address && votes(it))
+            .filter(|it| it.recorded_address == me.address && is_from_voter(it))
             .count();
         // An empty address is no conflict: that member has not yet applied this member's join.
         let is_elsewhere = |it: &FollowerResponse| {
@@ -164,11 +164,11 @@ impl LocalMember {
     /// Returns the voters needed to elect a leader. In a joint configuration these are the incoming
     /// voters: every later commit needs a majority of them, while the outgoing voters may be gone.
     fn voters<'a>(&'a self, state: &'a ClusterState) -> Vec<&'a PlacementMember> {
-        let stays = |member: &&PlacementMember| match member.role {
+        let is_incoming_voter = |member: &&PlacementMember| match member.role {
             Role::Voter | Role::IncomingVoter => true,
             Role::DemotingVoter | Role::Learner => false,
         };
-        self.members(state).filter(stays).collect()
+        self.members(state).filter(is_incoming_voter).collect()
     }
 
     /// Returns this member's view of the group for the membership check of `requester`.
@@ -274,16 +274,16 @@ impl PlacementDriver {
             self.membership_check.search = Some((search, self.work.last, now));
             return;
         }
-        let waits = self.membership_check.membership == MembershipStatus::Unchecked;
+        let is_unchecked = self.membership_check.membership == MembershipStatus::Unchecked;
         let unconfirmed =
-            waits || self.membership_check.membership == MembershipStatus::ConfirmedByVoters;
+            is_unchecked || self.membership_check.membership == MembershipStatus::ConfirmedByVoters;
         self.membership_check.next =
             now + if unconfirmed { UNCONFIRMED_INTERVAL } else { RECHECK_INTERVAL };
         let (own, voters) =
             (self.local.known_group(self.local.me.id, state), self.local.voters(state));
-        if waits && search.is_confirmed(&self.local.me, own, &voters) {
+        if is_unchecked && search.is_confirmed(&self.local.me, own, &voters) {
             self.confirm_membership(MembershipStatus::ConfirmedByVoters);
-        } else if waits && self.membership_check.logged_error != search.last_error() {
+        } else if is_unchecked && self.membership_check.logged_error != search.last_error() {
             search.last_error().clone_into(&mut self.membership_check.logged_error);
             tracing::warn!(
                 reason = search.last_error(),

@@ -358,8 +358,11 @@ impl PlacementDriver {
         state: &ClusterState,
     ) -> Option<String> {
         let me = &self.local.me;
-        let named = requested_leader.split_once("://").map_or(requested_leader, |(_, host)| host);
-        let leader = self.leader(state).filter(|leader| leader.id != me.id && named != me.address);
+        let requested_address =
+            requested_leader.split_once("://").map_or(requested_leader, |(_, host)| host);
+        let leader = self
+            .leader(state)
+            .filter(|leader| leader.id != me.id && requested_address != me.address);
         leader.map(|leader| leader.address)
     }
 

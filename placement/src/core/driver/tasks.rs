@@ -94,8 +94,9 @@ impl PlacementDriver {
         }
         for (number, task) in TASKS.iter().enumerate() {
             let is_due = |session: &Session| at.now >= session.due[number];
-            let waits = self.work.pending.values().any(|pending| pending.task == Some(number));
-            if waits || !self.session.as_ref().is_some_and(is_due) {
+            let has_pending_proposal =
+                self.work.pending.values().any(|pending| pending.task == Some(number));
+            if has_pending_proposal || !self.session.as_ref().is_some_and(is_due) {
                 continue;
             }
             let mut started_id = None;
@@ -226,8 +227,8 @@ impl LeaderContext<'_> {
                 tracing::info!(address = self.local.me.address, "moved to its new address");
             }
             (LeaderProposal::OwnAddress, Ok(CommandOutcome::MemberRefused(refusal))) => {
-                let ending = ExitReason::WrongAddress(refusal.to_string());
-                self.work.effects.push(DriverEffect::Exit(ending));
+                let exit_reason = ExitReason::WrongAddress(refusal.to_string());
+                self.work.effects.push(DriverEffect::Exit(exit_reason));
             }
             (LeaderProposal::Members(what), Ok(CommandOutcome::Refused(why)) | Err(why)) => {
                 self.leader.on_placement_step_refused(&what, &why, self.at.now);

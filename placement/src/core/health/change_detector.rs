@@ -112,20 +112,20 @@ impl ChangeDetector {
         at_ms: u64,
     ) -> Option<PendingEvent> {
         let (truncations, entries) = (stats.log_truncations, stats.log_truncated_entries);
-        let is = TruncationCounters { incarnation, truncations, entries, at_ms };
-        let was = *self.compacted.entry(store).or_insert(is);
-        if was.incarnation != incarnation {
+        let current = TruncationCounters { incarnation, truncations, entries, at_ms };
+        let previous = *self.compacted.entry(store).or_insert(current);
+        if previous.incarnation != incarnation {
             // The store restarted, which reset its counters.
-            self.compacted.insert(store, is);
+            self.compacted.insert(store, current);
             return None;
         }
-        let seconds = at_ms.saturating_sub(was.at_ms) / 1_000;
-        let removed = entries.saturating_sub(was.entries);
-        if removed == 0 || at_ms.saturating_sub(was.at_ms) < COMPACTION_EVENT_INTERVAL_MS {
+        let seconds = at_ms.saturating_sub(previous.at_ms) / 1_000;
+        let removed = entries.saturating_sub(previous.entries);
+        if removed == 0 || at_ms.saturating_sub(previous.at_ms) < COMPACTION_EVENT_INTERVAL_MS {
             return None;
         }
-        self.compacted.insert(store, is);
-        let times = truncations.saturating_sub(was.truncations);
+        self.compacted.insert(store, current);
+        let times = truncations.saturating_sub(previous.truncations);
         let text = format!(
             "{store} compacted logs of its regions: {removed} entries in {times} steps within \
              {seconds} s"
@@ -172,8 +172,9 @@ impl ChangeDetector {
     /// Observes a region's reported leader. A change becomes an event at the next scan.
     pub fn leader(&mut self, region: RegionId, store: StoreId, term: Term) {
         let before = self.led.insert(region, (store, term));
-        let back = self.leaderless.remove(&region);
-        if let Some((last, _)) = before.filter(|before| back || *before != (store, term)) {
+        let was_leaderless = self.leaderless.remove(&region);
+        if let Some((last, _)) = before.filter(|before| was_leaderless || *before != (store, term))
+        {
             if let Some(regions) = self.elected.get_mut(&last) {
                 regions.remove(&region);
             }
@@ -189,8 +190,8 @@ impl ChangeDetector {
             let (text, region) = match regions.len() {
                 1 => (format!("{first} is led by {store} in {term}"), *first),
                 many => {
-                    let named = format_list(regions.keys());
-                    (format!("{many} regions are led by {store}: {named}"), RegionId(0))
+                    let region_list = format_list(regions.keys());
+                    (format!("{many} regions are led by {store}: {region_list}"), RegionId(0))
                 }
             };
             let events = PendingEvent::new(Severity::Info, "leader-elected", text, at_ms);

@@ -39,8 +39,8 @@ impl Holes {
         for hole in tree.holes() {
             let first =
                 before.partition_point(|(old, _)| !old.end.is_empty() && old.end <= hole.start);
-            let same = before[first..].iter().take_while(|(old, _)| old.overlaps(&hole));
-            let age = same.map(|(_, age)| *age + step).max().unwrap_or_default();
+            let overlapping = before[first..].iter().take_while(|(old, _)| old.overlaps(&hole));
+            let age = overlapping.map(|(_, age)| *age + step).max().unwrap_or_default();
             self.open.push((hole, age));
         }
     }
@@ -48,9 +48,9 @@ impl Holes {
     /// Returns the status condition for the lasting holes, as of the last scan.
     pub fn condition(&self) -> Option<Condition> {
         let mut reportable = self.open.iter().filter(|(_, age)| *age >= REPORT_HOLE_AFTER);
-        let named: Vec<String> =
+        let listed_ranges: Vec<String> =
             reportable.by_ref().take(MAX_LISTED).map(|(keys, _)| keys.to_string()).collect();
-        if named.is_empty() {
+        if listed_ranges.is_empty() {
             return None;
         }
         let more = match reportable.count() {
@@ -62,7 +62,7 @@ impl Holes {
             text: format!(
                 "knows no region for the keys {}{more}: start any stores that are down, or see \
                  `quorate recover plan`",
-                named.join(", ")
+                listed_ranges.join(", ")
             ),
             process: "placement".to_owned(),
         })

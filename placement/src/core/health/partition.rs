@@ -109,10 +109,10 @@ fn to_events(
         let all = format_list(pairs.keys().copied());
         return vec![events(describe(&all, &format_list(others.into_iter())))];
     }
-    let each = |(store, others): (StoreId, Vec<StoreId>)| {
+    let store_event = |(store, others): (StoreId, Vec<StoreId>)| {
         events(describe(&store.to_string(), &format_list(others.into_iter()))).with_node(store)
     };
-    pairs.into_iter().map(each).collect()
+    pairs.into_iter().map(store_event).collect()
 }
 
 /// Lists the first few items, followed by a count of the rest.

@@ -135,12 +135,12 @@ impl FailureDetector {
 
     /// Returns whether one of two stores keeps reporting that it cannot reach the other.
     pub fn is_link_broken(&self, one: StoreId, other: StoreId) -> bool {
-        let misses = |from, to| {
+        let cannot_reach = |from, to| {
             self.stores.get(&from).is_some_and(|last: &LastReport| {
                 last.unreachable.get(&to).is_some_and(|since| last.at >= *since + BROKEN_LINK_AFTER)
             })
         };
-        misses(one, other) || misses(other, one)
+        cannot_reach(one, other) || cannot_reach(other, one)
     }
 
     /// Iterates over the stores that another store cannot reach. Every broken link ends at one.

@@ -138,7 +138,7 @@ impl SlowStoreDetector {
                 self.evaluated_until = self.evaluated_until.max(sample.at);
                 let Some(latency) = sample.mean else { continue };
                 if let Some(slow) = self.slow.get(id) {
-                    // The margin is the hysteresis. The store must also have become faster itself,
+                    // The margin adds hysteresis. The store must also have become faster itself,
                     // so that it does not recover merely because the others stall too.
                     let is_good = !is_outlier(latency + latency / 2)
                         && latency < settings.min_fsync.max(slow.fsync / 2);

@@ -48,8 +48,9 @@ impl Leader {
     pub(super) fn advance(&mut self, state: &ClusterState, region: RegionId, now: Instant) {
         let now_ms = self.time_ms(now);
         // A merge excludes all other changes to the region.
-        let merges = Self::supports_merges(state) && self.advance_merge(state, region, now);
-        if merges && self.tree.get(region).is_some() {
+        let is_merge_source =
+            Self::supports_merges(state) && self.advance_merge(state, region, now);
+        if is_merge_source && self.tree.get(region).is_some() {
             return;
         }
         let Some(info) = self.tree.get(region).cloned() else {
@@ -77,8 +78,9 @@ impl Leader {
         if records.iter().any(|record| record.seen > group.conf_ver) {
             // The report is stale: it shows neither the next step nor the operator's outcome.
             if self.operators.of(region).is_some_and(|operator| operator.goal.changes_members()) {
-                let waits = "the region's newest configuration is not reported yet".to_owned();
-                self.operators.set_step(region, None, waits);
+                let wait_reason =
+                    "the region's newest configuration is not reported yet".to_owned();
+                self.operators.set_step(region, None, wait_reason);
             }
             return;
         }
@@ -204,8 +206,8 @@ impl Leader {
         let region = operator.region;
         if group.leader.is_none() {
             // Saved routes cannot show whether the operator has finished.
-            let waits = "the region has no reporting leader".to_owned();
-            return self.operators.set_step(region, None, waits);
+            let wait_reason = "the region has no reporting leader".to_owned();
+            return self.operators.set_step(region, None, wait_reason);
         }
         match outcome(&operator.goal, group, self.members.of(region), &next) {
             Some(Ok(())) => return self.finish(operator, now_ms),
@@ -220,8 +222,8 @@ impl Leader {
         let is_durable = self.members.is_durable(region, state)
             && state.operators().get(&operator.id) == self.operators.of(region);
         if !is_durable {
-            let waits = "the change is being replicated".to_owned();
-            return self.operators.set_step(region, None, waits);
+            let wait_reason = "the change is being replicated".to_owned();
+            return self.operators.set_step(region, None, wait_reason);
         }
         let epoch = info.region.epoch;
         assert_eq!(
@@ -321,13 +323,13 @@ impl Leader {
             }
             (_, _) => false,
         };
-        let votes = |node: NodeId| {
+        let is_voter = |node: NodeId| {
             info.region.peer_on(node.into()).is_some_and(|peer| peer.role != Role::Learner)
         };
         let mut records = self.members.of(info.region.id).to_vec();
         records.iter_mut().filter(|record| is_kept(record)).for_each(|record| record.operator = 0);
         let why = format!("operator {} was aborted: {end}", operator.id);
-        lifecycle::cancel(&records, votes, operator.id, &why, now_ms)
+        lifecycle::cancel(&records, is_voter, operator.id, &why, now_ms)
     }
 
     /// Starts an operator for a step that the lifecycle requires while none is running: leaving a
@@ -380,11 +382,11 @@ impl Leader {
                 (OperatorGoal::Members(MemberChange::Add { to, role }), default_reason())
             }
         };
-        let completes = goal == OperatorGoal::LeaveJoint;
-        if !completes && self.operators.in_backoff(region, now_ms) {
+        let is_leave_joint = goal == OperatorGoal::LeaveJoint;
+        if !is_leave_joint && self.operators.in_backoff(region, now_ms) {
             return;
         }
-        let by = if completes { "joint-checker" } else { "learner-checker" };
+        let by = if is_leave_joint { "joint-checker" } else { "learner-checker" };
         let candidate = OperatorCandidate { region, epoch: info.region.epoch, goal, by, reason };
         let what = format!("{}: {}", candidate.goal, candidate.reason);
         match self.operators.start(candidate, now_ms) {
@@ -424,9 +426,9 @@ fn outcome(
     };
     let role = |node: &NodeId| group.on(*node).map(|member| member.role);
     let record = |node: &NodeId| records.iter().find(|record| record.node == *node);
-    let gone =
+    let no_record_error =
         |node: &NodeId| Err(format!("{} no longer has a change in progress", group.name(*node)));
-    let done = |is: bool| is.then_some(Ok(()));
+    let done = |is_done: bool| is_done.then_some(Ok(()));
     match change {
         MemberChange::Add { to, .. } => addition_outcome(role(to), record(to), next),
         MemberChange::Move { from, to } => match (role(from), role(to)) {
@@ -437,7 +439,7 @@ fn outcome(
             }
             // The new replica is already a voter, so the move can no longer fail.
             (Some(_), Some(Role::Voter)) => None,
-            (Some(_) | None, _) => record(to).map_or(Some(gone(to)), promotion_failure),
+            (Some(_) | None, _) => record(to).map_or(Some(no_record_error(to)), promotion_failure),
         },
         MemberChange::Remove { from } => {
             let operator = record(from).map_or(0, |record| record.operator);
@@ -452,7 +454,9 @@ fn outcome(
             if learners.peek().is_none() {
                 return Some(Ok(()));
             }
-            learners.find_map(|node| record(node).map_or(Some(gone(node)), promotion_failure))
+            learners.find_map(|node| {
+                record(node).map_or(Some(no_record_error(node)), promotion_failure)
+            })
         }
         MemberChange::Demote { nodes } => {
             done(nodes.iter().all(|node| role(node) != Some(Role::Voter)))

@@ -58,8 +58,8 @@ impl Leader {
         for info in regions {
             let led = info.leader_reported
                 && info.leader.is_some_and(|leader| serving.contains(&leader.store));
-            let votes = live_voters(info, &serving);
-            events.extend(self.changes.region(info.region.id, led, votes, now_ms));
+            let voter_counts = live_voters(info, &serving);
+            events.extend(self.changes.region(info.region.id, led, voter_counts, now_ms));
             events.extend(self.changes.joint(info.region.id, info.is_joint(), now_ms));
             self.changes.frozen(info.region.id, info.merging.is_some(), now_ms);
         }

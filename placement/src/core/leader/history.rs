@@ -37,8 +37,7 @@ impl DecisionHistory {
     /// Rebuilds the history from what previous leaders replicated.
     pub fn from_state(state: &ClusterState) -> Self {
         let events = state.events().after(0, 0).into_iter().map(|event| event.content);
-        let from_events =
-            events.map(|notice| (notice.at_ms, notice.region, notice.kind, notice.text));
+        let from_events = events.map(|event| (event.at_ms, event.region, event.kind, event.text));
         let start_decision = |operator: &Operator| {
             let what = format!("{}: {}", operator.goal, operator.reason);
             (operator.began_ms, operator.region, operator.by.clone(), what)

@@ -73,10 +73,10 @@ impl Lifecycles {
         let Some(records) = self.groups.get_mut(&region) else { return };
         let known = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
         for record in records.iter_mut().filter(|record| record.peer == PeerId(0)) {
-            let same = |known: &&MemberRecord| {
+            let is_same_member = |known: &&MemberRecord| {
                 known.node == record.node && known.joined_ms == record.joined_ms
             };
-            if let Some(known) = known.iter().find(same) {
+            if let Some(known) = known.iter().find(is_same_member) {
                 record.peer = known.peer;
             }
         }
@@ -102,9 +102,9 @@ impl Lifecycles {
                 self.dirty.remove(&region);
             } else if differing.len() < limit {
                 let stored = |record: &MemberRecord| {
-                    let pace = CatchUpProgress::new(record.since_ms);
+                    let progress = CatchUpProgress::new(record.since_ms);
                     let was_ready_ms = record.was_ready_ms.filter(|_| state.supports_outcomes());
-                    MemberRecord { catch_up: pace, was_ready_ms, ..record.clone() }
+                    MemberRecord { catch_up: progress, was_ready_ms, ..record.clone() }
                 };
                 differing.push((region, self.of(region).iter().map(stored).collect()));
             }

@@ -77,14 +77,15 @@ impl Leader {
                 // Check the saved route too: it is proposed before the operator, but its proposal
                 // may have been rejected.
                 let saved = state.saved_regions().get(region).map(|info| info.region.epoch);
-                let stops = matches!(step, OperatorStep::PrepareMerge { .. });
+                let is_prepare_merge = matches!(step, OperatorStep::PrepareMerge { .. });
                 let is_durable = state.operators().get(&operator.id) == self.operators.of(region)
-                    && (!stops || saved.is_some_and(|saved| saved.conf_ver >= epoch.conf_ver));
-                let (step, waits) = match is_durable {
+                    && (!is_prepare_merge
+                        || saved.is_some_and(|saved| saved.conf_ver >= epoch.conf_ver));
+                let (step, wait_reason) = match is_durable {
                     true => (Some((step, epoch)), String::new()),
                     false => (None, "the plan to be replicated".to_owned()),
                 };
-                self.operators.set_step_at(region, at, step, waits);
+                self.operators.set_step_at(region, at, step, wait_reason);
             }
         }
         // Only a rollback can still be running at the deadline.
@@ -103,12 +104,15 @@ impl Leader {
         let region = operator.region;
         let frozen_merge = self.tree.get(region).and_then(|info| info.merging);
         if let OperatorStep::CommitMerge { frozen, .. } = step {
-            let is_wanted =
+            let is_expected_target =
                 matches!(operator.goal, OperatorGoal::MergeInto { target, .. } if target == at);
-            assert!(is_wanted, "{region} is merged into {at}, which is not its target");
-            let is_whole =
+            assert!(is_expected_target, "{region} is merged into {at}, which is not its target");
+            let is_fully_replicated =
                 frozen_merge.is_some_and(|it| it.replicated_to_all && it.frozen == *frozen);
-            assert!(is_whole, "{region} is merged before all of its replicas have its log");
+            assert!(
+                is_fully_replicated,
+                "{region} is merged before all of its replicas have its log"
+            );
         } else if let OperatorStep::RollbackMerge { target, .. } = step {
             let epoch_changed = |it: ReportedMerge| target.epoch != it.target_epoch;
             assert!(

@@ -89,12 +89,12 @@ impl Leader {
             return;
         }
         let now_ms = self.time_ms(now);
-        let merges = self.may_merge(state);
-        let of = |is: &dyn Fn(&StoreInfo) -> bool| -> BTreeSet<StoreId> {
-            state.stores().values().filter(|store| is(store)).map(|store| store.id).collect()
+        let merges_allowed = self.may_merge(state);
+        let stores_where = |predicate: &dyn Fn(&StoreInfo) -> bool| -> BTreeSet<StoreId> {
+            state.stores().values().filter(|store| predicate(store)).map(|store| store.id).collect()
         };
-        let lost = of(&|store| self.stores.is_lost(store, now));
-        let leaving = of(&|store| {
+        let lost = stores_where(&|store| self.stores.is_lost(store, now));
+        let leaving = stores_where(&|store| {
             matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
                 && !lost.contains(&store.id)
         });
@@ -142,7 +142,8 @@ impl Leader {
                 has_pending_change: &has_pending_change,
                 now_ms,
             };
-            let may_merge = merges && !busy && view.merges < view.policy.merge.max_concurrent;
+            let may_merge =
+                merges_allowed && !busy && view.merges < view.policy.merge.max_concurrent;
             let found = self.checkers.check(ctx, may_merge.then_some(merging), &info);
             let Some((checker, outcome)) = found else { continue };
             comparisons += view.stores.len();
@@ -191,20 +192,20 @@ impl Leader {
         // With two lost voters, the second would preempt the first's repair at every patrol.
         let from = operator.goal.moves_replica().0;
         let only_improves = !operator.is_requested() && from.is_some_and(|from| !is_lost(from));
-        let grows = matches!(
+        let adds_or_promotes = matches!(
             operator.goal,
             OperatorGoal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. })
         );
-        let leaves = |store: StoreId| {
+        let is_being_removed = |store: StoreId| {
             let records = self.members.of(region).iter();
-            let mut of = records.filter(|record| StoreId::from(record.node) == store);
-            of.any(|record| matches!(record.intent, MemberIntent::Leave { .. }))
+            let mut on_store = records.filter(|record| StoreId::from(record.node) == store);
+            on_store.any(|record| matches!(record.intent, MemberIntent::Leave { .. }))
         };
         let mut voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
-        (only_improves || grows)
+        (only_improves || adds_or_promotes)
             && !info.is_joint()
             && !self.operators.may_enter_joint(region)
-            && voters.any(|peer| is_lost(peer.store) && !leaves(peer.store))
+            && voters.any(|peer| is_lost(peer.store) && !is_being_removed(peer.store))
     }
 
     /// Returns the leaving stores that still have a leader for the evict-leader scheduler to move.
@@ -213,8 +214,9 @@ impl Leader {
         view: &ClusterView,
         leaving: &BTreeSet<StoreId>,
     ) -> BTreeSet<StoreId> {
-        let evicts = |status: &SchedulerStatus| status.name == evict_leader::NAME && !status.paused;
-        if leaving.is_empty() || !self.schedulers.list().iter().any(evicts) {
+        let is_active_eviction =
+            |status: &SchedulerStatus| status.name == evict_leader::NAME && !status.paused;
+        if leaving.is_empty() || !self.schedulers.list().iter().any(is_active_eviction) {
             return BTreeSet::new();
         }
         let has_target = |info: &RegionStatus, from: StoreId| {

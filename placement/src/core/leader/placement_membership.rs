@@ -315,7 +315,7 @@ impl Leader {
         if group.is_joint() {
             return Err(MemberChangeError::Joint(group.title()).into());
         }
-        let fresh = self.operators.allocate_id();
+        let new_operator_id = self.operators.allocate_id();
         let record = records.iter_mut().find(|record| record.node == node);
         let Some(record) = record.filter(|record| record.state != MemberState::Removed) else {
             let name = group.name(node);
@@ -327,7 +327,7 @@ impl Leader {
             .into());
         };
         if record.operator == 0 {
-            record.operator = fresh;
+            record.operator = new_operator_id;
         }
         let operator = record.operator;
         let why = format!(
@@ -375,11 +375,11 @@ fn group(
     limits: &LifecycleLimits,
 ) -> Group {
     let members = state.members().values().map(|member| {
-        let leads = member.id == raft_progress.me;
+        let is_leader = member.id == raft_progress.me;
         let other = raft_progress.others.iter().find(|other| other.member == member.id);
         let silent_ms = other.map_or(0, |other| other.silent_ms);
-        let alive = leads || silent_ms < limits.contact_ms;
-        let close = other.is_none_or(|other| {
+        let alive = is_leader || silent_ms < limits.contact_ms;
+        let is_caught_up = other.is_none_or(|other| {
             other.snapshot.is_none()
                 && other.matched.0 + MAX_BEHIND >= raft_progress.last.0
                 && unapplied(raft_progress.committed, other.applied) <= MAX_BEHIND
@@ -389,7 +389,7 @@ fn group(
             node: member.id,
             peer: PeerId(member.id.0),
             role: member.role,
-            matched: match leads {
+            matched: match is_leader {
                 true => Some(raft_progress.last),
                 false => other.map(|other| other.matched),
             },
@@ -399,7 +399,7 @@ fn group(
             queue: 0,
             silent_ms,
             alive,
-            can_lead: alive && close && member.votes(),
+            can_lead: alive && is_caught_up && member.votes(),
             leaves: false,
             leaders: 0,
             domain: vec![format!("host={host}")],
@@ -424,37 +424,43 @@ fn target(members: &[lifecycle::MemberStatus], records: &[MemberRecord]) -> usiz
         let record = records.iter().find(|record| record.node == node);
         record.map(|record| (record.intent, record.state))
     };
-    let stays = members.iter().filter(|member| match (intent(member.node), member.role) {
-        (_, Role::DemotingVoter) => false,
-        (Some((MemberIntent::Leave { .. } | MemberIntent::Learn, _)), _) => false,
-        (Some((MemberIntent::Vote { .. }, state)), _) => state != MemberState::Zombie,
-        (None, Role::Voter | Role::IncomingVoter) => true,
-        (None, Role::Learner) => false,
-    });
+    let intended_voters =
+        members.iter().filter(|member| match (intent(member.node), member.role) {
+            (_, Role::DemotingVoter) => false,
+            (Some((MemberIntent::Leave { .. } | MemberIntent::Learn, _)), _) => false,
+            (Some((MemberIntent::Vote { .. }, state)), _) => state != MemberState::Zombie,
+            (None, Role::Voter | Role::IncomingVoter) => true,
+            (None, Role::Learner) => false,
+        });
     let joining = records.iter().filter(|record| {
         matches!(record.intent, MemberIntent::Vote { .. })
             && matches!(record.state, MemberState::Joining { .. })
             && members.iter().all(|member| member.node != record.node)
     });
-    let wanted = (stays.count() + joining.count()).clamp(1, MAX_VOTERS);
+    let wanted = (intended_voters.count() + joining.count()).clamp(1, MAX_VOTERS);
     if wanted.is_multiple_of(2) { wanted + 1 } else { wanted }
 }
 
 /// Returns the members after `change` is applied.
 fn members_after(state: &ClusterState, change: &ConfChange) -> Vec<(NodeId, Role)> {
-    let is = |peers: &[PeerId], member: &PlacementMember| peers.contains(&PeerId(member.id.0));
+    let is_listed =
+        |peers: &[PeerId], member: &PlacementMember| peers.contains(&PeerId(member.id.0));
     let mut after: Vec<(NodeId, Role)> = Vec::new();
     for member in state.members().values() {
         let role = match (change, member.role) {
-            (ConfChange::EnterJoint { promote, .. }, Role::Learner) if is(promote, member) => {
+            (ConfChange::EnterJoint { promote, .. }, Role::Learner)
+                if is_listed(promote, member) =>
+            {
                 Role::IncomingVoter
             }
-            (ConfChange::EnterJoint { demote, .. }, Role::Voter) if is(demote, member) => {
+            (ConfChange::EnterJoint { demote, .. }, Role::Voter) if is_listed(demote, member) => {
                 Role::DemotingVoter
             }
             (ConfChange::LeaveJoint, Role::IncomingVoter) => Role::Voter,
             (ConfChange::LeaveJoint, Role::DemotingVoter) => Role::Learner,
-            (ConfChange::RemoveLearner { peer }, Role::Learner) if is(&[*peer], member) => continue,
+            (ConfChange::RemoveLearner { peer }, Role::Learner) if is_listed(&[*peer], member) => {
+                continue;
+            }
             (
                 ConfChange::AddLearner { .. }
                 | ConfChange::EnterJoint { .. }

@@ -65,8 +65,8 @@ impl PlanBatcher {
         now_ms: u64,
     ) -> Option<Plan> {
         if let Some((generation, since_ms)) = self.in_flight {
-            let late = now_ms.saturating_sub(since_ms) >= BATCH_TIMEOUT_MS;
-            if generation == state.plans_generation() && !late {
+            let is_timed_out = now_ms.saturating_sub(since_ms) >= BATCH_TIMEOUT_MS;
+            if generation == state.plans_generation() && !is_timed_out {
                 return None;
             }
             self.in_flight = None;
@@ -110,9 +110,9 @@ fn new_outcomes(state: &ClusterState, operators: &OperatorController) -> Vec<End
         return Vec::new();
     }
     let known = state.ended();
-    let lacking = operators.ended().rev().take_while(|over| !known.has(over.operator.id));
-    let mut notes: Vec<EndedOperator> = lacking.cloned().collect();
-    notes.reverse();
-    notes.truncate(MAX_OUTCOMES_PER_ENTRY);
-    notes
+    let unreplicated = operators.ended().rev().take_while(|ended| !known.has(ended.operator.id));
+    let mut outcomes: Vec<EndedOperator> = unreplicated.cloned().collect();
+    outcomes.reverse();
+    outcomes.truncate(MAX_OUTCOMES_PER_ENTRY);
+    outcomes
 }

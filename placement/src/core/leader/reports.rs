@@ -77,10 +77,12 @@ impl Leader {
         };
         if full {
             self.operators.resend(store.id);
-            let named: BTreeSet<RegionId> = regions.iter().map(|info| info.region.id).collect();
+            let reported_ids: BTreeSet<RegionId> =
+                regions.iter().map(|info| info.region.id).collect();
             let led = self.tree.led_by(store.id).map(|info| info.region.id);
-            let gone: Vec<RegionId> = led.filter(|region| !named.contains(region)).collect();
-            for region in gone {
+            let no_longer_led: Vec<RegionId> =
+                led.filter(|region| !reported_ids.contains(region)).collect();
+            for region in no_longer_led {
                 self.tree.clear_leader(region, store.id);
             }
         }
@@ -132,9 +134,9 @@ impl Leader {
         let what = format!("{store} did not carry out operator {operator}: {reason}");
         self.history.record(*region, "store", what, now_ms);
         if let Some(region) = self.operators.refused(*operator, reason, &self.tree, now_ms) {
-            let merges =
+            let is_merging =
                 self.operators.of(region).is_some_and(|it| it.goal.merge_target().is_some());
-            if merges {
+            if is_merging {
                 return self.abort_merge(region, OperatorOutcome::Refused(reason.clone()), now_ms);
             }
             self.abort_operator(region, OperatorOutcome::Refused(reason.clone()), now_ms);

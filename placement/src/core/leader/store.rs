@@ -279,8 +279,8 @@ impl Leader {
         let mut view = self.view(state, now);
         let mut elsewhere = Vec::new();
         for info in self.tree.hosted_by(id) {
-            let votes = |peer: &Peer| peer.store == id && peer.role == Role::Voter;
-            if !info.region.peers.iter().any(votes) {
+            let is_voter_on_store = |peer: &Peer| peer.store == id && peer.role == Role::Voter;
+            if !info.region.peers.iter().any(is_voter_on_store) {
                 continue;
             }
             match replacement::requested_target_blocker(&view, info, id, with) {
@@ -341,11 +341,11 @@ impl Leader {
         state: &ClusterState,
         now: Instant,
     ) -> Vec<Command> {
-        let leaves = |store: &&Arc<StoreInfo>| {
+        let is_leaving = |store: &&Arc<StoreInfo>| {
             matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
         };
         let mut left = Vec::new();
-        for store in state.stores().values().filter(leaves) {
+        for store in state.stores().values().filter(is_leaving) {
             if self.remaining_replica(state, store.id, now).is_some() {
                 // Require a fresh report: earlier ones predate the removal of the last replica.
                 self.stores.mark_outdated(store.id, now);
@@ -461,8 +461,8 @@ impl Leader {
         };
         let last_unavailable_ms = self.changes.last_unavailable_ms(region).unwrap_or_default();
         let from_ms = record.since_ms.max(self.started.1).max(last_unavailable_ms);
-        let steady = Duration::from_millis(self.time_ms(now).saturating_sub(from_ms));
-        let join = Duration::from_millis(state.settings().limits().join_ms);
-        steady.saturating_sub(join) <= now.since(contact.at)
+        let available_for = Duration::from_millis(self.time_ms(now).saturating_sub(from_ms));
+        let join_timeout = Duration::from_millis(state.settings().limits().join_ms);
+        available_for.saturating_sub(join_timeout) <= now.since(contact.at)
     }
 }

@@ -301,7 +301,7 @@ pub fn select_target_for(
 ) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
     let mut filtered = Vec::new();
     let mut best = None;
-    let mut awaited = Isolation::default();
+    let mut best_busy_isolation = Isolation::default();
     for (id, store) in &view.stores {
         let expected = view.expected_counts.of(*id);
         let isolation = isolation_on(view, info, *id, role, replacing);
@@ -314,13 +314,13 @@ pub fn select_target_for(
             }
             Some(why) => {
                 if why.is_transient() {
-                    awaited = awaited.max(isolation);
+                    best_busy_isolation = best_busy_isolation.max(isolation);
                 }
                 filtered.push((*id, why));
             }
         }
     }
-    let best = best.filter(|(Reverse(isolation), ..)| *isolation >= awaited);
+    let best = best.filter(|(Reverse(isolation), ..)| *isolation >= best_busy_isolation);
     best.map(|(.., store)| store).ok_or(filtered)
 }
 
@@ -335,19 +335,20 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
     for peer in info.region.peers.iter().filter(|peer| role_of(peer) == role) {
         let from = peer.store;
         let now = isolation_on(view, info, from, role, None);
-        let on = |to: StoreId| isolation_on(view, info, to, role, Some(from));
+        let isolation_at = |to: StoreId| isolation_on(view, info, to, role, Some(from));
         let others = info.region.peers.iter().filter(|it| role_of(it) == role && it.store != from);
         let others: Vec<Location> = others.map(|it| view.location(it.store)).collect();
-        let could = |(to, store): (&StoreId, &StoreView)| {
+        let could_improve = |(to, store): (&StoreId, &StoreView)| {
             Isolation::of(&store.location, others.iter().copied()) > now
                 && info.region.peer_on(*to).is_none()
         };
-        if now >= Isolation::best(view.widest_level, others.len()) || !view.stores.iter().any(could)
+        if now >= Isolation::best(view.widest_level, others.len())
+            || !view.stores.iter().any(could_improve)
         {
             continue;
         }
         let Ok(to) = select_target(view, info, Some(from)) else { continue };
-        let after = on(to);
+        let after = isolation_at(to);
         if after > now && best.is_none_or(|(max, ..)| after > max) {
             best = Some((after, from, to));
         }
@@ -365,17 +366,17 @@ pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId
     }
     let voters = info.region.peers.iter().filter(|peer| role_of(peer) == RuleRole::Voters);
     let spare = voters.filter(|peer| {
-        let without: Vec<Peer> =
+        let remaining_peers: Vec<Peer> =
             info.region.peers.iter().filter(|other| other.id != peer.id).copied().collect();
-        fit(rules, &without, view).lacking_voters() == 0
+        fit(rules, &remaining_peers, view).lacking_voters() == 0
     });
     let keep_priority = |peer: &&Peer| {
         let up = view.stores.get(&peer.store).is_some_and(StoreView::is_eligible);
         let down = info.down.contains(&peer.id);
         let isolation = isolation_on(view, info, peer.store, RuleRole::Voters, None);
-        let leads = info.leader.is_some_and(|leader| leader.id == peer.id);
+        let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
         let replicas = view.expected_counts.of(peer.store).replicas;
-        (up && !down, isolation, leads, Reverse(replicas), peer.store)
+        (up && !down, isolation, is_leader, Reverse(replicas), peer.store)
     };
     spare.min_by_key(keep_priority).map(|peer| peer.store)
 }

@@ -24,52 +24,53 @@ pub fn select(
     from: StoreId,
 ) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
     let best = select_target(view, info, Some(from));
-    let Some(named) = named(view, from) else { return best };
-    match check_requested_target(view, info, from, named, best.as_ref().ok()) {
+    let Some(requested) = requested_target(view, from) else { return best };
+    match check_requested_target(view, info, from, requested, best.as_ref().ok()) {
         Err(_) => best,
-        Ok(Some(why)) => Err(vec![(named, why)]),
+        Ok(Some(why)) => Err(vec![(requested, why)]),
         // If a store with better isolation is busy, wait for it, as any other move does.
-        Ok(None) => best.map(|_| named),
+        Ok(None) => best.map(|_| requested),
     }
 }
 
-/// Returns why the voter on `from` currently cannot go to `named`; `None` if it can, possibly after
-/// a wait.
+/// Returns why the voter on `from` currently cannot go to `requested`; `None` if it can, possibly
+/// after a wait.
 pub fn requested_target_blocker(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
-    named: StoreId,
+    requested: StoreId,
 ) -> Option<FilterReason> {
     let best = select_target(view, info, Some(from)).ok();
-    check_requested_target(view, info, from, named, best.as_ref()).err()
+    check_requested_target(view, info, from, requested, best.as_ref()).err()
 }
 
-/// Checks whether the voter can move to `named`. Returns `Ok(Some(reason))` if it must wait, and an
-/// error if it must go to another store.
+/// Checks whether the voter can move to `requested`. Returns `Ok(Some(reason))` if it must wait,
+/// and an error if it must go to another store.
 fn check_requested_target(
     view: &ClusterView,
     info: &RegionStatus,
     from: StoreId,
-    named: StoreId,
+    requested: StoreId,
     best: Option<&StoreId>,
 ) -> Result<Option<FilterReason>, FilterReason> {
-    let store_view = view.stores.get(&named).ok_or(FilterReason::RuleMismatch)?;
+    let store_view = view.stores.get(&requested).ok_or(FilterReason::RuleMismatch)?;
     let why = filter_store(view, info, store_view, ROLE, Some(from));
     if let Some(obstacle) =
         why.clone().filter(|why| !why.is_transient() && *why != FilterReason::Unreported)
     {
         return Err(obstacle);
     }
-    let on = |store| isolation_on(view, info, store, ROLE, Some(from));
-    match best.and_then(|best| isolation_loss(view, &on(named), &on(*best))) {
+    let isolation_at = |store| isolation_on(view, info, store, ROLE, Some(from));
+    match best.and_then(|best| isolation_loss(view, &isolation_at(requested), &isolation_at(*best)))
+    {
         Some(worse) => Err(worse),
         None => Ok(why),
     }
 }
 
 /// Returns the replacement that a user named for `store`.
-fn named(view: &ClusterView, store: StoreId) -> Option<StoreId> {
+fn requested_target(view: &ClusterView, store: StoreId) -> Option<StoreId> {
     match view.stores.get(&store)?.store.persisted_state {
         PersistedStoreState::Leaving { to, .. } => to,
         PersistedStoreState::Joining | PersistedStoreState::Active | PersistedStoreState::Left => {

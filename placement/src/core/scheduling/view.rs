@@ -83,12 +83,12 @@ pub struct ExpectedCounts {
     pub removals: f64,
 }
 
-/// All stores' tallies.
+/// The expected counts of all stores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpectedStoreCounts(BTreeMap<StoreId, ExpectedCounts>);
 
 impl ExpectedStoreCounts {
-    /// Returns a store's tally; zeros for an unknown store.
+    /// Returns a store's expected counts; zeros for an unknown store.
     pub fn of(&self, store: StoreId) -> ExpectedCounts {
         self.0.get(&store).copied().unwrap_or_default()
     }
@@ -101,11 +101,11 @@ impl ExpectedStoreCounts {
 
     /// Adds the effects of an operator that have not been reported yet.
     fn add_expected(&mut self, info: &RegionStatus, goal: &OperatorGoal) {
-        let leads =
+        let is_led_by =
             |store| info.leader_reported && info.leader.is_some_and(|leader| leader.store == store);
         match goal {
             OperatorGoal::TransferLeader { from, to } => {
-                if leads(*from) {
+                if is_led_by(*from) {
                     self.change(*from, |expected| {
                         expected.leaders = expected.leaders.saturating_sub(1)
                     });
@@ -116,7 +116,7 @@ impl ExpectedStoreCounts {
                 let (from, to) = goal.moves_replica();
                 if let Some(from) = from {
                     self.remove_replica(info, from);
-                    if leads(from) && to.is_some() {
+                    if is_led_by(from) && to.is_some() {
                         // The new leader is not known yet.
                         self.change(from, |expected| {
                             expected.leaders = expected.leaders.saturating_sub(1)
@@ -133,7 +133,7 @@ impl ExpectedStoreCounts {
                     self.change(peer.store, |expected| {
                         expected.replicas = expected.replicas.saturating_sub(1);
                     });
-                    if leads(peer.store) {
+                    if is_led_by(peer.store) {
                         self.change(peer.store, |expected| {
                             expected.leaders = expected.leaders.saturating_sub(1);
                         });

@@ -123,13 +123,13 @@ fn leaders(cluster: &Cluster) -> Vec<usize> {
 }
 
 /// Advances time without any reports, and returns the stores that have orders waiting.
-fn due(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
+fn stores_with_orders(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
     cluster.now = cluster.now + Duration::from_millis(millis);
     cluster.leader.tick(&cluster.machine.state, cluster.now).into_iter().collect()
 }
 
 #[test]
-fn a_hundred_regions_on_one_store_are_balanced_quickly_and_stay() {
+fn a_hundred_leaders_on_one_store_are_balanced_quickly_and_then_stop_moving() {
     let mut cluster = led_by(&[1; 100]);
     cluster.seconds(5);
     assert_eq!(leaders(&cluster), [33, 33, 34]);
@@ -146,10 +146,10 @@ fn no_leader_moves_to_a_store_that_has_not_reported() {
     cluster.leader = Leader::new(Term(2), &cluster.machine.state, cluster.now);
     cluster.report_led(1, true);
     for _ in 0..10 {
-        assert_eq!(due(&mut cluster, 500), []);
+        assert_eq!(stores_with_orders(&mut cluster, 500), []);
     }
     cluster.report_led(2, true);
-    assert_eq!(due(&mut cluster, 500), [StoreId(1)]);
+    assert_eq!(stores_with_orders(&mut cluster, 500), [StoreId(1)]);
     let to_second = |operator: &Operator| matches!(operator.goal, OperatorGoal::TransferLeader { to, .. } if to == StoreId(2));
     assert!(cluster.leader.operators().iter().all(to_second), "store 3 has not reported");
 }
@@ -162,9 +162,9 @@ fn silent_and_stopping_stores_get_no_leaders() {
     // Store 2 stays silent for longer than the others.
     cluster.now = cluster.now + Duration::from_secs(25);
     cluster.report_led(1, true);
-    assert_eq!(due(&mut cluster, 1_000), []);
+    assert_eq!(stores_with_orders(&mut cluster, 1_000), []);
     cluster.report_led(2, true);
-    assert_eq!(due(&mut cluster, 1_000), [StoreId(1)]);
+    assert_eq!(stores_with_orders(&mut cluster, 1_000), [StoreId(1)]);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_lagging_peer_receives_no_leadership() {
         info.down = vec![info.region.peer_on(StoreId(3)).unwrap().id];
     }
     cluster.take_report(report);
-    assert_eq!(due(&mut cluster, 500), []);
+    assert_eq!(stores_with_orders(&mut cluster, 500), []);
 }
 
 proptest! {

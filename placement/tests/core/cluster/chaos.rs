@@ -60,8 +60,8 @@ fn inject(cluster: &mut Cluster, rng: &mut Rng) {
         let (region, to) = (rng.region(cluster), StoreId(1 + rng.below(3)));
         let alive = !cluster.stores[&to.0].dead;
         let hosted = cluster.regions.get_mut(&region).unwrap();
-        let votes = hosted.region.peer_on(to).is_some_and(|peer| peer.role == Role::Voter);
-        if alive && votes {
+        let is_voter = hosted.region.peer_on(to).is_some_and(|peer| peer.role == Role::Voter);
+        if alive && is_voter {
             hosted.leader = to;
             hosted.term += 1;
         }

@@ -95,9 +95,9 @@ fn record(cluster: &mut Cluster, severity: Severity, recorded: u64, count: u64) 
     let texts =
         (recorded..recorded + count).map(|number| event(severity, &format!("number {number}")));
     let all: Vec<PendingEvent> = texts.collect();
-    for (at, some) in all.chunks(MAX_BATCH).enumerate() {
+    for (at, chunk) in all.chunks(MAX_BATCH).enumerate() {
         let first = recorded + 1 + (at * MAX_BATCH) as u64;
-        let events = EventBatch { term: Term(9), first, content: some.to_vec() };
+        let events = EventBatch { term: Term(9), first, content: chunk.to_vec() };
         cluster.machine.apply(Command::SavePlan(Plan { events, ..Plan::default() }));
     }
 }
@@ -121,21 +121,21 @@ fn info_events_do_not_evict_warnings() {
 
 #[test]
 fn log_compaction_events_are_rate_limited() {
-    let mut watch = ChangeDetector::default();
-    let mut at = |incarnation, entries, at_ms| {
+    let mut detector = ChangeDetector::default();
+    let mut observe = |incarnation, entries, at_ms| {
         let stats = StoreStats {
             log_truncations: entries / 10,
             log_truncated_entries: entries,
             ..StoreStats::default()
         };
-        watch.compacted(StoreId(2), (incarnation, stats), at_ms).map(|event| event.text)
+        detector.compacted(StoreId(2), (incarnation, stats), at_ms).map(|event| event.text)
     };
-    assert_eq!(at(1, 500, 0), None, "the first observation is the baseline");
-    assert_eq!(at(1, 900, 30_000), None, "not every second");
+    assert_eq!(observe(1, 500, 0), None, "the first observation is the baseline");
+    assert_eq!(observe(1, 900, 30_000), None, "at most one event per minute");
     let text = "s2 compacted logs of its regions: 600 entries in 60 steps within 61 s";
-    assert_eq!(at(1, 1_100, 61_000).as_deref(), Some(text));
-    assert_eq!(at(1, 1_100, 200_000), None, "nothing new");
-    assert_eq!(at(2, 50, 300_000), None, "a restart resets the counters");
+    assert_eq!(observe(1, 1_100, 61_000).as_deref(), Some(text));
+    assert_eq!(observe(1, 1_100, 200_000), None, "no further entries were truncated");
+    assert_eq!(observe(2, 50, 300_000), None, "a restart resets the counters");
     let text = "s2 compacted logs of its regions: 10 entries in 1 steps within 90 s";
-    assert_eq!(at(2, 60, 390_000).as_deref(), Some(text));
+    assert_eq!(observe(2, 60, 390_000).as_deref(), Some(text));
 }

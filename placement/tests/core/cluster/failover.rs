@@ -70,9 +70,9 @@ fn decision_history_survives_a_failover() {
     cluster.failover();
     let decisions: Vec<_> = cluster.leader.history().of(FIRST).collect();
     assert!(decisions.is_sorted_by_key(|decision| decision.at_ms), "{decisions:?}");
-    let has = |what: &str| decisions.iter().any(|decision| decision.what.contains(what));
-    assert!(has("s4 promoted in place of s2, voters 3"), "{decisions:?}");
-    assert!(has("move a replica from s4 to s2: on request"), "{decisions:?}");
+    let has_decision = |what: &str| decisions.iter().any(|decision| decision.what.contains(what));
+    assert!(has_decision("s4 promoted in place of s2, voters 3"), "{decisions:?}");
+    assert!(has_decision("move a replica from s4 to s2: on request"), "{decisions:?}");
 }
 
 #[test]
@@ -82,8 +82,10 @@ fn a_move_completes_despite_frequent_leader_changes() {
     for tick in 0..600 {
         if tick % 7 == 0 {
             let hosted = cluster.regions.get_mut(&FIRST).unwrap();
-            let able = |peer: &&Peer| peer.role == Role::Voter && peer.store != hosted.leader;
-            let next = hosted.region.peers.iter().filter(able).nth(tick / 7 % 2).unwrap().store;
+            let can_take_over =
+                |peer: &&Peer| peer.role == Role::Voter && peer.store != hosted.leader;
+            let next =
+                hosted.region.peers.iter().filter(can_take_over).nth(tick / 7 % 2).unwrap().store;
             hosted.leader = next;
             hosted.term += 1;
             cluster.report_all(false);
@@ -171,8 +173,8 @@ fn moves_are_refused_until_the_cluster_version_is_raised() {
     move_replica(&mut cluster, 2, 4);
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-    let falls = vec![("cluster_version".to_owned(), "1".to_owned())];
-    let bad = cluster.machine.state.check_settings(&falls).unwrap_err().to_string();
+    let downgrade = vec![("cluster_version".to_owned(), "1".to_owned())];
+    let bad = cluster.machine.state.check_settings(&downgrade).unwrap_err().to_string();
     assert_eq!(bad, "cluster_version is 2 and cannot be lowered: data may already use that format");
 }
 

@@ -20,7 +20,7 @@ fn cluster(stores: u64, sizes: &[u64]) -> Cluster {
             peer.store = StoreId(1 + (number + place as u64) % stores);
         }
         hosted.leader = hosted.region.peers[0].store;
-        // Newer than the first report.
+        // Raise the epoch, so that this layout replaces the one that was already reported.
         hosted.region.epoch.conf_ver += 1;
         hosted.region.epoch.version += 1;
     }
@@ -45,7 +45,7 @@ fn assert_stable(cluster: &mut Cluster, minutes: u64) {
 fn many_small_regions_become_few_and_then_nothing_moves() {
     let mut cluster = cluster(3, &[MIB; 40]);
     cluster.seconds(10 * MINUTE);
-    // Source at most 20 MiB, both at most 60.
+    // A merge source may have up to 20 MiB, and the merged region up to 60 MiB.
     let regions = cluster.leader.tree().len() - 1;
     assert!(regions <= 2, "{regions} regions: {:?}", cluster.done);
     let bytes: u64 = cluster.regions.values().map(|one| one.bytes).sum();
@@ -66,13 +66,13 @@ fn a_low_split_threshold_limits_merges() {
 }
 
 #[test]
-fn generated_clusters_converge_balanced() {
+fn random_clusters_finish_merging_and_end_up_balanced() {
     for seed in 1..=4_u64 {
         let mut draw = seed;
         let sizes: Vec<u64> = (0..48)
             .map(|_| {
                 draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(seed);
-                // Half of them small, some as large as regions get.
+                // Draw half of the sizes below 20 MiB and a quarter below 90 MiB; the rest are 0.
                 match (draw >> 33) % 4 {
                     0 | 1 => (draw >> 40) % (20 * MIB),
                     2 => (draw >> 40) % (90 * MIB),
@@ -87,9 +87,9 @@ fn generated_clusters_converge_balanced() {
         let merged = sizes.len() + 1 - cluster.regions.len();
         assert!(merged >= 10, "seed {seed}: only {merged} merges");
         for one in cluster.regions.values() {
-            let was = sizes.contains(&one.bytes);
+            let is_original_size = sizes.contains(&one.bytes);
             assert!(
-                was || one.bytes <= 60 * MIB,
+                is_original_size || one.bytes <= 60 * MIB,
                 "seed {seed}: {} has {}",
                 one.region.id,
                 one.bytes
@@ -102,8 +102,9 @@ fn generated_clusters_converge_balanced() {
             .stores
             .keys()
             .map(|store| {
-                let here = |one: &&ModelRegion| one.region.peer_on(StoreId(*store)).is_some();
-                cluster.regions.values().filter(here).count()
+                let is_on_store =
+                    |one: &&ModelRegion| one.region.peer_on(StoreId(*store)).is_some();
+                cluster.regions.values().filter(is_on_store).count()
             })
             .collect();
         let (min, max) = (replicas.iter().min().unwrap(), replicas.iter().max().unwrap());
@@ -145,15 +146,23 @@ fn skipped_merges_are_explained() {
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.set("merge.at_once", "0");
     cluster.seconds(MINUTE / 2);
-    let is = |cluster: &Cluster, region: u64, message: &str| {
+    let assert_explains = |cluster: &Cluster, region: u64, message: &str| {
         let text = advice(cluster, RegionId(region)).unwrap_or_default();
         assert!(text.contains(message), "{text}");
     };
-    is(&cluster, 100, "it is small, but r100 has not yet had the same range and leader for 60 s");
-    is(&cluster, 101, "it is small, but merging with r102 would exceed the size limit");
+    assert_explains(
+        &cluster,
+        100,
+        "it is small, but r100 has not yet had the same range and leader for 60 s",
+    );
+    assert_explains(
+        &cluster,
+        101,
+        "it is small, but merging with r102 would exceed the size limit",
+    );
     assert_eq!(advice(&cluster, RegionId(102)), None);
     cluster.seconds(MINUTE);
-    is(&cluster, 100, "0 merges are already running");
+    assert_explains(&cluster, 100, "0 merges are already running");
     cluster.set("merge.at_once", "8");
     cluster.set("merge.enabled", "off");
     cluster.seconds(MINUTE);
@@ -163,7 +172,7 @@ fn skipped_merges_are_explained() {
     cluster.set("placement.rules", rules);
     cluster.set("merge.enabled", "on");
     cluster.seconds(MINUTE);
-    is(&cluster, 100, "other placement rules begin at k000001");
+    assert_explains(&cluster, 100, "other placement rules begin at k000001");
     assert!(cluster.done.is_empty());
     cluster.set("placement.rules", "");
     cluster.seconds(MINUTE);

@@ -31,8 +31,8 @@ fn ended(cluster: &Cluster, id: u64) -> Option<(Operator, OperatorOutcome)> {
 fn assert_idle(cluster: &Cluster) {
     assert_eq!(cluster.leader.operators().iter().count(), 0);
     assert!(cluster.machine.state.operators().is_empty());
-    let stopped: Vec<_> = cluster.regions.values().filter(|one| one.merging.is_some()).collect();
-    assert!(stopped.is_empty());
+    let frozen: Vec<_> = cluster.regions.values().filter(|one| one.merging.is_some()).collect();
+    assert!(frozen.is_empty());
 }
 
 #[test]
@@ -121,11 +121,11 @@ fn a_source_with_a_dead_replica_resumes() {
         let mut cluster = Cluster::new(3, 3);
         // s2 leads the source, and s1 the target.
         merge(&mut cluster);
-        let mut stopped = 0;
+        let mut frozen_ticks = 0;
         for tick in 0..600 {
             if cluster.regions.get(&SECOND).is_some_and(|one| one.merging.is_some()) {
                 cluster.stores.get_mut(&3).unwrap().dead = true;
-                stopped += 1;
+                frozen_ticks += 1;
             }
             if tick == at {
                 cluster.failover();
@@ -136,9 +136,9 @@ fn a_source_with_a_dead_replica_resumes() {
         let steps = ["r101 freezes for r100", "r100 refuses", "r101 resumes"];
         match cluster.regions.contains_key(&SECOND) {
             true => assert_eq!(cluster.done[..3], steps, "{context}"),
-            false => assert!(stopped <= 2, "{context}"),
+            false => assert!(frozen_ticks <= 2, "{context}"),
         }
-        assert!(stopped < 450, "{context}: stopped for {stopped} ticks");
+        assert!(frozen_ticks < 450, "{context}: frozen for {frozen_ticks} ticks");
         assert_idle(&cluster);
     }
 }
@@ -172,16 +172,16 @@ fn no_region_stays_frozen_after_a_cancellation() {
             for _ in 0..at {
                 cluster.tick();
             }
-            let late = cluster.leader.cancel(id, cluster.now).is_err();
+            let cancel_failed = cluster.leader.cancel(id, cluster.now).is_err();
             if failover {
                 cluster.replicate();
                 cluster.failover();
             }
             cluster.seconds(15);
             let context = format!("cancelled at tick {at}: {:?}", cluster.done);
-            let taken = !cluster.regions.contains_key(&SECOND);
+            let is_merged = !cluster.regions.contains_key(&SECOND);
             // A `CommitMerge` that was already sent may win.
-            assert!(taken || !late, "{context}");
+            assert!(is_merged || !cancel_failed, "{context}");
             assert_idle(&cluster);
         }
     }
@@ -249,7 +249,7 @@ fn store_refusal_ends_the_merge_and_names_the_rule() {
     cluster.stores.get_mut(&2).unwrap().refuses = Some(slow.to_owned());
     let id = merge(&mut cluster);
     cluster.seconds(5);
-    // It may have been proposed before it was refused.
+    // `PrepareMerge` may be in the log despite the refusal, so `RefuseMerge` invalidates it.
     assert_eq!(cluster.done, ["r101 refuses"]);
     let (operator, _) = ended(&cluster, id).unwrap();
     assert_eq!(operator.reason, format!("on request; refused: {slow}"));

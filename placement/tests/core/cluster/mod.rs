@@ -76,12 +76,13 @@ impl ModelRegion {
 #[derive(Default)]
 pub struct ModelStore {
     pub dead: bool,
-    /// It refuses all membership changes, with this reason.
+    /// If set, the store refuses all membership changes with this reason.
     pub refuses: Option<String>,
-    /// It drops all orders for membership changes.
+    /// The store drops all orders for membership changes.
     pub drops_changes: bool,
-    /// Its first `EnterJoint` stays uncommitted in the log, and further changes are refused.
+    /// The store's first `EnterJoint` stays uncommitted, and further changes are refused.
     pub holds_enter_joint: bool,
+    /// The `EnterJoint` order that `holds_enter_joint` keeps uncommitted.
     pub entering: Option<Order>,
     /// Its learners make no progress.
     pub stuck: bool,
@@ -101,7 +102,7 @@ pub struct ModelStore {
     pub old: bool,
     /// Its split threshold in bytes.
     pub split_bytes: u64,
-    /// Replicas it destroyed.
+    /// The replicas that the store has destroyed.
     pub destroyed: BTreeSet<PeerId>,
     /// Number of replicas on its disk that no region lists any more.
     pub unlisted_replicas: u32,
@@ -147,15 +148,15 @@ impl Cluster {
         let key = |n: u64| if n == 0 { String::new() } else { format!("k{n:06}") };
         let mut hosted = BTreeMap::new();
         for number in 0..=regions {
-            let mut described = region(100 + number, &key(number), &key(number + 1), 2);
+            let mut descriptor = region(100 + number, &key(number), &key(number + 1), 2);
             if number + 1 == regions {
-                described.range.end = SENTINEL_START.into();
+                descriptor.range.end = SENTINEL_START.into();
             }
             if number == regions {
-                described.range.start = SENTINEL_START.into();
-                described.range.end = Default::default();
+                descriptor.range.start = SENTINEL_START.into();
+                descriptor.range.end = Default::default();
             }
-            hosted.insert(described.id, ModelRegion::new(described, StoreId(1 + number % 3)));
+            hosted.insert(descriptor.id, ModelRegion::new(descriptor, StoreId(1 + number % 3)));
         }
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
         let mut cluster = Self {
@@ -269,9 +270,9 @@ impl Cluster {
                 continue;
             }
             if dead.contains(&hosted.leader.0) {
-                let mut able = hosted.region.peers.iter().filter(is_alive);
-                let able = able.find(|peer| peer.role != Role::Learner).unwrap();
-                hosted.leader = able.store;
+                let mut alive_peers = hosted.region.peers.iter().filter(is_alive);
+                let successor = alive_peers.find(|peer| peer.role != Role::Learner).unwrap();
+                hosted.leader = successor.store;
                 hosted.term += 1;
             }
             hosted.last += 10;

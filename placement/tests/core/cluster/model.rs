@@ -33,9 +33,9 @@ impl Cluster {
             self.done.push(format!("{} {store} destroys {peer}", order.region));
             return;
         }
-        let holds =
+        let is_delayed =
             behaviour.delays_all_orders || matches!(order.step, OperatorStep::PrepareMerge { .. });
-        if let (Some(held), true) = (&mut behaviour.held, holds) {
+        if let (Some(held), true) = (&mut behaviour.held, is_delayed) {
             held.push(order);
             return;
         }
@@ -48,7 +48,7 @@ impl Cluster {
     /// Executes an order if its epoch and leader match, or reports a refusal.
     pub fn execute(&mut self, store: StoreId, order: Order) {
         let behaviour = &self.stores[&store.0];
-        // It was merged meanwhile.
+        // The region may have been merged since the order was issued.
         let Some(hosted) = self.regions.get(&order.region) else { return };
         let refused = if hosted.region.epoch != order.epoch {
             Some("epoch mismatch".to_owned())
@@ -126,8 +126,14 @@ impl Cluster {
             OperatorStep::RollbackMerge { frozen, target } => {
                 let merging = hosted.merging.take().expect("only a frozen region resumes");
                 let proof = target.epoch;
-                assert!(merging.target_epoch.is_stale_against(proof), "no newer epoch");
-                assert!(!proof.is_stale_against(merging.target_epoch), "an older epoch");
+                assert!(
+                    merging.target_epoch.is_stale_against(proof),
+                    "the target's epoch has not advanced"
+                );
+                assert!(
+                    !proof.is_stale_against(merging.target_epoch),
+                    "the target's epoch went backwards"
+                );
                 assert!(proof.version < epoch.version, "the source may have been merged");
                 assert_eq!((merging.frozen, merging.target), (frozen, target.id));
                 epoch.version += 1;
@@ -168,7 +174,7 @@ fn describe(change: &ConfChange) -> String {
 
 fn apply(hosted: &mut ModelRegion, change: ConfChange) {
     let peers = &mut hosted.region.peers;
-    let alone = peers.iter().filter(|peer| peer.role == Role::Voter).count() == 1;
+    let has_one_voter = peers.iter().filter(|peer| peer.role == Role::Voter).count() == 1;
     match change {
         ConfChange::AddLearner { node, peer } => {
             let store = StoreId::from(node);
@@ -184,15 +190,18 @@ fn apply(hosted: &mut ModelRegion, change: ConfChange) {
                     peer.role = Role::IncomingVoter;
                 } else if demote.contains(&peer.id) {
                     assert_eq!(peer.role, Role::Voter);
-                    assert!(alone || peer.store != hosted.leader, "the leader is demoted");
+                    assert!(has_one_voter || peer.store != hosted.leader, "the leader is demoted");
                     peer.role = Role::DemotingVoter;
                 }
             }
         }
         ConfChange::LeaveJoint => {
             for peer in peers.iter_mut() {
-                let leads = peer.store == hosted.leader;
-                assert!(!leads || peer.role != Role::DemotingVoter, "the leader loses its vote");
+                let is_leader = peer.store == hosted.leader;
+                assert!(
+                    !is_leader || peer.role != Role::DemotingVoter,
+                    "the leader loses its vote"
+                );
                 match peer.role {
                     Role::IncomingVoter => peer.role = Role::Voter,
                     Role::DemotingVoter => peer.role = Role::Learner,
@@ -205,8 +214,12 @@ fn apply(hosted: &mut ModelRegion, change: ConfChange) {
             assert_eq!(peers.remove(at).role, Role::Learner);
         }
     }
-    let of = |wanted: [Role; 2]| peers.iter().filter(|peer| wanted.contains(&peer.role)).count();
-    let sides = (of([Role::Voter, Role::IncomingVoter]), of([Role::Voter, Role::DemotingVoter]));
+    let count_roles =
+        |wanted: [Role; 2]| peers.iter().filter(|peer| wanted.contains(&peer.role)).count();
+    let sides = (
+        count_roles([Role::Voter, Role::IncomingVoter]),
+        count_roles([Role::Voter, Role::DemotingVoter]),
+    );
     assert_eq!((sides.0 % 2, sides.1 % 2), (1, 1), "an even number of voters: {sides:?}");
     hosted.region.epoch.conf_ver += 1;
 }

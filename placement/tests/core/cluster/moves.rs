@@ -66,7 +66,7 @@ fn duplicate_orders_are_idempotent() {
 }
 
 #[test]
-fn five_replicas_are_reached_in_one_joint_change_and_three_again() {
+fn growing_to_five_voters_and_shrinking_to_three_take_one_joint_change_each() {
     let mut cluster = Cluster::new(5, 2);
     cluster.set("replicas", "5");
     cluster.seconds(40);
@@ -167,8 +167,8 @@ fn no_step_is_sent_before_the_operator_is_replicated() {
     move_replica(&mut cluster, 2, 4);
     cluster.seconds(5);
     assert!(cluster.done.is_empty(), "{:?}", cluster.done);
-    let waits = cluster.leader.operators().running().next().unwrap().waits_for.clone();
-    assert_eq!(waits, "the change is being replicated");
+    let wait_reason = cluster.leader.operators().running().next().unwrap().waits_for.clone();
+    assert_eq!(wait_reason, "the change is being replicated");
     cluster.replicates = true;
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);

@@ -14,8 +14,8 @@ fn ended(cluster: &Cluster) -> Vec<EndedOperator> {
     cluster.leader.operators().ended().cloned().collect()
 }
 
-fn kept(kept: &EndedOperators) -> Vec<u64> {
-    kept.iter().map(|ended| ended.operator.id).collect()
+fn operator_ids(history: &EndedOperators) -> Vec<u64> {
+    history.iter().map(|ended| ended.operator.id).collect()
 }
 
 /// Runs three moves: one completes, one is aborted after its store refuses it, one is cancelled.
@@ -62,7 +62,7 @@ fn operator_outcomes_survive_a_failover() {
     ] {
         assert!(decisions.iter().any(|text| text == what), "{what} is not in {decisions:#?}");
     }
-    // They also survive a second failover, although that leader ended no operator itself.
+    // The outcomes also survive a second failover, although that leader ended no operator itself.
     cluster.failover();
     assert_eq!(ended(&cluster), before);
     assert_eq!(cluster.machine.reloaded().ended(), cluster.machine.state.ended());
@@ -81,24 +81,24 @@ fn outcomes_alone_do_not_cause_a_log_entry() {
 fn outcomes_are_deduplicated_and_bounded() {
     let (mut cluster, _) = with_history();
     let one = ended(&cluster).pop().unwrap();
-    let save = |cluster: &mut Cluster, notes: Vec<EndedOperator>| {
+    let save = |cluster: &mut Cluster, batch: Vec<EndedOperator>| {
         let plan = quorate_placement::core::replicated::command::Plan {
-            outcomes: notes,
+            outcomes: batch,
             ..Default::default()
         };
         cluster.machine.apply(Command::SavePlan(plan));
     };
-    let before = kept(cluster.machine.state.ended());
+    let before = operator_ids(cluster.machine.state.ended());
     save(&mut cluster, vec![one.clone()]);
-    assert_eq!(kept(cluster.machine.state.ended()), before);
+    assert_eq!(operator_ids(cluster.machine.state.ended()), before);
     for id in 1..=MAX_ENDED as u64 + 10 {
         let mut another = one.clone();
         another.operator.id = id;
         save(&mut cluster, vec![another]);
     }
     let last: Vec<u64> = (11..=MAX_ENDED as u64 + 10).collect();
-    assert_eq!(kept(cluster.machine.state.ended()), last);
-    assert_eq!(kept(cluster.machine.reloaded().ended()), last);
+    assert_eq!(operator_ids(cluster.machine.state.ended()), last);
+    assert_eq!(operator_ids(cluster.machine.reloaded().ended()), last);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn backoff_survives_a_failover() {
         let now_ms = cluster.leader.time_ms(cluster.now);
         cluster.leader.operators().failed(now_ms).get(&(FIRST, StoreId(4))).copied()
     };
-    // 15 s, doubled three times.
+    // The fourth backoff is 15 s doubled three times.
     let (times, before_ms) = backoff(&cluster).unwrap();
     assert_eq!(times, 4);
     assert!((110_000..=120_000).contains(&before_ms), "{before_ms}");
@@ -161,12 +161,12 @@ fn outcomes_are_not_replicated_until_the_cluster_version_is_raised() {
     let first = move_replica(&mut cluster, 2, 4);
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-    assert_eq!(kept(cluster.machine.state.ended()), [0; 0]);
+    assert_eq!(operator_ids(cluster.machine.state.ended()), [0; 0]);
     cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
     // The outcomes that this leader has are replicated with the next entry.
     let second = move_replica(&mut cluster, 4, 2);
     cluster.seconds(20);
-    let known = kept(cluster.machine.state.ended());
+    let known = operator_ids(cluster.machine.state.ended());
     assert!(known.contains(&first) && known.contains(&second), "{known:?}");
     assert_eq!(cluster.machine.reloaded().ended(), cluster.machine.state.ended());
 }

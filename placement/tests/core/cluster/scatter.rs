@@ -42,9 +42,10 @@ fn scatter(cluster: &mut Cluster, ids: Range<u64>, group: &str) {
 
 /// Returns the voters and the leaders that each store has of the regions.
 fn counts(cluster: &Cluster, ids: Range<u64>) -> (Vec<usize>, Vec<usize>) {
-    let count = |has: &dyn Fn(RegionId, u64) -> bool| {
-        let on = |store: &u64| ids.clone().filter(|id| has(RegionId(*id), *store)).count();
-        cluster.stores.keys().map(on).collect()
+    let count = |predicate: &dyn Fn(RegionId, u64) -> bool| {
+        let count_on =
+            |store: &u64| ids.clone().filter(|id| predicate(RegionId(*id), *store)).count();
+        cluster.stores.keys().map(count_on).collect()
     };
     let voters = count(&|region, store| cluster.voters(region).contains(&store));
     (voters, count(&|region, store| cluster.regions[&region].leader.0 == store))
@@ -58,7 +59,7 @@ fn assert_spread(cluster: &Cluster, ids: Range<u64>) {
 }
 
 #[test]
-fn a_group_is_spread_and_other_regions_stay() {
+fn scatter_spreads_its_group_and_moves_no_other_region() {
     let mut cluster = after_split(6, 40);
     scatter(&mut cluster, 100..130, "t1");
     assert_spread(&cluster, 100..130);

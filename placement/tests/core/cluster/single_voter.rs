@@ -12,17 +12,17 @@ use crate::support::removes;
 fn cluster(stores: u64, regions: u64) -> Cluster {
     let mut cluster = Cluster::new(stores, regions);
     cluster.set("replicas", "1");
-    let is_alone = |cluster: &Cluster| {
+    let all_have_one_voter = |cluster: &Cluster| {
         let mut all = cluster.regions.values();
         all.all(|one| one.region.peers.len() == 1) && cluster.leader.operators().iter().count() == 0
     };
     for _ in 0..1_200 {
-        if is_alone(&cluster) {
+        if all_have_one_voter(&cluster) {
             break;
         }
         cluster.tick();
     }
-    assert!(is_alone(&cluster), "{:?}", cluster.done);
+    assert!(all_have_one_voter(&cluster), "{:?}", cluster.done);
     cluster.seconds(1);
     cluster.done.clear();
     cluster
@@ -139,9 +139,10 @@ fn sole_voter_moves_despite_alternating_leaders() {
     move_replica(&mut cluster, from, 4);
     for tick in 0..600 {
         let hosted = cluster.regions.get_mut(&FIRST).unwrap();
-        let able = |peer: &&Peer| peer.role != Role::Learner && peer.store != hosted.leader;
+        let can_take_over =
+            |peer: &&Peer| peer.role != Role::Learner && peer.store != hosted.leader;
         if tick % 11 == 0
-            && let Some(next) = hosted.region.peers.iter().find(able)
+            && let Some(next) = hosted.region.peers.iter().find(can_take_over)
         {
             hosted.leader = next.store;
             hosted.term += 1;
@@ -156,18 +157,18 @@ fn sole_voter_moves_despite_alternating_leaders() {
 /// completes once it is back.
 #[test]
 fn joint_configuration_waits_for_either_store() {
-    for dies in ["the old one", "the new one"] {
+    for victim in ["the old store", "the new store"] {
         let mut cluster = cluster(4, 1);
         let from = sole_voter_store(&cluster);
         move_replica(&mut cluster, from, 4);
         cluster.until("r100 enter +1 -1");
-        let dead = if dies == "the old one" { from } else { 4 };
+        let dead = if victim == "the old store" { from } else { 4 };
         cluster.stores.get_mut(&dead).unwrap().dead = true;
         let steps = cluster.done.len();
         cluster.seconds(300);
-        assert_eq!(cluster.done.len(), steps, "{dies}: {:?}", cluster.done);
+        assert_eq!(cluster.done.len(), steps, "{victim}: {:?}", cluster.done);
         cluster.stores.get_mut(&dead).unwrap().dead = false;
         cluster.seconds(60);
-        assert_moved(&cluster, from, 4, dies);
+        assert_moved(&cluster, from, 4, victim);
     }
 }

@@ -44,10 +44,10 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
-    for model in
+    for text in
         ["s2 has stopped responding and is suspect", "s2 is down, its replicas are being replaced"]
     {
-        assert!(events.iter().any(|event| event == model), "{model} is not among {events:?}");
+        assert!(events.iter().any(|event| event == text), "{text} is not among {events:?}");
     }
     // After it returns, the store is up again.
     cluster.stores.get_mut(&2).unwrap().dead = false;
@@ -66,18 +66,19 @@ fn removal_moves_leaders_first_and_rejoining_is_refused() {
     cluster.assert_all_on([2, 3, 4]);
     let first_add = cluster.done.iter().position(|step| step.contains("add")).unwrap();
     let leaders = cluster.done.iter().filter(|step| step.contains("leader")).count();
-    let early = cluster.done[..first_add].iter().filter(|step| step.contains("leader")).count();
-    // The third is the sentinel's leader, which is not evicted and moves with its replica.
-    assert_eq!((leaders, early), (3, 2), "leaders go first: {:?}", cluster.done);
+    let before_first_add =
+        cluster.done[..first_add].iter().filter(|step| step.contains("leader")).count();
+    // The third transfer is the sentinel's: its leader is not evicted, but moves with its replica.
+    assert_eq!((leaders, before_first_add), (3, 2), "leaders go first: {:?}", cluster.done);
     assert_eq!(state(&cluster, 1), StoreState::Left);
     assert_eq!(cluster.stores[&1].destroyed.len(), 7);
     assert!(cluster.events().iter().any(|event| event == "s1 has left"));
-    let back = joining(1);
-    let back = quorate_placement::core::replicated::command::StoreJoinRequest {
+    let rejoin = joining(1);
+    let rejoin = quorate_placement::core::replicated::command::StoreJoinRequest {
         store: Some(StoreId(1)),
-        ..back
+        ..rejoin
     };
-    let refused = cluster.machine.state.may_join(&back);
+    let refused = cluster.machine.state.may_join(&rejoin);
     assert_eq!(refused, Err(JoinRefusal::Left { store: StoreId(1) }));
     assert!(
         refused.unwrap_err().to_string().contains("start the store with an empty data directory")
@@ -103,7 +104,7 @@ fn a_removal_that_cannot_finish_is_refused() {
     );
     let fourth = cluster.join(4);
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(2));
-    assert!(remove(&mut cluster, 3, false, false).is_err(), "one at a time, with four stores");
+    assert!(remove(&mut cluster, 3, false, false).is_err(), "only one of four stores may leave");
     let needed = remove(&mut cluster, fourth, false, false).unwrap_err();
     assert_eq!(
         needed,
@@ -144,7 +145,7 @@ fn removal_waits_for_an_incoming_replica() {
 
 #[test]
 fn removal_waits_while_a_rolled_back_join_may_still_apply() {
-    for late in [true, false] {
+    for order_arrives in [true, false] {
         let mut cluster = Cluster::settled(4, 1);
         let model = cluster.stores.get_mut(&1).unwrap();
         (model.delays_all_orders, model.held) = (true, Some(Vec::new()));
@@ -164,7 +165,7 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
         model.delays_all_orders = false;
         let held = model.held.take().unwrap();
         assert!(!held.is_empty(), "no order was sent");
-        if late {
+        if order_arrives {
             held.into_iter().for_each(|order| cluster.deliver(StoreId(1), order));
             assert_eq!(cluster.learners(FIRST), [4]);
             cluster.tick();
@@ -283,9 +284,9 @@ fn a_lost_quorum_raises_an_event_and_starts_no_operator() {
         cluster.stores.get_mut(&store).unwrap().dead = false;
     }
     cluster.seconds(5);
-    let again = "r100 has a quorum again: 3 of 3 voters are alive";
-    let partly = "r100 has a quorum again: 2 of 3 voters are alive";
-    assert!(cluster.events().iter().any(|event| event == again || event == partly));
+    let all_alive = "r100 has a quorum again: 3 of 3 voters are alive";
+    let two_alive = "r100 has a quorum again: 2 of 3 voters are alive";
+    assert!(cluster.events().iter().any(|event| event == all_alive || event == two_alive));
 }
 
 #[test]
@@ -307,12 +308,12 @@ fn store_state_transitions_are_validated() {
 
 pub fn label(cluster: &mut Cluster, store: u64, labels: &[(&str, &str)]) {
     let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    let again = quorate_placement::core::replicated::command::StoreJoinRequest {
+    let rejoin = quorate_placement::core::replicated::command::StoreJoinRequest {
         store: Some(StoreId(store)),
         labels: labels.collect(),
         ..joining(store)
     };
-    let response = cluster.machine.apply(Command::JoinStore(again));
+    let response = cluster.machine.apply(Command::JoinStore(rejoin));
     assert!(matches!(response, CommandOutcome::Joined(_)), "{response:?}");
 }
 
@@ -369,7 +370,7 @@ fn a_leaving_store_drops_its_surplus_voter() {
 fn a_delayed_empty_report_does_not_complete_a_removal() {
     let mut cluster = Cluster::settled(4, 1);
     // Delay for minutes a report that says the store is empty.
-    let late = cluster.make_report(4, &[], false, Vec::new());
+    let delayed_report = cluster.make_report(4, &[], false, Vec::new());
     move_replica(&mut cluster, 3, 4);
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
@@ -378,9 +379,9 @@ fn a_delayed_empty_report_does_not_complete_a_removal() {
     remove(&mut cluster, 4, false, false).unwrap();
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
-    let has_more = "it still has 1 replica that no region lists";
-    assert_eq!(removal_blocker(&cluster, 4), has_more);
-    cluster.take_report(late);
+    let expected_blocker = "it still has 1 replica that no region lists";
+    assert_eq!(removal_blocker(&cluster, 4), expected_blocker);
+    cluster.take_report(delayed_report);
     cluster.replicate();
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
     cluster.stores.get_mut(&4).unwrap().unlisted_replicas = 0;

@@ -144,7 +144,13 @@ fn refusals_do_not_abort_a_joint_change_that_may_still_commit() {
     cluster.stores.get_mut(&leader).unwrap().holds_enter_joint = true;
     let id = move_replica(&mut cluster, 2, 4);
     cluster.seconds(60);
-    let held = cluster.stores.get_mut(&leader).unwrap().entering.take().expect("an order to enter");
+    let held = cluster
+        .stores
+        .get_mut(&leader)
+        .unwrap()
+        .entering
+        .take()
+        .expect("an EnterJoint order is pending");
     // The order was resent every two seconds, far more than ten times.
     let decisions = cluster.decisions(FIRST);
     assert!(decisions.iter().any(|why| why.ends_with("a change is pending")), "{decisions:?}");
@@ -168,15 +174,15 @@ fn an_unreported_region_keeps_its_lifecycles_after_a_failover() {
     // Routes were never saved, and the store that leads the region is late with its report.
     cluster.replace_leader();
     assert!(cluster.leader.tree().get(FIRST).is_none());
-    let late = cluster.regions[&FIRST].leader.0;
-    cluster.stores.get_mut(&late).unwrap().dead = true;
+    let silent_store = cluster.regions[&FIRST].leader.0;
+    cluster.stores.get_mut(&silent_store).unwrap().dead = true;
     cluster.report_all(true);
     for _ in 0..8 {
         cluster.tick();
     }
     assert_eq!(cluster.machine.state.lifecycles()[&FIRST].len(), 2);
     assert!(cluster.machine.state.operators().contains_key(&id));
-    cluster.stores.get_mut(&late).unwrap().dead = false;
+    cluster.stores.get_mut(&silent_store).unwrap().dead = false;
     cluster.stores.get_mut(&4).unwrap().stuck = false;
     cluster.report_all(true);
     cluster.seconds(20);

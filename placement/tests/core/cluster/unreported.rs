@@ -11,7 +11,7 @@ use super::{Cluster, FIRST};
 /// Fails over while the first region has no leader, and declares s4 dead. Its removal must be
 /// blocked with `reason` until the region reports.
 fn leaves_once_reported(mut cluster: Cluster, reason: &str) {
-    let unled = cluster.regions.remove(&FIRST).unwrap();
+    let leaderless = cluster.regions.remove(&FIRST).unwrap();
     cluster.failover();
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.leader.disconnected(StoreId(4));
@@ -20,7 +20,7 @@ fn leaves_once_reported(mut cluster: Cluster, reason: &str) {
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
     let text = removal_blocker(&cluster, 4);
     assert!(text.contains(reason), "{text}");
-    cluster.regions.insert(FIRST, unled);
+    cluster.regions.insert(FIRST, leaderless);
     cluster.seconds(180);
     assert_eq!(state(&cluster, 4), StoreState::Left);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));

@@ -29,7 +29,7 @@ fn an_announced_address_applies_until_the_log_catches_up() {
         bench.deliver(DriverEvent::AddressAnnounced(NodeId(2), at));
         bench.driver.address(NodeId(2), &bench.state).unwrap().to_owned()
     };
-    assert_eq!(announce("old:1", 10), "m2:1", "the log is as new");
+    assert_eq!(announce("old:1", 10), "m2:1", "the applied log already covers this index");
     assert_eq!(announce("new:1", 12), "new:1");
     assert_eq!(announce("old:1", 11), "new:1", "an announcement from before the move is ignored");
     assert_eq!(announce("newer:1", 15), "newer:1");

@@ -108,11 +108,11 @@ fn errors_contain_what_the_go_client_looks_for() {
 #[test]
 fn a_follower_forwards_only_to_the_leader_that_it_knows() {
     let bench = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
-    let target = |named| bench.driver.forwarding_target(named, &bench.state);
+    let target = |requested_leader| bench.driver.forwarding_target(requested_leader, &bench.state);
     assert_eq!(target("http://m2:1"), None, "no leader is known");
     bench.view.set_leader(Term(3), Some(PeerId(2)));
-    for named in ["http://m2:1", "https://m3:1", "http://stranger:1", ""] {
-        assert_eq!(target(named).as_deref(), Some("m2:1"));
+    for requested_leader in ["http://m2:1", "https://m3:1", "http://stranger:1", ""] {
+        assert_eq!(target(requested_leader).as_deref(), Some("m2:1"));
     }
     assert_eq!(target("http://m1:1"), None, "the client takes this member for the leader");
     bench.view.set_leader(Term(4), Some(PeerId(1)));

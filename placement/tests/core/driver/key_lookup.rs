@@ -15,13 +15,13 @@ use super::TestMember;
 use crate::support::joining;
 
 /// Returns the key encoding of a new connection to a cluster without route tags.
-fn fresh() -> KeyEncoding {
+fn new_connection() -> KeyEncoding {
     KeyEncoding::Guessed(EncodingHints::default())
 }
 
-/// Like `fresh`, after the connection has sent a memcomparable key.
+/// Like `new_connection`, after the connection has sent a memcomparable key.
 fn memcomparable() -> KeyEncoding {
-    fresh().after(&encode(b"k"))
+    new_connection().after(&encode(b"k"))
 }
 
 /// Returns a leader whose regions have these boundaries, with ids from 100.
@@ -66,7 +66,7 @@ where
     bench.request(Lookup::new(request, form)).unwrap()
 }
 
-fn at(key: &[u8]) -> pdpb::GetRegionRequest {
+fn get_region(key: &[u8]) -> pdpb::GetRegionRequest {
     pdpb::GetRegionRequest { header: None, region_key: key.to_vec().into() }
 }
 
@@ -89,9 +89,9 @@ fn mixed() -> Vec<Vec<u8>> {
 #[test]
 fn transactional_clients_decode_every_boundary_and_miss_no_key() {
     let mut bench = with_boundaries(&mixed());
-    let txn = fresh();
+    let txn = new_connection();
     let regions = ranges(ask(&mut bench, scan(&encode(b""), b"", 0), txn));
-    // 100 ends below the first key, 104 holds none.
+    // r100 ends below the smallest transactional key, and r104 can hold no such key.
     let ids: Vec<u64> = regions.iter().map(|(id, ..)| *id).collect();
     assert_eq!(ids, [101, 102, 103, 105, 106]);
     for pair in regions.windows(2) {
@@ -101,7 +101,7 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
     assert_eq!(regions[4].2, b"");
     for key in [&b""[..], b"a", b"a\xff", b"b", b"bb", b"c", b"c\0", b"cc", b"d", b"zz"] {
         let key = encode(key);
-        let region = ask(&mut bench, at(&key), txn).region.unwrap();
+        let region = ask(&mut bench, get_region(&key), txn).region.unwrap();
         let found = regions.iter().find(|(_, start, end)| {
             start.as_slice() <= &key[..] && (end.is_empty() || &key[..] < end.as_slice())
         });
@@ -113,16 +113,16 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
         let exact = mixed().iter().filter(|boundary| **boundary <= key).count() as u64;
         assert_eq!(region.id, 100 + exact, "raw clients find the same region");
     }
-    let before = ask(&mut bench, Previous(at(&encode(b"cc"))), txn).region.unwrap();
+    let before = ask(&mut bench, Previous(get_region(&encode(b"cc"))), txn).region.unwrap();
     assert_eq!((before.id, decode(&before.end_key).unwrap()), (103, b"c".to_vec()));
-    let none = ask(&mut bench, Previous(at(&encode(b""))), txn);
+    let none = ask(&mut bench, Previous(get_region(&encode(b""))), txn);
     assert_eq!((none.header.unwrap().error, none.region), (None, None));
     // Newer clients use the empty key for the start of the key space.
-    let first = ask(&mut bench, at(b""), memcomparable()).region.unwrap();
+    let first = ask(&mut bench, get_region(b""), memcomparable()).region.unwrap();
     assert_eq!(first.id, 101);
     // The limit counts only visible regions, and the scan stops at the end of the range.
-    let some = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"d"), 2), txn));
-    assert_eq!(some.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [103, 105]);
+    let limited = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"d"), 2), txn));
+    assert_eq!(limited.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [103, 105]);
     let end = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"c"), 0), txn));
     assert_eq!(end.len(), 1);
     let range = |start: &[u8], end: &[u8]| pdpb::KeyRange {
@@ -144,9 +144,9 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
 fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
     let mut bench = with_boundaries(&mixed());
     // Walk from region to region, as a scan does.
-    let (mut key, mut form, mut seen) = (Vec::new(), fresh(), Vec::new());
+    let (mut key, mut form, mut seen) = (Vec::new(), new_connection(), Vec::new());
     loop {
-        let lookup = Lookup::new(at(&key), form);
+        let lookup = Lookup::new(get_region(&key), form);
         form = lookup.form;
         let region = bench.request(lookup).unwrap().region.unwrap();
         assert_eq!(region.start_key, key);
@@ -158,8 +158,8 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
     }
     assert_eq!(seen, (100..=106).collect::<Vec<u64>>());
     assert_eq!(form, KeyEncoding::Plain);
-    assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), fresh())).len(), 7);
-    // One plain key is conclusive, regardless of earlier lookups.
+    assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), new_connection())).len(), 7);
+    // A plain key always gets exact boundaries, even after memcomparable lookups.
     assert_eq!(memcomparable().after(b"k"), KeyEncoding::Plain);
     let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
     let mut start =
@@ -186,7 +186,7 @@ fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
         (raw, b"d".to_vec(), 103, None),
         (EncodingHints { tags: false, ..new }, encode(b"a"), 101, None),
     ] {
-        let found = ask(&mut bench, at(&key), KeyEncoding::Guessed(hints)).region.unwrap();
+        let found = ask(&mut bench, get_region(&key), KeyEncoding::Guessed(hints)).region.unwrap();
         assert_eq!(RouteTag::detach(found.id), (region.into(), tag), "{hints:?}, {key:?}");
         if tag.is_some() {
             let request = pdpb::GetRegionByIdRequest { header: None, region_id: found.id };
@@ -198,5 +198,5 @@ fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
     // Without tags no store detects a wrong guess, so a connection with a raw client gets exact
     // keys.
     let old = KeyEncoding::Guessed(EncodingHints { tags: false, ..mixed });
-    assert_eq!(ask(&mut bench, at(&encode(b"a")), old).region.unwrap().start_key, "a");
+    assert_eq!(ask(&mut bench, get_region(&encode(b"a")), old).region.unwrap().start_key, "a");
 }

@@ -56,7 +56,7 @@ fn a_leader_initializes_the_cluster_and_serves_requests() {
     let region = joined.initial_regions[0].clone();
     let request = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };
     let (one, other) = (bench.request(request.clone()).unwrap(), bench.request(request).unwrap());
-    assert!(one.ids[1].peer_ids[0] < other.ids[0].region_id, "no id is given twice");
+    assert!(one.ids[1].peer_ids[0] < other.ids[0].region_id, "no id is allocated twice");
 }
 
 #[test]
@@ -94,7 +94,10 @@ fn a_read_under_an_expired_lease_is_repeated() {
     assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the lease is taken");
     assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the response is ready");
     bench.view.revoke();
-    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "but is not returned");
+    assert!(
+        matches!(step(&mut bench, &mut call), CallStep::Again),
+        "the revoked lease holds back the response"
+    );
     assert!(matches!(step(&mut bench, &mut call), CallStep::ReadIndex));
     call.raft_result(RaftOutcome::ReadAt);
     assert!(matches!(step(&mut bench, &mut call), CallStep::Again));

@@ -33,7 +33,7 @@ fn respond(bench: &mut TestMember, reply: MemberResponse) {
     bench.deliver(DriverEvent::MemberResponse(number, reply));
 }
 
-fn silence() -> MemberResponse {
+fn no_response() -> MemberResponse {
     MemberResponse::NoResponse("unreachable".to_owned())
 }
 
@@ -97,18 +97,18 @@ fn the_leader_decides_the_membership_check() {
 fn without_a_leader_a_majority_must_confirm_the_address() {
     let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
     // One member is down, and the other has a different address: the requester may have moved.
-    respond(&mut bench, silence());
+    respond(&mut bench, no_response());
     respond(&mut bench, follower_reply("m9:1", None));
     bench.advance(100);
     assert_eq!(confirmation(&mut bench), None);
     // In the next round, the other member has caught up.
-    respond(&mut bench, silence());
+    respond(&mut bench, no_response());
     respond(&mut bench, follower_reply("m1:1", None));
     assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
 
     // The check continues until a leader confirms it: a removed member would never learn of a
     // leader through Raft.
-    respond(&mut bench, silence());
+    respond(&mut bench, no_response());
     bench.view.set_leader(Term(7), Some(PeerId(2)));
     respond(&mut bench, MemberResponse::Accepted(LogIndex(12)));
     bench.advance(20_000);
@@ -123,9 +123,9 @@ fn without_a_leader_a_majority_must_confirm_the_address() {
 /// A member of another cluster has taken the address of one of the members.
 #[test]
 fn a_member_of_another_cluster_is_ignored() {
-    for leads in [true, false] {
+    for is_leader in [true, false] {
         let mut foreign = TestMember::leader(6);
-        if !leads {
+        if !is_leader {
             foreign.view.set_leader(Term(7), Some(PeerId(2)));
         }
         let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
@@ -142,7 +142,7 @@ fn a_member_of_another_cluster_is_ignored() {
         };
         let (number, request) = ask_foreign(&mut bench);
         assert_eq!(request, "m3:1");
-        bench.deliver(DriverEvent::MemberResponse(number, silence()));
+        bench.deliver(DriverEvent::MemberResponse(number, no_response()));
         assert_eq!(confirmation(&mut bench), None);
         let (number, _) = ask_foreign(&mut bench);
         bench.deliver(DriverEvent::MemberResponse(number, follower_reply("m1:1", None)));
@@ -155,7 +155,7 @@ fn a_member_with_an_unapplied_promotion_is_confirmed_by_the_voters() {
     let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
     let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2)];
     initialize(&mut bench, members);
-    respond(&mut bench, silence());
+    respond(&mut bench, no_response());
     bench.advance(100);
     assert_eq!(confirmation(&mut bench), None);
     respond(&mut bench, follower_reply("m1:1", None));
@@ -167,17 +167,17 @@ fn a_member_promoted_while_down_needs_the_current_voters() {
     let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
     let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2), member(3)];
     initialize(&mut bench, members);
-    // By its own member list, both must confirm it, and one of them is gone.
-    for (group, enters) in [
+    // The member's outdated list requires confirmations from both voters, but one is down.
+    for (group, is_confirmed) in [
         (KnownGroup { version: 0, votes: true, required_confirmations: 1 }, false),
         (KnownGroup { version: 4, votes: false, required_confirmations: 1 }, false),
         (KnownGroup { version: 4, votes: true, required_confirmations: 1 }, true),
     ] {
-        respond(&mut bench, silence());
+        respond(&mut bench, no_response());
         respond(&mut bench, follower_reply("m1:1", Some(group)));
         assert_eq!(
             confirmation(&mut bench),
-            enters.then_some(MembershipStatus::ConfirmedByVoters),
+            is_confirmed.then_some(MembershipStatus::ConfirmedByVoters),
             "{group:?}"
         );
         bench.advance(100);
@@ -194,7 +194,7 @@ fn a_voter_counts_before_it_applies_its_own_promotion() {
         bench.state.apply(Command::ChangeMembers { version, members });
     }
     // The third member is permanently gone, so the second needs this one for an election.
-    respond(&mut bench, silence());
+    respond(&mut bench, no_response());
     respond(
         &mut bench,
         follower_reply(
@@ -256,16 +256,16 @@ fn only_the_old_copy_of_a_moved_member_is_refused() {
 #[test]
 fn a_removed_member_has_no_registered_address() {
     let mut bench = TestMember::leader(6);
-    let asks =
+    let request_join =
         |bench: &mut TestMember, member_id| bench.request(join_request("m9:1", "", member_id));
-    let id = asks(&mut bench, 0).unwrap().member_id;
+    let id = request_join(&mut bench, 0).unwrap().member_id;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.clone().chain([(NodeId(id), Role::Learner)]).collect();
     bench.state.apply(Command::ChangeMembers { version: 0, members });
     bench.view.set_leader(Term(7), Some(PeerId(2)));
-    assert_eq!(asks(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some("m9:1"));
+    assert_eq!(request_join(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some("m9:1"));
     let at = Whereabouts { address: "m9:1".to_owned(), as_of: 12 };
     bench.deliver(DriverEvent::AddressAnnounced(NodeId(id), at));
     bench.state.apply(Command::ChangeMembers { version: 1, members: voters.collect() });
-    assert_eq!(asks(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some(""));
+    assert_eq!(request_join(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some(""));
 }

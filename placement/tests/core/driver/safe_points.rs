@@ -95,8 +95,8 @@ fn services_hold_safe_points_back_until_they_expire() {
     let collector = bench.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
     assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(3_000), &b"cdc"[..]));
     // A service safe point below the transaction safe point is ignored.
-    let late = bench.request(service("backup", at(1_000), 5)).unwrap();
-    assert_eq!(late.min_safe_point, at(3_000));
+    let too_old = bench.request(service("backup", at(1_000), 5)).unwrap();
+    assert_eq!(too_old.min_safe_point, at(3_000));
     assert_eq!(bench.state.services().0.len(), 1);
     bench.request(service("cdc", 0, 0)).unwrap();
     assert_eq!(bench.request(update(at(4_000))).unwrap().new_safe_point, at(4_000));

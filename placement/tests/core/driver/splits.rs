@@ -46,5 +46,5 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     };
     assert_eq!(refused.kind, RefusalKind::FailedPrecondition);
     assert!(refused.message.contains("refused: it holds too little"), "{refused}");
-    assert!(bench.at.now.since(started_at).as_secs() < 2, "before the deadline");
+    assert!(bench.at.now.since(started_at).as_secs() < 2, "the request fails before its deadline");
 }

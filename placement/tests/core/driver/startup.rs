@@ -25,13 +25,13 @@ fn only_an_empty_directory_bootstraps_and_no_member_joins_twice() {
 
 /// Returns the only initial member of a group, restarted with a different listen address.
 fn restarted_at_new_address(occupant: AddressProbe) -> AddressCheck {
-    let listens = Some("new:1".to_owned());
+    let new_address = Some("new:1".to_owned());
     AddressCheck {
         probe: occupant,
         has_joined: false,
         is_alone: true,
         advertised: None,
-        listen_address: listens,
+        listen_address: new_address,
     }
 }
 
@@ -58,8 +58,8 @@ fn only_a_sole_member_changes_its_address_without_confirmation() {
 
 #[test]
 fn a_member_behind_a_proxy_moves_only_to_an_advertised_address() {
-    let behind = restarted_at_new_address(AddressProbe::Other);
-    assert_eq!(behind.clone().decide(), AddressDecision::Keep);
-    let reported = AddressCheck { advertised: Some("told:1".to_owned()), ..behind };
-    assert_eq!(reported.decide(), AddressDecision::UpdateLocally("told:1".to_owned()));
+    let proxied = restarted_at_new_address(AddressProbe::Other);
+    assert_eq!(proxied.clone().decide(), AddressDecision::Keep);
+    let reported = AddressCheck { advertised: Some("proxy:1".to_owned()), ..proxied };
+    assert_eq!(reported.decide(), AddressDecision::UpdateLocally("proxy:1".to_owned()));
 }

@@ -53,7 +53,7 @@ fn a_burst_after_a_long_idle_period_is_no_stall() {
     world.writes = 0;
     world.seconds(2 * world.limits.stall_ms / 1_000);
     assert_eq!(world.state(4), MemberState::Ready { ready_ms });
-    // It lags for a few seconds. The stall timer starts now, not when the writes stopped.
+    // The learner lags briefly. The stall timer starts now, not when the writes stopped.
     world.writes = 5_000;
     world.rates.insert(4, 0);
     world.seconds(3);
@@ -90,7 +90,7 @@ fn readiness_uses_the_leaders_promotion_limit() {
     let mut world = World::new(3, 5);
     for node in [4, 5] {
         world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
-        // Fast enough for its lag, but the lag stays above the store's limit for promotion.
+        // The learner replicates fast enough, but its lag stays above the limit for promotion.
         world.member(node).matched = Some(LogIndex(1_000));
         world.rates.insert(node, 10_000);
     }
@@ -107,7 +107,7 @@ fn failover_does_not_restart_the_promotion_window() {
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(5);
     let MemberState::Ready { ready_ms } = world.state(4) else { panic!("{:?}", world.state(4)) };
-    // It lags for a few seconds, during which a new placement leader takes over its record.
+    // The learner lags briefly. Meanwhile a new placement leader takes over its record.
     world.writes = 5_000;
     world.rates.insert(4, 0);
     world.seconds(3);
@@ -138,7 +138,7 @@ fn a_learner_that_has_the_log_is_ready_once_it_has_applied_it() {
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(5);
     assert!(matches!(world.state(4), MemberState::Ready { .. }), "{:?}", world.state(4));
-    // It keeps replicating but stops applying.
+    // The learner keeps replicating but stops applying.
     world.applies.insert(4, 0);
     world.seconds(MAX_LAG / world.writes);
     assert!(matches!(world.state(4), MemberState::Ready { .. }), "not far behind yet");

@@ -8,7 +8,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, Role};
 use super::{World, member};
 
 #[test]
-fn a_client_supplied_status_is_ignored() {
+fn a_ready_record_does_not_promote_a_lagging_learner() {
     let mut world = World::new(3, 5);
     for node in [4, 5] {
         // The record says ready, but the group leader's measurements do not.
@@ -178,7 +178,7 @@ fn inactivity_before_joining_does_not_mark_a_zombie() {
     world.add(4);
     world.rates.insert(4, 0);
     world.seconds(2);
-    // Its process shared no group with the leader's for an hour.
+    // The leader's store had no contact with s4 for an hour, because they shared no group.
     world.member(4).silent_ms = 3_600_000;
     world.seconds(3);
     assert_eq!(world.state(4), MemberState::Syncing);
@@ -189,12 +189,12 @@ fn inactivity_before_joining_does_not_mark_a_zombie() {
 #[test]
 fn a_replacement_for_a_removed_voter_goes_on_standby() {
     let mut world = World::new(3, 3);
-    // After a split: the voter that it was to replace has been replaced by another.
+    // The learner is meant to replace a voter that has already left, as can happen after a split.
     let intent = MemberIntent::Vote { replacing: Some(NodeId(9)) };
     world.with_learner(4, intent, MemberState::StandbyLearner);
     world.second();
     assert_eq!(world.record(4).intent, MemberIntent::Vote { replacing: None });
-    // It is available to replace the next voter.
+    // The standby learner can replace another voter.
     world.exchange(2, 4);
     world.seconds(30);
     assert_eq!(world.voters(), [1, 3, 4]);
@@ -317,7 +317,7 @@ fn externally_removed_member_is_detected() {
     assert_eq!(
         world.state(4),
         MemberState::StandbyLearner,
-        "the same configuration proves nothing"
+        "an unchanged conf_ver does not prove a removal"
     );
     world.group.conf_ver += 1;
     world.second();

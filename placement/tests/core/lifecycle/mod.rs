@@ -205,14 +205,19 @@ impl World {
 
     pub fn apply_unchecked(&mut self, change: ConfChange) {
         self.group.conf_ver += 1;
-        let alone = self.group.voters().count() == 1;
+        let has_one_voter = self.group.voters().count() == 1;
         let members = &mut self.group.members;
         match change {
             ConfChange::AddLearner { node, peer } => {
                 assert!(members.iter().all(|member| member.node != node && member.peer != peer));
-                let nothing = Some(LogIndex(0));
+                let empty_log = Some(LogIndex(0));
                 let learner = member(node.0, Role::Learner);
-                members.push(MemberStatus { peer, matched: nothing, applied: nothing, ..learner });
+                members.push(MemberStatus {
+                    peer,
+                    matched: empty_log,
+                    applied: empty_log,
+                    ..learner
+                });
             }
             ConfChange::EnterJoint { promote, demote } => {
                 for member in members.iter_mut() {
@@ -222,8 +227,8 @@ impl World {
                             member.can_lead = true;
                         }
                         Role::Voter if demote.contains(&member.peer) => {
-                            let leads = self.group.leader == Some(member.peer);
-                            assert!(!leads || alone, "a leader is demoted");
+                            let is_leader = self.group.leader == Some(member.peer);
+                            assert!(!is_leader || has_one_voter, "a leader is demoted");
                             member.role = Role::DemotingVoter;
                         }
                         _ => {}
@@ -240,9 +245,9 @@ impl World {
                 }
             }
             ConfChange::RemoveLearner { peer } => {
-                let gone = members.iter().position(|member| member.peer == peer).unwrap();
-                assert_eq!(members[gone].role, Role::Learner, "only a learner is removed");
-                members.remove(gone);
+                let position = members.iter().position(|member| member.peer == peer).unwrap();
+                assert_eq!(members[position].role, Role::Learner, "only a learner is removed");
+                members.remove(position);
             }
         }
     }

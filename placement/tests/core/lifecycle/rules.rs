@@ -34,7 +34,7 @@ fn three_voters_and_a_hundred_learners_promote_two() {
 }
 
 #[test]
-fn three_voters_and_two_learners_change_once_and_one_learner_waits() {
+fn two_learners_are_promoted_together_and_a_single_one_waits() {
     let mut world = super::World::new(3, 5);
     for node in 4..6 {
         world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
@@ -46,12 +46,12 @@ fn three_voters_and_two_learners_change_once_and_one_learner_waits() {
     let mut world = super::World::new(3, 5);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(10_000);
-    assert!(world.changes.is_empty(), "(3,1) waits and is not removed");
+    assert!(world.changes.is_empty(), "a single learner waits and is not removed");
     assert_eq!(world.role(4), Some(Role::Learner));
 }
 
 #[test]
-fn pairs_by_failure_domain_then_by_arrival() {
+fn learners_are_chosen_by_failure_domain_then_by_arrival() {
     let mut group = group(3, 5);
     let zone = |zone: &str| vec![format!("zone={zone}")];
     for (at, name) in ["a", "b", "b"].iter().enumerate() {
@@ -80,14 +80,14 @@ fn pairs_by_failure_domain_then_by_arrival() {
         let chosen = choose(&group, candidates(), count);
         chosen.iter().map(|(record, _)| record.node.0).collect()
     };
-    assert_eq!(chosen(2), [5, 7], "two new zones before the older learner of a known one");
-    assert_eq!(chosen(4), [5, 7, 4, 6], "then by arrival");
+    assert_eq!(chosen(2), [5, 7], "learners in new zones are preferred to older learners");
+    assert_eq!(chosen(4), [5, 7, 4, 6], "the others follow in order of arrival");
 }
 
 #[test]
 fn unsafe_joint_changes_are_rejected() {
     let peers = |nodes: &[u64]| -> Vec<PeerId> { nodes.iter().map(|n| PeerId(n * 10)).collect() };
-    let prove = |dead: &[u64], promote: &[u64], demote: &[u64]| {
+    let check_change = |dead: &[u64], promote: &[u64], demote: &[u64]| {
         let mut group = group(3, 5);
         group.members.extend([member(4, Role::Learner), member(5, Role::Learner)]);
         for member in &mut group.members {
@@ -95,21 +95,25 @@ fn unsafe_joint_changes_are_rejected() {
         }
         check_joint_change(&group, &peers(promote), &peers(demote))
     };
-    assert_eq!(prove(&[], &[4, 5], &[]), Ok(()));
-    assert_eq!(prove(&[], &[4], &[2]), Ok(()));
-    assert_eq!(prove(&[2], &[4], &[2]), Ok(()), "a dead voter is replaced");
-    assert_eq!(prove(&[], &[4], &[]), Err(UnsafeChange::EvenVoters(4)));
-    assert_eq!(prove(&[], &[], &[2]), Err(UnsafeChange::EvenVoters(2)));
-    assert_eq!(prove(&[], &[4], &[1]), Err(UnsafeChange::DemotesLeader));
-    assert_eq!(prove(&[], &[3], &[]), Err(UnsafeChange::WrongRole(PeerId(30), "learner")));
-    assert_eq!(prove(&[], &[], &[4]), Err(UnsafeChange::WrongRole(PeerId(40), "voter")));
+    assert_eq!(check_change(&[], &[4, 5], &[]), Ok(()));
+    assert_eq!(check_change(&[], &[4], &[2]), Ok(()));
+    assert_eq!(check_change(&[2], &[4], &[2]), Ok(()), "a dead voter is replaced");
+    assert_eq!(check_change(&[], &[4], &[]), Err(UnsafeChange::EvenVoters(4)));
+    assert_eq!(check_change(&[], &[], &[2]), Err(UnsafeChange::EvenVoters(2)));
+    assert_eq!(check_change(&[], &[4], &[1]), Err(UnsafeChange::DemotesLeader));
+    assert_eq!(check_change(&[], &[3], &[]), Err(UnsafeChange::WrongRole(PeerId(30), "learner")));
+    assert_eq!(check_change(&[], &[], &[4]), Err(UnsafeChange::WrongRole(PeerId(40), "voter")));
     let lost = UnsafeChange::OldQuorum { alive: 1, voters: 3 };
-    assert_eq!(prove(&[2, 3], &[4], &[2]), Err(lost));
+    assert_eq!(check_change(&[2, 3], &[4], &[2]), Err(lost));
     let lost = UnsafeChange::NewQuorum { alive: 2, voters: 5 };
-    assert_eq!(prove(&[3, 4, 5], &[4, 5], &[]), Err(lost));
-    let worse = UnsafeChange::LessTolerant { before: 1, after: 0 };
-    assert_eq!(prove(&[4], &[4], &[2]), Err(worse.clone()), "no dead learner is promoted");
-    assert_eq!(prove(&[4, 5], &[4, 5], &[]), Err(worse));
+    assert_eq!(check_change(&[3, 4, 5], &[4, 5], &[]), Err(lost));
+    let less_tolerant = UnsafeChange::LessTolerant { before: 1, after: 0 };
+    assert_eq!(
+        check_change(&[4], &[4], &[2]),
+        Err(less_tolerant.clone()),
+        "no dead learner is promoted"
+    );
+    assert_eq!(check_change(&[4, 5], &[4, 5], &[]), Err(less_tolerant));
     let mut joint = group(3, 3);
     joint.members[2].role = Role::DemotingVoter;
     assert_eq!(check_joint_change(&joint, &[], &[]), Err(UnsafeChange::Joint));

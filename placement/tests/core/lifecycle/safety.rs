@@ -95,8 +95,8 @@ fn check(world: &World) {
         }
         ConfChange::LeaveJoint => {
             assert!(before.is_joint());
-            let leads = before.leader_member().unwrap();
-            assert_ne!(leads.role, Role::DemotingVoter, "the leader would be demoted");
+            let current_leader = before.leader_member().unwrap();
+            assert_ne!(current_leader.role, Role::DemotingVoter, "the leader would be demoted");
         }
         ConfChange::RemoveLearner { peer } => {
             let record = world.records.iter().find(|record| record.peer == *peer).unwrap();
@@ -114,20 +114,20 @@ fn advance(world: &mut World, seconds: u64) {
             member.silent_ms = if member.alive { 100 } else { member.silent_ms + 1_000 };
             member.can_lead = member.alive && member.role != Role::Learner;
         }
-        let led = world.group.leader_member().is_some_and(|leader| leader.alive);
-        let commits =
+        let has_live_leader = world.group.leader_member().is_some_and(|leader| leader.alive);
+        let has_quorum =
             has_live_majority(world.group.voters()) && has_live_majority(world.group.outgoing());
-        if !led {
+        if !has_live_leader {
             // Elect an eligible voter if there is a quorum.
-            let able = world.group.members.iter().find(|m| m.can_lead && commits);
-            world.group.leader = able.map(|member| member.peer);
+            let successor = world.group.members.iter().find(|m| m.can_lead && has_quorum);
+            world.group.leader = successor.map(|member| member.peer);
         }
         let executed_orders = world.executes_orders;
         world.executes_orders = false;
         world.second();
         check(world);
         world.executes_orders = executed_orders;
-        if executed_orders && commits && world.group.leader.is_some() {
+        if executed_orders && has_quorum && world.group.leader.is_some() {
             world.execute_order();
         }
     }
@@ -167,11 +167,11 @@ proptest! {
                     world.rates.insert(node, rate);
                 }
                 Event::Lead(node) => {
-                    let able = world.group.on(NodeId(node)).is_some_and(|member| {
+                    let is_eligible = world.group.on(NodeId(node)).is_some_and(|member| {
                         member.alive && member.role != Role::Learner
                             && member.role != Role::IncomingVoter
                     });
-                    if able {
+                    if is_eligible {
                         world.group.leader = Some(world.member(node).peer);
                     }
                 }

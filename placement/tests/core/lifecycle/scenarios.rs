@@ -48,7 +48,7 @@ fn a_lone_learner_waits_stands_by_and_is_promoted_once_a_partner_is_ready() {
     assert!(
         world.has_event("r7 s4 is now a standby learner: no second learner became ready in time")
     );
-    // A day later it is still there, and healthy.
+    // A day later the standby learner is still a healthy member.
     world.seconds(24 * 3_600);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
     assert_eq!(world.role(4), Some(Role::Learner));
@@ -102,7 +102,7 @@ fn an_analytics_learner_is_not_promoted() {
     world.begin(&MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics });
     world.seconds(10);
     assert_eq!(world.state(4), MemberState::KeepAsLearner);
-    // It does not count as a partner for promotion.
+    // An analytics learner is never the second learner of a promoted pair.
     world.add(5);
     world.seconds(600);
     assert_eq!(world.voters(), [1, 2, 3]);
@@ -228,9 +228,9 @@ fn sole_voter_waits_for_an_eligible_successor() {
     world.member(4).can_lead = false;
     world.member(4).alive = false;
     world.seconds(30);
-    let waits =
+    let wait_reason =
         "the joint configuration demotes the leader, and no other voter is able to lead now";
-    assert_eq!(world.next, ConfStep::Wait(waits.to_owned()));
+    assert_eq!(world.next, ConfStep::Wait(wait_reason.to_owned()));
     assert_eq!((world.role(1), world.group.leader), (Some(Role::DemotingVoter), Some(PeerId(10))));
     world.member(4).alive = true;
     world.member(4).can_lead = true;
@@ -274,15 +274,15 @@ fn leaving_voters_lead_until_their_own_removal() {
         world.second();
     }
     world.seconds(5);
-    let leads = |world: &World| world.group.leader_member().map(|member| member.node.0);
-    assert!(matches!(leads(&world), Some(2 | 3)), "{:?}", leads(&world));
+    let leader_of = |world: &World| world.group.leader_member().map(|member| member.node.0);
+    assert!(matches!(leader_of(&world), Some(2 | 3)), "{:?}", leader_of(&world));
     // A voter that is not leaving is preferred.
-    let leader = leads(&world).unwrap();
+    let leader = leader_of(&world).unwrap();
     world.exchange(leader, 5);
     while world.voters().contains(&leader) {
         world.second();
     }
-    assert_eq!(leads(&world), Some(4));
+    assert_eq!(leader_of(&world), Some(4));
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn the_only_voter_can_only_be_replaced() {
 }
 
 #[test]
-fn a_lost_majority_forbids_everything() {
+fn changes_are_refused_without_a_live_majority() {
     let mut world = World::new(3, 3);
     world.member(2).alive = false;
     world.member(3).alive = false;

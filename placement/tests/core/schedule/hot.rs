@@ -67,9 +67,11 @@ fn work_spread_over_many_regions_makes_none_hot() {
 fn followers_move_if_no_leader_can() {
     // The hot regions are all on the first three of six stores.
     let mut model = Model::plain(6);
-    let near = (0..30).map(|n: u64| (vec![n % 3 + 1, (n + 1) % 3 + 1, (n + 2) % 3 + 1], 24 * MIB));
-    let far = (0..30).map(|n: u64| (vec![n % 3 + 4, (n + 1) % 3 + 4, (n + 2) % 3 + 4], 24 * MIB));
-    model.fill(&near.chain(far).collect::<Vec<_>>());
+    let on_first_three =
+        (0..30).map(|n: u64| (vec![n % 3 + 1, (n + 1) % 3 + 1, (n + 2) % 3 + 1], 24 * MIB));
+    let on_last_three =
+        (0..30).map(|n: u64| (vec![n % 3 + 4, (n + 1) % 3 + 4, (n + 2) % 3 + 4], 24 * MIB));
+    model.fill(&on_first_three.chain(on_last_three).collect::<Vec<_>>());
     for number in 0..6 {
         model.truth.get_mut(&hot(number)).unwrap().reads = 20_000;
     }
@@ -98,8 +100,8 @@ fn fluctuating_load_moves_nothing() {
     // Each store leads three hot regions, whose load varies by a quarter every minute.
     for _ in 0..20 {
         for number in 0..9 {
-            let wave = model.draw(1_500);
-            model.truth.get_mut(&hot(number)).unwrap().writes = 2_250 + wave;
+            let noise = model.draw(1_500);
+            model.truth.get_mut(&hot(number)).unwrap().writes = 2_250 + noise;
         }
         model.run(1, STEP);
     }

@@ -57,15 +57,15 @@ impl Model {
     pub fn assert_no_thrash(&self) {
         let mut left: BTreeSet<(RegionId, bool, StoreId)> = BTreeSet::new();
         for StartedOperator { candidate, .. } in &self.started {
-            let (leads, from, to) = match (&candidate.goal, candidate.goal.moves_replica()) {
+            let (is_transfer, from, to) = match (&candidate.goal, candidate.goal.moves_replica()) {
                 (OperatorGoal::TransferLeader { from, to }, _) => (true, *from, *to),
                 (_, (Some(from), Some(to))) => (false, from, to),
                 (goal, _) => panic!("unexpected operator: {goal}"),
             };
-            left.insert((candidate.region, leads, from));
-            let back = left.contains(&(candidate.region, leads, to));
+            left.insert((candidate.region, is_transfer, from));
+            let has_returned = left.contains(&(candidate.region, is_transfer, to));
             assert!(
-                !back,
+                !has_returned,
                 "{} moved back and forth: {}",
                 candidate.region,
                 self.history(candidate.region)
@@ -74,8 +74,8 @@ impl Model {
     }
 
     pub fn history(&self, region: RegionId) -> String {
-        let mine = self.started.iter().filter(|operator| operator.candidate.region == region);
-        let message = mine.map(|operator| {
+        let operators = self.started.iter().filter(|operator| operator.candidate.region == region);
+        let message = operators.map(|operator| {
             let seconds = operator.at.since(seconds(0)).as_secs();
             format!(
                 "{seconds} s {}: {} ({})",

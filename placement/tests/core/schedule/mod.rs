@@ -60,7 +60,7 @@ fn a_fourth_store_joins_three_with_200_regions() {
 }
 
 #[test]
-fn the_store_limits_hold_at_any_minute() {
+fn store_limits_are_respected_in_every_minute() {
     let mut model = Model::plain(3);
     // Full regions cost a token each.
     model.fill(&even(60, 96 * MIB));
@@ -156,23 +156,23 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
     let stores = |n: u64| vec![1 + n % 2, 3 + (n / 2) % 2, 5 + (n / 4) % 2];
     model.fill(&(0..120).map(|n| (stores(n), 24 * MIB)).collect::<Vec<_>>());
     model.run(4, STEP);
-    let apart = |model: &Model| {
+    let isolation = |model: &Model| {
         let regions = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
         let stores =
             regions.map(|truth| truth.region.peers.iter().map(|peer| peer.store).collect());
         stores.map(|stores| potential::separated_pairs(model, &stores)).min().unwrap()
     };
-    assert_eq!(apart(&model), [3, 3, 3]);
+    assert_eq!(isolation(&model), [3, 3, 3]);
     model.kill(StoreId(1));
     model.run(DOWN_AFTER.as_secs() / 60 + 30, Duration::from_millis(500));
     let counts = model.counts();
     assert_eq!(counts[&StoreId(2)].0, 120, "zone a has one store left: {counts:?}");
-    assert_eq!(apart(&model), [3, 3, 3], "every region is still in three zones");
+    assert_eq!(isolation(&model), [3, 3, 3], "every region is still in three zones");
     assert_converged(&model);
     // Leaders are spread over the five that are left.
     assert!(model.skews().1 <= 0.10, "{counts:?}");
-    let gone = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
-    assert!(gone.clone().all(|truth| truth.region.peer_on(StoreId(1)).is_none()));
+    let regions = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
+    assert!(regions.clone().all(|truth| truth.region.peer_on(StoreId(1)).is_none()));
 }
 
 #[test]
@@ -243,8 +243,8 @@ proptest! {
             let counts = model.counts();
             let replicas: Vec<usize> = counts.values().map(|count| count.0).collect();
             let mean = replicas.iter().sum::<usize>() as f64 / replicas.len() as f64;
-            let apart = replicas.iter().max().unwrap() - replicas.iter().min().unwrap();
-            prop_assert!(apart <= ((mean * 0.04) as usize).max(1), "{:?}", counts);
+            let spread = replicas.iter().max().unwrap() - replicas.iter().min().unwrap();
+            prop_assert!(spread <= ((mean * 0.04) as usize).max(1), "{:?}", counts);
         }
     }
 }

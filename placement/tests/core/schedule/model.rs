@@ -60,6 +60,7 @@ pub struct StartedOperator {
 
 pub struct Model {
     pub now: Instant,
+    /// The actual regions, which placement learns about only from reports.
     pub truth: BTreeMap<RegionId, ModelRegion>,
     pub schedulers: Schedulers,
     pub policy: Arc<Policy>,

@@ -45,25 +45,25 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
     let mut sums: BTreeMap<StoreId, [f64; 3]> =
         eligible.iter().map(|store| (*store, [0.0; 3])).collect();
     let mut hot: BTreeMap<StoreId, (f64, f64)> = BTreeMap::new();
-    for (id, promised) in plan {
-        for store in &promised.stores {
+    for (id, expected) in plan {
+        for store in &expected.stores {
             if let Some(sum) = sums.get_mut(store) {
                 sum[0] += 1.0;
-                sum[1] += promised.bytes as f64;
+                sum[1] += expected.bytes as f64;
             }
         }
-        if let Some(sum) = promised.leader.and_then(|leader| sums.get_mut(&leader)) {
+        if let Some(sum) = expected.leader.and_then(|leader| sums.get_mut(&leader)) {
             sum[2] += 1.0;
         }
         // The hot regions are those that the test gave load, all in one dimension.
         let truth = &model.truth[id];
         let load = (truth.writes + truth.reads) as f64;
         if load > 0.0 {
-            if let Some(leader) = promised.leader {
+            if let Some(leader) = expected.leader {
                 hot.entry(leader).or_default().0 += load;
             }
-            for store in &promised.stores {
-                hot.entry(*store).or_default().1 += load / promised.stores.len() as f64;
+            for store in &expected.stores {
+                hot.entry(*store).or_default().1 += load / expected.stores.len() as f64;
             }
         }
     }
@@ -90,10 +90,10 @@ pub fn assert_decreases(model: &Model, view: &ClusterView, candidates: &[Operato
     // A swap is one step made of two operators.
     for step in candidates.chunk_by(|first, _| first.reason.contains("swapped")) {
         for candidate in step {
-            let promised = plan.get_mut(&candidate.region).unwrap();
-            let isolation_before = separated_pairs(model, &promised.stores);
-            promised.follow(&candidate.goal);
-            let isolation = separated_pairs(model, &promised.stores);
+            let expected = plan.get_mut(&candidate.region).unwrap();
+            let isolation_before = separated_pairs(model, &expected.stores);
+            expected.follow(&candidate.goal);
+            let isolation = separated_pairs(model, &expected.stores);
             assert!(
                 isolation >= isolation_before,
                 "{candidate:?} reduces isolation from {isolation_before:?} to {isolation:?}"

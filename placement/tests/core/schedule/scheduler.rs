@@ -191,8 +191,8 @@ fn a_voter_that_could_be_better_isolated_is_found() {
         view.stores.get_mut(&StoreId(id)).unwrap().stats.snapshots_receiving = 9;
     }
     assert_eq!(better_isolated(&view, &infos[0]), None);
-    let waits = select_target(&view, &infos[1], Some(StoreId(4))).unwrap_err();
-    assert!(waits.contains(&(StoreId(5), FilterReason::Snapshots(9))), "{waits:?}");
+    let blockers = select_target(&view, &infos[1], Some(StoreId(4))).unwrap_err();
+    assert!(blockers.contains(&(StoreId(5), FilterReason::Snapshots(9))), "{blockers:?}");
     view.stores.get_mut(&StoreId(5)).unwrap().state = StoreState::Down;
     assert_eq!(select_target(&view, &infos[1], Some(StoreId(4))), Ok(StoreId(2)));
 }

@@ -92,10 +92,12 @@ pub fn partners(
     if !change.needs_partners() {
         return Ok(Vec::new());
     }
-    let (named, after) = (change.nodes(), begin(group, records, change, force, 0, limits, now_ms)?);
+    let (named_nodes, after) =
+        (change.nodes(), begin(group, records, change, force, 0, limits, now_ms)?);
     let is_departing = |record: &&MemberRecord| {
         let before = records.iter().find(|before| before.node == record.node);
-        before.map(|before| before.intent) != Some(record.intent) && !named.contains(&record.node)
+        before.map(|before| before.intent) != Some(record.intent)
+            && !named_nodes.contains(&record.node)
     };
     Ok(after.iter().filter(is_departing).map(|record| record.node).collect())
 }
@@ -126,10 +128,10 @@ impl ChangeBuilder<'_> {
     }
 
     fn add(&mut self, node: NodeId, role: ReplicaRole) -> Result<(), MemberChangeError> {
-        let joins = self.records.iter().any(|record| {
+        let is_joining = self.records.iter().any(|record| {
             record.node == node && matches!(record.state, MemberState::Joining { .. })
         });
-        if self.group.on(node).is_some() || joins {
+        if self.group.on(node).is_some() || is_joining {
             return Err(MemberChangeError::AlreadyMember(
                 self.group.name(node),
                 self.group.title(),
@@ -145,10 +147,10 @@ impl ChangeBuilder<'_> {
 
     fn exchange(&mut self, from: NodeId, to: NodeId) -> Result<(), MemberChangeError> {
         let old = self.member(from)?.clone();
-        let votes = old.role == Role::Voter;
+        let is_voter = old.role == Role::Voter;
         let stays_learner =
             self.record(from).map(|record| record.intent) == Some(MemberIntent::Learn);
-        let intent = match (votes, stays_learner) {
+        let intent = match (is_voter, stays_learner) {
             (true, _) => MemberIntent::Vote { replacing: Some(from) },
             (false, true) => MemberIntent::Learn,
             (false, false) => MemberIntent::Vote { replacing: None },
@@ -157,7 +159,7 @@ impl ChangeBuilder<'_> {
         match self.group.on(to).map(|member| member.role) {
             None => self.put(MemberRecord::joining(to, intent, self.limits, now_ms)),
             // A standby learner is the first choice when a voter must be replaced.
-            Some(Role::Learner) if votes => {
+            Some(Role::Learner) if is_voter => {
                 let standby = self.record(to).filter(|record| {
                     matches!(record.intent, MemberIntent::Vote { replacing: None })
                 });
@@ -180,9 +182,9 @@ impl ChangeBuilder<'_> {
             }
         }
         let leave = MemberIntent::Leave { replaced_by: Some(to) };
-        let state = if votes { MemberState::Active } else { MemberState::StandbyLearner };
+        let state = if is_voter { MemberState::Active } else { MemberState::StandbyLearner };
         // If the move is aborted, a learner keeps its data and its intent.
-        let former = (!votes).then_some(intent);
+        let former = (!is_voter).then_some(intent);
         self.put(MemberRecord {
             former_intent: former,
             ..MemberRecord::for_existing(self.group, &old, leave, state, now_ms)
@@ -235,14 +237,14 @@ impl ChangeBuilder<'_> {
     fn partner(&self, with: &MemberStatus) -> Result<MemberStatus, MemberChangeError> {
         let group = self.group;
         let colocated = |member: &MemberStatus| {
-            let same = |other: &&MemberStatus| {
+            let shares_domain = |other: &&MemberStatus| {
                 other.peer != member.peer
                     && other.peer != with.peer
                     && other.domain.iter().any(|label| member.domain.contains(label))
             };
-            group.voters().filter(same).count()
+            group.voters().filter(shares_domain).count()
         };
-        let leaves = |member: &MemberStatus| {
+        let is_leaving = |member: &MemberStatus| {
             self.records.iter().any(|record| {
                 record.node == member.node && matches!(record.intent, MemberIntent::Leave { .. })
             })
@@ -253,7 +255,7 @@ impl ChangeBuilder<'_> {
                 && self.can_demote(&[with.peer, member.peer])
         });
         let best = others.min_by_key(|member| {
-            (member.alive, !leaves(member), usize::MAX - colocated(member), member.node)
+            (member.alive, !is_leaving(member), usize::MAX - colocated(member), member.node)
         });
         best.cloned().ok_or_else(|| MemberChangeError::NoPartner(group.title()))
     }

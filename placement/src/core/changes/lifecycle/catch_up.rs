@@ -103,7 +103,7 @@ impl CatchUpProgress {
         }
         let sent = member.snapshot.map_or(0, |(sent, _)| sent);
         // While the snapshot is queued, movement of the queue counts as progress.
-        let waits = member.snapshot.is_some_and(|(sent, _)| sent == 0);
+        let is_snapshot_queued = member.snapshot.is_some_and(|(sent, _)| sent == 0);
         let applied = member.applied.unwrap_or(self.applied);
         let unapplied = group.unapplied(member);
         // A learner with an apply backlog is stalled unless it applies, even if its log grows.
@@ -111,18 +111,18 @@ impl CatchUpProgress {
             true => applied > self.applied,
             false => matched > self.matched || applied > self.applied,
         };
-        let advances = made_progress
+        let has_advanced = made_progress
             || sent > self.snapshot_bytes
-            || (waits && self.observed && member.queue != self.queue);
+            || (is_snapshot_queued && self.observed && member.queue != self.queue);
         let is_caught_up = matched.0 > 0
             && matched >= group.last_index
             && unapplied == 0
             && member.snapshot.is_none();
-        self.is_progressing = is_caught_up || (self.observed && advances);
-        if advances {
+        self.is_progressing = is_caught_up || (self.observed && has_advanced);
+        if has_advanced {
             self.progressed_ms = now_ms;
         }
-        if advances || is_caught_up {
+        if has_advanced || is_caught_up {
             self.active_ms = now_ms;
         }
         self.matched = matched;
@@ -189,9 +189,9 @@ impl CatchUpProgress {
         if let Some(why) = self.unmet_condition(member, group, limits, now_ms) {
             return Err(why);
         }
-        let steady = self.caught_up_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
-        if self.caught_up_since_ms.is_none() || steady < limits.stable_ms {
-            return Err(format!("caught up for {steady} ms of {} ms", limits.stable_ms));
+        let caught_up_ms = self.caught_up_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
+        if self.caught_up_since_ms.is_none() || caught_up_ms < limits.stable_ms {
+            return Err(format!("caught up for {caught_up_ms} ms of {} ms", limits.stable_ms));
         }
         Ok(())
     }
@@ -204,8 +204,8 @@ impl CatchUpProgress {
         limits: &LifecycleLimits,
         now_ms: u64,
     ) -> bool {
-        let lacks = self.matched.0 == 0 || self.matched < group.last_index;
-        let behind = lacks || group.unapplied(member) > 0;
+        let lacks_entries = self.matched.0 == 0 || self.matched < group.last_index;
+        let behind = lacks_entries || group.unapplied(member) > 0;
         behind && now_ms.saturating_sub(self.active_ms) >= limits.stall_ms
     }
 }

@@ -364,9 +364,9 @@ impl MemberRecord {
     /// resetting its promotion timeout and never become a standby learner.
     fn ready_since(&mut self, limits: &LifecycleLimits, now_ms: u64) -> u64 {
         let before = self.was_ready_ms.take();
-        let short =
+        let recent_period =
             before.filter(|(_, lapsed_ms)| now_ms.saturating_sub(*lapsed_ms) < limits.stall_ms);
-        short.map_or(now_ms, |(ready_ms, _)| ready_ms)
+        recent_period.map_or(now_ms, |(ready_ms, _)| ready_ms)
     }
 
     fn enter(&mut self, state: MemberState, reason: impl Into<String>, now_ms: u64) {

@@ -24,17 +24,17 @@ pub(super) fn next(ctx: &mut LifecycleStep<'_>) -> ConfStep {
             false => ConfStep::Wait(no_quorum.to_string()),
         };
     }
-    let mut waits = Vec::new();
+    let mut wait_reasons = Vec::new();
     for decide in [removal, swap, promote_learners, demotion, join] {
         match decide(ctx) {
             ConfStep::Nothing => {}
-            ConfStep::Wait(why) => waits.push(why),
+            ConfStep::Wait(why) => wait_reasons.push(why),
             step @ (ConfStep::Change(_) | ConfStep::TransferLeader { .. }) => return step,
         }
     }
-    match waits.is_empty() {
+    match wait_reasons.is_empty() {
         true => ConfStep::Nothing,
-        false => ConfStep::Wait(waits.join("; ")),
+        false => ConfStep::Wait(wait_reasons.join("; ")),
     }
 }
 
@@ -53,14 +53,14 @@ fn leave_joint(ctx: &LifecycleStep<'_>) -> ConfStep {
 /// Transfers leadership to a voter that remains in the group.
 fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -> ConfStep {
     let group = ctx.group;
-    let stays = |member: &&MemberStatus| match member.role {
+    let is_remaining_voter = |member: &&MemberStatus| match member.role {
         Role::Voter | Role::IncomingVoter => {
             Some(member.peer) != group.leader && !leaving.contains(&member.peer)
         }
         Role::Learner | Role::DemotingVoter => false,
     };
     let matching_targets = |fits: fn(&MemberStatus) -> bool| -> Vec<&MemberStatus> {
-        group.members.iter().filter(stays).filter(|member| fits(member)).collect()
+        group.members.iter().filter(is_remaining_voter).filter(|member| fits(member)).collect()
     };
     let mut eligible = matching_targets(|member| member.can_lead);
     if eligible.is_empty() && group.is_joint() {
@@ -101,7 +101,7 @@ fn removal(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 
 /// Returns whether the replacement on `node` is a voter, or a caught-up learner that remains one.
 fn is_replacement_ready(ctx: &LifecycleStep<'_>, node: NodeId) -> bool {
-    let votes = ctx.group.on(node).is_some_and(|member| member.role == Role::Voter);
+    let is_voter = ctx.group.on(node).is_some_and(|member| member.role == Role::Voter);
     let settled = |record: &MemberRecord| {
         record.node == node
             && !matches!(record.intent, MemberIntent::Vote { replacing: Some(_) })
@@ -118,12 +118,12 @@ fn is_replacement_ready(ctx: &LifecycleStep<'_>, node: NodeId) -> bool {
                 | MemberState::Removed => false,
             }
     };
-    votes || ctx.records.iter().any(settled)
+    is_voter || ctx.records.iter().any(settled)
 }
 
 /// Swaps a ready learner for the voter that it replaces.
 fn swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
-    let mut waits = ConfStep::Nothing;
+    let mut wait_step = ConfStep::Nothing;
     for at in 0..ctx.records.len() {
         let record = &ctx.records[at];
         let MemberIntent::Vote { replacing: Some(old) } = record.intent else { continue };
@@ -151,11 +151,11 @@ fn swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
             }
             Err(why) => {
                 ctx.records[at].reason = why.to_string();
-                waits = ConfStep::Wait(format!("{} waits: {why}", ctx.group.name(node)));
+                wait_step = ConfStep::Wait(format!("{} waits: {why}", ctx.group.name(node)));
             }
         }
     }
-    waits
+    wait_step
 }
 
 /// Promotes ready learners so that the number of voters becomes or stays odd.
@@ -210,7 +210,7 @@ fn enter_promoting(ctx: &mut LifecycleStep<'_>, node: NodeId, why: &str) {
 
 /// Records why learners that are meant to vote are not promoted now.
 fn wait_for_partners(ctx: &mut LifecycleStep<'_>, voters: usize, target: usize) -> ConfStep {
-    let mut waits = ConfStep::Nothing;
+    let mut wait_step = ConfStep::Nothing;
     for at in 0..ctx.records.len() {
         let record = &ctx.records[at];
         if record.intent != (MemberIntent::Vote { replacing: None }) || record.held {
@@ -223,16 +223,16 @@ fn wait_for_partners(ctx: &mut LifecycleStep<'_>, voters: usize, target: usize) 
                 let why = format!("waits for a partner (voters {voters}, target {target})");
                 let state = MemberState::Pairing { ready_ms, deadline_ms };
                 ctx.records[at].enter(state, why, ctx.now_ms);
-                waits = ConfStep::Wait(format!("{} waits for a partner", ctx.group.name(node)));
+                wait_step = ConfStep::Wait(format!("{} waits for a partner", ctx.group.name(node)));
             }
             MemberState::Pairing { .. } => {
-                waits = ConfStep::Wait(format!("{} waits for a partner", ctx.group.name(node)));
+                wait_step = ConfStep::Wait(format!("{} waits for a partner", ctx.group.name(node)));
             }
             MemberState::Ready { .. } => {
                 ctx.records[at].reason = format!("there are {voters} voters, {target} required");
             }
             MemberState::Syncing => {
-                waits = ConfStep::Wait(format!(
+                wait_step = ConfStep::Wait(format!(
                     "{} is catching up: {}",
                     ctx.group.name(node),
                     ctx.records[at].reason
@@ -247,7 +247,7 @@ fn wait_for_partners(ctx: &mut LifecycleStep<'_>, voters: usize, target: usize) 
             | MemberState::Removed => {}
         }
     }
-    waits
+    wait_step
 }
 
 /// Demotes voters that are to leave or become learners without a replacement. The number of
@@ -281,9 +281,9 @@ fn demotion(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 
 /// Adds the learner that has waited longest to join.
 fn join(ctx: &mut LifecycleStep<'_>) -> ConfStep {
-    let joins = |record: &&MemberRecord| matches!(record.state, MemberState::Joining { .. });
+    let is_joining = |record: &&MemberRecord| matches!(record.state, MemberState::Joining { .. });
     let first =
-        ctx.records.iter().filter(joins).min_by_key(|record| (record.joined_ms, record.node));
+        ctx.records.iter().filter(is_joining).min_by_key(|record| (record.joined_ms, record.node));
     let Some(first) = first else {
         return match ctx.records.iter().find(|record| {
             record.state == MemberState::Syncing

@@ -55,8 +55,12 @@ pub fn step(
 /// are removed, and the leader keeps its vote.
 fn check(group: &Group, next: &ConfStep) {
     if let ConfStep::TransferLeader { to, .. } = next {
-        let stays = group.voters().any(|member| member.node == *to);
-        assert!(stays, "{}: leadership goes to {to:?}, which is not a remaining voter", group.id);
+        let remains_voter = group.voters().any(|member| member.node == *to);
+        assert!(
+            remains_voter,
+            "{}: leadership goes to {to:?}, which is not a remaining voter",
+            group.id
+        );
     }
     let ConfStep::Change(change) = next else { return };
     match change {
@@ -237,9 +241,9 @@ impl LifecycleStep<'_> {
         }
         let stalled_secs = self.now_ms.saturating_sub(record.catch_up.active_ms()) / 1_000;
         let reason = format!("no progress for {stalled_secs} s: {why}");
-        let stays = self.enter_standby(record, &reason);
+        let suffix = self.enter_standby(record, &reason);
         record.stale = true;
-        let what = format!("is stale, {reason}{stays}");
+        let what = format!("is stale, {reason}{suffix}");
         self.emit(record.node, "member-stale", Severity::Warning, &what);
         true
     }
@@ -263,8 +267,8 @@ impl LifecycleStep<'_> {
     }
 
     fn move_to_standby(&mut self, record: &mut MemberRecord, why: &str) {
-        let stays = self.enter_standby(record, why);
-        let what = format!("is now a standby learner: {why}{stays}");
+        let suffix = self.enter_standby(record, why);
+        let what = format!("is now a standby learner: {why}{suffix}");
         self.emit(record.node, "member-standby", Severity::Info, &what);
     }
 

@@ -65,9 +65,11 @@ impl Failures {
 
     /// Returns the entries in backoff, with their failure count and remaining milliseconds.
     pub(super) fn in_backoff(&self, now_ms: u64) -> BTreeMap<(RegionId, StoreId), (u32, u64)> {
-        let rest = |failed: &Failed| failed.until_ms.checked_sub(now_ms).filter(|rest| *rest > 0);
+        let remaining_ms = |failed: &Failed| {
+            failed.until_ms.checked_sub(now_ms).filter(|remaining_ms| *remaining_ms > 0)
+        };
         let in_backoff = self.0.iter().filter_map(|(key, failed)| {
-            rest(failed).map(|backoff_ms| (*key, (failed.times, backoff_ms)))
+            remaining_ms(failed).map(|backoff_ms| (*key, (failed.times, backoff_ms)))
         });
         in_backoff.collect()
     }

@@ -32,9 +32,10 @@ pub fn progress(
 ) -> OperatorProgress {
     let role = |node: NodeId| region.peer_on(node.into()).map(|peer| peer.role);
     let has_replica = |node| role(node).is_some();
-    let votes = |node| role(node) == Some(Role::Voter);
-    let enters = |node| matches!(role(node), Some(Role::IncomingVoter | Role::DemotingVoter));
-    let is_joint = region.peers.iter().any(|peer| enters(peer.store.into()));
+    let is_voter = |node| role(node) == Some(Role::Voter);
+    let has_joint_role =
+        |node| matches!(role(node), Some(Role::IncomingVoter | Role::DemotingVoter));
+    let is_joint = region.peers.iter().any(|peer| has_joint_role(peer.store.into()));
     let record = |node| records.iter().find(|record| record.node == node);
     let synced = |node| {
         let by_record = record(node).map(|record| match record.state {
@@ -80,7 +81,7 @@ pub fn progress(
             match role {
                 ReplicaRole::Standard => progress.push(
                     format!("promote {to} with a partner, or keep it on standby"),
-                    votes(node),
+                    is_voter(node),
                 ),
                 ReplicaRole::Analytics => {
                     progress.push(format!("{to} stays a learner"), synced(node))
@@ -89,13 +90,14 @@ pub fn progress(
         }
         MemberChange::Move { from: old, to: new } => {
             let (from, to) = (name(old), name(new));
-            let was_learner = role(old) == Some(Role::Learner) && !votes(new);
+            let was_learner = role(old) == Some(Role::Learner) && !is_voter(new);
             progress.push(format!("add a learner on {to}"), has_replica(new));
             progress.push(format!("sync {to}"), synced(new));
             if record(new).is_none_or(|record| record.role() != ReplicaRole::Analytics) {
-                let entered = enters(new) || votes(new);
+                let entered = has_joint_role(new) || is_voter(new);
                 progress.push(format!("enter a joint configuration: {to} in, {from} out"), entered);
-                progress.push("leave the joint configuration".to_owned(), votes(new) && !is_joint);
+                progress
+                    .push("leave the joint configuration".to_owned(), is_voter(new) && !is_joint);
             }
             let removed = !has_replica(old) && !was_learner;
             progress.push(format!("remove the learner on {from}"), removed);
@@ -103,18 +105,18 @@ pub fn progress(
         }
         MemberChange::Remove { from: node } => {
             let from = name(node);
-            progress.push(format!("demote {from}"), !votes(node));
+            progress.push(format!("demote {from}"), !is_voter(node));
             progress.push(format!("remove the learner on {from}"), !has_replica(node));
             progress.push(format!("destroy the data on {from}"), !has_replica(node));
         }
         MemberChange::Promote { nodes } => {
-            let entered = nodes.iter().all(|node| enters(*node) || votes(*node));
-            let done = nodes.into_iter().all(votes) && !is_joint;
+            let entered = nodes.iter().all(|node| has_joint_role(*node) || is_voter(*node));
+            let done = nodes.into_iter().all(is_voter) && !is_joint;
             progress.push(format!("enter a joint configuration to {goal}"), entered);
             progress.push("leave the joint configuration".to_owned(), done);
         }
         MemberChange::Demote { nodes } => {
-            let entered = !nodes.into_iter().any(votes);
+            let entered = !nodes.into_iter().any(is_voter);
             progress.push(format!("enter a joint configuration to {goal}"), entered);
             progress.push("leave the joint configuration".to_owned(), entered && !is_joint);
         }

@@ -34,7 +34,7 @@ impl OperatorController {
     pub fn transfers_to(&self, store: StoreId) -> impl Iterator<Item = RegionId> {
         let step = OperatorStep::TransferLeader { to: store };
         let is_selected = move |running: &&RunningOperator| {
-            running.step.as_ref().is_some_and(|(is, _)| *is == step)
+            running.step.as_ref().is_some_and(|(current, _)| *current == step)
         };
         self.running.values().filter(is_selected).map(|running| running.operator.region)
     }
@@ -62,8 +62,9 @@ impl OperatorController {
     /// Returns the regions that schedulers must skip: those in an operator or in backoff.
     pub fn busy(&self, now_ms: u64) -> BTreeSet<RegionId> {
         let backing_off = self.backoffs.iter().filter(|(_, until_ms)| now_ms < **until_ms);
-        let own = self.running.keys().chain(backing_off.map(|(region, _)| region)).copied();
-        own.chain(self.merge_index.targets().filter(|target| self.merge_into(*target).is_some()))
+        let regions = self.running.keys().chain(backing_off.map(|(region, _)| region)).copied();
+        regions
+            .chain(self.merge_index.targets().filter(|target| self.merge_into(*target).is_some()))
             .collect()
     }
 

@@ -53,8 +53,8 @@ impl RunningOperator {
     /// Returns the step's epoch if the step enters a joint configuration.
     fn enter_joint_epoch(&self) -> Option<Epoch> {
         let (step, epoch) = self.step.as_ref()?;
-        let enters = matches!(step, OperatorStep::Change(ConfChange::EnterJoint { .. }));
-        enters.then_some(*epoch)
+        let is_enter_joint = matches!(step, OperatorStep::Change(ConfChange::EnterJoint { .. }));
+        is_enter_joint.then_some(*epoch)
     }
 
     /// Records that the step was sent to `store`.

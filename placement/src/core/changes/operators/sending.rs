@@ -47,10 +47,10 @@ impl OperatorController {
     /// Queues an order to destroy a removed replica. It is sent once; a store that misses it finds
     /// out by querying placement, or when it next lists the replica in a report.
     pub fn destroy(&mut self, store: StoreId, order: Order) {
-        let same = |(to, waits): &(StoreId, Order)| {
-            *to == store && waits.region == order.region && waits.step == order.step
+        let is_duplicate = |(to, queued): &(StoreId, Order)| {
+            *to == store && queued.region == order.region && queued.step == order.step
         };
-        if !self.destroys.iter().any(same) {
+        if !self.destroys.iter().any(is_duplicate) {
             self.destroys.push((store, order));
         }
     }
@@ -72,7 +72,7 @@ impl OperatorController {
         limit: usize,
         now_ms: u64,
     ) -> Vec<Order> {
-        let leads = |region| {
+        let is_led_by_store = |region| {
             tree.get(region).and_then(|info| info.leader).is_some_and(|peer| peer.store == store)
         };
         let mut orders = Vec::new();
@@ -80,7 +80,7 @@ impl OperatorController {
             if orders.len() == limit {
                 break;
             }
-            if running.is_due(store, now_ms) && leads(running.step_region) {
+            if running.is_due(store, now_ms) && is_led_by_store(running.step_region) {
                 running.record_sent(store, now_ms);
                 orders.extend(running.order());
             }

@@ -102,13 +102,13 @@ impl HeatHistory {
         }
         self.newest_ms = sample.start_ms;
         // Copy the keys; otherwise each would keep its whole receive buffer alive.
-        let own = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES)]);
-        self.rows = sample.rows.iter().map(own).chain([Bytes::new()]).collect();
+        let copy_key = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES)]);
+        self.rows = sample.rows.iter().map(copy_key).chain([Bytes::new()]).collect();
         self.rows.sort();
         self.rows.dedup();
         self.rows.truncate(MAX_ROWS);
         let spans = sample.spans.iter().map(|span| HeatSpan {
-            range: KeyRange::new(own(&span.start_key), own(&span.end_key)),
+            range: KeyRange::new(copy_key(&span.start_key), copy_key(&span.end_key)),
             region: (span.region_id != 0).then_some(RegionId(span.region_id)),
             traffic: span.counts.unwrap_or_default().into(),
         });
@@ -135,11 +135,12 @@ impl HeatHistory {
 }
 
 impl HeatBucket {
-    fn add(&mut self, more: &[HeatSpan], duration_ms: u64, rows: &[Bytes]) {
+    fn add(&mut self, new_spans: &[HeatSpan], duration_ms: u64, rows: &[Bytes]) {
         let mut spans = std::mem::take(&mut self.spans);
-        for span in more {
-            let same = |old: &&mut HeatSpan| old.region == span.region && old.range == span.range;
-            match span.region.and_then(|_| spans.iter_mut().find(same)) {
+        for span in new_spans {
+            let is_same_span =
+                |old: &&mut HeatSpan| old.region == span.region && old.range == span.range;
+            match span.region.and_then(|_| spans.iter_mut().find(is_same_span)) {
                 Some(old) => old.traffic += span.traffic,
                 None => spans.push(span.clone()),
             }

@@ -79,9 +79,9 @@ impl HeatSpan {
     /// start keys in ascending order, beginning with the empty key.
     fn rows(&self, rows: &[Bytes]) -> Range<usize> {
         let KeyRange { start, end } = &self.range;
-        let second = rows.partition_point(|row| row <= start);
-        let beyond = rows.partition_point(|row| end.is_empty() || row < end);
-        second - 1..beyond.max(second)
+        let after_first = rows.partition_point(|row| row <= start);
+        let after_last = rows.partition_point(|row| end.is_empty() || row < end);
+        after_first - 1..after_last.max(after_first)
     }
 
     /// Divides the traffic evenly among the span's rows, since its real distribution is unknown.

@@ -66,20 +66,20 @@ pub fn role_of(peer: &Peer) -> RuleRole {
 
 /// Matches replicas to rules. If there is a choice, the last replicas stay unmatched.
 pub fn fit<'a>(rules: &'a [Rule], peers: &[Peer], labels: &impl Labels) -> Fit<'a> {
-    let mut serving: Vec<Vec<usize>> = vec![Vec::new(); rules.len()];
-    let mut left = Vec::new();
+    let mut peers_by_rule: Vec<Vec<usize>> = vec![Vec::new(); rules.len()];
+    let mut unmatched = Vec::new();
     for index in 0..peers.len() {
         let mut tried = vec![false; rules.len()];
-        if !place(index, rules, peers, labels, &mut serving, &mut tried) {
-            left.push(peers[index]);
+        if !place(index, rules, peers, labels, &mut peers_by_rule, &mut tried) {
+            unmatched.push(peers[index]);
         }
     }
-    let matched = rules.iter().zip(serving).map(|(rule, serving)| {
-        (rule, serving.into_iter().map(|index| peers[index]).collect::<Vec<_>>())
+    let matched = rules.iter().zip(peers_by_rule).map(|(rule, peers_by_rule)| {
+        (rule, peers_by_rule.into_iter().map(|index| peers[index]).collect::<Vec<_>>())
     });
     let mut fit = Fit { matched: matched.collect(), ..Fit::default() };
     let lacks_voters = fit.lacking_voters() > 0;
-    for peer in left {
+    for peer in unmatched {
         match role_of(&peer) {
             RuleRole::Learners => fit.spare.push(peer),
             RuleRole::Voters if lacks_voters => fit.misplaced.push(peer),
@@ -95,7 +95,7 @@ fn place(
     rules: &[Rule],
     peers: &[Peer],
     labels: &impl Labels,
-    serving: &mut Vec<Vec<usize>>,
+    peers_by_rule: &mut Vec<Vec<usize>>,
     tried: &mut [bool],
 ) -> bool {
     let peer = &peers[index];
@@ -108,14 +108,14 @@ fn place(
             continue;
         }
         tried[at] = true;
-        if serving[at].len() < rules[at].count as usize {
-            serving[at].push(index);
+        if peers_by_rule[at].len() < rules[at].count as usize {
+            peers_by_rule[at].push(index);
             return true;
         }
-        for slot in 0..serving[at].len() {
-            let occupant = serving[at][slot];
-            if place(occupant, rules, peers, labels, serving, tried) {
-                serving[at][slot] = index;
+        for slot in 0..peers_by_rule[at].len() {
+            let occupant = peers_by_rule[at][slot];
+            if place(occupant, rules, peers, labels, peers_by_rule, tried) {
+                peers_by_rule[at][slot] = index;
                 return true;
             }
         }
@@ -150,8 +150,8 @@ pub fn fills_slot<'a>(
     let matched = |peers: &[Peer]| -> usize {
         fit(rules, peers, labels).matched.iter().map(|(_, peers)| peers.len()).sum()
     };
-    let mut with: Vec<Peer> = others.copied().collect();
-    let before = matched(&with);
-    with.push(Peer { id: quorate_proto::PeerId(0), store, role: raft_role });
-    matched(&with) > before
+    let mut replicas: Vec<Peer> = others.copied().collect();
+    let before = matched(&replicas);
+    replicas.push(Peer { id: quorate_proto::PeerId(0), store, role: raft_role });
+    matched(&replicas) > before
 }

@@ -71,10 +71,10 @@ impl<'a> Inventory<'a> {
             inventory.tombstones.extend(all.tombstones.iter().map(replica_key));
             for survey in &all.replicas {
                 let replica = inventory.replicas.len();
-                let claim = |of: &Region, by_merge| {
+                let claim = |claimed: &Region, by_merge| {
                     (
-                        of.range.clone(),
-                        SegmentClaim { replica, version: of.epoch.version, by_merge },
+                        claimed.range.clone(),
+                        SegmentClaim { replica, version: claimed.epoch.version, by_merge },
                     )
                 };
                 let region = Region::try_from(survey.region.clone().unwrap_or_default())?;
@@ -140,18 +140,20 @@ impl<'a> Inventory<'a> {
     /// configuration needs a majority of both the incoming and the outgoing voters.
     fn can_lead(&self, candidate: &Survivor<'_>) -> bool {
         let Survivor { region, survey, .. } = candidate;
-        let follows = |peer: &&Peer| match self.replica(region.id, peer.store) {
+        let would_vote = |peer: &&Peer| match self.replica(region.id, peer.store) {
             Some(voter) if voter.survey.peer_id != peer.id.0 => false,
             // Stores are surveyed in sequence, so a follower may appear ahead of its leader.
             Some(voter) => survey.leads || voter.survey.log_end() <= survey.log_end(),
             None => self.votes_without_data(region, peer),
         };
-        let has_majority = |passing| {
-            let voters = region.peers.iter().filter(|it| [Role::Voter, passing].contains(&it.role));
-            voters.clone().filter(follows).count() * 2 > voters.count()
+        let has_majority = |joint_role| {
+            let voters =
+                region.peers.iter().filter(|it| [Role::Voter, joint_role].contains(&it.role));
+            voters.clone().filter(would_vote).count() * 2 > voters.count()
         };
-        let votes = region.peer(PeerId(survey.peer_id)).is_some_and(|me| me.role != Role::Learner);
-        votes && has_majority(Role::IncomingVoter) && has_majority(Role::DemotingVoter)
+        let is_voter =
+            region.peer(PeerId(survey.peer_id)).is_some_and(|me| me.role != Role::Learner);
+        is_voter && has_majority(Role::IncomingVoter) && has_majority(Role::DemotingVoter)
     }
 
     /// Returns whether a store hosts this peer uninitialized, or would create it on a Raft message.
@@ -222,8 +224,8 @@ impl<'a> Inventory<'a> {
     pub(super) fn needed_by(&self, source: &Survivor<'_>) -> Option<RegionId> {
         let id = source.region.id;
         self.targets.get(&id)?.iter().copied().find(|target| {
-            let here = self.replica(*target, source.store);
-            here.is_some_and(|here| !here.survey.merged_regions.contains(&id.0))
+            let colocated = self.replica(*target, source.store);
+            colocated.is_some_and(|colocated| !colocated.survey.merged_regions.contains(&id.0))
         })
     }
 

@@ -86,10 +86,11 @@ impl SurvivingState {
         for survey in surveys {
             // A store's list of stores may be older than its regions.
             let peers = survey.replicas.iter().flat_map(|it| &it.region).flat_map(|it| &it.peers);
-            let named: BTreeSet<u64> =
+            let peer_stores: BTreeSet<u64> =
                 peers.map(|it| it.store_id).chain([survey.store_id]).collect();
-            let named = named.into_iter().map(|id| metapb::Store { id, ..Default::default() });
-            for reported in survey.stores.iter().cloned().chain(named) {
+            let peer_stores =
+                peer_stores.into_iter().map(|id| metapb::Store { id, ..Default::default() });
+            for reported in survey.stores.iter().cloned().chain(peer_stores) {
                 let store =
                     stores.entry(StoreId(reported.id)).or_insert_with(|| unknown(&reported));
                 if reported.state() == metapb::StoreState::Tombstone {

@@ -57,20 +57,21 @@ admin_actions! {
         let preview = if ask.preview { "preview: " } else { "" };
         let force = if ask.force { ", by force" } else { "" };
         let action = ask.action().as_str_name().to_lowercase();
-        let with = named(&format!(" with {group}"), ask.with_node_id);
-        format!("{preview}{action} {group}{}{with}{force}", ask.node_id)
+        let replacement = label_with_id(&format!(" with {group}"), ask.with_node_id);
+        format!("{preview}{action} {group}{}{replacement}{force}", ask.node_id)
     };
     wire::ChangeReplicaRequest, ask => {
-        let (add, remove) = (named(" +s", ask.add_store_id), named(" -s", ask.remove_store_id));
+        let add = label_with_id(" +s", ask.add_store_id);
+        let remove = label_with_id(" -s", ask.remove_store_id);
         format!("change the replicas of r{}:{add}{remove}", ask.region_id)
     };
     wire::MergeRegionRequest, ask => {
-        format!("merge r{}{}", ask.source_id, named(" into r", ask.target_id))
+        format!("merge r{}{}", ask.source_id, label_with_id(" into r", ask.target_id))
     };
     wire::RemoveStoreRequest, ask => match (ask.cancel, ask.dead) {
         (true, _) => format!("cancel the removal of s{}", ask.store_id),
         (false, true) => {
-            format!("replace s{}{}", ask.store_id, named(" with s", ask.with_store_id))
+            format!("replace s{}{}", ask.store_id, label_with_id(" with s", ask.with_store_id))
         }
         (false, false) => format!("remove s{}", ask.store_id),
     };
@@ -84,10 +85,10 @@ admin_actions! {
         [first, ..] => format!("split at {} keys from {}", ask.keys.len(), key::display(first)),
     };
     wire::TransferLeaderRequest, ask => {
-        format!("transfer the leader of r{}{}", ask.region_id, named(" to s", ask.to_store))
+        format!("transfer the leader of r{}{}", ask.region_id, label_with_id(" to s", ask.to_store))
     };
     wire::TransferPlacementLeaderRequest, ask => {
-        format!("transfer the leader of placement{}", named(" to member ", ask.to_member))
+        format!("transfer the leader of placement{}", label_with_id(" to member ", ask.to_member))
     };
     RoleChange, ask => {
         let clear = ask.clear.then(|| "clear all roles".to_owned()).into_iter();
@@ -97,7 +98,7 @@ admin_actions! {
 }
 
 /// Returns `description` followed by `id`, or an empty string if `id` is 0.
-fn named(description: &str, id: u64) -> String {
+fn label_with_id(description: &str, id: u64) -> String {
     if id == 0 { String::new() } else { format!("{description}{id}") }
 }
 

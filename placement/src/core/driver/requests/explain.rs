@@ -110,9 +110,9 @@ fn operator_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus
 }
 
 fn running_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
-    let waits = leader.operator(operator.id).map(|running| running.waits_for.clone());
+    let wait_reason = leader.operator(operator.id).map(|running| running.waits_for.clone());
     wire::OperatorStatus {
-        waits_for: waits.unwrap_or_default(),
+        waits_for: wait_reason.unwrap_or_default(),
         ..operator_status(leader, operator)
     }
 }
@@ -169,11 +169,11 @@ pub(super) fn members(
     now: Instant,
 ) -> Result<Vec<wire::MemberLifecycle>, OperatorError> {
     if region == RegionId(0) {
-        let of = |(region, record): (RegionId, &MemberRecord)| {
+        let to_lifecycle = |(region, record): (RegionId, &MemberRecord)| {
             let info = leader.tree().get(region)?;
             Some(lifecycle(state, region, last_entry(leader, state, info, now), record))
         };
-        return Ok(leader.members().iter().filter_map(of).collect());
+        return Ok(leader.members().iter().filter_map(to_lifecycle).collect());
     }
     let info = leader.tree().get(region).ok_or(OperatorError::UnknownRegion(region))?;
     let group = leader.group(state, info, now);

@@ -55,7 +55,7 @@ impl EncodingHints {
 }
 
 impl KeyEncoding {
-    /// Returns the form updated with the evidence from `key`.
+    /// Returns the encoding updated with the evidence from `key`.
     #[must_use]
     pub fn after(self, key: &[u8]) -> Self {
         match self {
@@ -123,7 +123,7 @@ pub struct Lookup<R> {
 }
 
 impl<R: ByKey> Lookup<R> {
-    /// Creates a lookup. `before` is the form that the caller's earlier requests revealed.
+    /// Creates a lookup. `before` is the encoding that the caller's earlier requests revealed.
     pub fn new(request: R, before: KeyEncoding) -> Self {
         let form = before.after(request.key());
         Self { request, form }

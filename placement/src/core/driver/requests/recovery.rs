@@ -114,10 +114,10 @@ impl LeaderRequest for wire::AnnounceRequest {
             let at_ms = ctx.leader.time_ms(ctx.at.now);
             for range in self.ranges.iter().take(MAX_RANGE_EVENTS) {
                 let (id, keys, store) = (range.region_id(), range.keys(), range.store());
-                let with = range.survivor.as_ref().map_or("empty".to_owned(), |from| {
+                let contents = range.survivor.as_ref().map_or("empty".to_owned(), |from| {
                     format!("with the data of {} up to entry {}", from.region_id(), from.last_index)
                 });
-                let text = format!("{id} {keys} was created on {store}, {with}");
+                let text = format!("{id} {keys} was created on {store}, {contents}");
                 ctx.leader.emit(Severity::Warning, "region-recovered", text, id, at_ms);
             }
             let empty = self.ranges.iter().filter(|range| range.survivor.is_none()).count();

@@ -83,9 +83,9 @@ impl SplitRegions {
         let version = tree.get(region).map(|info| info.region.epoch.version);
         let parts = tree.overlapping(&parent.range).map(|info| info.region.clone());
         let parts: Vec<Region> = parts.collect();
-        let is_cut =
+        let is_split =
             version.is_none_or(|version| version > parent.epoch.version) && parts.len() > 1;
-        Ok(is_cut.then_some(parts))
+        Ok(is_split.then_some(parts))
     }
 }
 
@@ -132,10 +132,10 @@ impl LeaderRequest for TransferRegionLeader {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (region, to) = (self.region, self.to);
-        let leads = ctx.leader.tree().get(region).is_some_and(|info| {
+        let is_transferred = ctx.leader.tree().get(region).is_some_and(|info| {
             info.leader.is_some_and(|leader| leader.store == to) && info.leader_reported
         });
-        if leads {
+        if is_transferred {
             return Ok(RequestStep::Response(wire::TransferLeaderResponse {}));
         }
         if !self.started {

@@ -60,8 +60,8 @@ impl PlacementDriver {
         let refused = check_header(state, request.header.as_ref()).or_else(|| {
             let message = "the placement group has not elected its first leader yet: a majority of its \
                          members must be up; try again";
-            let waits = state.cluster().is_none();
-            waits.then(|| error(state, pdpb::ErrorType::NotBootstrapped, message.to_owned()))
+            let is_starting = state.cluster().is_none();
+            is_starting.then(|| error(state, pdpb::ErrorType::NotBootstrapped, message.to_owned()))
         });
         let leader = self.leader(state).as_ref().map(convert::member);
         pdpb::GetMembersResponse {
@@ -96,8 +96,8 @@ impl LeaderContext<'_> {
                 "the cluster has no regions yet: it waits for {}",
                 plural(missing, "more store")
             );
-            let waits = self.state.initial_regions().is_none();
-            waits.then(|| error(self.state, pdpb::ErrorType::NotBootstrapped, message))
+            let awaits_bootstrap = self.state.initial_regions().is_none();
+            awaits_bootstrap.then(|| error(self.state, pdpb::ErrorType::NotBootstrapped, message))
         })
     }
 

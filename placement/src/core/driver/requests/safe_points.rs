@@ -206,16 +206,16 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let is_removal = self.ttl <= 0;
-        let named = std::str::from_utf8(&self.service_id).ok();
-        let named = named.filter(|name| (1..=MAX_SERVICE_NAME).contains(&name.len()));
+        let service_name = std::str::from_utf8(&self.service_id).ok();
+        let service_name = service_name.filter(|name| (1..=MAX_SERVICE_NAME).contains(&name.len()));
         let refused = ctx
             .check_header(self.header.as_ref())
             .or_else(|| ctx.refuse_change(if is_removal { 0 } else { self.safe_point }));
         let refused = refused.or_else(|| {
             let message = format!("service_id must be a string of 1 to {MAX_SERVICE_NAME} bytes");
-            named.is_none().then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
+            service_name.is_none().then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
         });
-        let (None, Some(name)) = (&refused, named) else {
+        let (None, Some(name)) = (&refused, service_name) else {
             return Ok(RequestStep::Response(Self::Response {
                 header: refused,
                 ..Default::default()

@@ -47,13 +47,13 @@ impl LeaderRequest for StoreJoinRequest {
         if ctx.needs_bootstrap() {
             return Ok(RequestStep::Propose(Command::Bootstrap));
         }
-        let here = |region: &&Region| region.peer_on(store).is_some();
+        let is_on_store = |region: &&Region| region.peer_on(store).is_some();
         let initial = state.initial_regions().unwrap_or_default();
         Ok(RequestStep::Response(wire::JoinResponse {
             cluster_id: ctx.cluster_id(),
             store_id: store.0,
             bootstrapped: state.initial_regions().is_some(),
-            initial_regions: initial.iter().filter(here).map(Into::into).collect(),
+            initial_regions: initial.iter().filter(is_on_store).map(Into::into).collect(),
             missing_stores: state.missing_stores(),
             last_id: state.counters().last_id,
             stores: state.stores().values().map(|store| convert::store(store)).collect(),
@@ -201,15 +201,18 @@ impl LeaderRequest for wire::AskSplitRequest {
                 format!("{} has a newer epoch: another store is now its leader", region.id);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
-        let (each, count) = (1 + region.peers.len() as u64, u64::from(self.count));
+        let (ids_per_region, count) = (1 + region.peers.len() as u64, u64::from(self.count));
         // If the request is evaluated again, the ids it took are wasted but never reused.
-        let Some(first) = ctx.ids.take(each * count) else {
-            let count = (each * count).max(IDS_PER_ALLOCATION);
+        let Some(first) = ctx.ids.take(ids_per_region * count) else {
+            let count = (ids_per_region * count).max(IDS_PER_ALLOCATION);
             return Ok(RequestStep::Propose(Command::AllocateIds { count }));
         };
         let ids = (0..count).map(|child| {
-            let region_id = first + child * each;
-            wire::SplitIds { region_id, peer_ids: (region_id + 1..region_id + each).collect() }
+            let region_id = first + child * ids_per_region;
+            wire::SplitIds {
+                region_id,
+                peer_ids: (region_id + 1..region_id + ids_per_region).collect(),
+            }
         });
         Ok(RequestStep::Response(wire::AskSplitResponse { ids: ids.collect() }))
     }

@@ -23,8 +23,8 @@ impl LeaderRequest for Timestamps {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.leader.issued_timestamps = true;
-        let given = self.0.iter().map(|count| ctx.oracle.allocate(*count, ctx.at));
-        match given.collect::<Result<_, _>>() {
+        let granted = self.0.iter().map(|count| ctx.oracle.allocate(*count, ctx.at));
+        match granted.collect::<Result<_, _>>() {
             Ok(timestamps) => Ok(RequestStep::Response(timestamps)),
             Err(TimestampError::Ceiling) if ctx.waited < CEILING_TIMEOUT => {
                 Ok(RequestStep::Wait(CEILING_TIMEOUT - ctx.waited))
@@ -60,10 +60,10 @@ impl LeaderRequest for pdpb::GetMinTsRequest {
             }));
         }
         let header = ctx.header();
-        let given = Timestamps(vec![1]).response(ctx)?;
-        Ok(given.map(|given| Self::Response {
+        let granted = Timestamps(vec![1]).response(ctx)?;
+        Ok(granted.map(|granted| Self::Response {
             header,
-            timestamp: given.first().map(|it| (*it).into()),
+            timestamp: granted.first().map(|it| (*it).into()),
         }))
     }
 }

@@ -17,20 +17,20 @@ impl ClusterSettings {
     /// If the placement rules or isolation levels are invalid.
     pub fn policy(&self, replicas: u32) -> Result<Policy, BadSetting> {
         let conflict = |message: String| BadSetting::Conflict(message);
-        let part = |name| self.number(name) as f64 / 100.0;
+        let fraction = |name| self.number(name) as f64 / 100.0;
         Ok(Policy {
             rules: RuleSet::parse(self.text(RULES), replicas)
                 .map_err(|error| conflict(format!("{RULES}: {error}")))?,
             levels: Levels::parse(self.text(LEVELS))
                 .map_err(|error| conflict(format!("{LEVELS}: {error}")))?,
             balance: Tolerances {
-                leaders: part("balance.leaders_percent"),
-                replicas: part("balance.replicas_percent"),
-                bytes: part("balance.bytes_percent"),
+                leaders: fraction("balance.leaders_percent"),
+                replicas: fraction("balance.replicas_percent"),
+                bytes: fraction("balance.bytes_percent"),
                 ..Tolerances::default()
             },
             hot: HotSettings {
-                share: part("hot.share_percent"),
+                share: fraction("hot.share_percent"),
                 split_load: self.number(SPLIT_LOAD) as f64,
                 split_after: Duration::from_millis(self.number(SPLIT_AFTER)),
                 ..HotSettings::default()
@@ -42,7 +42,7 @@ impl ClusterSettings {
                 min_age_ms: self.number("merge.min_age_ms"),
                 max_concurrent: usize::try_from(self.number("merge.at_once")).unwrap_or(usize::MAX),
             },
-            min_free: part("store_limit.free_percent"),
+            min_free: fraction("store_limit.free_percent"),
         })
     }
 

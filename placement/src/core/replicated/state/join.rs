@@ -106,13 +106,13 @@ impl ClusterState {
     /// Returns the store's id if joining would change nothing, so that a retry needs no log entry.
     pub fn has_joined(&self, joining: &StoreJoinRequest) -> Option<StoreId> {
         let store = self.store_of(joining)?;
-        let same = self.may_join(joining).is_ok()
+        let is_unchanged = self.may_join(joining).is_ok()
             && store.address == joining.address
             && store.status_address == joining.status_address
             && store.labels == joining.labels
             && store.version == joining.version
             && store.incarnation == joining.incarnation;
-        same.then_some(store.id)
+        is_unchanged.then_some(store.id)
     }
 
     pub(super) fn activate(&mut self, id: StoreId, batch: &mut WriteBatch) {

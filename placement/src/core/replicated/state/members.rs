@@ -40,8 +40,8 @@ impl ClusterState {
             Some(id) => candidate.id == id,
             None => candidate.data_id == joining.data_id,
         });
-        if let Some(gone) = known.filter(|candidate| candidate.left) {
-            return Err(MemberRefusal::Left(gone.id));
+        if let Some(former_member) = known.filter(|candidate| candidate.left) {
+            return Err(MemberRefusal::Left(former_member.id));
         }
         match (joining.id, known) {
             (Some(id), Some(candidate)) if candidate.data_id != joining.data_id => {
@@ -175,9 +175,9 @@ impl ClusterState {
             record::delete_member(batch, member.id);
             let PlacementMember { id, name, address, .. } = member.clone();
             let data_id = self.candidates.get(&id).map_or(0, |candidate| candidate.data_id);
-            let gone = MemberCandidate { id, name, address, data_id, left: true };
-            StoredRecord::Candidate(gone.clone()).put(batch);
-            self.candidates.insert(id, gone);
+            let former_member = MemberCandidate { id, name, address, data_id, left: true };
+            StoredRecord::Candidate(former_member.clone()).put(batch);
+            self.candidates.insert(id, former_member);
         }
         for member in after.values().filter(|member| self.members.get(&member.id) != Some(member)) {
             StoredRecord::Member(member.clone()).put(batch);

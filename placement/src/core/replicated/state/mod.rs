@@ -203,8 +203,8 @@ impl ClusterState {
         for saved in regions {
             let id = saved.region.id;
             // A route that is older than the saved one is ignored.
-            let offered = self.saved.insert(RegionStatus::from_saved(saved)).unwrap_or_default();
-            for region in offered.evicted.into_iter().chain([id]) {
+            let insertion = self.saved.insert(RegionStatus::from_saved(saved)).unwrap_or_default();
+            for region in insertion.evicted.into_iter().chain([id]) {
                 match (self.saved.get(region), self.saved.former(region)) {
                     (Some(info), _) => StoredRecord::Region(info.to_saved()).put(batch),
                     (None, Some(info)) => StoredRecord::Former(info.to_saved()).put(batch),
@@ -295,11 +295,11 @@ impl ClusterState {
     }
     /// Iterates over the stores that may host the first regions.
     fn bootstrap_stores(&self) -> impl Iterator<Item = StoreId> {
-        let stays = |store: &&Arc<StoreInfo>| match store.persisted_state {
+        let is_in_service = |store: &&Arc<StoreInfo>| match store.persisted_state {
             PersistedStoreState::Joining | PersistedStoreState::Active => true,
             PersistedStoreState::Leaving { .. } | PersistedStoreState::Left => false,
         };
-        self.stores.values().filter(stays).map(|store| store.id)
+        self.stores.values().filter(is_in_service).map(|store| store.id)
     }
     /// Returns the asynchronously saved routes.
     pub fn saved_regions(&self) -> &RegionTree {

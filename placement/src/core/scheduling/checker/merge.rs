@@ -55,7 +55,7 @@ pub struct MergeContext<'a> {
     pub tree: &'a RegionTree,
     /// Tracks how long each region has been unchanged.
     pub ages: &'a RegionAges,
-    /// Knows the recent load, and the recent splits by load.
+    /// The load-split scheduler, which tracks recent load and recent splits by load.
     pub load_split: &'a LoadSplit,
     /// Returns whether a region has a replica change in progress.
     pub has_pending_change: &'a dyn Fn(RegionId) -> bool,
@@ -76,7 +76,7 @@ pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
     }
     let (right, left) = neighbours(ctx.tree, source);
     let others = [right, left].into_iter().flatten().filter(|info| !info.never_merges());
-    // The smaller one of two is merged into the larger.
+    // The smaller region is merged into the larger one.
     let mut others: Vec<&RegionStatus> =
         others.filter(|target| rank(source) < rank(target)).collect();
     others.sort_by_key(|target| preference(source, target));
@@ -127,10 +127,10 @@ fn check_pair(
     let mut stores = target.region.peers.iter().filter_map(|peer| view.stores.get(&peer.store));
     let is_near =
         |size: u64, split: u64| split > 0 && size / SPLIT_MARGIN.1 >= split / SPLIT_MARGIN.0;
-    let splits = |store: &StoreView| {
+    let is_near_split_size = |store: &StoreView| {
         is_near(bytes, store.stats.split_bytes) || is_near(keys, store.stats.split_keys)
     };
-    if stores.any(splits) {
+    if stores.any(is_near_split_size) {
         return Err(format!("merging with {into} would come too close to the split size"));
     }
     let checked = rules::check(view, source, target);
@@ -216,8 +216,8 @@ fn check_recent_load(
     Ok(())
 }
 
-fn exceeds_hot_threshold(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {
-    load.writes() >= hot.min_writes * part || load.read_keys >= hot.min_reads * part
+fn exceeds_hot_threshold(load: RegionLoad, hot: &HotSettings, fraction: f64) -> bool {
+    load.writes() >= hot.min_writes * fraction || load.read_keys >= hot.min_reads * fraction
 }
 
 /// Finds a move of one source replica to a store of the target that keeps the stores balanced.
@@ -227,19 +227,25 @@ fn find_colocating_move(
     target: &RegionStatus,
 ) -> Result<(StoreId, StoreId), String> {
     let into = target.region.id;
-    let (here, there) = (rules::stores(source), rules::stores(target));
-    if ages.moves(source) >= here.len() {
+    let (source_stores, target_stores) = (rules::stores(source), rules::stores(target));
+    if ages.moves(source) >= source_stores.len() {
         return Err(format!("{into} is on other stores, and moving replicas there did not help"));
     }
-    let votes = |info: &RegionStatus, store: &StoreId| {
+    let has_voter_on = |info: &RegionStatus, store: &StoreId| {
         info.region.peer_on(*store).is_some_and(|peer| peer.role == Role::Voter)
     };
     let replicas = |store: &StoreId| view.expected_counts.of(*store).replicas;
-    let mut from: Vec<StoreId> =
-        here.difference(&there).copied().filter(|store| votes(source, store)).collect();
+    let mut from: Vec<StoreId> = source_stores
+        .difference(&target_stores)
+        .copied()
+        .filter(|store| has_voter_on(source, store))
+        .collect();
     from.sort_by_key(|store| (std::cmp::Reverse(replicas(store)), *store));
-    let mut to: Vec<StoreId> =
-        there.difference(&here).copied().filter(|store| votes(target, store)).collect();
+    let mut to: Vec<StoreId> = target_stores
+        .difference(&source_stores)
+        .copied()
+        .filter(|store| has_voter_on(target, store))
+        .collect();
     to.sort_by_key(|store| (replicas(store), *store));
     for from in &from {
         for to in &to {

@@ -63,8 +63,8 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
         return outcome;
     }
     let learners = || region.peers.iter().filter(|peer| peer.role == Role::Learner);
-    if let Some(gone) = learners().find(|peer| ctx.lost.contains(&peer.store)) {
-        let from = gone.store;
+    if let Some(lost_learner) = learners().find(|peer| ctx.lost.contains(&peer.store)) {
+        let from = lost_learner.store;
         let reason = format!("the learner on {from} is on a lost store");
         return repair(info, OperatorGoal::remove_replica(from), reason);
     }
@@ -156,18 +156,18 @@ fn replace_lost(
     lost: &[StoreId],
     voters: usize,
 ) -> Option<CheckResult> {
-    let (&first, mut stuck) = (lost.first()?, None);
+    let (&first, mut first_blocked) = (lost.first()?, None);
     for &from in lost {
         match replace(ctx, info, from, "which is lost") {
             repair @ CheckResult::Repair(_) => return Some(repair),
             other @ (CheckResult::Healthy | CheckResult::Blocked(_)) => {
-                stuck = stuck.or(Some(other))
+                first_blocked = first_blocked.or(Some(other))
             }
         }
     }
     let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
     if voters <= wanted {
-        return stuck;
+        return first_blocked;
     }
     let reason = format!("{voters} voters, {wanted} required, and {first} is lost");
     Some(repair(info, OperatorGoal::remove_replica(first), reason))
@@ -191,8 +191,8 @@ fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &st
     };
     let reason = format!("a voter is on {from}, {why}");
     let standby = learners.min_by_key(|record| is_behind(record));
-    let fresh = replacement::select(ctx.view, info, from);
-    match (standby.filter(|record| !is_behind(record) || fresh.is_err()), fresh) {
+    let new_target = replacement::select(ctx.view, info, from);
+    match (standby.filter(|record| !is_behind(record) || new_target.is_err()), new_target) {
         (Some(record), _) => {
             let to = StoreId::from(record.node);
             repair(

@@ -80,9 +80,9 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
             None => MergeStep::Wait(format!("a report of {id}")),
         };
     };
-    let late = is_merge && now_ms >= operator.deadline_ms;
+    let is_timed_out = is_merge && now_ms >= operator.deadline_ms;
     match &source.merging {
-        _ if late => MergeStep::Abort(OperatorOutcome::TimedOut),
+        _ if is_timed_out => MergeStep::Abort(OperatorOutcome::TimedOut),
         // Routes saved by a previous placement leader do not say whether the region is frozen.
         None if !source.leader_reported => {
             MergeStep::Wait(format!("a report from the leader of {id}"))
@@ -232,27 +232,27 @@ pub fn progress(tree: &RegionTree, operator: &Operator) -> Option<OperatorProgre
     let id = operator.region;
     let source = tree.get(id);
     let merging = source.and_then(|source| source.merging);
-    let over = is_merged(tree, operator);
+    let has_merged = is_merged(tree, operator);
     let steps = match &operator.goal {
         OperatorGoal::MergeInto { target, .. } => vec![
-            (format!("freeze {id}"), merging.is_some() || over),
+            (format!("freeze {id}"), merging.is_some() || has_merged),
             (
                 format!("every replica of {id} has caught up"),
-                merging.is_some_and(|merging| merging.replicated_to_all) || over,
+                merging.is_some_and(|merging| merging.replicated_to_all) || has_merged,
             ),
-            (format!("{target} absorbs {id}"), over),
+            (format!("{target} absorbs {id}"), has_merged),
         ],
         OperatorGoal::RollBackMerge { target, .. } => {
             let refused = merging.is_none_or(|merging| match target_epoch_state(tree, &merging) {
                 TargetEpoch::Expected | TargetEpoch::Unknown => false,
                 TargetEpoch::Newer(_) => true,
             });
-            let serves = source.is_some_and(|source| {
+            let has_resumed = source.is_some_and(|source| {
                 source.merging.is_none() && source.region.epoch != operator.epoch
             });
             vec![
                 (format!("{target} can no longer absorb {id}"), refused && source.is_some()),
-                (format!("{id} resumes"), serves),
+                (format!("{id} resumes"), has_resumed),
             ]
         }
         OperatorGoal::TransferLeader { .. }

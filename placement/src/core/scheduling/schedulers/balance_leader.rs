@@ -34,21 +34,21 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
         return "fewer than two stores are up and have reported the regions they lead".to_owned();
     }
     let mean = counts.values().sum::<usize>() as f64 / counts.len() as f64;
-    let part = round.view.policy.balance.leaders;
+    let ratio = round.view.policy.balance.leaders;
     // Replica moves will also move leaders, so correct only a clear imbalance meanwhile.
-    let part = if round.has_replica_moves() { part * MOVING_TOLERANCE_FACTOR } else { part };
-    let tolerance = Tolerances::counts(part, mean);
+    let ratio = if round.has_replica_moves() { ratio * MOVING_TOLERANCE_FACTOR } else { ratio };
+    let tolerance = Tolerances::counts(ratio, mean);
     let mut blocked = BTreeSet::new();
     let mut moved = 0;
     while round.transfers_left(MAX_TRANSFERS) > 0 {
         let Some((from, to, info)) = best_move(round, &counts, tolerance, &mut blocked) else {
             break;
         };
-        let (has, gets) = (counts[&from], counts[&to]);
-        let reason = format!("{from} leads {has} regions, {to} leads {gets}");
+        let (source_count, target_count) = (counts[&from], counts[&to]);
+        let reason = format!("{from} leads {source_count} regions, {to} leads {target_count}");
         round.propose(NAME, info, OperatorGoal::TransferLeader { from, to }, reason);
-        counts.insert(from, has - 1);
-        counts.insert(to, gets + 1);
+        counts.insert(from, source_count - 1);
+        counts.insert(to, target_count + 1);
         moved += 1;
     }
     let min = counts.values().min().copied().unwrap_or_default();
@@ -75,10 +75,10 @@ fn best_move<'a>(
     let mut order: Vec<(usize, StoreId)> = counts.iter().map(|(id, count)| (*count, *id)).collect();
     order.sort_unstable();
     let tree = round.view.tree();
-    for (has, from) in order.iter().rev() {
+    for (source_count, from) in order.iter().rev() {
         let Some(source) = tree.store(*from) else { continue };
-        for (gets, to) in &order {
-            if has.saturating_sub(*gets) <= tolerance {
+        for (target_count, to) in &order {
+            if source_count.saturating_sub(*target_count) <= tolerance {
                 break;
             }
             if !source.leads_any_on(*to) || blocked.contains(&(*from, *to)) {
@@ -90,14 +90,14 @@ fn best_move<'a>(
             let led = shared.filter_map(|id| tree.get(id)).map(|info| info.as_ref());
             let mut movable = led.filter(|info| round.is_movable(info) && info.can_lead_on(*to));
             let mut fallback = None;
-            let fresh = movable.find(|info| {
+            let not_recently_moved = movable.find(|info| {
                 let is_recent = round.recently_moved.contains_key(&info.region.id);
                 if is_recent {
                     fallback.get_or_insert(*info);
                 }
                 !is_recent
             });
-            if let Some(info) = fresh.or(fallback) {
+            if let Some(info) = not_recently_moved.or(fallback) {
                 return Some((*from, *to, info));
             }
             blocked.insert((*from, *to));

@@ -149,9 +149,9 @@ fn move_by_count(
         let Some((from, to, info)) = next_by_count(round, scope, search, obstacle) else {
             break;
         };
-        let (has, gets) =
+        let (source_count, target_count) =
             (round.expected_counts.of(from).replicas, round.expected_counts.of(to).replicas);
-        let reason = format!("{from} has {has} replicas, {to} has {gets}");
+        let reason = format!("{from} has {source_count} replicas, {to} has {target_count}");
         round.propose(NAME, info, OperatorGoal::move_replica(from, to), reason);
         moved += 1;
     }
@@ -166,12 +166,12 @@ fn next_by_count<'a>(
     obstacle: &mut Blocker,
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
     let order = scope.order(round, |expected| expected.replicas);
-    for (has, from) in order.iter().rev() {
+    for (source_count, from) in order.iter().rev() {
         if search.is_budget_exhausted() {
             break;
         }
-        for (gets, to) in &order {
-            let difference = has.saturating_sub(*gets);
+        for (target_count, to) in &order {
+            let difference = source_count.saturating_sub(*target_count);
             if difference <= scope.tolerance {
                 break;
             }
@@ -227,19 +227,19 @@ fn next_by_size<'a>(
     let (min, max) = scope.counts(round);
     let even = max - min <= scope.tolerance;
     let order = scope.order(round, |expected| expected.bytes);
-    for (has, from) in order.iter().rev() {
+    for (source_bytes, from) in order.iter().rev() {
         if search.is_budget_exhausted() {
             break;
         }
-        for (gets, to) in &order {
-            let difference = has.saturating_sub(*gets);
+        for (target_bytes, to) in &order {
+            let difference = source_bytes.saturating_sub(*target_bytes);
             if difference <= scope.byte_tolerance {
                 break;
             }
             let (a, b) =
                 (round.expected_counts.of(*from).replicas, round.expected_counts.of(*to).replicas);
             let needs_no_swap = if even {
-                // Check the two resulting counts against all others.
+                // After the move, all stores' counts must still be within the tolerance.
                 let min = min.min(a.saturating_sub(1));
                 let max = max.max(b + 1);
                 max - min <= scope.tolerance
@@ -250,11 +250,13 @@ fn next_by_size<'a>(
             if !needs_no_swap && small.is_none() {
                 continue;
             }
-            let back = small.map_or(0, |small| small.stats.bytes);
-            let max_bytes = (difference as f64 * MAX_MOVE_FRACTION) as u64 + back;
-            let min_bytes = MIN_MOVE_BYTES.max(2 * back);
+            let swapped_bytes = small.map_or(0, |small| small.stats.bytes);
+            let max_bytes = (difference as f64 * MAX_MOVE_FRACTION) as u64 + swapped_bytes;
+            let min_bytes = MIN_MOVE_BYTES.max(2 * swapped_bytes);
             let sizes = min_bytes..=max_bytes;
-            if let Some(large) = search.sized(round, *from, *to, difference / 2 + back, sizes) {
+            if let Some(large) =
+                search.sized(round, *from, *to, difference / 2 + swapped_bytes, sizes)
+            {
                 return Some(BalanceStep { from: *from, to: *to, large, small });
             }
         }

@@ -5,7 +5,7 @@
 //! repeat the scan. Store states and limits change quickly, so failures from those are not cached.
 //!
 //! A large cluster can have too many such pairs of stores for one round. A round therefore stops
-//! searching after [`MAX_SCANNED`] replicas, and the next one continues behind the cached failures.
+//! searching after [`MAX_SCANNED`] replicas, and the next one continues after the cached failures.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -134,14 +134,14 @@ fn scan<'a>(
     sizes: &RangeInclusive<u64>,
 ) -> Result<&'a RegionStatus, Blocker> {
     let view = round.view;
-    let (target, gets) = (&view.stores[&to], round.expected_counts.of(to));
+    let (target, target_counts) = (&view.stores[&to], round.expected_counts.of(to));
     let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
     let mut obstacle = None;
     let mut found = Vec::new();
     for info in spread(replicas.len()).filter_map(|at| view.tree().get(replicas[at])) {
         let info = info.as_ref();
-        let votes = info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter);
-        if !votes
+        let is_voter = info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter);
+        if !is_voter
             || !sizes.contains(&info.stats.bytes)
             || !round.is_movable(info)
             || !round.may_leave(info, from)
@@ -151,7 +151,7 @@ fn scan<'a>(
         let role = RuleRole::Voters;
         let why = filter_placement(view, info, to, role, Some(from))
             .or_else(|| filter_isolation(view, info, from, to, role))
-            .or_else(|| filter_target(view, target, &gets, info.stats.bytes));
+            .or_else(|| filter_target(view, target, &target_counts, info.stats.bytes));
         match why {
             None => found.push(info),
             // An existing replica is not reported as an obstacle: a user cannot change that.
@@ -162,12 +162,18 @@ fn scan<'a>(
             break;
         }
     }
-    let leads = |info: &RegionStatus| info.leader.is_some_and(|leader| leader.store == from);
+    let is_led_by_source =
+        |info: &RegionStatus| info.leader.is_some_and(|leader| leader.store == from);
     found
         .into_iter()
         .min_by_key(|info| {
             let recently_moved = round.recently_moved.contains_key(&info.region.id);
-            (recently_moved, leads(info), info.stats.bytes.abs_diff(wanted), info.region.id)
+            (
+                recently_moved,
+                is_led_by_source(info),
+                info.stats.bytes.abs_diff(wanted),
+                info.region.id,
+            )
         })
         .ok_or(obstacle)
 }

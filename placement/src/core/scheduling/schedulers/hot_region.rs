@@ -283,10 +283,10 @@ impl LoadSums {
     fn gain(&self, view: &ClusterView, from: StoreId, to: StoreId, load: &Vector) -> Option<f64> {
         let settings = view.policy.hot;
         let difference = dot(load, &minus(&self.of(from), &self.of(to)));
-        let own = dot(load, load);
-        let improves = difference * (1.0 - settings.margin) >= own;
-        (own > 0.0 && improves && difference / own.sqrt() >= settings.gap)
-            .then_some(2.0 * (difference - own))
+        let squared_norm = dot(load, load);
+        let improves = difference * (1.0 - settings.margin) >= squared_norm;
+        (squared_norm > 0.0 && improves && difference / squared_norm.sqrt() >= settings.gap)
+            .then_some(2.0 * (difference - squared_norm))
     }
 }
 

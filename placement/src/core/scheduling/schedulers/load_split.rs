@@ -247,10 +247,10 @@ impl LoadSplit {
         let windows = |store| Some((store, self.loads.windows(store, now)?));
         let stores: BTreeMap<StoreId, [&LoadWindow; 2]> =
             round.leading_stores().filter_map(windows).collect();
-        let levels = [0_usize, 1].map(|at| {
-            let works = stores.values().map(|windows| windows[at].work);
-            let mean = works.clone().sum::<f64>() / stores.len().max(1) as f64;
-            WorkStats { mean, least: works.fold(f64::INFINITY, f64::min) }
+        let work_stats = [0_usize, 1].map(|at| {
+            let store_work = stores.values().map(|windows| windows[at].work);
+            let mean = store_work.clone().sum::<f64>() / stores.len().max(1) as f64;
+            WorkStats { mean, least: store_work.fold(f64::INFINITY, f64::min) }
         });
         let mut busiest: Vec<(StoreId, RegionId, RegionLoad)> = stores
             .iter()
@@ -264,12 +264,12 @@ impl LoadSplit {
         let mut obstacle = None;
         for (store, region, load) in busiest {
             let Some(info) = view.region(region).map(|it| it.info.as_ref()) else { continue };
-            if let Err(why) = self.check(round, info, store, stores[&store], &levels, now) {
+            if let Err(why) = self.check(round, info, store, stores[&store], &work_stats, now) {
                 obstacle.get_or_insert_with(|| format!("{region} is not split: {why}"));
                 continue;
             }
             // Each part should be a store's fair share.
-            let (work, mean) = (load.work(), levels[1].mean);
+            let (work, mean) = (load.work(), work_stats[1].mean);
             let max_parts = (work * MERGE_DIVISOR / settings.split_load).floor().min(MAX_PARTS);
             let parts = (work / mean).round().min(max_parts).max(2.0) as usize;
             let reason = format!(
@@ -295,11 +295,11 @@ impl LoadSplit {
         info: &RegionStatus,
         store: StoreId,
         windows: [&LoadWindow; 2],
-        levels: &[WorkStats; 2],
+        work_stats: &[WorkStats; 2],
         now: Instant,
     ) -> Result<(), &'static str> {
         let margin = round.view.policy.hot.margin;
-        for (window, WorkStats { mean, least }) in windows.into_iter().zip(levels) {
+        for (window, WorkStats { mean, least }) in windows.into_iter().zip(work_stats) {
             if window.work < mean * OVERLOAD {
                 return Err("its store is not overloaded");
             }
@@ -319,9 +319,9 @@ impl LoadSplit {
         if info.region.peers.iter().filter(|peer| peer.role == Role::Voter).count() < 2 {
             return Err("no other store has a voter that could lead a part");
         }
-        let leads = info.leader.is_some_and(|leader| leader.store == store);
+        let is_leader = info.leader.is_some_and(|leader| leader.store == store);
         let may_start = round.is_free(info) && round.transfers_left(MAX_TRANSFERS) > 0;
-        if !leads || !may_start || !is_settled(info) || info.merging.is_some() {
+        if !is_leader || !may_start || !is_settled(info) || info.merging.is_some() {
             return Err("it is being changed or is not healthy");
         }
         Ok(())
@@ -369,13 +369,13 @@ impl Attempt {
         let parts: Vec<(&RegionStatus, StoreId)> =
             parts.iter().map(ready).collect::<Option<_>>()?;
         let share = self.load.work() / parts.len() as f64;
-        let mut works = self.others.clone();
+        let mut store_work = self.others.clone();
         for (_, leader) in &parts {
-            *works.entry(*leader).or_default() += share;
+            *store_work.entry(*leader).or_default() += share;
         }
         let mut moved = 0;
         for (info, from) in parts {
-            let work = |store: &StoreId| works.get(store).copied().unwrap_or_default();
+            let work = |store: &StoreId| store_work.get(store).copied().unwrap_or_default();
             let targets = round.leading_stores().filter(|to| info.can_lead_on(*to));
             let Some(to) = targets.min_by(|a, b| work(a).total_cmp(&work(b))) else { continue };
             // This is hot-region's condition for a move, so that it does not move the leader back.
@@ -387,8 +387,8 @@ impl Attempt {
                 self.region.id
             );
             round.propose(NAME, info, OperatorGoal::TransferLeader { from, to }, reason);
-            *works.entry(from).or_default() -= share;
-            *works.entry(to).or_default() += share;
+            *store_work.entry(from).or_default() -= share;
+            *store_work.entry(to).or_default() += share;
             moved += 1;
         }
         Some(moved)

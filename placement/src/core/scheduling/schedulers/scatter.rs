@@ -27,7 +27,7 @@ use crate::core::scheduling::filter::{
     filter_isolation, filter_placement, filter_source, filter_target,
 };
 
-/// The name of scatter's operators. TiKV's clients compare it.
+/// The name of scatter's operators. TiKV's clients match on this exact string.
 pub const NAME: &str = "scatter-region";
 /// Maximum number of remembered regions, in all groups together.
 pub const MAX_REGIONS: usize = 16_384;
@@ -258,8 +258,8 @@ fn move_replica(
     };
     match possible.into_iter().min_by_key(rank) {
         Some((from, to)) => {
-            let (has, gets) = (counts.of(from), counts.of(to));
-            let reason = format!("{from} has {has} replicas, {to} has {gets}");
+            let (source_count, target_count) = (counts.of(from), counts.of(to));
+            let reason = format!("{from} has {source_count} replicas, {to} has {target_count}");
             NextAction::Step(OperatorGoal::move_replica(from, to), reason)
         }
         None if is_limited => NextAction::Wait,
@@ -279,8 +279,8 @@ fn move_leader(
         None => NextAction::Done,
         Some(_) if round.transfers_left(MAX_TRANSFERS) == 0 => NextAction::Wait,
         Some(to) => {
-            let (has, gets) = (counts.of(from), counts.of(to));
-            let reason = format!("{from} leads {has} regions, {to} leads {gets}");
+            let (source_count, target_count) = (counts.of(from), counts.of(to));
+            let reason = format!("{from} leads {source_count} regions, {to} leads {target_count}");
             NextAction::Step(OperatorGoal::TransferLeader { from, to }, reason)
         }
     }
