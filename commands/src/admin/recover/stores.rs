@@ -51,8 +51,8 @@ impl SurveyedStores {
             link.survey().await.map(|survey| (link, survey))
         });
         for (response, address) in join_all(responses).await.into_iter().zip(addresses) {
-            let taken = response.and_then(|(link, survey)| self.record(link, survey));
-            self.contacted.insert(address, taken.err());
+            let recorded = response.and_then(|(link, survey)| self.record(link, survey));
+            self.contacted.insert(address, recorded.err());
         }
     }
 
@@ -104,8 +104,10 @@ impl SurveyedStores {
 
     pub(super) async fn recover(&self, order: &RecoveryOrder) -> CliResult {
         let store = StoreId(order.store_id);
-        let link =
-            self.links.get(&store).ok_or_else(|| recovery_failed(store, "it was not surveyed"))?;
+        let link = self
+            .links
+            .get(&store)
+            .ok_or_else(|| recovery_failed(store, "its replicas were not listed"))?;
         link.recover(order).await.map_err(|why| recovery_failed(store, &why))
     }
 }

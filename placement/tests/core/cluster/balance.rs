@@ -15,9 +15,9 @@ use super::stores::{remove, state};
 /// Returns each store's replica and leader counts, excluding the sentinel region.
 fn counts(cluster: &Cluster) -> BTreeMap<u64, (usize, usize)> {
     let stores = cluster.machine.state.stores().values();
-    let stays = stores.filter(|store| store.persisted_state == PersistedStoreState::Active);
+    let active_stores = stores.filter(|store| store.persisted_state == PersistedStoreState::Active);
     let mut counts: BTreeMap<u64, (usize, usize)> =
-        stays.map(|store| (store.id.0, (0, 0))).collect();
+        active_stores.map(|store| (store.id.0, (0, 0))).collect();
     let last = *cluster.regions.last_key_value().unwrap().0;
     for hosted in cluster.regions.values().filter(|hosted| hosted.region.id != last) {
         for peer in &hosted.region.peers {
@@ -62,7 +62,7 @@ fn a_fourth_store_gets_its_share_of_two_hundred_regions() {
     let moves = cluster.leader.schedulers().list().iter().find(|one| one.name == "balance-region");
     assert_eq!(moves.unwrap().started, adds as u64);
     let transfers = cluster.done.iter().filter(|step| step.contains("leader")).count();
-    assert!(transfers <= 120, "{transfers} transfers, where 50 would do at best");
+    assert!(transfers <= 120, "{transfers} transfers, but the optimum is 50");
     let (last, _) = cluster.regions.last_key_value().unwrap();
     assert_eq!(cluster.voters(*last), [1, 2, 3], "the last region stays");
 }
@@ -78,7 +78,7 @@ fn balancing_continues_across_failovers() {
     cluster.seconds(120);
     assert_balanced_and_stable(&mut cluster);
     let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
-    assert!(adds <= 47, "{adds} replicas were copied, where 45 would do");
+    assert!(adds <= 47, "{adds} replicas were copied, but the optimum is 45");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn replicas_of_a_leaving_store_are_spread_over_the_others() {
     assert_eq!(state(&cluster, 2), StoreState::Left);
     assert_balanced_and_stable(&mut cluster);
     assert!(!counts(&cluster).contains_key(&2));
-    // No replica moved to the removed store, and few more were copied than it had.
+    // No replica moved to the removed store, and the number of copies barely exceeds its replicas.
     let adds = cluster.done[before..].iter().filter(|step| step.contains("add"));
     assert!(adds.clone().all(|step| !step.ends_with("add s2")));
     assert!(adds.count() as u64 <= hosted + sentinel + 12);
@@ -123,13 +123,13 @@ fn leaders(cluster: &Cluster) -> Vec<usize> {
 }
 
 /// Advances time without any reports, and returns the stores that have orders waiting.
-fn due(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
+fn stores_with_orders(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
     cluster.now = cluster.now + Duration::from_millis(millis);
     cluster.leader.tick(&cluster.machine.state, cluster.now).into_iter().collect()
 }
 
 #[test]
-fn a_hundred_regions_on_one_store_are_balanced_quickly_and_stay() {
+fn a_hundred_leaders_on_one_store_are_balanced_quickly_and_then_stop_moving() {
     let mut cluster = led_by(&[1; 100]);
     cluster.seconds(5);
     assert_eq!(leaders(&cluster), [33, 33, 34]);
@@ -146,10 +146,10 @@ fn no_leader_moves_to_a_store_that_has_not_reported() {
     cluster.leader = Leader::new(Term(2), &cluster.machine.state, cluster.now);
     cluster.report_led(1, true);
     for _ in 0..10 {
-        assert_eq!(due(&mut cluster, 500), []);
+        assert_eq!(stores_with_orders(&mut cluster, 500), []);
     }
     cluster.report_led(2, true);
-    assert_eq!(due(&mut cluster, 500), [StoreId(1)]);
+    assert_eq!(stores_with_orders(&mut cluster, 500), [StoreId(1)]);
     let to_second = |operator: &Operator| matches!(operator.goal, OperatorGoal::TransferLeader { to, .. } if to == StoreId(2));
     assert!(cluster.leader.operators().iter().all(to_second), "store 3 has not reported");
 }
@@ -162,9 +162,9 @@ fn silent_and_stopping_stores_get_no_leaders() {
     // Store 2 stays silent for longer than the others.
     cluster.now = cluster.now + Duration::from_secs(25);
     cluster.report_led(1, true);
-    assert_eq!(due(&mut cluster, 1_000), []);
+    assert_eq!(stores_with_orders(&mut cluster, 1_000), []);
     cluster.report_led(2, true);
-    assert_eq!(due(&mut cluster, 1_000), [StoreId(1)]);
+    assert_eq!(stores_with_orders(&mut cluster, 1_000), [StoreId(1)]);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_lagging_peer_receives_no_leadership() {
         info.down = vec![info.region.peer_on(StoreId(3)).unwrap().id];
     }
     cluster.take_report(report);
-    assert_eq!(due(&mut cluster, 500), []);
+    assert_eq!(stores_with_orders(&mut cluster, 500), []);
 }
 
 proptest! {

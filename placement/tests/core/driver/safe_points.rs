@@ -49,7 +49,7 @@ fn newer_clients_advance_the_txn_safe_point_first() {
     );
     let gc = bench.request(advance_gc(at(1_000))).unwrap();
     assert_eq!((gc.old_gc_safe_point, gc.new_gc_safe_point), (old, at(1_000)));
-    // Placement advances both by itself, so a client's target may be behind: that is no error.
+    // Placement advances both safe points itself, so a client's older target is not an error.
     let gc = bench.request(advance_gc(at(999))).unwrap();
     assert_eq!((gc.header.unwrap().error, gc.new_gc_safe_point), (None, at(1_000)));
     let txn = bench.request(advance_txn(at(1_999))).unwrap();
@@ -95,8 +95,8 @@ fn services_hold_safe_points_back_until_they_expire() {
     let collector = bench.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
     assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(3_000), &b"cdc"[..]));
     // A service safe point below the transaction safe point is ignored.
-    let late = bench.request(service("backup", at(1_000), 5)).unwrap();
-    assert_eq!(late.min_safe_point, at(3_000));
+    let too_old = bench.request(service("backup", at(1_000), 5)).unwrap();
+    assert_eq!(too_old.min_safe_point, at(3_000));
     assert_eq!(bench.state.services().0.len(), 1);
     bench.request(service("cdc", 0, 0)).unwrap();
     assert_eq!(bench.request(update(at(4_000))).unwrap().new_safe_point, at(4_000));

@@ -29,8 +29,9 @@ impl OperatorController {
         running.waits_for = format!("the store refused: {reason}");
         if goal.merge_target().is_some() {
             // Only a refused `PrepareMerge` aborts a merge. Later steps are retried.
-            let begins = matches!(running.step, Some((OperatorStep::PrepareMerge { .. }, _)));
-            return begins.then_some(region);
+            let is_prepare_merge =
+                matches!(running.step, Some((OperatorStep::PrepareMerge { .. }, _)));
+            return is_prepare_merge.then_some(region);
         }
         if goal.is_one_step() {
             self.end(region, OperatorOutcome::Refused(reason.to_owned()), now_ms);
@@ -39,17 +40,17 @@ impl OperatorController {
         // A joint configuration is never rolled back. If the region is in one or may be about to
         // enter one, keep retrying until the operator times out.
         let is_joint = tree.get(region).is_some_and(|info| info.is_joint());
-        let stays = is_joint || running.may_enter_joint();
-        (running.refusals >= MAX_REFUSALS && !stays).then_some(region)
+        let must_finish = is_joint || running.may_enter_joint();
+        (running.refusals >= MAX_REFUSALS && !must_finish).then_some(region)
     }
 
     /// Queues an order to destroy a removed replica. It is sent once; a store that misses it finds
     /// out by querying placement, or when it next lists the replica in a report.
     pub fn destroy(&mut self, store: StoreId, order: Order) {
-        let same = |(to, waits): &(StoreId, Order)| {
-            *to == store && waits.region == order.region && waits.step == order.step
+        let is_duplicate = |(to, queued): &(StoreId, Order)| {
+            *to == store && queued.region == order.region && queued.step == order.step
         };
-        if !self.destroys.iter().any(same) {
+        if !self.destroys.iter().any(is_duplicate) {
             self.destroys.push((store, order));
         }
     }
@@ -71,7 +72,7 @@ impl OperatorController {
         limit: usize,
         now_ms: u64,
     ) -> Vec<Order> {
-        let leads = |region| {
+        let is_led_by_store = |region| {
             tree.get(region).and_then(|info| info.leader).is_some_and(|peer| peer.store == store)
         };
         let mut orders = Vec::new();
@@ -79,7 +80,7 @@ impl OperatorController {
             if orders.len() == limit {
                 break;
             }
-            if running.is_due(store, now_ms) && leads(running.step_region) {
+            if running.is_due(store, now_ms) && is_led_by_store(running.step_region) {
                 running.record_sent(store, now_ms);
                 orders.extend(running.order());
             }
