@@ -15,7 +15,8 @@
 //! directory shows `Installing`, and a read that started earlier detects the changed metadata.
 //!
 //! A snapshot is admitted before its first chunk is accepted ([`RegionDirectory::admit_snapshot`]),
-//! because a group cannot undo accepting one. Installation repeats that check as an invariant.
+//! because a group cannot undo accepting one. Admission reserves its key range. Installation
+//! repeats the check for overlapping replicas as an invariant.
 //!
 //! [`RegionDirectory::admit_snapshot`]: super::directory::RegionDirectory::admit_snapshot
 

@@ -160,7 +160,7 @@ fn message_creates_a_replica_only_without_conflicts() {
     // It has no data yet, so requests are rejected.
     let refused = directory.admit(&context(&region(5, "m", "p"))).unwrap_err();
     assert_eq!(refused, RegionError::NotInitialized(RegionId(5)));
-    assert!(matches!(&*world.local(5).state(), ReplicaState::Uninitialized { expected: None, .. }));
+    assert!(matches!(&*world.local(5).state(), ReplicaState::Uninitialized { .. }));
     assert_eq!(directory.len(), 1);
     // A configuration from before the replica was added does not imply its removal.
     let (before, after) = (Epoch { conf_ver: 1, version: 9 }, Epoch { conf_ver: 2, version: 1 });
@@ -195,7 +195,7 @@ fn in_flight_snapshots_never_overlap() {
     assert_eq!(snapshot(6, "n", "z"), Err(RegionConflict::Overlap { region: six, other: five }));
     assert_eq!(snapshot(6, "p", "z"), Ok(()));
     assert_eq!(snapshot(5, "m", "q"), Err(RegionConflict::Overlap { region: five, other: six }));
-    // A newer snapshot of the same region replaces the previous one.
+    // A region has one reservation per version.
     assert_eq!(snapshot(5, "m", "n"), Ok(()));
     assert_eq!(snapshot(6, "n", "z"), Ok(()));
     let over = Err(RegionConflict::Overlap { region: five, other: RegionId(1) });

@@ -8,14 +8,14 @@ use quorate_consensus::multi_raft::{MergeNotice, SnapshotInstall};
 use quorate_consensus::node::InstallOutcome;
 use quorate_engine::Cf;
 use quorate_proto::{PeerId, Region, RegionId};
-use quorate_store::core::directory::RegionConflict;
+use quorate_store::core::directory::{PeerAdmission, RegionConflict};
 use quorate_store::core::snapshot::parse_state;
 use quorate_store::core::{ApplyResponse, ReplicaState, keys};
 
 use super::disk::Disk;
 use super::install::receive;
 use super::merge::{commit_command, prepare};
-use super::world::{World, child, dump, region};
+use super::world::{World, child, dump, peer, region};
 
 crate::on_both!(
     snapshot_cannot_overlap_a_replica_not_known_to_be_merged,
@@ -25,6 +25,11 @@ crate::on_both!(
     merged_replica_applies_entries_only_through_its_target,
     malformed_merge_notification_is_ignored,
     snapshot_replaces_a_chain_of_merged_regions,
+    snapshot_of_a_grown_region_reserves_its_range,
+    reservation_ends_when_the_log_passes_the_snapshot,
+    reservation_ends_when_the_replica_is_removed,
+    reservation_of_a_merged_region_does_not_block_its_target,
+    admitted_snapshot_survives_the_removal_of_a_link_in_a_chain_of_merges,
 );
 
 /// Returns a store on which `r1` has been merged into `r2`, and the frozen `r1`.
@@ -199,4 +204,81 @@ fn snapshot_replaces_a_chain_of_merged_regions<D: Disk>() {
         assert_eq!(world.directory().len(), 1);
         assert_eq!(dump(&world.engine, Cf::Data), dump(&sender.engine, Cf::Data));
     }
+}
+
+/// Creates an uninitialized replica of `r9` if there is none, and announces its snapshot.
+fn admit_child(world: &World<impl Disk>) -> Result<(), RegionConflict> {
+    let (child, peer) = (region(9, "", "b"), peer(9, 1).id);
+    let admission = world.directory().admit_peer(&child, peer);
+    assert!(matches!(admission, PeerAdmission::Create(_) | PeerAdmission::Exists));
+    world.directory().admit_snapshot(Arc::new(child), &[], peer)
+}
+
+fn snapshot_of_a_grown_region_reserves_its_range<D: Disk>() {
+    let (mut sender, _) = sender::<D>();
+    let mut world = receiver::<D>();
+    world.applier.destroy(RegionId(1)).unwrap();
+    let grown = receive(&sender, 2, &world.engine);
+    assert_eq!(admit(&world, &grown, true), Ok(()));
+
+    // The region splits while its snapshot waits for the disk.
+    sender.split(2, vec![child(9, "b")]);
+    let overlap = Err(RegionConflict::Overlap { region: RegionId(9), other: RegionId(2) });
+    assert_eq!(admit_child(&world), overlap);
+    world.directory().admit_snapshot(sender.region(2), &[], PeerId(21)).unwrap();
+    assert_eq!(admit_child(&world), overlap, "a later snapshot does not cancel the first");
+
+    world.applier.install(grown).unwrap();
+    let shrunk = receive(&sender, 2, &world.engine);
+    world.applier.install(shrunk).unwrap();
+    assert_eq!(admit_child(&world), Ok(()));
+}
+
+fn reservation_ends_when_the_log_passes_the_snapshot<D: Disk>() {
+    let (sender, _) = sender::<D>();
+    let mut world = receiver::<D>();
+    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    assert_eq!(admit(&world, &receive(&sender, 2, &world.engine), true), Ok(()));
+    world.apply(2, commit_command(&world.region(2), &stopped, frozen));
+    world.split(2, vec![child(9, "b")]);
+    assert_eq!(world.directory().admit_snapshot(world.region(9), &[], PeerId(91)), Ok(()));
+}
+
+fn reservation_ends_when_the_replica_is_removed<D: Disk>() {
+    let (sender, _) = sender::<D>();
+    let mut world = receiver::<D>();
+    assert_eq!(admit(&world, &receive(&sender, 2, &world.engine), true), Ok(()));
+    world.applier.destroy(RegionId(1)).unwrap();
+    assert!(admit_child(&world).is_err());
+    world.applier.destroy(RegionId(2)).unwrap();
+    assert_eq!(admit_child(&world), Ok(()));
+}
+
+fn reservation_of_a_merged_region_does_not_block_its_target<D: Disk>() {
+    let (sender, stopped) = sender::<D>();
+    let mut world = receiver::<D>();
+    world.directory().admit_snapshot(Arc::new(stopped), &[], PeerId(11)).unwrap();
+    let install = receive(&sender, 2, &world.engine);
+    assert_eq!(admit(&world, &install, true), Ok(()));
+    let installed = world.applier.install(install).unwrap();
+    assert_replaced(&world, &installed);
+}
+
+fn admitted_snapshot_survives_the_removal_of_a_link_in_a_chain_of_merges<D: Disk>() {
+    let (mut sender, first) = sender::<D>();
+    let (second, frozen) = prepare(&mut sender, 2, 3);
+    sender.apply(3, commit_command(&sender.region(3), &second, frozen));
+    let mut world = receiver::<D>();
+    world.applier.on_merge_notification(notification(&first, 2));
+    world.applier.on_merge_notification(notification(&second, 3));
+    // A snapshot lists only the most recent merges.
+    let unnamed = quorate_wire::command::SnapshotState {
+        region: Some(sender.region(3).as_ref().into()),
+        ..Default::default()
+    };
+    let state = Bytes::from(prost::Message::encode_to_vec(&unnamed));
+    let install = SnapshotInstall { state, ..receive(&sender, 3, &world.engine) };
+    assert_eq!(admit(&world, &install, true), Ok(()));
+    world.applier.destroy(RegionId(2)).unwrap();
+    assert_eq!(world.applier.install(install).unwrap().merged, [(RegionId(1), PeerId(11))]);
 }

@@ -120,7 +120,7 @@ impl RegionDirectory {
             return PeerAdmission::Hold;
         }
         let view = GroupView::new(region.id, to);
-        let state = ReplicaState::Uninitialized { since: region.epoch, expected: None };
+        let state = ReplicaState::Uninitialized { since: region.epoch };
         let local = LocalRegion::new(region.id, to, Arc::clone(&view), state);
         index.uninitialized.insert(region.id, Arc::clone(&local));
         self.shard(region.id).write().insert(region.id, local);
@@ -134,8 +134,8 @@ impl RegionDirectory {
         }))
     }
 
-    /// Checks whether peer `to` may receive a snapshot of `region`. For an uninitialized replica,
-    /// this reserves the range until another snapshot of the region is announced. Local replicas of
+    /// Checks whether peer `to` may receive a snapshot of `region`. If so, reserves its range
+    /// until the replica is removed or reaches the snapshot's version. Local replicas of
     /// `merged_regions`, which were merged into `region`, do not count as conflicts.
     ///
     /// # Errors
@@ -146,7 +146,7 @@ impl RegionDirectory {
         merged_regions: &[RegionId],
         to: PeerId,
     ) -> Result<(), RegionConflict> {
-        let index = self.index.write();
+        let mut index = self.index.write();
         let Some(local) = self.get(region.id) else {
             return Err(match index.tombstones.get(&region.id) {
                 Some(_) => RegionConflict::Removed { region: region.id, peer: to },
@@ -157,16 +157,17 @@ impl RegionDirectory {
             let (region, actual) = (region.id, local.peer());
             return Err(RegionConflict::OtherPeer { region, actual, requested: to });
         }
+        let replaced = index.check_snapshot(&local, &region, merged_regions)?;
+        index.reservations.reserve(&local, &region, replaced.iter().map(|it| it.id()).collect())?;
         // Stop the merged replicas from applying entries, so that their ranges stay fixed.
-        for other in index.check_snapshot(&local, &region, merged_regions)? {
+        for other in replaced {
             if let Some(old) = other.state().region() {
                 other.mark_merged(merged_by_snapshot(&region, old));
             }
         }
         match &*local.state() {
             ReplicaState::Uninitialized { .. } => {
-                let since = region.epoch;
-                local.set(ReplicaState::Uninitialized { since, expected: Some(region) });
+                local.set(ReplicaState::Uninitialized { since: region.epoch });
             }
             ReplicaState::Serving(_)
             | ReplicaState::Merging(..)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Region, RegionId};
 
+use super::reservations::Reservations;
 use super::{LocalRegion, RegionConflict, ReplicaState, Tombstone};
 
 /// State that must change atomically. Lock it before any map of
@@ -19,6 +20,8 @@ pub(super) struct RegionIndex {
     pub(super) uninitialized: BTreeMap<RegionId, Arc<LocalRegion>>,
     /// The most recently removed replica of each region.
     pub(super) tombstones: BTreeMap<RegionId, Tombstone>,
+    /// The ranges of incoming snapshots.
+    pub(super) reservations: Reservations,
 }
 
 impl RegionIndex {
@@ -70,23 +73,7 @@ impl RegionIndex {
                 return Err(RegionConflict::Removed { region: region.id, peer: local.peer() });
             }
         }
-        let replaced = self.check_range_for_snapshot(region, merged_regions)?;
-        for other in self.uninitialized.values().filter(|other| other.id() != region.id) {
-            match &*other.state() {
-                ReplicaState::Uninitialized { expected: Some(expected), .. }
-                    if expected.range.overlaps(&region.range) =>
-                {
-                    return Err(RegionConflict::Overlap { region: region.id, other: other.id() });
-                }
-                ReplicaState::Uninitialized { .. }
-                | ReplicaState::Serving(_)
-                | ReplicaState::Merging(..)
-                | ReplicaState::Installing(_)
-                | ReplicaState::Removing(_)
-                | ReplicaState::Tombstone => {}
-            }
-        }
-        Ok(replaced)
+        self.check_range_for_snapshot(region, merged_regions)
     }
 }
 

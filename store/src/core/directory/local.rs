@@ -19,8 +19,6 @@ pub enum ReplicaState {
     Uninitialized {
         /// The epoch for which the replica was created; it is a member at that epoch.
         since: Epoch,
-        /// The region of an incoming snapshot. No other snapshot may overlap its range.
-        expected: Option<Arc<Region>>,
     },
     /// The replica has data and applies its log.
     Serving(Arc<Region>),

@@ -12,6 +12,7 @@ mod admit;
 mod index;
 mod local;
 mod merging;
+mod reservations;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -282,7 +283,9 @@ impl RegionDirectory {
         merged_regions: &[RegionId],
     ) -> Result<Vec<Replaced>, RegionConflict> {
         let mut index = self.index.write();
-        let obsolete = index.check_snapshot(local, region, merged_regions)?;
+        // A replica that linked a chain of merges at admission may have been destroyed since.
+        let merged_regions = [merged_regions, index.reservations.replaced_by(region)].concat();
+        let obsolete = index.check_snapshot(local, region, &merged_regions)?;
         let mut replaced = Vec::with_capacity(obsolete.len());
         for other in obsolete {
             let Some(old) = other.state().region().cloned() else { continue };
