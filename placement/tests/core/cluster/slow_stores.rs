@@ -2,14 +2,16 @@
 
 use quorate_placement::core::leader::TransferRefusal;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome};
-use quorate_proto::StoreId;
 use quorate_proto::wire::placement::DiskLatencyReport;
+use quorate_proto::{RegionId, StoreId};
 
 use super::{Cluster, FIRST};
 
 /// The interval between probes and between reports, in milliseconds.
 const PROBE_MS: u64 = 250;
 const REPORT_MS: u64 = 1_000;
+/// The empty last region, which store 1 leads at first.
+const SENTINEL: RegionId = RegionId(130);
 
 /// A cluster whose stores probe their disks as real ones do.
 struct ProbedCluster {
@@ -82,8 +84,9 @@ impl ProbedCluster {
         [1, 2, 3].map(|store| regions().filter(|it| it.leader == StoreId(store)).count())
     }
 
+    /// Returns the number of executed orders, without those of the sentinel region.
     fn moves(&self) -> usize {
-        self.cluster.done.len()
+        self.cluster.done.iter().filter(|order| !order.starts_with(&SENTINEL.to_string())).count()
     }
 
     fn slow(&self) -> Vec<u64> {
@@ -118,6 +121,27 @@ fn leaders_leave_a_slow_store_within_15_seconds_and_return_after_its_recovery() 
         assert_eq!((probed.leaders(), probed.moves()), ([10, 10, 10], 20), "{millis} ms");
         assert_eq!(probed.slow(), [0; 0]);
     }
+}
+
+#[test]
+fn the_leader_of_the_sentinel_region_leaves_a_slow_store() {
+    assert_eq!(ProbedCluster::new(3).cluster.regions[&SENTINEL].leader, StoreId(1));
+    assert_ne!(ProbedCluster::with_slow_store().cluster.regions[&SENTINEL].leader, StoreId(1));
+}
+
+#[test]
+fn a_failed_eviction_is_retried_within_seconds() {
+    let mut probed = ProbedCluster::new(3);
+    let store = probed.cluster.stores.get_mut(&1).unwrap();
+    (store.delays_all_orders, store.held) = (true, Some(Vec::new()));
+    let has_failed = (0..30).any(|_| {
+        probed.run(1, first_disk_latency(100));
+        probed.cluster.leader.operators().ended().next().is_some()
+    });
+    assert_eq!((has_failed, probed.leaders()), (true, [10, 10, 10]));
+    probed.cluster.stores.get_mut(&1).unwrap().delays_all_orders = false;
+    probed.run(3, first_disk_latency(100));
+    assert_eq!(probed.leaders(), [0, 15, 15]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{FAILURE_BACKOFF, Operator, OperatorGoal, millis};
+use super::{BY_EVICTION, EVICTION_BACKOFF, FAILURE_BACKOFF, Operator, OperatorGoal, millis};
 
 /// Maximum length in bytes of a retained message.
 const MAX_MESSAGE_BYTES: usize = 256;
@@ -117,7 +117,9 @@ impl EndedOperator {
     pub(super) fn backoff_until_ms(&self) -> Option<u64> {
         // A split by load has its own backoff, and must not delay repairs or moves of its region.
         let is_by_load = matches!(self.operator.goal, OperatorGoal::SplitByLoad { .. });
-        (self.end.is_failure() && !is_by_load).then(|| self.at_ms + millis(FAILURE_BACKOFF))
+        let backoff =
+            if self.operator.by == BY_EVICTION { EVICTION_BACKOFF } else { FAILURE_BACKOFF };
+        (self.end.is_failure() && !is_by_load).then(|| self.at_ms + millis(backoff))
     }
 }
 

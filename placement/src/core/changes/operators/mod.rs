@@ -62,6 +62,8 @@ pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 pub const MAX_CHANGE_DURATION: Duration = Duration::from_secs(2 * 3_600);
 /// How long a region is not scheduled after one of its operators failed.
 pub const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
+/// Replaces [`FAILURE_BACKOFF`] after a failed eviction, because clients suffer until it succeeds.
+pub const EVICTION_BACKOFF: Duration = Duration::from_secs(2);
 /// A step is resent if it has shown no effect after this long.
 pub const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Number of ended operators that are retained.
@@ -72,6 +74,8 @@ pub const MAX_REFUSALS: u32 = 10;
 /// The proposer of the operators that a user requested. It is stored in [`Operator::by`], so it
 /// must not change.
 pub const BY_REQUEST: &str = "request";
+/// The proposer of the transfers that move leaders off a leaving, stopping or slow store.
+pub const BY_EVICTION: &str = "evict-leader";
 
 /// The replicated part of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]

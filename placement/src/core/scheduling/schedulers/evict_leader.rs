@@ -10,12 +10,12 @@ use quorate_proto::StoreId;
 use quorate_proto::text::plural;
 
 use super::round::{MAX_EVICTIONS, RoundState};
-use crate::core::changes::operators::OperatorGoal;
+use crate::core::changes::operators::{BY_EVICTION, OperatorGoal};
 use crate::core::cluster::stores::StoreState;
 use crate::core::scheduling::view::{ClusterView, StoreView};
 
 /// The scheduler's name.
-pub const NAME: &str = "evict-leader";
+pub const NAME: &str = BY_EVICTION;
 
 /// Returns why a store is going away, if it is.
 fn departure_reason(store: &StoreView) -> Option<&'static str> {
@@ -54,12 +54,18 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             (None, Some(slow)) => slow.to_string(),
             (None, None) => continue,
         };
-        for region in view.led_by(*from) {
-            let info = region.info;
-            if !round.is_free(info) || round.transfers_left(MAX_EVICTIONS) == 0 {
+        // The sentinel (the empty last region) leaves a departing store with its replica or in the
+        // store's own drain. Nothing else would move it off a slow store.
+        let led = view.tree().led_by(*from);
+        for info in led.filter(|info| !info.is_sentinel() || store.slow.is_some()) {
+            if round.transfers_left(MAX_EVICTIONS) == 0 {
+                break;
+            }
+            if !round.is_free(info) {
                 continue;
             }
-            let eligible = round.leading_stores().filter(|id| info.can_lead_on(*id));
+            let stores = info.region.peers.iter().map(|peer| peer.store);
+            let eligible = stores.filter(|id| round.may_lead(*id) && info.can_lead_on(*id));
             let best = eligible.min_by_key(|id| (round.expected_counts.of(*id).leaders, *id));
             let slow_target = || {
                 let mut stores = info.region.peers.iter().map(|peer| peer.store);

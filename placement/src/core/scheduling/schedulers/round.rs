@@ -93,10 +93,13 @@ impl<'a> RoundState<'a> {
 
     /// Iterates over the stores that leaders may be moved to and from.
     pub(super) fn leading_stores(&self) -> impl Iterator<Item = StoreId> + '_ {
-        let stores = self.view.stores.iter();
-        stores
-            .filter(|(id, store)| store.is_eligible() && !self.no_leaders.contains(id))
-            .map(|(id, _)| *id)
+        self.view.stores.keys().copied().filter(|id| self.may_lead(*id))
+    }
+
+    /// Returns whether leaders may be moved to and from a store.
+    pub(super) fn may_lead(&self, id: StoreId) -> bool {
+        let store = self.view.stores.get(&id);
+        store.is_some_and(|store| store.is_eligible() && !self.no_leaders.contains(&id))
     }
 
     /// Returns whether a replica may leave `from`, and its leader can send another snapshot.
@@ -122,7 +125,9 @@ impl<'a> RoundState<'a> {
         self.transfers += usize::from(matches!(goal, OperatorGoal::TransferLeader { .. }));
         self.moves += usize::from(goal.moves_replica() != (None, None));
         self.capacity = self.capacity.saturating_sub(1);
-        self.expected_counts.begin(info, &goal);
+        if !info.is_sentinel() {
+            self.expected_counts.begin(info, &goal);
+        }
         self.taken.insert(info.region.id);
         let (region, epoch) = (info.region.id, info.region.epoch);
         self.candidates.push(OperatorCandidate { region, epoch, goal, by, reason });
