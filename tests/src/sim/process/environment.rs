@@ -30,9 +30,6 @@ use crate::sim::random::StreamId;
 /// The offset that the `SnapshotIndexAheadOfData` mutant adds to a snapshot's index.
 const INDEX_SKEW: u64 = 1 << 32;
 
-/// The extra latency of an fsync on a throttled disk.
-const THROTTLED_SYNC: u64 = 1_000 * MS;
-
 /// Connects one Raft worker to its simulated process.
 pub(super) struct SimEnvironment<'a> {
     pub(super) process: &'a mut Process,
@@ -135,7 +132,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
                 duration += self.cx.random_in(disk, (100 * MS, 2_000 * MS));
             }
             if self.cx.now() < self.process.throttled_until {
-                duration += THROTTLED_SYNC;
+                duration += self.process.throttle_delay;
             }
             let at = self.cx.now().max(self.process.hangs_until) + duration;
             self.process.running().threads[self.worker].synced_at = Some(at);

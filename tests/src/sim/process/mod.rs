@@ -61,8 +61,9 @@ pub(crate) struct Process {
     pub(crate) paused_until: u64,
     /// No Raft log fsync completes before this time.
     pub(crate) hangs_until: u64,
-    /// Raft log fsyncs are very slow until this time.
+    /// Raft log fsyncs take `throttle_delay` longer until this time.
     pub(crate) throttled_until: u64,
+    pub(crate) throttle_delay: u64,
     /// The disk is full, except for its reserve, until this time.
     pub(crate) full_until: u64,
     pub(crate) up: Option<RunningProcess>,
@@ -95,6 +96,7 @@ impl Process {
             paused_until: 0,
             hangs_until: 0,
             throttled_until: 0,
+            throttle_delay: 0,
             full_until: 0,
             up: None,
         }

@@ -32,6 +32,16 @@ impl World {
         self.processes.entry(node).and_modify(|process| process.hangs_until = until);
     }
 
+    /// Adds `delay` to every fsync that `nodes` start within `duration` from now.
+    pub(super) fn throttle(&mut self, nodes: &[NodeId], delay: u64, duration: u64) {
+        let until = self.cx.now() + duration;
+        for node in nodes {
+            self.processes.entry(*node).and_modify(|process| {
+                (process.throttle_delay, process.throttled_until) = (delay, until);
+            });
+        }
+    }
+
     /// Injects one kind of disk fault into an otherwise healthy cluster.
     pub(super) fn check_single_disk_fault(&mut self) {
         self.run_weighted(&[
@@ -75,10 +85,7 @@ impl World {
             |it: &World| Some(it.store(leader)?.directory.get(region.id)?.view().applied());
         let (start, before) = (self.cx.now(), applied(self));
         self.cx.note(format_args!("all disks are throttled"));
-        for node in self.store_nodes() {
-            let until = start + THROTTLE_DURATION;
-            self.processes.entry(node).and_modify(|process| process.throttled_until = until);
-        }
+        self.throttle(&self.store_nodes(), 1_000 * MS, THROTTLE_DURATION);
         self.queue_scripted_ops([ClientOp::Put { key, value: "slow".into() }].into_iter());
         self.start_clients(0);
         self.run_for(THROTTLE_DURATION);

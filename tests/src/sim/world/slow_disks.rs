@@ -12,8 +12,6 @@ use crate::sim::messages::PdRequest;
 
 /// The time that a slow disk adds to an fsync.
 const DELAY: u64 = 100 * MS;
-/// The number of times per second that the delay is renewed.
-const STEPS: u64 = 50;
 
 impl World {
     /// Slows down all disks and then a leader's, and lets that one recover.
@@ -50,13 +48,8 @@ impl World {
     /// Runs for a second in which the fsyncs of `slow` are delayed, and reports every store's fsync
     /// latency to placement.
     fn run_a_second_with_slow(&mut self, slow: &[NodeId]) {
-        for _ in 0..STEPS {
-            let until = self.cx.now() + DELAY;
-            for node in slow {
-                self.processes.entry(*node).and_modify(|process| process.hangs_until = until);
-            }
-            self.run_for(1_000 * MS / STEPS);
-        }
+        self.throttle(slow, DELAY, 1_000 * MS);
+        self.run_for(1_000 * MS);
         for node in self.store_nodes() {
             let latency = if slow.contains(&node) { DELAY } else { MS };
             let (store_id, fsync_us) = (node.0, vec![latency / 1_000]);
@@ -97,7 +90,7 @@ impl World {
     fn leaders(&self) -> Vec<NodeId> {
         let movable = self.cx.checks.regions().filter(|region| {
             let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter);
-            !region.is_sentinel() && voters.count() > 1
+            voters.count() > 1
         });
         movable.filter_map(|region| self.leader_of(region.id)).collect()
     }
