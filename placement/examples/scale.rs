@@ -15,6 +15,7 @@ use quorate_consensus::time::Instant;
 use quorate_placement::core::cluster::report::ReceivedReport;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::cluster::tree::SavedRegion;
+use quorate_placement::core::leader::health_scan::HealthScan;
 use quorate_placement::core::leader::{Leader, REGIONS_PER_ROUND, SCHEDULE_INTERVAL};
 use quorate_placement::core::replicated::command::{
     CLUSTER_VERSION, Command, CommandOutcome, PlacementMember, StoreJoinRequest,
@@ -261,10 +262,8 @@ impl Cluster {
     /// Computes the parts of `quorate status` that depend on the regions' health.
     fn status(&self, leader: &Leader) -> Steps {
         let mut steps = Steps::default();
-        let (state, now) = (&self.state, self.now);
-        std::hint::black_box(
-            steps.time(|| (leader.counts(state, now), leader.store_conditions(state, now))),
-        );
+        let mut scan = HealthScan::default();
+        while steps.time(|| leader.scan_health(&mut scan, &self.state, self.now)).is_none() {}
         steps
     }
 }

@@ -26,8 +26,9 @@ use crate::core::driver::{
     self, CallStep, DriverEffect, DriverEvent, ExitReason, LeaderCall, LocalMember, MemberResponse,
     MembershipStatus, PlacementDriver, RaftOutcome, TICK_INTERVAL,
 };
-use crate::core::leader::Leader;
+use crate::core::leader::health_scan::{HealthScan, STEP_PAUSE};
 use crate::core::leader::oracle::ClockReading;
+use crate::core::leader::{Leader, StatusCounts};
 use crate::core::replicated::state::ClusterState;
 
 /// Sends events to the driver. The queue is bounded in practice by the operations that the driver
@@ -144,6 +145,29 @@ impl ServiceContext {
         self.with_driver(|driver, state, _| {
             driver.leader_state().map(|leader| with_leader(leader, state))
         })
+    }
+
+    /// Scans the health of all regions, and then calls `act` with the leader and counts, which
+    /// are zero on a follower. Blocks the thread, but releases the driver between the scan's steps.
+    pub(crate) fn with_counts<R>(
+        &self,
+        mut act: impl FnMut(Option<&Leader>, &ClusterState, ClockReading, StatusCounts) -> R,
+    ) -> R {
+        let mut scan = HealthScan::default();
+        loop {
+            let result = self.with_driver(|driver, state, at| {
+                let leader = driver.leader_state();
+                let counts = match leader {
+                    Some(leader) => leader.scan_health(&mut scan, state, at.now)?.counts,
+                    None => StatusCounts::default(),
+                };
+                Some(act(leader, state, at, counts))
+            });
+            match result {
+                Some(result) => return result,
+                None => std::thread::sleep(STEP_PAUSE),
+            }
+        }
     }
 
     /// Executes a request that only the leader can serve.

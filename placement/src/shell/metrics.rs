@@ -90,9 +90,7 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
     let (metrics, engine) = (&cluster.metrics, engine.stats());
     let leads = cluster.leader_term() != Term(0);
     let streams = cluster.streams.count() as u64;
-    cluster.with_driver(|driver, state, at| {
-        let leader = driver.leader_state();
-        let counts = leader.map(|leader| leader.counts(state, at.now)).unwrap_or_default();
+    cluster.with_counts(|leader, state, at, counts| {
         let regions = leader.map_or(state.saved_regions().len() as u64, |_| counts.regions);
         let unsatisfiable = leader.map_or(0, |leader| leader.rule_conditions(state, at.now).len());
         let raft_progress = RaftProgress::of(cluster.local.me.id, view, |_| None, at.now);

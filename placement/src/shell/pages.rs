@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::Router;
-use quorate_consensus::node::clock;
 use quorate_engine::Engine;
 use quorate_proto::tls::Dialer;
 use quorate_server::metrics::Exposition;
@@ -62,15 +61,14 @@ impl StatusPages for MemberPages {
             "stores": stores,
             "regions": saved,
         });
-        let now = clock::now();
-        let leader_info = cluster.with_leader(|leader, state| {
-            let counts = leader.counts(state, now);
+        let leader_info = cluster.with_counts(|leader, state, at, counts| {
+            let leader = leader?;
             let states = state.stores().values().map(|store| {
-                let state_name = leader.state_name(store, now);
+                let state_name = leader.state_name(store, at.now);
                 (store.id.0.to_string(), Value::from(state_name))
             });
             let states: serde_json::Map<String, Value> = states.collect();
-            (counts, states, leader.operators().iter().count())
+            Some((counts, states, leader.operators().iter().count()))
         });
         if let (Some((counts, states, operators)), Some(page)) = (leader_info, page.as_object_mut())
         {
@@ -115,6 +113,10 @@ impl StatusPages for MemberPages {
             return Err("this member is taking over the leadership".to_owned());
         }
         Ok(())
+    }
+
+    fn may_block(&self) -> bool {
+        true
     }
 
     fn routes(&self) -> Router {

@@ -55,11 +55,8 @@ impl placement_server::Placement for PlacementService {
         self.0.handle(request).await
     }
 
-    async fn status(
-        &self,
-        request: Request<wire::StatusRequest>,
-    ) -> GrpcResult<wire::StatusResponse> {
-        Ok(Response::new(status::status(&self.0, request.into_inner()).await?))
+    async fn status(&self, _: Request<wire::StatusRequest>) -> GrpcResult<wire::StatusResponse> {
+        Ok(Response::new(status::status(&self.0).await?))
     }
 
     async fn split_region(

@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 use super::GrpcResult;
 use super::context::ServiceContext;
 use crate::core::cluster::stores::StoreState;
+use crate::core::driver::requests::resilience::MeasureResilience;
 
 /// Timeout for probing another member.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,11 +26,9 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Fails if this member is not the leader.
-pub(crate) async fn status(
-    cluster: &ServiceContext,
-    request: wire::StatusRequest,
-) -> Result<wire::StatusResponse, Status> {
-    let mut status = cluster.execute(request).await?;
+pub(crate) async fn status(cluster: &ServiceContext) -> Result<wire::StatusResponse, Status> {
+    let mut status =
+        cluster.execute(MeasureResilience::default()).await?.status.unwrap_or_default();
     probe_members(cluster, &mut status).await;
     Ok(status)
 }
@@ -41,9 +40,9 @@ pub(crate) struct ResilienceService(pub(crate) Arc<ServiceContext>);
 impl Resilience for ResilienceService {
     async fn measure(
         &self,
-        request: Request<wire::ResilienceRequest>,
+        _: Request<wire::ResilienceRequest>,
     ) -> GrpcResult<wire::ResilienceResponse> {
-        let mut response = self.0.execute(request.into_inner()).await?;
+        let mut response = self.0.execute(MeasureResilience::default()).await?;
         if let Some(status) = &mut response.status {
             response.builds.extend(probe_members(&self.0, status).await);
         }

@@ -9,7 +9,7 @@ use quorate_placement::core::replicated::command::Command;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
-use crate::support::{TestState, led, region, report, seconds};
+use crate::support::{TestState, health, led, region, report, seconds};
 
 fn leaderless(region: &Region) -> RegionStatus {
     RegionStatus { leader: None, leader_reported: false, ..led(region, 2, 0) }
@@ -74,7 +74,7 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
         (info.region.clone(), info.leader, info.leader_reported),
         (child.clone(), None, false)
     );
-    let counts = placement.leader.counts(&placement.machine.state, seconds(1));
+    let counts = health(&placement.leader, &placement.machine.state, seconds(1)).counts;
     assert_eq!((counts.regions, counts.leaderless), (3, 2), "with the sentinel");
     let message = "r40 was unknown to placement: s2 has a leaderless replica";
     let decisions: Vec<&str> =

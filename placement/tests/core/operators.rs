@@ -12,7 +12,7 @@ use quorate_placement::core::leader::{Leader, StatusCounts, TransferRefusal};
 use quorate_placement::core::replicated::command::{Command, JoinRefusal, StoreJoinRequest};
 use quorate_proto::{Epoch, RegionId, StoreId, Term};
 
-use crate::support::{TestState, joining, led, region, report, seconds};
+use crate::support::{TestState, health, joining, led, region, report, seconds};
 
 fn transfer(id: u64, from: u64, to: u64) -> OperatorCandidate {
     OperatorCandidate {
@@ -222,7 +222,7 @@ fn a_new_leader_routes_at_once_and_saves_what_changes() {
     let mut next = Leader::new(Term(2), &machine.reloaded(), seconds(9));
     let route = next.tree().find(b"a").unwrap();
     assert_eq!(route.leader.unwrap().store, StoreId(1));
-    assert_eq!(next.counts(&machine.state, seconds(9)).regions, 2);
+    assert_eq!(health(&next, &machine.state, seconds(9)).counts.regions, 2);
     next.report(&store, report(1, true, vec![led(&first, 1, 6)]), seconds(9));
     // The store has lost the leadership, as its next full report shows.
     next.report(&store, report(1, true, Vec::new()), seconds(10));
@@ -236,7 +236,7 @@ fn regions_are_unreported_until_the_stores_report() {
     let stores = machine.state.stores().clone();
     let mut leader = Leader::new(Term(2), &machine.state, seconds(0));
     let counts = |leader: &Leader, at| {
-        let counts = leader.counts(&machine.state, at);
+        let counts = health(leader, &machine.state, at).counts;
         let StatusCounts { leaderless, unreported, reported_stores, reporting_stores, .. } = counts;
         (leaderless, unreported, (reported_stores, reporting_stores))
     };

@@ -5,6 +5,8 @@ use quorate_engine::{Engine, MemoryEngine};
 use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::cluster::report::{ReceivedReport, StoreStats};
 use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus};
+use quorate_placement::core::leader::Leader;
+use quorate_placement::core::leader::health_scan::{ClusterHealth, HealthScan};
 use quorate_placement::core::replicated::command::{
     CLUSTER_VERSION, Command, CommandOutcome, PlacementMember, StoreJoinRequest,
 };
@@ -174,4 +176,9 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
 
 pub fn seconds(seconds: u64) -> Instant {
     Instant::from_millis(1_000 + seconds * 1_000)
+}
+
+/// Returns the health of a cluster that is small enough for one step of the scan.
+pub fn health(leader: &Leader, state: &ClusterState, now: Instant) -> ClusterHealth {
+    leader.scan_health(&mut HealthScan::default(), state, now).unwrap()
 }

@@ -223,3 +223,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn garbage_collection_has_reached_the_minimum_of_all_regions() {
+    let mut tree = RegionTree::default();
+    let mut report = |id, start, end, version, collected| {
+        let mut info = led(&region(id, start, end, version), 1, 6);
+        info.stats.collected.0 = collected;
+        tree.insert(info).unwrap();
+        tree.collected().0
+    };
+    assert_eq!(report(1, "", "m", 1, 5), 5);
+    assert_eq!(report(2, "m", "t", 1, 7), 5);
+    assert_eq!(report(1, "", "m", 1, 9), 7);
+    assert_eq!(report(1, "", "t", 2, 9), 9, "a merged region no longer counts");
+}

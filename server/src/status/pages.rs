@@ -29,6 +29,10 @@ pub trait StatusPages: Send + Sync + 'static {
     fn ready(&self) -> Result<(), String>;
     /// Writes all metrics except the generic process and TLS ones.
     fn metrics(&self, page: &mut Exposition);
+    /// Returns whether `health` and `metrics` may take long, so that they need a blocking thread.
+    fn may_block(&self) -> bool {
+        false
+    }
     /// Returns additional routes. Called once, on the runtime that serves them.
     fn routes(&self) -> Router {
         Router::new()
@@ -96,7 +100,8 @@ impl axum::serve::Listener for StatusListener {
 }
 
 async fn health(State(pages): State<SharedPages>, Query(options): Query<HealthQuery>) -> Response {
-    Json(pages.health(options.regions != 0)).into_response()
+    render(pages.may_block(), move || Json(pages.health(options.regions != 0)).into_response())
+        .await
 }
 
 async fn ready(State(pages): State<SharedPages>) -> Response {
@@ -107,9 +112,21 @@ async fn ready(State(pages): State<SharedPages>) -> Response {
 }
 
 async fn metrics(caller: ConnectInfo<Caller>, State(pages): State<SharedPages>) -> Response {
-    let mut page = Exposition::default();
-    pages.metrics(&mut page);
-    caller.security().metrics(&mut page);
-    page.process();
-    ([("content-type", prometheus::TEXT_FORMAT)], page.finish()).into_response()
+    render(pages.may_block(), move || {
+        let mut page = Exposition::default();
+        pages.metrics(&mut page);
+        caller.security().metrics(&mut page);
+        page.process();
+        ([("content-type", prometheus::TEXT_FORMAT)], page.finish()).into_response()
+    })
+    .await
+}
+
+/// Builds a page, on a blocking thread only if needed: a hung disk can occupy all of a store's.
+async fn render(may_block: bool, page: impl FnOnce() -> Response + Send + 'static) -> Response {
+    if !may_block {
+        return page();
+    }
+    let built = tokio::task::spawn_blocking(page).await;
+    built.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }

@@ -482,6 +482,11 @@ impl RegionTree {
         resolved.try_fold(Tso::MAX, |min, one| (one > known).then_some(min.min(one)))
     }
 
+    /// Returns the timestamp up to which all known regions are garbage-collected.
+    pub fn collected(&self) -> Tso {
+        self.index.collected.keys().next().copied().unwrap_or_default()
+    }
+
     /// Returns the number of regions.
     pub fn len(&self) -> usize {
         self.by_id.len()

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{RegionId, StoreId, Tso};
 
 use super::tree::RegionStatus;
 
@@ -39,6 +39,8 @@ pub(super) struct TreeIndex {
     pub(super) unsteady: BTreeSet<RegionId>,
     /// The number of steady regions, by their number of voters.
     pub(super) steady: BTreeMap<usize, usize>,
+    /// The number of regions, by the timestamp up to which they are garbage-collected.
+    pub(super) collected: BTreeMap<Tso, usize>,
     /// The boundaries that have a region on one side and a hole on the other.
     pub(super) edges: BTreeSet<Bytes>,
 }
@@ -81,6 +83,7 @@ impl TreeIndex {
     }
 
     fn update_status(&mut self, info: &RegionStatus, update: Update) {
+        update.count(&mut self.collected, info.stats.collected);
         match (info.is_steady(), update) {
             (true, _) => update.count(&mut self.steady, info.voter_count()),
             (false, Update::Add) => _ = self.unsteady.insert(info.region.id),

@@ -67,10 +67,9 @@ impl LeaderContext<'_> {
         let oldest = self.state.services().oldest(now_ms);
         let holds = oldest.filter(|(_, service)| service.safe_point < due);
         let until_ms = holds.map_or(0, |(_, service)| service.until_ms);
-        let collected = self.leader.tree().iter().map(|info| info.stats.collected).min();
         wire::CollectionStatus {
             now_ms,
-            collected_ms: collected.unwrap_or_default().physical_ms(),
+            collected_ms: self.leader.tree().collected().physical_ms(),
             retention_ms,
             txn_safe_point_ms: txn.physical_ms(),
             gc_safe_point_ms: gc.physical_ms(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_consensus::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::placement::{Condition, NeededStore};
+use quorate_proto::wire::placement::Condition;
 use quorate_proto::{Peer, RegionId, Role, StoreId};
 
 use super::Leader;
@@ -64,7 +64,7 @@ pub(super) enum ReplicaHealth {
 
 /// Returns the voters of the new configuration and those of the old one. They differ only in a
 /// joint configuration, which needs a majority of both.
-fn voter_sets(info: &RegionStatus) -> [impl Iterator<Item = &Peer> + Clone; 2] {
+pub(super) fn voter_sets(info: &RegionStatus) -> [impl Iterator<Item = &Peer> + Clone; 2] {
     [Role::IncomingVoter, Role::DemotingVoter].map(|role| {
         info.region.peers.iter().filter(move |peer| peer.role == Role::Voter || peer.role == role)
     })
@@ -104,20 +104,33 @@ impl Leader {
 
     /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All
     /// other regions are [steady](RegionStatus::is_steady) and have only caught-up replicas.
-    pub(super) fn possibly_unhealthy_regions(&self, stores: &LiveStores) -> Vec<&RegionStatus> {
+    ///
+    /// Returns `None` if there may be more than `limit`, or if a steady region may have too few
+    /// voters to satisfy its rules or to spare one.
+    pub(super) fn possibly_unhealthy_regions(
+        &self,
+        stores: &LiveStores,
+        limit: usize,
+    ) -> Option<Vec<&RegionStatus>> {
+        let enough = (self.policy.rules.uniform_voters()? as usize).max(3);
+        if self.tree.steady_by_voters().keys().any(|voters| *voters < enough) {
+            return None;
+        }
         let is_healthy = |store: StoreId| {
             stores.live.contains(&store)
                 && !stores.unreported.contains(&store)
                 && !stores.unreachable.contains(&store)
                 && !stores.stopping.contains(&store)
         };
-        let mut ids: Vec<RegionId> = self.tree.unsteady().collect();
-        for (_, regions) in self.tree.stores().filter(|(store, _)| !is_healthy(*store)) {
-            ids.extend(&regions.replicas);
+        let unhealthy = self.tree.stores().filter(|(store, _)| !is_healthy(*store));
+        let hosted = unhealthy.flat_map(|(_, regions)| regions.replicas.iter().copied());
+        let mut ids: Vec<RegionId> = self.tree.unsteady().chain(hosted).take(limit + 1).collect();
+        if ids.len() > limit {
+            return None;
         }
         ids.sort_unstable();
         ids.dedup();
-        ids.into_iter().filter_map(|id| self.tree.get(id)).map(|info| info.as_ref()).collect()
+        Some(ids.into_iter().filter_map(|id| self.tree.get(id)).map(|info| info.as_ref()).collect())
     }
 
     /// Returns whether a store has stopped responding. This is detected long before it is suspect.
@@ -162,10 +175,14 @@ impl Leader {
     }
 
     /// Returns whether a majority of a region's voters is reachable and its leader can commit.
-    pub(super) fn has_quorum(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
-        has_majority(info, |peer| {
-            self.replica_health(info, peer, stores) > ReplicaHealth::Unreachable
-        }) && !self.cannot_commit(info, stores)
+    pub(super) fn has_quorum(
+        &self,
+        info: &RegionStatus,
+        stores: &LiveStores,
+        health: impl Fn(&Peer) -> ReplicaHealth,
+    ) -> bool {
+        has_majority(info, |peer| health(peer) > ReplicaHealth::Unreachable)
+            && !self.cannot_commit(info, stores)
     }
 
     /// Returns whether a region's commit index is stuck and a majority of its voters is not
@@ -185,74 +202,30 @@ impl Leader {
         stores.live.contains(&leader.store)
             || (self.responsiveness.silence(leader.store, stores.now) < ELECTION_GRACE
                 && self.responsiveness.is_silent(leader.store, stores.now)
-                && self.has_quorum(info, stores))
+                && self.has_quorum(info, stores, |peer| self.replica_health(info, peer, stores)))
     }
 
     /// Returns whether a region has fewer healthy voters than the rules want, in either half of a
     /// joint configuration.
-    pub(super) fn is_under_replicated(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
-        let is_healthy =
-            |peer: &&Peer| self.replica_health(info, peer, stores) > ReplicaHealth::Lagging;
-        voter_sets(info).into_iter().any(|half| half.filter(is_healthy).count() < self.target(info))
-    }
-
-    /// Returns how many caught-up voters a region has beyond a majority.
-    pub(super) fn spare_voters(&self, info: &RegionStatus, stores: &LiveStores) -> usize {
-        let spare = voter_sets(info).map(|half| {
-            let is_caught_up =
-                |peer: &&Peer| self.replica_health(info, peer, stores) == ReplicaHealth::CaughtUp;
-            half.clone().filter(is_caught_up).count().saturating_sub(majority(half.count()))
-        });
-        spare[0].min(spare[1])
-    }
-
-    /// Returns the stores without which some region has no majority of caught-up voters.
-    pub fn needed_stores(&self, state: &ClusterState, now: Instant) -> Vec<NeededStore> {
-        let stores = self.live_stores(state, now);
-        let mut needed: BTreeMap<StoreId, NeededStore> = BTreeMap::new();
-        // A healthy region with three or more voters can spare any one of them.
-        let regions = match self.tree.steady_by_voters().keys().all(|voters| *voters >= 3) {
-            true => self.possibly_unhealthy_regions(&stores),
-            false => self.tree.iter().map(|info| info.as_ref()).collect(),
-        };
-        for info in regions {
-            let is_caught_up =
-                |peer: &Peer| self.replica_health(info, peer, &stores) == ReplicaHealth::CaughtUp;
-            for half in voter_sets(info) {
-                let voters = half.clone().count();
-                let caught_up = half.clone().filter(|peer| is_caught_up(peer)).count();
-                for peer in half {
-                    let remaining = caught_up - usize::from(is_caught_up(peer));
-                    let is_new = needed.get(&peer.store).is_none_or(|known| known.voters == 1);
-                    if remaining < majority(voters) && is_new {
-                        let entry = NeededStore {
-                            store_id: peer.store.0,
-                            region_id: info.region.id.0,
-                            voters: voters as u32,
-                            remaining_voters: remaining as u32,
-                        };
-                        needed.insert(peer.store, entry);
-                    }
-                }
-            }
-        }
-        needed.into_values().collect()
+    pub(super) fn is_under_replicated(
+        &self,
+        info: &RegionStatus,
+        health: impl Fn(&Peer) -> ReplicaHealth,
+    ) -> bool {
+        let is_healthy = |peer: &&Peer| health(peer) > ReplicaHealth::Lagging;
+        let target = self.target(info);
+        voter_sets(info).into_iter().any(|half| half.filter(is_healthy).count() < target)
     }
 
     /// Describes the stores that are silent or have lost their data, and those with unhealthy
-    /// voters.
-    pub fn store_conditions(&self, state: &ClusterState, now: Instant) -> Vec<Condition> {
-        let stores = self.live_stores(state, now);
+    /// `voters`.
+    pub(super) fn store_conditions(
+        &self,
+        voters: &BTreeMap<(StoreId, ReplicaHealth), u64>,
+        state: &ClusterState,
+        now: Instant,
+    ) -> Vec<Condition> {
         let is_hosting = |store| self.tree.hosted_by(store).next().is_some();
-        let mut voters: BTreeMap<(StoreId, ReplicaHealth), u64> = BTreeMap::new();
-        for info in self.possibly_unhealthy_regions(&stores) {
-            for peer in &info.region.peers {
-                if peer.role != Role::Learner && stores.live.contains(&peer.store) {
-                    let health = self.replica_health(info, peer, &stores);
-                    *voters.entry((peer.store, health)).or_default() += 1;
-                }
-            }
-        }
         let mut conditions = Vec::new();
         for store in state.stores().values() {
             let id = store.id;

@@ -27,7 +27,8 @@
 //! | Adding, removing and replacing stores | `store.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
 //! | Stores with slow disks | `slow_stores.rs` |
-//! | Region health, status counts and listings | `summary.rs` |
+//! | Status counts | `health_scan.rs` |
+//! | Region health and listings | `summary.rs` |
 //! | Generating events | `event_scan.rs` |
 //!
 //! The other submodules each define one type of leader state, such as the timestamp [`oracle`].
@@ -46,6 +47,7 @@ mod advance;
 pub mod availability;
 pub mod deadlocks;
 mod event_scan;
+pub mod health_scan;
 pub mod history;
 pub mod ids;
 pub mod lifecycle_records;

@@ -12,7 +12,7 @@ use quorate_proto::wire::placement::{self as wire, Condition};
 use quorate_proto::{KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
 
 use super::Leader;
-use super::availability::{ReplicaHealth, majority};
+use super::availability::ReplicaHealth;
 use crate::core::changes::lifecycle::{Group, MemberStatus};
 use crate::core::changes::operators::RunningOperator;
 use crate::core::cluster::heat::{TrafficMetric, WINDOW_MS};
@@ -195,7 +195,11 @@ impl Leader {
     }
 
     /// Returns whether one of the stores that have not yet reported could lead the region.
-    fn may_have_leader(&self, info: &RegionStatus, unreported: &BTreeSet<StoreId>) -> bool {
+    pub(super) fn may_have_leader(
+        &self,
+        info: &RegionStatus,
+        unreported: &BTreeSet<StoreId>,
+    ) -> bool {
         info.region.peers.iter().any(|peer| match peer.role {
             Role::Voter | Role::IncomingVoter | Role::DemotingVoter => {
                 unreported.contains(&peer.store)
@@ -209,54 +213,6 @@ impl Leader {
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
         let conditions = self.holes.condition().into_iter().chain(self.conditions.active(now));
         conditions.chain(self.slow_store_conditions()).collect()
-    }
-
-    /// Computes the counts for the status page, in time linear in the number of regions that are
-    /// changing or have a replica on an unhealthy store.
-    pub fn counts(&self, state: &ClusterState, now: Instant) -> StatusCounts {
-        let stores = self.live_stores(state, now);
-        let (serving, unreported) = (&stores.live, &stores.unreported);
-        let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let mut counts = StatusCounts {
-            regions: self.tree.len() as u64,
-            reporting_stores: number(serving.len()),
-            reported_stores: number(serving.len() - unreported.len()),
-            ..StatusCounts::default()
-        };
-        let steady = self.tree.steady_by_voters();
-        let lacks_voters =
-            |info: &RegionStatus| info.is_steady() && info.voter_count() < self.target(info);
-        let lacking: usize = match self.policy.rules.uniform_voters() {
-            Some(target) => steady.range(..target as usize).map(|(_, regions)| regions).sum(),
-            None => self.tree.iter().filter(|info| lacks_voters(info)).count(),
-        };
-        counts.under_replicated = lacking as u64;
-        let doubtful = self.possibly_unhealthy_regions(&stores);
-        for info in &doubtful {
-            counts.under_replicated +=
-                u64::from(!lacks_voters(info) && self.is_under_replicated(info, &stores));
-            counts.without_quorum += u64::from(!self.has_quorum(info, &stores));
-            match self.has_live_leader(info, &stores) {
-                true => {}
-                false if self.may_have_leader(info, unreported) => counts.unreported += 1,
-                false => counts.leaderless += 1,
-            }
-        }
-        // If some keys have no known region, their replicas are unknown: report no tolerance.
-        if self.holes.condition().is_none() {
-            let spare = doubtful.iter().map(|info| self.spare_voters(info, &stores));
-            let spare =
-                spare.chain(steady.keys().map(|voters| voters.saturating_sub(majority(*voters))));
-            counts.tolerated_failures = number(spare.min().unwrap_or(0));
-        }
-        counts.partitions = self.partitions.announced() as u64;
-        counts.stopped = self.changes.long_frozen_count(self.time_ms(now)) as u64;
-        counts.operations_per_second = serving
-            .iter()
-            .filter_map(|store| self.stores.last(*store))
-            .map(|contact| contact.operations_per_second)
-            .sum();
-        counts
     }
 
     /// Returns the traffic sample of the last complete window.
@@ -275,7 +231,7 @@ impl Leader {
         self.traffic.advance(self.time_ms(now));
         let stores = self.live_stores(state, now);
         let is_unhealthy = |info: &RegionStatus| {
-            self.is_under_replicated(info, &stores)
+            self.is_under_replicated(info, |peer| self.replica_health(info, peer, &stores))
                 || !self.has_live_leader(info, &stores)
                 || info.merging.is_some()
         };

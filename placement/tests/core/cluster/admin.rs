@@ -6,7 +6,7 @@ use quorate_proto::StoreId;
 
 use super::moves::{move_replica, request};
 use super::{Cluster, FIRST};
-use crate::support::{adds, demotes, removes};
+use crate::support::{self, adds, demotes, removes};
 
 fn member_action(cluster: &mut Cluster, store: u64, action: MemberAction) -> Result<u64, String> {
     let (state, now) = (&cluster.machine.state, cluster.now);
@@ -119,7 +119,7 @@ fn region_health_is_described() {
     cluster.set("replicas", "5");
     cluster.seconds(1);
     assert_eq!(health(&cluster), "2 of 3 voters are alive; 3 voters, 5 required");
-    let counts = cluster.leader.counts(&cluster.machine.state, cluster.now);
+    let counts = support::health(&cluster.leader, &cluster.machine.state, cluster.now).counts;
     assert_eq!((counts.regions, counts.under_replicated), (2, 2));
 }
 

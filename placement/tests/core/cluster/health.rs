@@ -3,6 +3,7 @@
 use quorate_consensus::conditions::FaultDetector;
 use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::cluster::tree::RegionStatus;
+use quorate_placement::core::leader::health_scan::{HealthScan, REGIONS_PER_STEP};
 use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
 use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{LogIndex, PeerId, StoreId};
@@ -10,23 +11,23 @@ use quorate_proto::{LogIndex, PeerId, StoreId};
 use super::moves::move_replica;
 use super::stores::{remove, state};
 use super::{Cluster, FIRST};
-use crate::support::{joining, led, report};
+use crate::support::{health, joining, led, report};
 
 impl Cluster {
     /// Returns the regions without a quorum, the under-replicated ones, and the tolerated failures.
     fn measured(&self) -> (u64, u64, u32) {
-        let counts = self.leader.counts(&self.machine.state, self.now);
+        let counts = health(&self.leader, &self.machine.state, self.now).counts;
         (counts.without_quorum, counts.under_replicated, counts.tolerated_failures)
     }
 
     fn conditions(&self) -> Vec<String> {
-        let mut all = self.leader.store_conditions(&self.machine.state, self.now);
+        let mut all = health(&self.leader, &self.machine.state, self.now).store_conditions;
         all.extend(self.leader.rule_conditions(&self.machine.state, self.now));
         all.iter().map(|it| format!("{} {}", it.process, it.kind)).collect()
     }
 
     fn needed(&self) -> Vec<u64> {
-        let needed = self.leader.needed_stores(&self.machine.state, self.now);
+        let needed = health(&self.leader, &self.machine.state, self.now).needed_stores;
         needed.iter().map(|it| it.store_id).collect()
     }
 
@@ -55,7 +56,7 @@ fn killed_stores_count_as_soon_as_their_streams_end() {
     assert_eq!((cluster.measured(), cluster.needed()), ((0, 0, 1), vec![]));
     cluster.leader.disconnected(StoreId(1));
     assert_eq!((cluster.measured(), cluster.needed()), ((0, 2, 0), vec![2, 3]));
-    let leaderless = cluster.leader.counts(&cluster.machine.state, cluster.now).leaderless;
+    let leaderless = health(&cluster.leader, &cluster.machine.state, cluster.now).counts.leaderless;
     assert_eq!(leaderless, 0, "an election is no outage");
     cluster.leader.disconnected(StoreId(2));
     assert_eq!(cluster.measured(), (2, 2, 0));
@@ -251,4 +252,27 @@ fn a_store_is_not_removed_without_a_majority() {
     cluster.seconds(25);
     let refused = remove(&mut cluster, 1, false, false).unwrap_err();
     assert!(refused.contains("`quorate recover plan`"), "{refused}");
+}
+
+#[test]
+fn many_unhealthy_regions_are_counted_in_steps_and_a_failover_restarts_the_scan() {
+    let regions = REGIONS_PER_STEP as u64 + 1;
+    let mut cluster = Cluster::new(3, regions - 1);
+    let steady = cluster.regions.values().map(|it| led(&it.region, 1, 6)).collect();
+    cluster.take_report(report(1, true, steady));
+    let mut scan = HealthScan::default();
+    let mut step = |cluster: &Cluster| {
+        let health = cluster.leader.scan_health(&mut scan, &cluster.machine.state, cluster.now)?;
+        let counts = health.counts;
+        Some((counts.under_replicated, counts.without_quorum, health.needed_stores.len()))
+    };
+    assert_eq!(step(&cluster), Some((0, 0, 0)), "a healthy cluster takes one step");
+    cluster.leader.disconnected(StoreId(1));
+    assert_eq!([step(&cluster), step(&cluster)], [None, Some((regions, 0, 2))]);
+
+    assert_eq!(step(&cluster), None);
+    cluster.failover();
+    cluster.leader.disconnected(StoreId(1));
+    cluster.leader.disconnected(StoreId(2));
+    assert_eq!([step(&cluster), step(&cluster)], [None, Some((regions, regions, 3))]);
 }

@@ -6,6 +6,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_placement::core::cluster::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
 use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
+use quorate_placement::core::driver::requests::resilience::MeasureResilience;
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::settings::{DEFINITIONS, SettingKind, SettingUnit};
@@ -106,7 +107,7 @@ proptest! {
         }
         send_all_requests(&mut bench, &numbers);
         bench.advance(2_000);
-        prop_assert!(bench.request(wire::StatusRequest::default()).is_ok());
+        prop_assert!(bench.request(MeasureResilience::default()).is_ok());
         prop_assert!(bench.request(Timestamps(vec![1])).is_ok());
     }
 

@@ -1,5 +1,6 @@
 //! Tests that the GC safe point follows the retention, service safe points and lock resolution.
 
+use quorate_placement::core::driver::requests::resilience::MeasureResilience;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::Tso;
 use quorate_proto::wire::{metapb, placement as wire};
@@ -31,7 +32,7 @@ fn set(bench: &mut TestMember, name: &str, value: &str) {
 }
 
 fn gc_status(bench: &mut TestMember) -> wire::CollectionStatus {
-    bench.request(wire::StatusRequest {}).unwrap().collection.unwrap()
+    bench.request(MeasureResilience::default()).unwrap().status.unwrap().collection.unwrap()
 }
 
 #[test]

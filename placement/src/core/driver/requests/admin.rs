@@ -11,7 +11,8 @@ use crate::core::cluster::stores::StoreContact;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::leader::{Replacement, StatusCounts};
+use crate::core::leader::Replacement;
+use crate::core::leader::health_scan::ClusterHealth;
 use crate::core::replicated::command::{Command, CommandOutcome, PlacementMember};
 use crate::core::replicated::settings::{self, BadSetting, PAUSED};
 use quorate_proto::RegionId;
@@ -19,19 +20,11 @@ use quorate_proto::RegionId;
 /// Maximum number of regions for which a response gives a reason.
 const MAX_REASONS: usize = 8;
 
-impl LeaderRequest for wire::StatusRequest {
-    type Response = wire::StatusResponse;
-
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let counts = ctx.leader.counts(ctx.state, ctx.at.now);
-        Ok(RequestStep::Response(ctx.status(counts)))
-    }
-}
-
 impl LeaderContext<'_> {
     /// Returns the cluster status. A member is `healthy` if it responds to Raft messages and, if it
     /// lags, is making progress. The shell additionally probes each member's process.
-    pub(super) fn status(&mut self, counts: StatusCounts) -> wire::StatusResponse {
+    pub(super) fn status(&mut self, health: &ClusterHealth) -> wire::StatusResponse {
+        let counts = health.counts;
         let collection = Some(self.gc_status());
         let (leader, state, now) = (&*self.leader, self.state, self.at.now);
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
@@ -55,7 +48,7 @@ impl LeaderContext<'_> {
             });
         let cluster = state.cluster();
         let mut conditions = leader.conditions(now);
-        conditions.extend(leader.store_conditions(state, now));
+        conditions.extend(health.store_conditions.iter().cloned());
         conditions.extend(leader.rule_conditions(state, now));
         wire::StatusResponse {
             cluster_id: self.cluster_id(),

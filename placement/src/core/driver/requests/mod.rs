@@ -16,7 +16,7 @@ mod keyspaces;
 pub mod query;
 mod recovery;
 pub mod regions;
-mod resilience;
+pub mod resilience;
 mod roles;
 pub mod routes;
 mod safe_points;

@@ -1,16 +1,23 @@
-//! Reports how many failures the cluster can tolerate, for the status and `quorate may-stop`.
+//! Reports the cluster status and the failures that it can tolerate, also for `quorate may-stop`.
 
 use quorate_consensus::multi_raft::MAX_BEHIND;
 use quorate_proto::wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
+use crate::core::leader::health_scan::{HealthScan, STEP_PAUSE};
 
-impl LeaderRequest for wire::ResilienceRequest {
+/// A request for the status and the tolerated failures. It may take several steps.
+#[derive(Debug, Default)]
+pub struct MeasureResilience(HealthScan);
+
+impl LeaderRequest for MeasureResilience {
     type Response = wire::ResilienceResponse;
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let counts = ctx.leader.counts(ctx.state, ctx.at.now);
+        let Some(health) = ctx.leader.scan_health(&mut self.0, ctx.state, ctx.at.now) else {
+            return Ok(RequestStep::Wait(STEP_PAUSE));
+        };
         let raft_progress = ctx.raft_progress();
         let lagging = raft_progress.others.iter().filter(|other| {
             other.snapshot.is_some()
@@ -24,9 +31,9 @@ impl LeaderRequest for wire::ResilienceRequest {
         });
         Ok(RequestStep::Response(wire::ResilienceResponse {
             builds: builds.collect(),
-            status: Some(ctx.status(counts)),
-            tolerated_store_failures: counts.tolerated_failures,
-            needed_stores: ctx.leader.needed_stores(ctx.state, ctx.at.now),
+            status: Some(ctx.status(&health)),
+            tolerated_store_failures: health.counts.tolerated_failures,
+            needed_stores: health.needed_stores,
             lagging_member_ids: lagging.map(|other| other.member.0).collect(),
         }))
     }

@@ -1,0 +1,166 @@
+//! Measures the health of all regions, for the status, the metrics and `quorate may-stop`.
+//!
+//! Usually the tree's indexes rule out all but a few regions, and one step examines the rest. After
+//! a failover or the loss of a zone, every region must be examined. The scan then takes many steps
+//! of bounded size, between which the leader serves timestamps and other requests.
+//!
+//! Nothing is cached: each caller runs its own scan. A region that is unhealthy throughout the scan
+//! is always counted, and one that changes meanwhile counts as it was when the scan reached it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::{Condition, NeededStore};
+use quorate_proto::{Peer, RegionId, Role, StoreId, Term};
+
+use super::availability::{LiveStores, ReplicaHealth, majority, voter_sets};
+use super::{Leader, StatusCounts};
+use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::state::ClusterState;
+
+/// Maximum number of regions that one step examines.
+pub const REGIONS_PER_STEP: usize = 10_000;
+/// The pause between two steps, in which other requests run.
+pub const STEP_PAUSE: Duration = Duration::from_millis(1);
+
+/// The result of a complete scan.
+#[derive(Clone, Debug)]
+pub struct ClusterHealth {
+    /// The counts for the status page.
+    pub counts: StatusCounts,
+    /// The stores that are silent, have lost their data, or have unhealthy voters.
+    pub store_conditions: Vec<Condition>,
+    /// The stores without which some region has no majority of caught-up voters.
+    pub needed_stores: Vec<NeededStore>,
+}
+
+/// A scan in progress; see [`Leader::scan_health`].
+#[derive(Debug, Default)]
+pub struct HealthScan {
+    /// The term of the leader that ran the last step, and the last region that it examined.
+    cursor: Option<(Term, RegionId)>,
+    counts: StatusCounts,
+    /// The fewest caught-up voters beyond a majority in any region.
+    spare_voters: Option<usize>,
+    /// The number of unreachable and of lagging voters on each live store.
+    unhealthy_voters: BTreeMap<(StoreId, ReplicaHealth), u64>,
+    needed_stores: BTreeMap<StoreId, NeededStore>,
+}
+
+impl Leader {
+    /// Runs one step of a scan, and returns the result if it was the last. A scan that is complete
+    /// or was begun by another leader starts again.
+    pub fn scan_health(
+        &self,
+        scan: &mut HealthScan,
+        state: &ClusterState,
+        now: Instant,
+    ) -> Option<ClusterHealth> {
+        let stores = self.live_stores(state, now);
+        let cursor = scan.cursor.filter(|(term, _)| *term == self.term);
+        let mut candidates = None;
+        if cursor.is_none() {
+            *scan = HealthScan::default();
+            candidates = self.possibly_unhealthy_regions(&stores, REGIONS_PER_STEP);
+        }
+        if let Some(candidates) = candidates {
+            candidates.into_iter().for_each(|info| scan.examine(self, info, &stores));
+            for voters in self.tree.steady_by_voters().keys() {
+                scan.record_spare_voters(voters.saturating_sub(majority(*voters)));
+            }
+        } else {
+            let mut rest = self.tree.after(cursor.map_or(RegionId(0), |(_, region)| region));
+            for info in rest.by_ref().take(REGIONS_PER_STEP) {
+                scan.examine(self, info, &stores);
+                scan.cursor = Some((self.term, info.region.id));
+            }
+            if rest.next().is_some() {
+                return None;
+            }
+        }
+        Some(self.finish_scan(std::mem::take(scan), &stores, state, now))
+    }
+
+    fn finish_scan(
+        &self,
+        scan: HealthScan,
+        stores: &LiveStores,
+        state: &ClusterState,
+        now: Instant,
+    ) -> ClusterHealth {
+        let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        // If some keys have no known region, their replicas are unknown: report no tolerance.
+        let spare_voters = scan.spare_voters.filter(|_| self.holes.condition().is_none());
+        let contacts = stores.live.iter().filter_map(|store| self.stores.last(*store));
+        ClusterHealth {
+            counts: StatusCounts {
+                regions: self.tree.len() as u64,
+                reporting_stores: number(stores.live.len()),
+                reported_stores: number(stores.live.len() - stores.unreported.len()),
+                tolerated_failures: number(spare_voters.unwrap_or(0)),
+                partitions: self.partitions.announced() as u64,
+                stopped: self.changes.long_frozen_count(self.time_ms(now)) as u64,
+                operations_per_second: contacts.map(|it| it.operations_per_second).sum(),
+                ..scan.counts
+            },
+            store_conditions: self.store_conditions(&scan.unhealthy_voters, state, now),
+            needed_stores: scan.needed_stores.into_values().collect(),
+        }
+    }
+}
+
+impl HealthScan {
+    fn examine(&mut self, leader: &Leader, info: &RegionStatus, stores: &LiveStores) {
+        let voters = info.region.peers.iter().filter(|peer| peer.role != Role::Learner);
+        let voters: Vec<_> =
+            voters.map(|peer| (peer, leader.replica_health(info, peer, stores))).collect();
+        let health = |peer: &Peer| {
+            let found = voters.iter().find(|(voter, _)| voter.id == peer.id);
+            found.map_or(ReplicaHealth::Unreachable, |(_, health)| *health)
+        };
+        self.counts.under_replicated += u64::from(leader.is_under_replicated(info, health));
+        self.counts.without_quorum += u64::from(!leader.has_quorum(info, stores, health));
+        match leader.has_live_leader(info, stores) {
+            true => {}
+            false if leader.may_have_leader(info, &stores.unreported) => {
+                self.counts.unreported += 1
+            }
+            false => self.counts.leaderless += 1,
+        }
+        for (peer, health) in &voters {
+            if *health <= ReplicaHealth::Lagging && stores.live.contains(&peer.store) {
+                *self.unhealthy_voters.entry((peer.store, *health)).or_default() += 1;
+            }
+        }
+        self.record_tolerance(info, |peer| health(peer) == ReplicaHealth::CaughtUp);
+    }
+
+    /// Records how many voters a region can spare, and the stores of those that it cannot.
+    fn record_tolerance(&mut self, info: &RegionStatus, is_caught_up: impl Fn(&Peer) -> bool) {
+        // Outside a joint configuration, the two sets are equal.
+        for half in voter_sets(info).into_iter().take(1 + usize::from(info.is_joint())) {
+            let voters = half.clone().count();
+            let caught_up = half.clone().filter(|peer| is_caught_up(peer)).count();
+            self.record_spare_voters(caught_up.saturating_sub(majority(voters)));
+            for peer in half {
+                let remaining = caught_up - usize::from(is_caught_up(peer));
+                if remaining < majority(voters)
+                    && self.needed_stores.get(&peer.store).is_none_or(|known| known.voters == 1)
+                {
+                    let entry = NeededStore {
+                        store_id: peer.store.0,
+                        region_id: info.region.id.0,
+                        voters: voters as u32,
+                        remaining_voters: remaining as u32,
+                    };
+                    self.needed_stores.insert(peer.store, entry);
+                }
+            }
+        }
+    }
+
+    fn record_spare_voters(&mut self, spare: usize) {
+        self.spare_voters = Some(self.spare_voters.map_or(spare, |known| known.min(spare)));
+    }
+}
