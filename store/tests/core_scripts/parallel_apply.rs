@@ -1,11 +1,11 @@
 //! Several Raft workers that apply entries at the same time.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::node::StateMachine;
-use quorate_proto::{LogIndex, RegionId};
+use quorate_proto::{LogIndex, PeerId, RegionId};
 use quorate_store::core::command::{self, has_only_data_commands};
 use quorate_store::core::{AppliedRequest, ApplyListener, ApplyResponse, StoreMachine};
 use quorate_wire::command::Command;
@@ -64,6 +64,26 @@ fn a_worker_applies_while_another_is_in_the_middle_of_a_batch() {
     });
     assert_eq!(second.apply(vec![task(2, &log, 1)]).unwrap().created.len(), 1);
     assert!(first.snapshot(RegionId(3)).unwrap().is_some());
+}
+
+#[test]
+fn a_snapshot_does_not_replace_a_replica_that_is_applying_entries() {
+    let left = region(1, "", "m");
+    let mut world = World::new(vec![left.clone(), region(2, "m", "")]);
+    let (directory, mut merged) = (world.directory(), region(2, "", ""));
+    merged.epoch.version = 100_000;
+    let admit = || directory.admit_snapshot(Arc::new(merged.clone()), &[left.id], PeerId(21));
+    let ((paused, is_paused), (resumer, resume)) = (mpsc::channel(), mpsc::channel());
+    let data = command::tick(stamp(&left, 1));
+    let slow = task(1, &[Bytes::from_owner(PausingData { data, paused, resume })], 0);
+    std::thread::scope(|scope| {
+        scope.spawn(|| world.applier.apply(vec![slow], &mut Vec::new()).unwrap());
+        is_paused.recv().unwrap();
+        let during_apply = admit();
+        resumer.send(()).unwrap();
+        assert!(during_apply.is_err());
+    });
+    assert_eq!(admit(), Ok(()));
 }
 
 #[test]

@@ -180,6 +180,8 @@ impl Applier {
             ApplyBatch::new(entries, WriteBatch::with_capacity(entries + tasks.len()));
         outcome.progress.reserve(tasks.len());
         for task in tasks {
+            let local = self.slots.get(&task.group).map(|slot| Arc::clone(&slot.local));
+            let _applying = local.as_ref().map(|local| local.applying.lock());
             let Some(mut slot) = self.take_region(task.group) else {
                 tracing::debug!(region = %task.group, "dropped entries of a region without data");
                 let tokens = task.entries.into_iter().flat_map(|entry| entry.tokens);

@@ -158,9 +158,15 @@ impl RegionDirectory {
             return Err(RegionConflict::OtherPeer { region, actual, requested: to });
         }
         let replaced = index.check_snapshot(&local, &region, merged_regions)?;
+        // A replica that is applying entries may still split off a region inside the snapshot.
+        let mut paused = Vec::with_capacity(replaced.len());
+        for other in &replaced {
+            let conflict = RegionConflict::Overlap { region: region.id, other: other.id() };
+            paused.push(other.applying.try_lock().ok_or(conflict)?);
+        }
         index.reservations.reserve(&local, &region, replaced.iter().map(|it| it.id()).collect())?;
         // Stop the merged replicas from applying entries, so that their ranges stay fixed.
-        for other in replaced {
+        for other in &replaced {
             if let Some(old) = other.state().region() {
                 other.mark_merged(merged_by_snapshot(&region, old));
             }

@@ -61,6 +61,8 @@ pub struct LocalRegion {
     /// The region version and the timestamp up to which locks were resolved at that version.
     resolved: Mutex<(u64, Tso)>,
     pub(super) merged_into: OnceLock<MergedRegion>,
+    /// Held while the replica applies entries, which may change its range.
+    pub(in crate::core) applying: Mutex<()>,
 }
 
 impl LocalRegion {
@@ -83,6 +85,7 @@ impl LocalRegion {
             collected: AtomicU64::new(0),
             resolved: Mutex::default(),
             merged_into: OnceLock::new(),
+            applying: Mutex::default(),
         })
     }
     /// Returns the region id.
