@@ -205,7 +205,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     disk.free();
     until("the snapshot is installed", TIMEOUT, || {
         let installed = metric(&cluster.stores[0], "quorate_raft_snapshots_installed_total");
-        (installed > 0).then_some(()).ok_or("it is not".to_owned())
+        (installed > 0).then_some(()).ok_or("no snapshot is installed yet".to_owned())
     });
 
     // Without a reserve the disk fills completely, and the store exits with an error.
