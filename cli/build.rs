@@ -1,9 +1,13 @@
-//! Finds the git commit that `quorate --version` prints.
+//! Finds the git commit that `quorate --version` prints, and sets the linker flags.
 
 use std::path::Path;
 use std::process::Command;
 
+#[path = "../scripts/link_mimalloc.rs"]
+mod link_mimalloc;
+
 fn main() {
+    link_mimalloc::main();
     // Builds outside a git checkout, such as the container image, set the commit in this variable.
     println!("cargo:rerun-if-env-changed=QUORATE_COMMIT");
     let given = std::env::var("QUORATE_COMMIT").ok().filter(|commit| !commit.is_empty());
