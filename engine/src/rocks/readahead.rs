@@ -5,16 +5,23 @@
 //! client, readahead reduces such delays from one fsync in five to one in fifty (counted in the
 //! block layer, with the files dropped from the page cache).
 //!
+//! Large writes leave large folios (groups of pages) in the page cache. After each fsync, a small
+//! write dirties a whole folio again, which the kernel walks and counts as written. Prefetching
+//! creates single pages, so a file is dropped from the page cache before it is first prefetched.
+//!
 //! RocksDB exposes neither the current WAL file nor the write position. This module assumes that
 //! the file with the highest number is current, and estimates the position as the bytes logged
 //! since the previous file stopped changing. It only issues hints, so a wrong guess is harmless.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::open::log_files;
+use super::sst::evict;
 
 /// Size of the header that RocksDB writes before each batch in a recyclable WAL file.
 pub(super) const RECORD_HEADER: u64 = 11;
@@ -23,9 +30,11 @@ const STEP: u64 = 128 << 10;
 /// Readahead distance. With small batches the estimated position lags by at most one step, and the
 /// next check is one step later.
 const DISTANCE: u64 = 4 * STEP;
-/// Minimum fsyncs per [`STEP`] for readahead to be used. With fewer, most pages are overwritten
-/// completely and need not be read.
-const MIN_SYNCS_PER_STEP: u64 = 16;
+/// Readahead stops after this many bytes of consecutive fsyncs that each cover at least a [`STEP`].
+/// Nearly all pages are then overwritten completely and need not be read.
+const BULK_BYTES: u64 = 16 * STEP;
+/// Readahead resumes this many bytes after the last such run.
+const BULK_PAUSE: u64 = 128 * STEP;
 /// Bytes written between directory listings. Modification times are coarse, so a file that is being
 /// written may appear unchanged.
 const LISTING_INTERVAL: u64 = 32 * STEP;
@@ -43,8 +52,13 @@ pub(super) struct LogReadahead {
     last_check: u64,
     /// The directory is not listed until this many bytes are logged.
     list_from: u64,
-    /// Number of fsyncs since the last check.
-    syncs: u64,
+    /// Bytes logged at the last fsync, and at the last one that covered less than a [`STEP`].
+    last_sync: u64,
+    last_small_sync: u64,
+    /// Nothing is prefetched until this many bytes are logged.
+    paused_until: u64,
+    /// The inodes of the files that were dropped from the page cache since the last bulk write.
+    evicted: BTreeSet<u64>,
     /// File offset up to which readahead was requested.
     requested: u64,
 }
@@ -55,20 +69,31 @@ impl LogReadahead {
         let range = self.next_range(dir, logged);
         if !range.is_empty()
             && let Ok(file) = File::open(&self.file)
+            && let Ok(metadata) = file.metadata()
+            // A new file has nothing to prefetch.
+            && range.end <= metadata.len()
         {
+            if self.evicted.insert(metadata.ino()) {
+                evict(&file, range.start, metadata.len());
+            }
             range.step_by(STEP as usize).for_each(|offset| will_need(&file, offset));
         }
     }
 
     /// Returns the file range that will be written soon and has not been prefetched.
     fn next_range(&mut self, dir: &Path, logged: u64) -> Range<u64> {
-        self.syncs += 1;
+        if logged < std::mem::replace(&mut self.last_sync, logged) + STEP {
+            self.last_small_sync = logged;
+        } else if logged >= self.last_small_sync + BULK_BYTES {
+            self.paused_until = logged + BULK_PAUSE;
+            self.evicted.clear();
+        }
         if logged < self.last_check + STEP {
             return 0..0;
         }
         self.last_check = logged;
         self.find_file(dir);
-        if std::mem::take(&mut self.syncs) < MIN_SYNCS_PER_STEP {
+        if logged < self.paused_until {
             return 0..0;
         }
         let at = (logged - self.file_start) / STEP * STEP;
@@ -134,10 +159,10 @@ mod tests {
         };
         assert_eq!(write("999999.log", 64), [1, 2, 3, 4]);
         assert_eq!(write("999999.log", 64), [5]);
-        (0..10).for_each(|_| assert_eq!(write("999999.log", 8), [0; 0]));
-        assert_eq!(write("999999.log", 16), [13, 14, 15, 16]);
-        (0..19).for_each(|_| assert_eq!(write("1000000.log", 8), [0; 0]));
-        assert_eq!(write("1000000.log", 64), [20, 21, 22, 23], "found late, at the right offset");
+        (6..21).for_each(|step| assert_eq!(write("999999.log", 1), [step]));
+        assert_eq!(write("999999.log", 1), [0; 0], "this is a bulk write");
+        (0..127).for_each(|_| assert_eq!(write("1000000.log", 2), [0; 0]));
+        assert_eq!(write("1000000.log", 2), [128, 129, 130, 131], "found at the right offset");
         assert_eq!(readahead.file, dir.path().join("1000000.log"));
     }
 }
