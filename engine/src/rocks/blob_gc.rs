@@ -7,7 +7,10 @@
 //!
 //! A value becomes garbage when a compaction drops its reference. References are small, so the
 //! levels are scaled down by the ratio of SST bytes to all bytes. Otherwise the upper levels could
-//! hide as much overwritten data as the last level holds.
+//! hide as much overwritten data as the last level holds, and collection would copy it.
+//!
+//! SST files are scaled down too. One compaction collects the blobs of one SST file, and RocksDB
+//! deletes no blob file of the family while it runs, so it must be short.
 
 use parking_lot::Mutex;
 
@@ -15,20 +18,30 @@ use super::blob::{self, FAMILIES, LiveBlob};
 use super::{RocksShared, blob_damage};
 use crate::{Cf, EngineError, RocksEngine, RocksOptions};
 
-/// The limit on garbage under load. With uniform overwrites, collection then writes about 0.6 bytes
+/// The limit on garbage under load. With uniform overwrites, collection then writes about 0.8 bytes
 /// for each byte of new values.
-const BUSY: GarbageLimit = GarbageLimit { percent: 40, bytes: 32 << 20 };
+const BUSY: GarbageLimit = GarbageLimit { percent: 30, bytes: 32 << 20 };
 /// The limit on garbage if the engine is idle or the disk is nearly full.
 const EAGER: GarbageLimit = GarbageLimit { percent: 10, bytes: 256 << 10 };
 /// One round of collection frees this fraction of the garbage (as a divisor). Each round rewrites
 /// most SST files of the family, and needs temporary space for the values that it copies.
-const ROUND_DIVISOR: u64 = 3;
+const ROUND_DIVISOR: u64 = 4;
 /// Lower bound of the scaled size of the first level below level 0.
-const MIN_LEVEL_BASE_BYTES: u64 = 128 << 10;
+const MIN_LEVEL_BASE_BYTES: u64 = 16 << 10;
 
-/// An SST file is at most this many times that level. It then refers to about 1 GiB of blobs, which
-/// bounds the duration of one compaction that collects garbage.
+/// A family is divided into about this many SST files. More would make the blob files that
+/// collection writes too small.
+const FILES_PER_FAMILY: u64 = 32;
+/// The size of an SST file is within this factor of the first level below level 0. It then refers
+/// to between about 64 MiB and 1 GiB of blobs.
 const MAX_FILE_RATIO: u64 = 4;
+/// Readahead of one compaction in bytes: for one blob file, and for all of them together.
+const READAHEAD_BYTES: u64 = 256 << 10;
+const TOTAL_READAHEAD_BYTES: u64 = 8 << 20;
+/// Eager collection may copy all blobs, which a short pause in the writes does not justify. It waits
+/// for one idle call for each this many bytes, up to [`MAX_IDLE_CALLS`].
+const BYTES_PER_IDLE_CALL: u64 = 256 << 20;
+const MAX_IDLE_CALLS: u64 = 100;
 
 /// Garbage is collected if it exceeds both a share of all blob bytes and an absolute size.
 struct GarbageLimit {
@@ -48,6 +61,7 @@ pub(super) struct BlobCollector {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct FamilyOptions {
     level_base_bytes: u64,
+    file_bytes: u64,
     round: Option<Round>,
 }
 
@@ -59,21 +73,24 @@ struct Round {
     /// RocksDB starts compactions while those files have this share of garbage. It is slightly
     /// below their current share, so that RocksDB does not also compact files with less garbage.
     force_threshold: f64,
+    /// Readahead for each blob file. Without it, each value takes a disk read.
+    readahead_bytes: u64,
 }
 
 impl BlobCollector {
     pub(super) fn new(options: &RocksOptions) -> Self {
         let (level_base_bytes, file_bytes) = (options.level_base_bytes(), options.file_bytes());
-        let options = FamilyOptions { level_base_bytes, round: None };
+        let options = FamilyOptions { level_base_bytes, file_bytes, round: None };
         Self { level_base_bytes, file_bytes, current: Mutex::new([options; FAMILIES.len()]) }
     }
 }
 
 /// Starts, adjusts or stops the collection, which runs on RocksDB's threads. Call it every few
-/// seconds. `free_bytes` returns the disk space that it may use.
+/// seconds. `idle_calls` is the number of consecutive calls at which the engine was idle.
+/// `free_bytes` returns the disk space that the collection may use.
 pub(super) fn adjust(
     engine: &RocksEngine,
-    is_idle: bool,
+    idle_calls: u32,
     free_bytes: &dyn Fn() -> u64,
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
@@ -82,10 +99,11 @@ pub(super) fn adjust(
     let lost = shared.damage.lost.list();
     for (cf, current) in FAMILIES.into_iter().zip(current.iter_mut()) {
         let (total, garbage) = blob::usage(shared, cf);
-        let mut next = FamilyOptions { level_base_bytes: level_base(shared, cf), round: None };
+        let mut next = scaled_options(shared, cf);
         // Collection fails on a damaged value until that is excised.
         if garbage >= EAGER.bytes && !has_failed && lost.iter().all(|range| range.cf != cf) {
             let free = free_bytes();
+            let is_idle = u64::from(idle_calls) > (total / BYTES_PER_IDLE_CALL).min(MAX_IDLE_CALLS);
             let limit = if is_idle || free < garbage { EAGER } else { BUSY };
             if garbage >= limit.bytes && garbage >= total / 100 * limit.percent {
                 next.round = plan(&blob::list(shared, cf)?.files, free / 2);
@@ -109,7 +127,7 @@ pub(super) fn adjust(
 /// be copied in `space` bytes. Returns `None` if not even one can.
 fn plan(files: &[LiveBlob], space: u64) -> Option<Round> {
     let wanted = files.iter().map(|file| file.garbage).sum::<u64>().div_ceil(ROUND_DIVISOR);
-    let (mut count, mut bytes, mut garbage) = (0, 0, 0);
+    let (mut count, mut bytes, mut garbage) = (0_u32, 0, 0);
     for file in files {
         if garbage >= wanted || (bytes + file.bytes).saturating_sub(garbage + file.garbage) > space
         {
@@ -121,24 +139,32 @@ fn plan(files: &[LiveBlob], space: u64) -> Option<Round> {
         // RocksDB rounds the number of files down.
         age_cutoff: ((f64::from(count) + 0.5) / files.len() as f64).min(1.0),
         force_threshold: 0.9 * garbage as f64 / bytes.max(1) as f64,
+        readahead_bytes: READAHEAD_BYTES.min(TOTAL_READAHEAD_BYTES / u64::from(count)),
     })
 }
 
-/// Returns the size of a family's first level below level 0. It is scaled by a power of two, so
-/// that it rarely changes.
-fn level_base(shared: &RocksShared, cf: Cf) -> u64 {
+/// Returns a family's options without collection. Sizes are scaled by powers of two, so that they
+/// rarely change.
+fn scaled_options(shared: &RocksShared, cf: Cf) -> FamilyOptions {
     let name = rocksdb::properties::LIVE_SST_FILES_SIZE;
     let ssts = shared.database().property_int_value_cf(shared.family(cf), name).ok().flatten();
     let (total, garbage) = blob::usage(shared, cf);
-    let factor = 1 + total.saturating_sub(garbage) / ssts.unwrap_or(0).max(1);
-    (shared.blobs.level_base_bytes >> factor.ilog2()).max(MIN_LEVEL_BASE_BYTES)
+    let ssts = ssts.unwrap_or(0).max(1);
+    let factor = 1 + total.saturating_sub(garbage) / ssts;
+    let level_base_bytes =
+        (shared.blobs.level_base_bytes >> factor.ilog2()).max(MIN_LEVEL_BASE_BYTES);
+    let file_bytes = (ssts / FILES_PER_FAMILY)
+        .next_power_of_two()
+        .clamp(level_base_bytes / MAX_FILE_RATIO, level_base_bytes.saturating_mul(MAX_FILE_RATIO))
+        .min(shared.blobs.file_bytes);
+    FamilyOptions { level_base_bytes, file_bytes, round: None }
 }
 
 fn set_options(shared: &RocksShared, cf: Cf, options: FamilyOptions) -> Result<(), EngineError> {
-    let Round { age_cutoff, force_threshold } = options.round.unwrap_or_default();
-    let file_bytes = shared.blobs.file_bytes.min(options.level_base_bytes * MAX_FILE_RATIO);
+    let Round { age_cutoff, force_threshold, readahead_bytes } = options.round.unwrap_or_default();
     let values = [
-        ("target_file_size_base", file_bytes.to_string()),
+        ("target_file_size_base", options.file_bytes.to_string()),
+        ("blob_compaction_readahead_size", readahead_bytes.to_string()),
         ("max_bytes_for_level_base", options.level_base_bytes.to_string()),
         ("enable_blob_garbage_collection", options.round.is_some().to_string()),
         ("blob_garbage_collection_age_cutoff", age_cutoff.to_string()),
@@ -167,8 +193,8 @@ mod tests {
     }
 
     #[test]
-    fn a_round_frees_a_third_of_the_garbage_within_the_free_space() {
-        assert_eq!(selected(&[70, 60, 50, 40, 30, 20], 1_000), Some(2));
+    fn a_round_frees_a_quarter_of_the_garbage_within_the_free_space() {
+        assert_eq!(selected(&[60, 60, 50, 40, 30, 20], 1_000), Some(2));
         assert_eq!(selected(&[50], 1_000), Some(1));
         assert_eq!(selected(&[0, 0, 90, 90], 1_000), Some(3), "cold files come first");
         assert_eq!(selected(&[0, 0, 90, 90], 150), Some(1));

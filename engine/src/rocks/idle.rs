@@ -81,10 +81,10 @@ pub(super) fn maintain(
     let is_quiet =
         written.saturating_sub(mem::replace(&mut activity.written, written)) < QUIET_BYTES;
     activity.quiet_calls = if is_quiet { activity.quiet_calls.saturating_add(1) } else { 0 };
-    let is_idle = activity.quiet_calls >= QUIET_CALLS;
-    let collecting = blob_gc::adjust(engine, is_idle, free_bytes);
+    let idle_calls = activity.quiet_calls.saturating_sub(QUIET_CALLS - 1);
+    let collecting = blob_gc::adjust(engine, idle_calls, free_bytes);
     activity.calls_since_pass = activity.calls_since_pass.saturating_add(1);
-    let is_due = is_idle && activity.calls_since_pass >= QUIET_CALLS;
+    let is_due = idle_calls > 0 && activity.calls_since_pass >= QUIET_CALLS;
     let has_work = !activity.has_scanned_ssts || shared.idle.deletions.lock().changed;
     if !is_due || !has_work || has_old_snapshot(engine) {
         return collecting;
