@@ -231,7 +231,13 @@ fn a_database_opens_without_a_files_metadata() {
         assert_eq!((0..KEYS + 5).filter(|it| covers(damage, &key(*it))).count(), KEYS as usize);
         engine.excise(damage).unwrap();
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(5));
-        wait_until(|| !file.exists());
+        // The job that opens files in the background may have held the last reference to the file.
+        // RocksDB then deletes it only after the next flush.
+        wait_until(|| {
+            engine.sync().unwrap();
+            engine.flush().unwrap();
+            !file.exists()
+        });
         drop(engine);
         let engine = open(dir.path()).unwrap();
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(5));
