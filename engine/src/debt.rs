@@ -7,7 +7,7 @@ pub struct Backlog {
     pub current: u64,
     /// The largest amount that is expected while background work keeps up.
     pub normal: u64,
-    /// The amount at which the engine starts to stall writers, or 0 if it never does.
+    /// The amount at which a write stall is imminent, or 0 if the engine never stalls.
     pub stall: u64,
 }
 

@@ -3,7 +3,8 @@
 //! RocksDB's errors name neither the key nor, usually, the file. So this module reads each key that
 //! may be affected, and records those that fail as lost (module `lost`). Damage to a value that was
 //! overwritten or deleted costs nothing. Excising a lost range deletes its references, so no blob
-//! file is ever patched; garbage collection removes the damaged one.
+//! file is ever patched; garbage collection removes the damaged one. A damaged value that is still
+//! cached is written again instead.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,7 +18,7 @@ use super::damage::{LiveSst, live_files};
 use super::sst::{self, SstFile};
 use super::suspects::{BlobSuspects, is_blob_damage};
 use super::{RocksShared, ffi, lost};
-use crate::{Cf, Damage, EngineError, RocksEngine};
+use crate::{Cf, Damage, EngineError, RocksEngine, WriteBatch};
 
 /// Maximum number of ranges that one finding adds. More keys than this are merged into ranges,
 /// which also contain intact keys.
@@ -110,6 +111,7 @@ fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineErr
             break;
         }
     }
+    rewrite_readable(engine, file.cf, &keys)?;
     if !record_unreadable(engine, file.cf, &keys, &format!("{path}: {error}"))? && !keys.is_empty()
     {
         warn!(%path, %error, "a blob file is damaged, but no further key is unreadable");
@@ -152,6 +154,24 @@ fn find_references(
             let inside = reference.filter(|(_, file, at)| *file == number && offsets.contains(at));
             keys.extend(inside.map(|(key, ..)| key.to_vec()));
         });
+    }
+    Ok(())
+}
+
+/// Writes the current values of the keys again if they are readable. The cache may hold the only
+/// intact copy of such a value.
+fn rewrite_readable(engine: &RocksEngine, cf: Cf, keys: &Keys) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    for key in keys {
+        if shared.damage.lost.check(cf, |range| range.range().contains(key)).is_err() {
+            continue;
+        }
+        let _exclusive = shared.damage.write_gate.write();
+        if let Ok(Some(value)) = shared.database().get_cf(shared.family(cf), key) {
+            let mut batch = WriteBatch::new();
+            batch.put(cf, key.clone(), value);
+            shared.write_ungated(&batch, None)?;
+        }
     }
     Ok(())
 }

@@ -54,7 +54,8 @@ pub(super) struct DamageTracker {
     /// The files that were replaced without loss and are not reported yet.
     pub(super) repaired: Mutex<Vec<String>>,
     pub(super) log_handler: OnceLock<LogDamageHandler>,
-    /// Writers hold this lock shared. [`excise::copy_forward`] holds it exclusively.
+    /// Writes and ingests hold this lock shared. A repair that reads values and writes them again
+    /// holds it exclusively.
     pub(super) write_gate: RwLock<()>,
 }
 

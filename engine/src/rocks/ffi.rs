@@ -1,6 +1,6 @@
 //! RocksDB C API calls for damaged files and blob files that the `rocksdb` crate lacks.
 
-use std::ffi::{CStr, CString, c_char, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::ptr::{null, null_mut};
@@ -91,6 +91,13 @@ pub(super) fn without_opening_files(options: &Options) -> Options {
     unsafe { ffi::rocksdb_options_set_open_files_async(options.as_raw_ptr(), 1) };
     options.set_skip_stats_update_on_db_open(true);
     options
+}
+
+/// Makes a flush add the values that it writes to blob files to the cache.
+pub(super) fn cache_flushed_blobs(options: &mut Options) {
+    let flush_only = ffi::rocksdb_prepopulate_blob_flush_only as c_int;
+    // SAFETY: `options` is borrowed exclusively.
+    unsafe { ffi::rocksdb_options_set_prepopulate_blob_cache(options.as_raw_ptr(), flush_only) };
 }
 
 /// Rewrites one live file within its level, on the calling thread. The error is RocksDB's message.

@@ -120,6 +120,7 @@ fn try_add(
     options.set_move_files(moved);
     options.set_allow_blocking_flush(may_flush);
     let family = shared.family(cf);
+    let _shared = shared.damage.write_gate.read();
     shared.database().ingest_external_file_cf_opts(&family, &options, paths.to_vec())
 }
 

@@ -171,7 +171,7 @@ impl RocksEngine {
             nonblocking_reads: read::cache_only_options(),
             writes: WriteOptions::default(),
             cache: opened.cache,
-            rows: RowCache::new(options.block_cache_bytes / 2),
+            rows: RowCache::new(RocksOptions::row_cache_bytes(options.block_cache_bytes)),
             damage: DamageTracker { suspects: opened.suspects, ..DamageTracker::default() },
             stall_thresholds,
             staged_options: opened.staged_options,

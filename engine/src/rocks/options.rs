@@ -46,6 +46,11 @@ const DELETION_TRIGGER: (usize, usize) = (4_096, 2_048);
 /// Number of level-0 files that triggers compaction of an append-mostly family. Twice RocksDB's
 /// default, because each such compaction rewrites the whole next level.
 const APPEND_MOSTLY_L0_TRIGGER: i32 = 8;
+/// Maximum number of memtables of a family. RocksDB delays writes if all but one wait for a flush.
+/// Families are flushed together, so a lower limit in one of them would stall all.
+const MAX_MEMTABLES: i32 = 5;
+/// The row cache grows more slowly beyond this size, because it holds only commit records.
+const ROW_CACHE_BASE_BYTES: usize = 128 << 20;
 /// RocksDB's mandatory column family. It holds the sync chain and the MANIFEST's checksum.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
@@ -108,7 +113,7 @@ impl RocksEngine {
     /// Changes [`RocksOptions::block_cache_bytes`]. Excess blocks are evicted as new ones arrive.
     pub fn resize_cache(&self, bytes: usize) {
         self.shared.cache.clone().set_capacity(bytes);
-        self.shared.rows.resize(bytes / 2);
+        self.shared.rows.resize(RocksOptions::row_cache_bytes(bytes));
     }
 }
 
@@ -131,6 +136,11 @@ pub(super) struct StagedOptions {
 }
 
 impl RocksOptions {
+    /// Returns the size of the row cache that accompanies a block cache of this size.
+    pub fn row_cache_bytes(block_cache_bytes: usize) -> usize {
+        (block_cache_bytes / 2).min(ROW_CACHE_BASE_BYTES + block_cache_bytes / 16)
+    }
+
     pub(super) fn prepare(&self) -> PreparedOptions {
         let cache = Cache::new_hyper_clock_cache(self.block_cache_bytes, 0);
         let families = self.families(&cache);
@@ -175,6 +185,9 @@ impl RocksOptions {
             options.set_blob_file_size(4 * self.file_bytes());
             options.set_blob_compression_type(DBCompressionType::Lz4);
             options.set_blob_cache(cache);
+            // Otherwise every overwrite of a cached value causes a miss. Values that are never read
+            // are evicted first.
+            ffi::cache_flushed_blobs(&mut options);
         }
         if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
             options.set_level_zero_file_num_compaction_trigger(APPEND_MOSTLY_L0_TRIGGER);
@@ -252,7 +265,6 @@ impl RocksOptions {
     fn raft(&self, cache: &Cache) -> Options {
         let mut options = self.with_insert_hints(family());
         options.set_write_buffer_size(self.memtable_bytes / 2);
-        options.set_max_write_buffer_number(4);
         options.set_block_based_table_factory(&table(cache, 16 << 10));
         options
     }
@@ -276,7 +288,6 @@ impl RocksOptions {
     fn metadata(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
-        options.set_max_write_buffer_number(3);
         options.set_block_based_table_factory(&table(cache, 4 << 10));
         options
     }
@@ -286,7 +297,6 @@ impl RocksOptions {
     fn data(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size(self.memtable_bytes / 2);
-        options.set_max_write_buffer_number(4);
         options.set_optimize_filters_for_hits(true);
         options.set_block_based_table_factory(&table_with_filter(cache));
         options
@@ -296,7 +306,6 @@ impl RocksOptions {
     fn miss_optimized(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 4).max(1 << 20));
-        options.set_max_write_buffer_number(4);
         options.set_block_based_table_factory(&table_with_filter(cache));
         options
     }
@@ -305,7 +314,6 @@ impl RocksOptions {
     fn versions(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size(self.memtable_bytes / 2);
-        options.set_max_write_buffer_number(4);
         options.set_prefix_extractor(SliceTransform::create(
             "quorate.WithoutVersion",
             |key| without_version(key).unwrap_or(key),
@@ -325,6 +333,7 @@ pub(super) fn without_version(key: &[u8]) -> Option<&[u8]> {
 
 fn family() -> Options {
     let mut options = Options::default();
+    options.set_max_write_buffer_number(MAX_MEMTABLES);
     options.set_level_compaction_dynamic_level_bytes(true);
     // Level-0 files live for minutes and are not worth compressing. All other levels are
     // compressed, or a compaction's output could be many times larger than its input.

@@ -40,11 +40,11 @@ pub(crate) fn blob_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Creates a database with one blob file, and returns that file too.
+/// Creates a database with one blob file and an empty cache, and returns that file too.
 fn one_file(cf: Cf) -> (TempDir, RocksEngine, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
+    put(&open(dir.path()).unwrap(), cf, 0..KEYS, 1);
     let engine = open(dir.path()).unwrap();
-    put(&engine, cf, 0..KEYS, 1);
     let [file] = blob_files(dir.path()).try_into().unwrap();
     (dir, engine, file)
 }
@@ -180,6 +180,19 @@ fn a_damaged_blob_loses_only_its_key_however_it_is_found() {
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(KEYS / 2 - 1));
         assert_eq!(engine.damage(), []);
     }
+}
+
+#[test]
+fn the_scrub_repairs_a_damaged_blob_that_its_flush_has_cached() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    put(&engine, Cf::Data, 0..10, 1);
+    flip_value(&blob_files(dir.path())[0], 7);
+    scrub(&engine).unwrap();
+    assert_eq!(engine.damage(), []);
+    engine.sync().unwrap();
+    drop(engine);
+    assert_eq!(open(dir.path()).unwrap().get(Cf::Data, &key(7)).unwrap().unwrap(), value(7, 1));
 }
 
 #[test]

@@ -353,6 +353,15 @@ fn a_nonblocking_read_does_no_disk_io() {
     let nonblocking = |key: &str| engine.get_nonblocking(Cf::Data, key.as_bytes()).map(value);
     assert_eq!(nonblocking("a"), Ok(Some(10_000)), "in a memtable");
     engine.flush().unwrap();
+    // Compact the file now. Otherwise releasing a snapshot would, and the new file is not cached.
+    let mut batch = WriteBatch::new();
+    batch.delete(Cf::Data, "bb");
+    engine.write(batch).unwrap();
+    engine.reclaim_space(&|| 1 << 40);
+    // A flush caches large values, so start again with an empty cache.
+    drop(engine);
+    let engine = open(dir.path()).unwrap();
+    let nonblocking = |key: &str| engine.get_nonblocking(Cf::Data, key.as_bytes()).map(value);
     assert_eq!(nonblocking("a"), Err(EngineError::Incomplete));
     assert_eq!(nonblocking("a"), Err(EngineError::Incomplete), "a miss does not fill the cache");
     assert_eq!(nonblocking("bb"), Err(EngineError::Incomplete), "the last level has no filters");

@@ -55,24 +55,28 @@ impl StoreConfig {
         config.limits.answer_bytes = (writes << 20).max(MIN_RESPONSE_BYTES);
         config.raft_mailbox_mib = mailbox;
 
-        // Memtables that wait for a flush take up to 1.5 times `memtable_mib` on top of the active
+        // Memtables that wait for a flush take up to twice `memtable_mib` on top of the active
         // ones. A write is in memory three times: as a request, as a log entry and in a write
         // batch. Each worker has two queues.
         let workers = (machine.cores / 4).max(1);
         let reserved = BASE_MIB
-            + memtables * 5 / 2
+            + memtables * 3
             + 3 * writes
             + (config.limits.answer_bytes >> 20)
             + 2 * mailbox * workers;
-        // A fifth is left for fragmentation. The row cache takes half as much as the block cache.
+        // A fifth is left for fragmentation.
         let caches = (memory / 5 * 4).saturating_sub(reserved);
-        config.engine.block_cache_mib = (caches * 2 / 3).max(MIN_CACHE_MIB);
+        // The inverse of `RocksOptions::row_cache_bytes`.
+        let blocks = (caches * 2 / 3).max(caches.saturating_sub(128) * 16 / 17);
+        config.engine.block_cache_mib = blocks.max(MIN_CACHE_MIB);
         config
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_engine::RocksOptions;
+
     use super::*;
     use crate::config::RANGES;
 
@@ -87,8 +91,10 @@ mod tests {
                 let config = StoreConfig::for_memory(memory, &machine(cores, u64::MAX));
                 assert_eq!(config.check(), Ok(()));
                 let (engine, limits) = (&config.engine, &config.limits);
-                let used = engine.block_cache_mib * 3 / 2
-                    + engine.memtable_mib * 5 / 2
+                let rows = RocksOptions::row_cache_bytes(engine.options().block_cache_bytes);
+                let used = engine.block_cache_mib
+                    + (rows as u64 >> 20)
+                    + engine.memtable_mib * 3
                     + ((limits.write_bytes + limits.answer_bytes) >> 20);
                 assert!(BASE_MIB + used <= memory.max(MIN_MEMORY_MIB), "{memory} MiB: {config:?}");
             }

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use quorate_engine::{RocksEngine, RocksOptions};
+use quorate_engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
 use quorate_wire::kvrpcpb::RawBatchGetRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::config::StoreLimitsConfig;
+use crate::core::value;
 use crate::testing::{LEFT, TestStore, ask, context, get as get_key, put};
 
 /// A timeout that no step of these tests should reach.
@@ -28,13 +29,22 @@ fn get(number: usize) -> RequestCmd {
 /// Returns a store whose values are only on disk, and its engine.
 async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let engine = RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap();
-    let store = TestStore::on(Arc::new(engine.clone()), StoreLimitsConfig::default());
+    let open = || RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap();
+    let (engine, mut batch) = (open(), WriteBatch::new());
     for number in 0..values {
-        let put = ask!(store, RawPut = put(key(number), vec![7; bytes]));
-        assert_eq!(put.region_error, None);
+        batch.put(Cf::Data, key(number), value::encode(&vec![7; bytes], value::NEVER));
     }
+    engine.write(batch).unwrap();
     engine.flush().unwrap();
+    // Compact the file now. Otherwise releasing a snapshot would, and the new file is not cached.
+    let mut batch = WriteBatch::new();
+    batch.delete(Cf::Data, "a000-absent");
+    engine.write(batch).unwrap();
+    engine.reclaim_space(&|| 1 << 40);
+    // A flush caches large values, so start again with an empty cache.
+    drop(engine);
+    let engine = open();
+    let store = TestStore::on(Arc::new(engine.clone()), StoreLimitsConfig::default());
     // Simulate a slow disk. About a thousand fast reads would reset the estimate.
     store.handler.disk.record(Duration::from_secs(1), 1);
     (store, engine, dir)
