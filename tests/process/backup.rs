@@ -1,5 +1,8 @@
 //! Backups that are interrupted, corrupted and restored elsewhere, in a directory and in S3.
 
+mod encryption;
+mod pruning;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

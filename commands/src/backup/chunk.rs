@@ -60,6 +60,9 @@ fn hash(key: &[u8]) -> u64 {
 struct ChunkBody {
     #[prost(message, repeated, tag = "1")]
     records: Vec<ChunkRecord>,
+    /// Gives the same records another digest. Readers ignore it, and 0 is not encoded.
+    #[prost(uint64, tag = "2")]
+    variant: u64,
 }
 
 #[derive(prost::Message)]
@@ -73,14 +76,32 @@ struct ChunkRecord {
 }
 
 /// Encodes records as a chunk. Returns its manifest entry and the file contents.
+///
+/// Tries variants of the file, each with another name, until `is_usable` accepts one.
 pub(super) fn encode(
     format: BackupFormat,
     kind: DataKind,
     records: Vec<BulkRecord>,
+    is_usable: impl Fn(&ChunkEntry) -> bool,
 ) -> (ChunkEntry, Bytes) {
     let bytes = records.iter().map(|record| record.size() as u64).sum();
     let stored = |BulkRecord { key, value, expires_ms }| ChunkRecord { key, value, expires_ms };
-    let body = ChunkBody { records: records.into_iter().map(stored).collect() };
+    let mut body = ChunkBody { records: records.into_iter().map(stored).collect(), variant: 0 };
+    loop {
+        let (entry, file) = encode_body(format, kind, &body, bytes);
+        if is_usable(&entry) {
+            return (entry, file);
+        }
+        body.variant += 1;
+    }
+}
+
+fn encode_body(
+    format: BackupFormat,
+    kind: DataKind,
+    body: &ChunkBody,
+    bytes: u64,
+) -> (ChunkEntry, Bytes) {
     let mut plain = Vec::with_capacity(UNCOMPRESSED.len() + body.encoded_len());
     plain.extend(UNCOMPRESSED);
     body.encode(&mut plain).expect("encoding into a Vec cannot fail");

@@ -1,5 +1,6 @@
 //! `backup create`: scans all keys once and uploads the chunks during the scan.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_client::bulk::{BulkRecord, BulkScan};
@@ -12,10 +13,11 @@ use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::chunk::{self, Chunker};
 use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
+use super::protocol::{self, ChunkPaths, Publication, SharedFiles as _};
 use super::repository::{Repository, RepositoryArgs};
 use super::restore::CHECKPOINT_KEY;
 use super::{
-    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, join_task, report,
+    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, join_task, marker, report,
     require_version, with_resume_hint,
 };
 use crate::cluster::find::ConnectArgs;
@@ -31,6 +33,8 @@ const RENEW_EVERY: Duration = Duration::from_secs(30);
 const PAGES: (usize, usize) = (256, 64 << 10);
 /// Default CPU share in percent. It barely affects writers on two cores (`docs/benchmarks.md`).
 const CPU_PERCENT: u8 = 3;
+/// Maximum number of scans in one run. A scan is repeated if one of its chunks has been deleted.
+const MAX_SCANS: usize = 5;
 
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
@@ -70,9 +74,11 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     background::lower_priority();
     let deadline = Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR);
     let percent = args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
+    let key = args.to.key()?;
+    let root = args.to.create_root()?;
     let job = BackupJob {
         args,
-        repository: args.to.create()?,
+        repository: marker::unlock(&root, key.as_ref()).await?,
         client: args.connection.client().await?.with_deadline(deadline).in_background(percent),
     };
     let cluster_version = require_version(&job.client, TRANSACTIONS_SINCE).await?;
@@ -82,36 +88,18 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
             quorate_proto::key::display(CHECKPOINT_KEY)
         )));
     }
+    if let Some(key) = &key {
+        marker::mark(&root, key, job.client.cluster_id()).await?;
+    }
     let (started, initial) = (Instant::now(), job.begin().await?);
-    let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
-    let work = futures::future::try_join(
-        job.read(&initial, uploads),
-        job.record(initial.clone(), uploading),
-    );
-    let ((), (manifest, written)) = tokio::select! {
-        done = work => done.map_err(|failure| with_hint(failure, cluster_version))?,
+    let (manifest, written) = tokio::select! {
+        done = job.complete(initial.clone(), cluster_version) => done?,
         failure = job.renew_hold_loop(&initial) => return Err(failure),
     };
     let name = manifest.name();
-    let path = format!("backups/{name}");
-    // Another run may have resumed this backup and finished first. Keep its manifest, because a
-    // restore may depend on it.
-    let manifest = match job
-        .repository
-        .put_new(&path, manifest.encode())
-        .await
-        .map_err(with_resume_hint)?
-    {
-        true => manifest,
-        false => Some(job.repository.manifest(&path).await?)
-            .filter(|other| (other.cluster_id, other.at()) == (manifest.cluster_id, manifest.at()))
-            .ok_or_else(|| {
-                CliFailure::error(format!("another backup is called {name}: run the command again"))
-            })?,
-    };
     let released = job.hold(&manifest, Duration::ZERO).await;
     let cleaned_up =
-        job.repository.delete(&job.pending()).await.and(job.repository.sweep(HOLD_TTL).await);
+        job.repository.remove(&[&job.pending()]).await.and(job.repository.sweep(HOLD_TTL).await);
     if let Err(failure) = released.and(cleaned_up) {
         output::note(&format!(
             "the backup is complete, but its cleanup failed: {}",
@@ -140,8 +128,8 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
 impl BackupJob<'_> {
     /// Resumes the unfinished backup if possible, or starts a new one. Holds its GC safe point.
     async fn begin(&self) -> CliResult<BackupManifest> {
-        let file = self.repository.get(&self.pending()).await?;
-        match file.map(|file| BackupManifest::decode(&file)) {
+        let file = self.repository.decrypted(&self.pending()).await?;
+        match file.map(|file| BackupManifest::decode(&file?)) {
             None => {}
             Some(Err(why)) => output::note(&format!("starting over: {} {why}", self.pending())),
             Some(Ok(earlier)) => {
@@ -182,6 +170,50 @@ impl BackupJob<'_> {
         }
     }
 
+    /// Stores the rest of the backup and publishes it. Also returns the bytes written.
+    async fn complete(
+        &self,
+        mut manifest: BackupManifest,
+        cluster_version: u32,
+    ) -> CliResult<(BackupManifest, u64)> {
+        let (name, mut written) = (manifest.name(), 0);
+        for _ in 0..MAX_SCANS {
+            let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
+            let scan = futures::future::try_join(
+                self.read(&manifest, uploads),
+                self.record(manifest.clone(), uploading),
+            );
+            let ((), (scanned, bytes)) =
+                scan.await.map_err(|failure| with_hint(failure, cluster_version))?;
+            (manifest, written) = (scanned, written + bytes);
+            let outcome = protocol::publish(&self.repository, &manifest, rand::random()).await;
+            match outcome.map_err(with_resume_hint)? {
+                Publication::Published => return Ok((manifest, written)),
+                // Another run may have resumed this backup and finished first. Keep its manifest,
+                // because a restore may depend on it.
+                Publication::NameTaken => {
+                    let other = self.repository.backup(&name).await?;
+                    if (other.cluster_id, other.at()) == (manifest.cluster_id, manifest.at()) {
+                        return Ok((other, written));
+                    }
+                    return Err(CliFailure::error(format!(
+                        "another backup is called {name}: run the command again"
+                    )));
+                }
+                Publication::LostChunk(index) => {
+                    output::note("a chunk is missing or being pruned: reading its data again");
+                    manifest.chunks.truncate(index);
+                }
+                Publication::Deleted => {
+                    return Err(CliFailure::error(format!(
+                        "backup {name} was deleted before it finished: run the command again"
+                    )));
+                }
+            }
+        }
+        Err(with_resume_hint(self.repository.error("keeps losing the chunks of this backup")))
+    }
+
     /// Reads the ranges that the manifest `initial` does not cover yet. Waits if the uploads fall
     /// behind.
     async fn read(
@@ -189,6 +221,7 @@ impl BackupJob<'_> {
         initial: &BackupManifest,
         uploads: mpsc::Sender<ChunkUpload>,
     ) -> CliResult {
+        let condemned = Arc::new(protocol::condemned_chunks(&self.repository).await?);
         let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
         let page_bytes = match self.args.mib_per_sec as usize {
             0 => usize::MAX,
@@ -207,9 +240,9 @@ impl BackupJob<'_> {
                 if let Some(records) = chunk
                     && let Ok(permit) = uploads.reserve().await
                 {
-                    let repository = self.repository.clone();
+                    let (to, condemned) = (self.repository.clone(), Arc::clone(&condemned));
                     let upload =
-                        upload(repository, initial.format, kind, records, self.args.repair);
+                        upload(to, condemned, initial.format, kind, records, self.args.repair);
                     permit.send(tokio::spawn(upload));
                 }
             };
@@ -283,17 +316,20 @@ impl BackupJob<'_> {
     }
 }
 
+/// Stores a chunk unless it exists, under a name that is not among the `condemned` ones.
 async fn upload(
     to: Repository,
+    condemned: Arc<ChunkPaths>,
     format: BackupFormat,
     kind: DataKind,
     records: Vec<BulkRecord>,
     repair: bool,
 ) -> CliResult<(ChunkEntry, u64)> {
-    let (entry, file) =
-        join_task(tokio::task::spawn_blocking(move || chunk::encode(format, kind, records)))
-            .await?;
-    let (path, size) = (entry.path(), entry.stored_bytes);
+    let repository = to.clone();
+    let is_usable = move |entry: &ChunkEntry| !condemned.contains(&repository.chunk_path(entry));
+    let encode = move || chunk::encode(format, kind, records, is_usable);
+    let (entry, file) = join_task(tokio::task::spawn_blocking(encode)).await?;
+    let (path, size) = (to.chunk_path(&entry), to.chunk_size(&entry));
     let exists = match repair {
         // An unreadable chunk is rewritten too.
         true => to.get(&path).await.is_ok_and(|stored| stored.as_ref() == Some(&file)),

@@ -1,12 +1,13 @@
 //! `backup list` and `backup verify`, which need no cluster. Both continue past a damaged file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
 use super::MAX_TRANSFERS;
 use super::manifest::BackupManifest;
+use super::protocol::Inventory;
 use super::repository::{Repository, RepositoryArgs};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::kv::progress::FileProgress;
@@ -33,57 +34,69 @@ pub struct BackupVerifyArgs {
 }
 
 pub(super) async fn list(args: &BackupListArgs) -> CliResult {
-    let (repository, format) = (args.from.open()?, args.shape.format());
+    let (repository, format) = (args.from.open().await?, args.shape.format());
     let size =
         |bytes| if format == Format::Table { json!(output::bytes(bytes)) } else { json!(bytes) };
     let mut table =
         Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
     let mut outcome = Ok(());
-    for (dir, state) in [("backups", "complete"), ("pending", "unfinished")] {
-        let (files, strays) = repository.listing(dir).await?;
-        for stray in strays {
+    for dir in ["backups", "pending"] {
+        for stray in repository.listing(dir).await?.1 {
             let stray = quorate_proto::key::display(stray.as_bytes());
             output::note(&format!("ignoring {dir}/{stray}: not the name of a backup"));
         }
-        for file in files {
-            let name = output::escaped(file.as_bytes());
-            table.push(match repository.manifest(&format!("{dir}/{file}")).await {
-                // 64-bit numbers are strings, because JSON parsers would round them.
-                Ok(manifest) => vec![
-                    if dir == "backups" { name } else { json!(manifest.name()) },
-                    json!(state),
-                    json!(manifest.cluster_id.to_string()),
-                    json!(manifest.at().as_u64().to_string()),
-                    json!(manifest.sum(|chunk| chunk.keys)),
-                    size(manifest.sum(|chunk| chunk.bytes)),
-                    size(manifest.sum(|chunk| chunk.stored_bytes)),
-                ],
-                Err(failure) => {
-                    output::note(&failure.message);
-                    outcome = Err(CliFailure::quiet(Code::Degraded));
-                    [vec![name, json!("unreadable")], vec![Value::Null; 5]].concat()
-                }
-            });
-        }
+    }
+    let mut backups = Inventory::read(&repository, &[]).await?.backups;
+    backups.sort_by_key(|backup| !backup.is_published());
+    let mut listed = BTreeSet::new();
+    for backup in backups {
+        let state = if backup.is_published() { "complete" } else { "unfinished" };
+        let name = json!(backup.name);
+        table.push(match backup.summary {
+            // One backup can have a manifest, a checkpoint and claims at the same time.
+            Ok(summary) if !listed.insert((backup.name.clone(), summary.cluster_id)) => continue,
+            // 64-bit numbers are strings, because JSON parsers would round them.
+            Ok(summary) => vec![
+                name,
+                json!(state),
+                json!(summary.cluster_id.to_string()),
+                json!(summary.at.as_u64().to_string()),
+                json!(summary.keys),
+                size(summary.bytes),
+                size(summary.stored_bytes),
+            ],
+            Err(failure) => {
+                output::note(&failure.message);
+                outcome = Err(CliFailure::quiet(Code::Degraded));
+                [vec![name, json!("unreadable")], vec![Value::Null; 5]].concat()
+            }
+        });
     }
     outcome.and(output::emit(&table.render(format)))
 }
 
 pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
-    let repository = args.from.open()?;
+    let repository = args.from.open().await?;
     let names = match &args.name {
         Some(name) => vec![name.clone()],
         None => repository.backups().await?,
     };
     let mut table = Table::new(&["name", "state", "problem"]).with_sentences(&["problem"]);
     let (mut checked, mut failed) = (BTreeMap::new(), 0);
-    for name in names {
-        let (name, problems) = match repository.backup(&name).await {
+    for listed in names {
+        let (name, problems) = match repository.backup(&listed).await {
             Ok(manifest) => {
                 (manifest.name(), problems(&repository, &manifest, &mut checked).await?)
             }
-            Err(failure) => (name, vec![failure.message]),
+            Err(failure) => (listed.clone(), vec![failure.message]),
         };
+        if !problems.is_empty()
+            && args.name.is_none()
+            && !repository.names("backups").await?.contains(&listed)
+        {
+            output::note(&format!("skipping backup {listed}: it has just been deleted"));
+            continue;
+        }
         let name = output::escaped(name.as_bytes());
         match problems.is_empty() {
             true => table.push(vec![name.clone(), json!("intact"), Value::Null]),

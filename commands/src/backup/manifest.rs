@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use super::keyspaces::SavedKeyspace;
 
 /// The format version of manifests and chunks. Raised for any change that an older release would
-/// misread.
+/// misread. The number 3 denotes an encrypted repository, whose decrypted files have format 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u32", try_from = "u32")]
 pub(super) enum BackupFormat {
@@ -70,7 +70,7 @@ impl ChunkDigest {
         }
     }
 
-    fn text(&self) -> &str {
+    pub(super) fn text(&self) -> &str {
         let (Self::Sha256(text) | Self::Blake3(text)) = self;
         text
     }
@@ -176,25 +176,18 @@ impl BackupManifest {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let line =
-            serde_json::to_string(self).expect("a manifest always serializes to JSON") + "\n";
-        format!("{line}{}\n", sha256(line.as_bytes())).into()
+        with_checksum(&serde_json::to_string(self).expect("a manifest always serializes to JSON"))
     }
 
     /// Parses a manifest file. The error text is phrased to follow the file's name.
     pub(super) fn decode(file: &[u8]) -> Result<Self, String> {
-        let (line, checksum) = file.split_at(file.len().saturating_sub(65));
-        if checksum != (sha256(line) + "\n").as_bytes() {
-            return Err("is damaged: its checksum does not match".to_owned());
-        }
+        let line = verify_checksum(file)?;
         let unreadable = |error| format!("is not a manifest: {error}");
         let ManifestFormat { format } = serde_json::from_slice(line).map_err(unreadable)?;
         BackupFormat::try_from(format)?;
         let manifest: Self = serde_json::from_slice(line).map_err(unreadable)?;
         // Validate the digests, because they are used in file paths.
-        let is_hash =
-            |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match manifest.chunks.iter().all(|chunk| is_hash(chunk.digest.text())) {
+        match manifest.chunks.iter().all(|chunk| is_hex(chunk.digest.text(), 64)) {
             true => Ok(manifest),
             false => Err("is not a manifest: a chunk name is not a checksum".to_owned()),
         }
@@ -202,10 +195,33 @@ impl BackupManifest {
 }
 
 impl ChunkEntry {
-    /// Returns the chunk's path in the repository.
+    /// Returns the chunk's path in an unencrypted repository.
     pub(super) fn path(&self) -> String {
-        let name = self.digest.text();
-        format!("chunks/{}/{name}", &name[..2])
+        chunk_path(self.digest.text())
+    }
+}
+
+/// Returns the path of the chunk file with this hexadecimal name.
+pub(super) fn chunk_path(name: &str) -> String {
+    format!("chunks/{}/{name}", &name[..2])
+}
+
+pub(super) fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns a file that consists of `line` and a line with its checksum.
+pub(super) fn with_checksum(line: &str) -> Vec<u8> {
+    let line = format!("{line}\n");
+    format!("{line}{}\n", sha256(line.as_bytes())).into()
+}
+
+/// Verifies a file written by [`with_checksum`], and returns its first line.
+pub(super) fn verify_checksum(file: &[u8]) -> Result<&[u8], String> {
+    let (line, checksum) = file.split_at(file.len().saturating_sub(65));
+    match checksum == (sha256(line) + "\n").as_bytes() {
+        true => Ok(line),
+        false => Err("is damaged: its checksum does not match".to_owned()),
     }
 }
 

@@ -1,7 +1,8 @@
 //! `quorate backup`: backs up a cluster's data to a directory or an S3 bucket, and restores it.
 //!
 //! The command is an ordinary client, and only it accesses the `repository`. A backup is a
-//! `manifest` that lists `chunk`s. Those two modules and the restore `plan` do no IO.
+//! `manifest` that lists `chunk`s. Those two modules, the restore `plan`, `retention` and the
+//! `protocol` between backups and prunes do no IO.
 //!
 //! Invariants: a manifest lists only durable chunks. A chunk is verified in full before any of its
 //! records is used. Progress is recorded after the work, and all work is idempotent.
@@ -9,13 +10,18 @@
 mod bucket;
 mod chunk;
 mod create;
+mod encryption;
 mod http;
 mod inspect;
 mod keyspaces;
 mod manifest;
+mod marker;
 mod plan;
+mod protocol;
+mod prune;
 mod repository;
 mod restore;
+mod retention;
 #[cfg(test)]
 mod tests;
 
@@ -48,6 +54,11 @@ pub enum BackupCommand {
     Verify(inspect::BackupVerifyArgs),
     /// Restore a backup into an empty cluster of any size; resumes after an interruption
     Restore(restore::BackupRestoreArgs),
+    /// Delete backups by name, and the chunks that no other backup needs
+    Delete(prune::BackupDeleteArgs),
+    /// Delete the backups that no retention rule keeps, and all unused chunks; without a rule, keep
+    /// every backup
+    Prune(prune::BackupPruneArgs),
 }
 
 /// Runs the command.
@@ -60,6 +71,8 @@ pub async fn run(command: BackupCommand) -> CliResult {
         BackupCommand::List(args) => inspect::list(&args).await,
         BackupCommand::Verify(args) => inspect::verify(&args).await,
         BackupCommand::Restore(args) => restore::restore(&args).await,
+        BackupCommand::Delete(args) => prune::delete(&args).await,
+        BackupCommand::Prune(args) => prune::prune(&args).await,
     }
 }
 

@@ -3,38 +3,54 @@
 //! ```text
 //! backups/NAME       a manifest; written last, and never overwritten
 //! chunks/AB/DIGEST   a chunk, shared by all backups that contain it
+//! claims/NAME-ID     a manifest that is about to be published
+//! deleting/ID        a list of chunks that a prune is about to delete
 //! pending/CLUSTER    the partial manifest of that cluster's unfinished backup
 //! pending/.chunk-ID  a chunk that is being written (directories only)
 //! ```
 //!
-//! Files are created atomically and durably. Files with other names are ignored.
+//! Files are created atomically and durably. Files with other names are ignored. An encrypted
+//! repository has the same layout under `encrypted/`.
 
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::{error::Error, fmt::Display, fs, io, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{
     Error::{AlreadyExists, NotFound},
     ObjectStore, ObjectStoreExt as _, PutMode,
     local::LocalFileSystem,
+    prefix::PrefixStore,
 };
 use quorate_client::bulk::BulkRecord;
 use quorate_engine::writeback;
+use ring::rand::SystemRandom;
 
 use super::bucket::BucketArgs;
-use super::manifest::{BackupFormat, BackupManifest, ChunkEntry};
-use super::{chunk, http, join_task};
+use super::encryption::{self, RepositoryKey};
+use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, chunk_path, is_hex};
+use super::protocol::{ListedFile, SharedFiles};
+use super::{chunk, http, join_task, marker};
 use crate::exit::{CliFailure, CliResult};
 
 /// File name prefix of a chunk that is being written.
 const PARTIAL_PREFIX: &str = ".chunk-";
+/// The directory that holds the data of an encrypted repository.
+const ENCRYPTED_DIR: &str = "encrypted";
 
-/// The location of a repository.
+/// The location and key of a repository.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct RepositoryArgs {
     /// A directory, or s3://BUCKET/PREFIX (with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
     /// AWS_REGION)
     #[arg(value_hint = clap::ValueHint::DirPath, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     repository: String,
+    /// The key of an encrypted repository, as from `openssl rand -hex 32`; a repository is
+    /// encrypted if its first backup has this flag
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    key_file: Option<PathBuf>,
     #[command(flatten)]
     bucket: BucketArgs,
 }
@@ -46,22 +62,35 @@ pub(super) struct Repository {
     location: String,
     /// The root directory, or `None` for a bucket.
     dir: Option<PathBuf>,
+    /// If set, files are encrypted when written and decrypted when read.
+    key: Option<RepositoryKey>,
 }
 
 impl RepositoryArgs {
-    /// Opens the repository, creating its directory if needed. Sets the umask so that only the
+    /// Opens an existing repository, and checks the key.
+    pub(super) async fn open(&self) -> CliResult<Repository> {
+        marker::unlock(&self.root()?, self.key()?.as_ref()).await
+    }
+
+    /// Reads the key file. Call this only once, because the file may be a pipe.
+    pub(super) fn key(&self) -> CliResult<Option<RepositoryKey>> {
+        self.key_file.as_deref().map(RepositoryKey::read).transpose()
+    }
+
+    /// Like [`Self::root`], but creates the directory if needed. Sets the umask so that only the
     /// owner can access the files and directories that this process creates.
-    pub(super) fn create(&self) -> CliResult<Repository> {
+    pub(super) fn create_root(&self) -> CliResult<Repository> {
         if !self.repository.contains("://") {
             // object_store has no option for file permissions.
             // SAFETY: umask has no preconditions and cannot fail.
             unsafe { libc::umask(0o077) };
             std::fs::create_dir_all(&self.repository).map_err(|error| self.unusable(error))?;
         }
-        self.open()
+        self.root()
     }
 
-    pub(super) fn open(&self) -> CliResult<Repository> {
+    /// Opens the top level of the repository, without encryption.
+    fn root(&self) -> CliResult<Repository> {
         let store = match self.repository.split_once("://") {
             Some(("s3", rest)) => self.bucket.open(rest).map_err(|why| self.unusable(why))?,
             Some(_) => return Err(self.unusable("expected a directory or s3://BUCKET/PREFIX")),
@@ -73,7 +102,7 @@ impl RepositoryArgs {
         };
         let location = self.repository.trim_end_matches('/').to_owned();
         let dir = (!self.repository.contains("://")).then(|| self.repository.clone().into());
-        Ok(Repository { store, location, dir })
+        Ok(Repository { store, location, dir, key: None })
     }
 
     fn unusable(&self, why: impl Display) -> CliFailure {
@@ -87,7 +116,42 @@ fn is_backup_name(name: &str) -> bool {
     form.eq(*b"00000000T000000.000Z")
 }
 
+/// Returns whether this program could have written a file called `name` in `dir`.
+fn is_valid_name(dir: &str, name: &str) -> bool {
+    match dir {
+        "pending" => name.parse::<u64>().is_ok(),
+        "claims" => {
+            name.split_once('-').is_some_and(|(name, id)| is_backup_name(name) && is_hex(id, 16))
+        }
+        "deleting" => is_hex(name, 16),
+        _ => is_backup_name(name),
+    }
+}
+
+/// An entry of a directory listing.
+struct FileInfo {
+    name: String,
+    size: u64,
+    /// See [`ListedFile::version`].
+    version: String,
+}
+
 impl Repository {
+    /// Returns the encrypted repository inside this top-level one.
+    pub(super) fn encrypted(&self, key: RepositoryKey) -> Self {
+        Self {
+            store: Arc::new(PrefixStore::new(Arc::clone(&self.store), ENCRYPTED_DIR)),
+            location: format!("{}/{ENCRYPTED_DIR}", self.location),
+            dir: self.dir.as_ref().map(|dir| dir.join(ENCRYPTED_DIR)),
+            key: Some(key),
+        }
+    }
+
+    /// Returns the directory, or `None` for a bucket.
+    pub(super) fn local_dir(&self) -> Option<&std::path::Path> {
+        self.dir.as_deref()
+    }
+
     /// Returns the names of the manifests in `backups` or `pending`, sorted.
     pub(super) async fn names(&self, dir: &str) -> CliResult<Vec<String>> {
         Ok(self.listing(dir).await?.0)
@@ -96,36 +160,45 @@ impl Repository {
     /// Lists `backups` or `pending`. Returns the sorted names of the manifests, and of all other
     /// files that are not hidden.
     pub(super) async fn listing(&self, dir: &str) -> CliResult<(Vec<String>, Vec<String>)> {
-        let mut names = self.files(dir).await?;
+        let mut names: Vec<_> = self.files(dir).await?.into_iter().map(|file| file.name).collect();
         names.retain(|name| !name.starts_with('.'));
         names.sort();
-        Ok(names.into_iter().partition(|name| match dir {
-            "pending" => name.parse::<u64>().is_ok(),
-            _ => is_backup_name(name),
-        }))
+        Ok(names.into_iter().partition(|name| is_valid_name(dir, name)))
     }
 
-    async fn files(&self, dir: &str) -> CliResult<Vec<String>> {
+    async fn files(&self, dir: &str) -> CliResult<Vec<FileInfo>> {
         let Some(root) = &self.dir else {
             let listed = self.store.list_with_delimiter(Some(&dir.into())).await;
             let files = listed.map_err(|error| self.failed(dir, "listed", &error))?.objects;
             // S3 lists a directory marker under the path of the directory itself.
             let files = files.iter().filter(|file| file.location.as_ref() != dir);
-            return Ok(files.filter_map(|file| file.location.filename()).map(Into::into).collect());
+            let files = files.filter_map(|file| {
+                let version = format!("{:?} {}", file.e_tag, file.last_modified);
+                Some(FileInfo { name: file.location.filename()?.into(), size: file.size, version })
+            });
+            return Ok(files.collect());
         };
         // object_store fails a whole listing if one file name has a control character or is not
         // UTF-8.
-        let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+        let info = |entry: fs::DirEntry| {
+            // The file may have been deleted since the directory was read.
+            let metadata = entry.metadata().ok();
+            FileInfo {
+                name: entry.file_name().to_string_lossy().into_owned(),
+                size: metadata.as_ref().map_or(0, fs::Metadata::len),
+                version: format!("{:?}", metadata.map(|it| (it.ino(), it.modified().ok()))),
+            }
+        };
         let entries = fs::read_dir(root.join(dir));
-        match entries.and_then(|entries| entries.map(|entry| entry.map(name)).collect()) {
+        match entries.and_then(|entries| entries.map(|entry| entry.map(info)).collect()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            names => names.map_err(|error| self.failed(dir, "listed", &error)),
+            files => files.map_err(|error| self.failed(dir, "listed", &error)),
         }
     }
 
     /// Returns the names of all complete backups, oldest first. Fails if there is none.
     pub(super) async fn backups(&self) -> CliResult<Vec<String>> {
-        let none = || CliFailure::error(format!("{} holds no complete backup", self.location));
+        let none = || self.error("holds no complete backup");
         Some(self.names("backups").await?).filter(|names| !names.is_empty()).ok_or_else(none)
     }
 
@@ -139,7 +212,8 @@ impl Repository {
         // After a disaster, the newest backup may be of the replacement cluster, which is still
         // empty.
         for name in names.iter().rev() {
-            let file = self.get(&format!("backups/{name}")).await?.unwrap_or_default();
+            let file = self.decrypted(&format!("backups/{name}")).await?;
+            let file = file.and_then(Result::ok).unwrap_or_default();
             if BackupManifest::decode(&file).is_ok_and(|one| one.cluster_id != latest.cluster_id) {
                 return Err(CliFailure::error(format!(
                     "{} and {name} are the latest backups of different clusters: name one",
@@ -165,7 +239,7 @@ impl Repository {
         Ok(BackupFormat::LATEST)
     }
 
-    pub(super) async fn manifest(&self, path: &str) -> CliResult<BackupManifest> {
+    async fn manifest(&self, path: &str) -> CliResult<BackupManifest> {
         let missing =
             || self.file_error(path, "is missing: `quorate backup list` lists the backups");
         let file = self.get(path).await?.ok_or_else(missing)?;
@@ -179,7 +253,7 @@ impl Repository {
 
     /// Like [`Self::chunk`], but separates repository errors (outer) from chunk errors (inner).
     pub(super) async fn check(&self, entry: &ChunkEntry) -> CliResult<CliResult<Vec<BulkRecord>>> {
-        let (path, entry) = (entry.path(), entry.clone());
+        let (path, entry) = (self.chunk_path(entry), entry.clone());
         let file = match self.read(&path).await? {
             Ok(file) => file,
             Err(failure) => return Ok(Err(failure)),
@@ -192,17 +266,40 @@ impl Repository {
     /// Reads a file that should exist. Separates repository errors (outer) from file errors
     /// (inner).
     async fn read(&self, path: &str) -> CliResult<CliResult<Bytes>> {
-        match self.get(path).await {
-            Ok(file) => Ok(file.ok_or_else(|| self.file_error(path, "is missing"))),
-            // In a directory, a read error concerns this file; in a bucket, usually the network.
-            Err(failure) if self.dir.is_some() => Ok(Err(failure)),
-            Err(failure) => Err(failure),
-        }
+        Ok(self.load(path).await?.unwrap_or_else(|| Err(self.file_error(path, "is missing"))))
     }
 
     pub(super) async fn get(&self, path: &str) -> CliResult<Option<Bytes>> {
+        self.load(path).await?.transpose()
+    }
+
+    /// Reads a file if it exists. The inner error is a failed decryption, phrased to follow the
+    /// file's name.
+    pub(super) async fn decrypted(
+        &self,
+        path: &str,
+    ) -> CliResult<Option<Result<Bytes, &'static str>>> {
         let read = async { self.store.get(&path.into()).await?.bytes().await };
-        self.if_found(path, "read", read.await)
+        let Some(file) = self.if_found(path, "read", read.await)? else { return Ok(None) };
+        let Some(key) = self.key.clone() else { return Ok(Some(Ok(file))) };
+        let path = path.to_owned();
+        let plain =
+            join_task(tokio::task::spawn_blocking(move || key.decrypt(&path, &file))).await?;
+        Ok(Some(plain.ok_or("is damaged or was tampered with: its authentication failed")))
+    }
+
+    /// Encrypts a file if the repository has a key.
+    async fn encrypt(&self, path: &str, file: Bytes) -> CliResult<Bytes> {
+        let Some(key) = self.key.clone() else { return Ok(file) };
+        let salt = ring::rand::generate(&SystemRandom::new())
+            .map_err(|_| CliFailure::error("the system's random number generator failed"))?;
+        let (path, salt) = (path.to_owned(), salt.expose());
+        join_task(tokio::task::spawn_blocking(move || key.encrypt(&path, &file, salt))).await
+    }
+
+    /// Returns the size that a chunk's file has in this repository.
+    pub(super) fn chunk_size(&self, entry: &ChunkEntry) -> u64 {
+        entry.stored_bytes + if self.key.is_some() { encryption::OVERHEAD as u64 } else { 0 }
     }
 
     pub(super) async fn size(&self, path: &str) -> CliResult<Option<u64>> {
@@ -210,7 +307,8 @@ impl Repository {
     }
 
     pub(super) async fn put(&self, path: &str, file: impl Into<Bytes>) -> CliResult {
-        let put = self.store.put(&path.into(), file.into().into()).await;
+        let file = self.encrypt(path, file.into()).await?;
+        let put = self.store.put(&path.into(), file.into()).await;
         put.map(drop).map_err(|error| self.failed(path, "written", &error))
     }
 
@@ -221,7 +319,8 @@ impl Repository {
         if self.size(path).await?.is_some() {
             return Ok(false);
         }
-        match self.store.put_opts(&path.into(), file.clone().into(), PutMode::Create.into()).await {
+        let stored = self.encrypt(path, file.clone()).await?;
+        match self.store.put_opts(&path.into(), stored.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             // Also returned while a concurrent upload is in flight and the file is not visible yet.
             Err(AlreadyExists { .. }) => Ok(false),
@@ -236,6 +335,7 @@ impl Repository {
     /// store, whose log fsync would otherwise wait for the whole file.
     pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
         let Some(dir) = &self.dir else { return self.put(path, file).await };
+        let file = self.encrypt(path, file).await?;
         let name = format!("pending/{PARTIAL_PREFIX}{:016x}", rand::random::<u64>());
         let (partial, target) = (dir.join(&name), dir.join(&name));
         let write = tokio::task::spawn_blocking(move || {
@@ -254,20 +354,15 @@ impl Repository {
     /// Removes partial chunks older than `age`, left behind by interrupted runs.
     pub(super) async fn sweep(&self, age: Duration) -> CliResult {
         let Some(dir) = &self.dir else { return Ok(()) };
-        for name in
-            self.files("pending").await?.iter().filter(|name| name.starts_with(PARTIAL_PREFIX))
-        {
-            let path = format!("pending/{name}");
+        let files = self.files("pending").await?;
+        for file in files.iter().filter(|file| file.name.starts_with(PARTIAL_PREFIX)) {
+            let path = format!("pending/{}", file.name);
             let modified = fs::metadata(dir.join(&path)).and_then(|file| file.modified());
             if modified.is_ok_and(|at| at.elapsed().is_ok_and(|elapsed| elapsed > age)) {
-                self.delete(&path).await?;
+                self.remove(&[&path]).await?;
             }
         }
         Ok(())
-    }
-
-    pub(super) async fn delete(&self, path: &str) -> CliResult {
-        self.if_found(path, "removed", self.store.delete(&path.into()).await).map(drop)
     }
 
     fn if_found<T>(
@@ -287,6 +382,82 @@ impl Repository {
         self.file_error(path, format!("cannot be {verb}: {}", http::describe(error)))
     }
 
+    /// Creates an error that consists of the repository's location and `what`.
+    pub(super) fn error(&self, what: impl Display) -> CliFailure {
+        CliFailure::error(format!("{} {what}", self.location))
+    }
+}
+
+impl SharedFiles for Repository {
+    async fn list(&self, dir: &'static str) -> CliResult<Vec<ListedFile>> {
+        let files = self.files(dir).await?.into_iter().filter(|it| is_valid_name(dir, &it.name));
+        let mut files: Vec<_> =
+            files.map(|FileInfo { name, version, .. }| ListedFile { dir, name, version }).collect();
+        files.sort();
+        Ok(files)
+    }
+
+    async fn load(&self, path: &str) -> CliResult<Option<CliResult<Bytes>>> {
+        match self.decrypted(path).await {
+            Ok(file) => Ok(file.map(|file| file.map_err(|why| self.file_error(path, why)))),
+            // In a directory, a read error concerns this file; in a bucket, usually the network.
+            Err(failure) if self.dir.is_some() => Ok(Some(Err(failure))),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    async fn create(&self, path: &str, file: Bytes) -> CliResult<bool> {
+        self.put_new(path, file).await
+    }
+
+    async fn remove(&self, paths: &[&str]) -> CliResult {
+        let locations: Vec<_> = paths.iter().map(|path| Ok((*path).into())).collect();
+        let mut results = self.store.delete_stream(stream::iter(locations).boxed());
+        let subject = if let [path] = paths { *path } else { "chunks" };
+        while let Some(result) = results.next().await {
+            self.if_found(subject, "removed", result)?;
+        }
+        // object_store does not fsync a deletion. After a power failure, a manifest could
+        // otherwise reappear without its chunks.
+        if let Some(root) = &self.dir {
+            for dir in ["backups", "pending"] {
+                if paths.iter().any(|path| path.starts_with(dir)) {
+                    let synced = fs::File::open(root.join(dir)).and_then(|dir| dir.sync_all());
+                    synced.map_err(|error| self.failed(dir, "synced", &error))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn stored_chunks(&self) -> CliResult<BTreeMap<String, u64>> {
+        let mut chunks = BTreeMap::new();
+        if self.dir.is_some() {
+            for dir in self.files("chunks").await?.iter().filter(|dir| is_hex(&dir.name, 2)) {
+                let dir = format!("chunks/{}", dir.name);
+                let files = self.files(&dir).await?.into_iter();
+                chunks.extend(files.map(|file| (format!("{dir}/{}", file.name), file.size)));
+            }
+        } else {
+            let files = self.store.list(Some(&"chunks".into()));
+            let files = files.map_ok(|file| (file.location.to_string(), file.size)).try_collect();
+            chunks = files.await.map_err(|error| self.failed("chunks", "listed", &error))?;
+        }
+        chunks.retain(|path, _| {
+            path.rsplit('/')
+                .next()
+                .is_some_and(|name| is_hex(name, 64) && chunk_path(name) == *path)
+        });
+        Ok(chunks)
+    }
+
+    fn chunk_path(&self, entry: &ChunkEntry) -> String {
+        match &self.key {
+            Some(key) => chunk_path(&key.chunk_name(entry.digest.text())),
+            None => entry.path(),
+        }
+    }
+
     fn file_error(&self, path: &str, what: impl Display) -> CliFailure {
         CliFailure::error(format!("{}/{path} {what}", self.location))
     }
@@ -302,7 +473,7 @@ mod tests {
 
     fn in_dir(dir: &tempfile::TempDir) -> Repository {
         let repository = dir.path().to_str().unwrap().to_owned();
-        RepositoryArgs { repository, bucket: BucketArgs::default() }.open().unwrap()
+        RepositoryArgs { repository, key_file: None, bucket: BucketArgs::default() }.root().unwrap()
     }
 
     #[tokio::test]

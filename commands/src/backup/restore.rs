@@ -100,7 +100,7 @@ struct RestoreJob<'a> {
 
 pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let prefix = kv::parse_bytes(args.into_prefix.as_deref().unwrap_or_default(), "prefix")?;
-    let repository = args.from.open()?;
+    let repository = args.from.open().await?;
     let options = ClientOptions { batch_concurrency: 4, ..ClientOptions::default() };
     let client = args.connection.client_with(options).await?;
     require_version(&client, OPERATIONS_SINCE).await?;

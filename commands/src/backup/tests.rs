@@ -21,7 +21,9 @@ fn chunks(kind: DataKind, numbers: impl Iterator<Item = u64>) -> Vec<ChunkEntry>
     let mut chunker = Chunker::new(16 << 10);
     let mut cut: Vec<_> = numbers.filter_map(|number| chunker.push(record(number))).collect();
     cut.extend(chunker.flush());
-    cut.into_iter().map(|records| chunk::encode(BackupFormat::LATEST, kind, records).0).collect()
+    cut.into_iter()
+        .map(|records| chunk::encode(BackupFormat::LATEST, kind, records, |_| true).0)
+        .collect()
 }
 
 fn manifest(chunks: Vec<ChunkEntry>) -> BackupManifest {
@@ -60,7 +62,7 @@ fn every_bit_flip_and_truncation_is_detected() {
         (BackupFormat::V2, &alike, true),
         (BackupFormat::V2, &various, false),
     ] {
-        let (entry, file) = chunk::encode(format, DataKind::Raw, records.clone());
+        let (entry, file) = chunk::encode(format, DataKind::Raw, records.clone(), |_| true);
         assert_eq!(file[..4] != [0xff; 4], is_compressed, "{format:?}");
         assert_eq!(chunk::decode(&entry, &file).as_ref(), Ok(records));
         check(&file, |file| chunk::decode(&entry, &Bytes::copy_from_slice(file)).is_ok());

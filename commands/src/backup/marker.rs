@@ -1,0 +1,108 @@
+//! Marks a repository as encrypted, checks its key, and keeps older releases out of it.
+//!
+//! The data of an encrypted repository is under `encrypted/`, which older releases never access.
+//! The paths that they do access hold files that make their commands fail.
+
+use quorate_client::{Timestamp, bulk::BulkRecord};
+use serde::{Deserialize, Serialize};
+
+use super::chunk;
+use super::encryption::RepositoryKey;
+use super::manifest::{BackupFormat, BackupManifest, DataKind, verify_checksum, with_checksum};
+use super::protocol::{Inventory, SharedFiles as _};
+use super::repository::Repository;
+use crate::exit::CliResult;
+use crate::output;
+
+/// Older releases read the marker as the latest manifest, and report that its format is too new.
+const MARKER_PATH: &str = "backups/99991231T235959.999Z";
+const ENCRYPTED_FORMAT: u32 = 3;
+
+#[derive(Serialize, Deserialize)]
+struct EncryptionMarker {
+    format: u32,
+    #[serde(default)]
+    key_id: String,
+}
+
+/// Returns the view of the repository at `root` for `key`. Fails if the key is wrong, missing or
+/// superfluous. With a key, the view is encrypted even if the marker has been removed.
+pub(super) async fn unlock(
+    root: &Repository,
+    key: Option<&RepositoryKey>,
+) -> CliResult<Repository> {
+    let expected = read_key_id(root).await?;
+    let Some(key) = key else {
+        return match expected {
+            Some(_) => Err(root.error("is encrypted: pass its key with --key-file")),
+            None => Ok(root.clone()),
+        };
+    };
+    let encrypted = root.encrypted(key.clone());
+    let has_plaintext = root.list("backups").await?.iter().any(|file| file.path() != MARKER_PATH);
+    let is_right_key = match expected {
+        Some(id) => id == key.id(),
+        None => {
+            let backups = Inventory::read(&encrypted, &[]).await?.backups;
+            if backups.is_empty() && (has_plaintext || !root.stored_chunks().await?.is_empty()) {
+                return Err(root.error(
+                    "is not encrypted: omit --key-file, or use a new directory or prefix for \
+                     encrypted backups",
+                ));
+            }
+            backups.is_empty() || backups.iter().any(|backup| backup.summary.is_ok())
+        }
+    };
+    if !is_right_key {
+        return Err(root.error("is encrypted with a different key than the one in --key-file"));
+    }
+    if has_plaintext {
+        let warning = root.error("also holds unencrypted backups, which are ignored");
+        output::note(&format!("warning: {}", warning.message));
+    }
+    Ok(encrypted)
+}
+
+/// Marks the repository as encrypted with `key`, before a backup of this cluster. Safe to repeat.
+pub(super) async fn mark(root: &Repository, key: &RepositoryKey, cluster_id: u64) -> CliResult {
+    let marker = serde_json::json!(EncryptionMarker { format: ENCRYPTED_FORMAT, key_id: key.id() });
+    root.put_new(MARKER_PATH, with_checksum(&marker.to_string())).await?;
+    if read_key_id(root).await? != Some(key.id()) {
+        return Err(root.error("is being created by another command: run this one again"));
+    }
+    // The `backup create` of older releases skips manifests that it cannot read. It does fail if it
+    // cannot open or resume its checkpoint, `pending/CLUSTER`.
+    if root.local_dir().is_some_and(|dir| !dir.join("pending").is_dir()) {
+        let text = "This file keeps older releases from writing to this encrypted repository.\n";
+        root.put_new("pending", text).await.map(drop)
+    } else {
+        let checkpoint = unresumable_checkpoint(cluster_id).encode();
+        root.put_new(&format!("pending/{cluster_id}"), checkpoint).await.map(drop)
+    }
+}
+
+/// Returns a checkpoint that never expires and cannot be resumed. Placement rejects its future
+/// timestamp. For placement versions that accept it, the last key is too long to scan from.
+fn unresumable_checkpoint(cluster_id: u64) -> BackupManifest {
+    let (format, at) = (BackupFormat::V1, Timestamp::from_u64(u64::MAX >> 1));
+    let key = "encrypted-".repeat(2 << 10).into();
+    let records = vec![BulkRecord { key, value: "".into(), expires_ms: None }];
+    let mut manifest = BackupManifest::new(format, cluster_id, at);
+    manifest.chunks.push(chunk::encode(format, DataKind::Raw, records, |_| true).0);
+    manifest
+}
+
+async fn read_key_id(root: &Repository) -> CliResult<Option<String>> {
+    let Some(file) = root.get(MARKER_PATH).await? else { return Ok(None) };
+    match verify_checksum(&file).ok().and_then(|line| serde_json::from_slice(line).ok()) {
+        Some(EncryptionMarker { format: ENCRYPTED_FORMAT, key_id }) => Ok(Some(key_id)),
+        Some(EncryptionMarker { format, .. }) => {
+            Err(root.error(format!("has format {format}: use a newer release")))
+        }
+        None => Err(root.file_error(
+            MARKER_PATH,
+            "is damaged. It only marks the repository as encrypted: remove it, and the next backup \
+             with --key-file writes it again",
+        )),
+    }
+}

@@ -1,0 +1,175 @@
+//! `backup delete` and `backup prune`, which need no cluster. Both delete manifests first, and then
+//! all chunks that no remaining backup references.
+
+use std::collections::BTreeSet;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use quorate_proto::access::BACKUP_HOLD;
+use serde_json::json;
+
+use super::protocol::{self, Collection, Inventory, StoredBackup};
+use super::report;
+use super::repository::{Repository, RepositoryArgs};
+use super::retention::Retention;
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, OutputArgs};
+use crate::terminal;
+
+/// Arguments of `backup delete`.
+#[derive(Debug, clap::Args)]
+pub struct BackupDeleteArgs {
+    #[command(flatten)]
+    from: RepositoryArgs,
+    /// Names from `backup list`, of complete, unfinished or unreadable backups
+    #[arg(required = true)]
+    names: Vec<String>,
+    #[command(flatten)]
+    deletion: DeletionArgs,
+}
+
+/// Arguments of `backup prune`.
+#[derive(Debug, clap::Args)]
+pub struct BackupPruneArgs {
+    #[command(flatten)]
+    from: RepositoryArgs,
+    #[command(flatten)]
+    retention: Retention,
+    #[command(flatten)]
+    deletion: DeletionArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct DeletionArgs {
+    /// Show what would be deleted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Delete without asking; required if there is no terminal
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    shape: OutputArgs,
+}
+
+pub(super) async fn delete(args: &BackupDeleteArgs) -> CliResult {
+    let repository = args.from.open().await?;
+    let backups = Inventory::read(&repository, &[]).await?.backups;
+    let known = names(&backups);
+    if let Some(name) = args.names.iter().find(|name| !known.contains(*name)) {
+        return Err(CliFailure::error(format!(
+            "no backup is called {name:?}, so nothing was deleted: `quorate backup list` shows the \
+             names, and `quorate backup prune` finishes an interrupted deletion"
+        )));
+    }
+    args.deletion.run(&repository, backups, &args.names.iter().cloned().collect()).await
+}
+
+pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
+    let repository = args.from.open().await?;
+    let backups = Inventory::read(&repository, &[]).await?.backups;
+    if let Some(unreadable) = backups.iter().find(|backup| backup.summary.is_err()) {
+        return Err(CliFailure::error(format!("nothing was deleted: {}", advice(unreadable))));
+    }
+    let id = |backup: &StoredBackup| {
+        let summary = backup.summary.as_ref().ok().filter(|_| backup.is_published())?;
+        Some((summary.cluster_id, summary.at.physical_ms))
+    };
+    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let expired = args.retention.expired(&backups.iter().filter_map(id).collect(), now_ms);
+    let expired = names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
+    args.deletion.run(&repository, backups, &expired).await
+}
+
+impl DeletionArgs {
+    /// Deletes those of the `backups` whose names are `selected`, and prints the result.
+    async fn run(
+        &self,
+        repository: &Repository,
+        backups: Vec<StoredBackup>,
+        selected: &BTreeSet<String>,
+    ) -> CliResult {
+        let (deleted, kept): (Vec<_>, Vec<_>) =
+            backups.into_iter().partition(|backup| selected.contains(&backup.name));
+        let kept = names(kept.iter().filter(|backup| backup.is_published()));
+        let freed_bytes = |it: &Collection| it.chunks.iter().map(|(_, size)| size).sum::<u64>();
+        let describe = |verb: &str, collection: &Collection| {
+            let listed = Vec::from_iter(selected.iter().cloned()).join(", ");
+            format!(
+                "{verb} {}{} and {} ({}), leaving {}",
+                output::plural(selected.len(), "backup"),
+                if listed.is_empty() { listed } else { format!(" ({listed})") },
+                output::plural(collection.chunks.len(), "unused chunk"),
+                output::bytes(freed_bytes(collection)),
+                output::plural(kept.len(), "complete backup"),
+            )
+        };
+        let preview = async || -> CliResult<Collection> {
+            let rest = Inventory::read(repository, &deleted).await?;
+            Ok(Collection { chunks: rest.garbage(repository).await?, blockers: rest.blockers() })
+        };
+        let (verb, collection) = if self.dry_run {
+            ("would delete", preview().await?)
+        } else {
+            if !self.yes {
+                confirm(&describe("permanently deletes", &preview().await?)).await?;
+            }
+            protocol::delete_backups(repository, &deleted).await?;
+            repository.sweep(BACKUP_HOLD).await?;
+            let collected = protocol::collect_garbage(repository, rand::random).await;
+            let hint = "after fixing that, `quorate backup prune` deletes the remaining chunks";
+            (
+                "deleted",
+                collected.map_err(|it| CliFailure::error(format!("{}; {hint}", it.message)))?,
+            )
+        };
+        for blocker in &collection.blockers {
+            output::note(&format!("unused chunks are kept for a later prune: {}", advice(blocker)));
+        }
+        let fields = vec![
+            ("dry_run", json!(self.dry_run)),
+            ("deleted", json!(selected)),
+            ("kept", json!(kept)),
+            ("deleted_chunks", json!(collection.chunks.len())),
+            ("freed_bytes", json!(freed_bytes(&collection))),
+            ("blocked_by", json!(names(&collection.blockers))),
+        ];
+        let shown = report(self.shape, &describe(verb, &collection), fields);
+        match collection.blockers.iter().all(is_active) {
+            true => shown,
+            false => Err(CliFailure::quiet(Code::Degraded)),
+        }
+    }
+}
+
+/// Fails unless the user agrees on the terminal.
+async fn confirm(effect: &str) -> CliResult {
+    if !terminal::can_confirm() {
+        return Err(CliFailure::error(format!("this {effect}; add --yes to confirm")));
+    }
+    let agreed = terminal::confirm(&format!("This {effect}. Continue?")).await?;
+    if agreed { Ok(()) } else { Err(CliFailure::error("nothing was deleted")) }
+}
+
+fn names<'a>(backups: impl IntoIterator<Item = &'a StoredBackup>) -> BTreeSet<String> {
+    backups.into_iter().map(|backup| backup.name.clone()).collect()
+}
+
+/// Returns whether an unfinished backup has a recent checkpoint. This affects only the exit code.
+fn is_active(backup: &StoredBackup) -> bool {
+    let summary = backup.summary.as_ref();
+    summary.is_ok_and(|it| output::ago(it.checkpoint_ms, SystemTime::now()) <= BACKUP_HOLD)
+}
+
+/// Explains why a backup blocks the deletion of chunks, and what to do about it.
+fn advice(StoredBackup { name, summary, .. }: &StoredBackup) -> String {
+    match summary {
+        Ok(summary) => format!(
+            "backup {name} is unfinished (last progress at {}); let it finish, or remove it with \
+             `quorate backup delete` if it was abandoned",
+            output::utc_time(summary.checkpoint_ms)
+        ),
+        Err(failure) => format!(
+            "{}; replace it from a copy, or remove {name} with `quorate backup delete`",
+            failure.message
+        ),
+    }
+}
