@@ -70,6 +70,7 @@ pub(crate) struct Inner {
     /// Default options of reads.
     pub(crate) reads: ReadOptions,
     pub(crate) has_operation_ids: bool,
+    pub(crate) awaits_lock_release: bool,
     pub(crate) placement: PlacementClient,
     pub(crate) routers: Arc<Routers>,
     pub(crate) stores: Arc<StoreLanes>,
@@ -191,6 +192,7 @@ impl Client {
                 options,
                 reads: ReadOptions::default(),
                 has_operation_ids: true,
+                awaits_lock_release: false,
                 placement,
                 routers,
                 stores: StoreLanes::new(Arc::new(directory)).into(),
@@ -221,6 +223,14 @@ impl Client {
     #[must_use]
     pub fn without_operation_ids(&self) -> Client {
         self.with(|inner| inner.has_operation_ids = false)
+    }
+
+    /// Returns a clone whose commits return only after releasing their locks, which otherwise
+    /// happens in the background. Use it in a program that exits right after a commit: the locks
+    /// that it would leave behind can delay other clients for a few seconds.
+    #[must_use]
+    pub fn awaiting_lock_release(&self) -> Client {
+        self.with(|inner| inner.awaits_lock_release = true)
     }
 
     /// Returns a clone for low-priority reads, such as long scans. While a store has foreground

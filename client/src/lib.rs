@@ -85,7 +85,9 @@ pub use range::{IntoKeyRange, only, prefix};
 pub use raw_kv::{RawKv, WatchStream};
 pub use scan::Scan;
 pub use single::{Swap, Ttl};
-pub use txn::{KeyVersion, ResolvedTransaction, Transaction, TxnError, TxnLock, TxnResult};
+pub use txn::{
+    KeyVersion, ResolvedTransaction, Snapshot, Transaction, TxnError, TxnLock, TxnResult,
+};
 pub use watch::{Revision, WatchEvent, Watcher};
 
 /// The former name of [`watch`].

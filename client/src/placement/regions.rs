@@ -120,6 +120,25 @@ impl PlacementClient {
         self.core.call("get_all_stores", self.deadline(), call).await
     }
 
+    /// Returns the transaction safe point: the oldest timestamp at which transactional keys can be
+    /// read.
+    ///
+    /// # Errors
+    /// As [`Self::get_region`].
+    pub async fn safe_point(&self) -> Result<Timestamp> {
+        let call = |channel| {
+            let request =
+                pdpb::GetGcStateRequest { header: self.core.header(), keyspace_scope: None };
+            async move {
+                let response = pd(channel).get_gc_state(request).await?.into_inner();
+                checked(response.header.as_ref())?;
+                let safe_point = response.gc_state.map_or(0, |state| state.txn_safe_point);
+                Ok(Response::new(Timestamp::from_u64(safe_point)))
+            }
+        };
+        self.core.call("safe_point", self.deadline(), call).await
+    }
+
     /// Sets the service GC safe point of `service`, which keeps the MVCC versions visible at `at`
     /// for `ttl` (in whole seconds). A zero `ttl` removes it. Returns the minimum safe point; if
     /// that is above `at`, those versions may already have been collected.

@@ -39,7 +39,7 @@ impl SnapshotPaging {
         let Some(from) = &self.cursor else { return Ok(None) };
         let snapshot =
             TxnSnapshot { client, at: self.at, resolved_locks: &ResolvedLocks::default() };
-        let (pairs, next) = snapshot.page(from, &self.end, self.page_limit).await?;
+        let (pairs, next) = snapshot.page(from, &self.end, self.page_limit, false).await?;
         let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
         let records: Vec<_> = pairs.into_iter().map(record).collect();
         let bytes = records.iter().map(BulkRecord::size).sum();

@@ -102,10 +102,21 @@ impl Inner {
         key: &Bytes,
         make: impl Fn(&Bytes) -> C + Sync,
     ) -> Result<RegionResponse<C::Response>> {
+        self.call_towards(attempt, key, |region| &region.range.end, make).await
+    }
+
+    /// Like [`Self::call`], but `make` and the response get the boundary that `boundary` selects.
+    pub(super) async fn call_towards<C: TxnCall>(
+        &self,
+        attempt: &mut RetryState,
+        key: &Bytes,
+        boundary: fn(&Region) -> &Bytes,
+        make: impl Fn(&Bytes) -> C + Sync,
+    ) -> Result<RegionResponse<C::Response>> {
         let keys = attempt.keys();
-        let end = |region: &Region| match region.range.end.is_empty() {
+        let end = |region: &Region| match boundary(region).is_empty() {
             true => Bytes::new(),
-            false => keys.plain_key(&region.range.end),
+            false => keys.plain_key(boundary(region)),
         };
         let lookup = RegionLookup::At(keys.routing_key(key));
         let exchanged = self

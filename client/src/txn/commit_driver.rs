@@ -14,6 +14,7 @@ use quorate_proto::{
         BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest,
     },
 };
+use tokio::task::JoinHandle;
 use tracing::debug;
 
 use super::{
@@ -94,7 +95,12 @@ impl CommitDriver {
                 () = self.keep_alive() => unreachable!("the heartbeat loop never returns"),
             };
             if ended.locked {
-                self.release(ended.result.as_ref().ok().copied());
+                let awaits = self.client.inner.awaits_lock_release;
+                let task = self.release(ended.result.as_ref().ok().copied());
+                if awaits {
+                    // The outcome of the commit does not depend on the release.
+                    let _ = task.await;
+                }
             }
             ended.result
         })
@@ -224,7 +230,7 @@ impl CommitDriver {
 
     /// Commits the locks at `at`, or rolls them back, in the background. Any lock that remains is
     /// resolved by the next client that encounters it.
-    fn release(self, at: Option<Tso>) {
+    fn release(self, at: Option<Tso>) -> JoinHandle<()> {
         let runtime = self.client.inner.stores.directory().runtime().clone();
         runtime.spawn(async move {
             let make = |mutations: &[Mutation], context| {
@@ -248,6 +254,6 @@ impl CommitDriver {
                     debug!(%error, "failed to release a transaction's locks");
                 }
             }
-        });
+        })
     }
 }

@@ -34,12 +34,14 @@ mod maintenance;
 mod pessimistic;
 mod read;
 mod resolve;
+mod snapshot;
 mod writes;
 
 pub use self::{
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},
     maintenance::ResolvedTransaction,
+    snapshot::Snapshot,
 };
 
 use self::{
@@ -244,7 +246,8 @@ impl Transaction {
         let mut found = Vec::new();
         let mut cursor = Some(start).filter(|start| end.is_empty() || *start < end);
         while let Some(from) = cursor.filter(|_| found.len() < limit) {
-            let (pairs, next) = self.snapshot().page(&from, &end, limit - found.len()).await?;
+            let (pairs, next) =
+                self.snapshot().page(&from, &end, limit - found.len(), false).await?;
             let to = next.as_ref().unwrap_or(&end);
             found.extend(self.shared.with(|pending| pending.writes.overlay(pairs, &from, to))?);
             cursor = next;

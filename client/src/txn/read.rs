@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::{
-    Tso, limits,
+    Region, Tso, limits,
     wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanRequest},
 };
 
@@ -41,38 +41,51 @@ impl TxnSnapshot<'_> {
     }
 
     /// Returns one page of pairs from the region of `start`, and the start of the next page (`None`
-    /// at the end).
+    /// at the end). With `reverse`, reads downwards from `end` and returns the end of the next page.
     pub(super) fn page<'a>(
         &'a self,
         start: &'a Bytes,
         end: &'a Bytes,
         limit: usize,
+        reverse: bool,
     ) -> BoxFuture<'a, TxnResult<(Vec<KvPair>, Option<Bytes>)>> {
         Box::pin(async move {
             let mut attempt = self.client.inner.transactional("scan");
             let longest = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
             let mut limit = u32::try_from(limit).unwrap_or(longest).clamp(1, longest);
+            let (from, first_key) =
+                if reverse { (end, last_key_below(end)) } else { (start, start.clone()) };
+            let boundary: fn(&Region) -> &Bytes = match reverse {
+                false => |region| &region.range.end,
+                true => |region| &region.range.start,
+            };
+            // Returns the key at which the scan stops within a region.
+            let stop = |boundary: &Bytes| match reverse {
+                false => lower_end(end, boundary),
+                true => start.max(boundary).clone(),
+            };
             loop {
                 let context = self.resolved_locks.context();
-                let make = |region_end: &Bytes| ScanRequest {
+                let make = |boundary: &Bytes| ScanRequest {
                     context: Some(context.clone()),
-                    start_key: start.clone(),
-                    end_key: lower_end(end, region_end),
+                    start_key: from.clone(),
+                    end_key: stop(boundary),
+                    reverse,
                     limit,
                     version: self.at.0,
                     ..ScanRequest::default()
                 };
-                let (response, region_end) =
-                    match self.client.inner.call(&mut attempt, start, make).await? {
-                        RegionResponse::Response(response, region_end) => (response, region_end),
-                        RegionResponse::TooLarge(_) if limit > 1 => {
-                            limit = (limit / 8).max(1);
-                            continue;
-                        }
-                        RegionResponse::TooLarge(reason) => {
-                            return Err(Error::Refused { operation: "scan", reason }.into());
-                        }
-                    };
+                let call = self.client.inner.call_towards(&mut attempt, &first_key, boundary, make);
+                let (response, boundary) = match call.await? {
+                    RegionResponse::Response(response, boundary) => (response, boundary),
+                    RegionResponse::TooLarge(_) if limit > 1 => {
+                        limit = (limit / 8).max(1);
+                        continue;
+                    }
+                    RegionResponse::TooLarge(reason) => {
+                        return Err(Error::Refused { operation: "scan", reason }.into());
+                    }
+                };
                 let errors =
                     response.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned());
                 let errors: Vec<KeyError> = response.error.into_iter().chain(errors).collect();
@@ -82,11 +95,15 @@ impl TxnSnapshot<'_> {
                 }
                 let full = response.pairs.len() >= limit as usize;
                 let next = match response.pairs.last() {
+                    Some(last) if full && reverse => last.key.clone(),
                     Some(last) if full => after(&last.key),
-                    Some(_) | None => lower_end(end, &region_end),
+                    Some(_) | None => stop(&boundary),
                 };
                 let pairs = response.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
-                let is_last_page = next.is_empty() || (!end.is_empty() && next >= *end);
+                let is_last_page = match reverse {
+                    false => next.is_empty() || (!end.is_empty() && next >= *end),
+                    true => next <= *start,
+                };
                 return Ok((pairs, (!is_last_page).then_some(next)));
             }
         })
@@ -113,4 +130,19 @@ impl TxnSnapshot<'_> {
         ))
         .await
     }
+}
+
+/// Returns the greatest valid key below `end`, which is unbounded if it is empty.
+///
+/// A reverse scan is routed by this key, because the region directly below a boundary may be too
+/// narrow to contain any transactional key.
+fn last_key_below(end: &Bytes) -> Bytes {
+    let mut key = end.to_vec();
+    match key.pop() {
+        Some(0) => return key.into(),
+        Some(last) => key.push(last - 1),
+        None => {}
+    }
+    key.resize(limits::MAX_KEY_BYTES, 0xff);
+    key.into()
 }

@@ -1,0 +1,87 @@
+//! Reads of transactional keys at a chosen timestamp, outside any transaction.
+
+use bytes::Bytes;
+use quorate_proto::Tso;
+
+use super::{TxnResult, read::TxnSnapshot, resolve::ResolvedLocks};
+use crate::{Client, KeyRange, KvPair, Timestamp, client::check_key, scan::check_range};
+
+/// A read-only view of the transactional keys at one timestamp, created by [`Client::snapshot`].
+pub struct Snapshot {
+    client: Client,
+    at: Timestamp,
+    resolved_locks: ResolvedLocks,
+}
+
+impl Client {
+    /// Returns a view of everything that was committed at or before `at`, which must not be later
+    /// than the current [timestamp](crate::PlacementClient::timestamp). Reads fail once the
+    /// [safe point](crate::PlacementClient::safe_point) has passed `at`.
+    pub fn snapshot(&self, at: Timestamp) -> Snapshot {
+        Snapshot { client: self.clone(), at, resolved_locks: ResolvedLocks::default() }
+    }
+}
+
+impl Snapshot {
+    /// Returns the read timestamp.
+    pub fn timestamp(&self) -> Timestamp {
+        self.at
+    }
+
+    /// Returns the value of `key`, or `None` if it is absent.
+    ///
+    /// # Errors
+    /// As [`Transaction::get`](crate::Transaction::get).
+    pub async fn get(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
+        let key = key.into();
+        check_key(&key)?;
+        self.reader().get(&key).await
+    }
+
+    /// Returns the first `limit` pairs of `[start, end)` in key order. An empty `end` is unbounded.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn scan(
+        &self,
+        start: impl Into<Bytes>,
+        end: impl Into<Bytes>,
+        limit: usize,
+    ) -> TxnResult<Vec<KvPair>> {
+        self.read(KeyRange { start: start.into(), end: end.into() }, limit, false).await
+    }
+
+    /// Like [`Self::scan`], but returns the last `limit` pairs in descending key order.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn reverse_scan(
+        &self,
+        start: impl Into<Bytes>,
+        end: impl Into<Bytes>,
+        limit: usize,
+    ) -> TxnResult<Vec<KvPair>> {
+        self.read(KeyRange { start: start.into(), end: end.into() }, limit, true).await
+    }
+
+    async fn read(&self, range: KeyRange, limit: usize, reverse: bool) -> TxnResult<Vec<KvPair>> {
+        let KeyRange { mut start, mut end } = range;
+        check_range(&start, &end)?;
+        let (reader, mut found) = (self.reader(), Vec::new());
+        while found.len() < limit && (end.is_empty() || start < end) {
+            let (pairs, next) = reader.page(&start, &end, limit - found.len(), reverse).await?;
+            found.extend(pairs);
+            match next {
+                Some(next) if reverse => end = next,
+                Some(next) => start = next,
+                None => break,
+            }
+        }
+        Ok(found)
+    }
+
+    fn reader(&self) -> TxnSnapshot<'_> {
+        let Self { client, at, resolved_locks } = self;
+        TxnSnapshot { client, at: Tso(at.as_u64()), resolved_locks }
+    }
+}
