@@ -19,7 +19,7 @@ enum ClientCommand {
     Up(cluster::UpArgs),
     /// Stop the local cluster and keep its data
     Down(cluster::DownArgs),
-    /// Read and write keys
+    /// Read and write raw and transactional keys
     Kv(kv::KvCommand),
     /// Manage TLS certificates: the certificate authority, nodes and clients
     Cert(cert::CertArgs),
@@ -30,7 +30,10 @@ enum ClientCommand {
     #[command(subcommand)]
     Keyspace(admin::KeyspaceCommand),
     /// Inspect MVCC versions and locks, and resolve stuck transactions
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "To read and write transactional keys, add --txn to a `quorate kv` command."
+    )]
     Txn(txn::Txn),
     /// Create, list, verify and restore backups in a directory or an S3 bucket
     #[command(subcommand)]

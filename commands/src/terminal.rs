@@ -1,11 +1,12 @@
-//! Signal handling and terminal restoration for commands that run until they are interrupted.
+//! Signal handling, confirmation prompts and terminal restoration.
 
 use std::env;
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use crossterm::{cursor, event, execute, style, terminal};
+use tokio::io::{Interest, unix::AsyncFd};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::exit::{CliFailure, CliResult};
@@ -47,6 +48,30 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) fn is_interactive() -> bool {
     let dumb = env::var_os("TERM").is_some_and(|name| name == "dumb");
     io::stdin().is_terminal() && io::stdout().is_terminal() && !dumb
+}
+
+/// Returns whether a user can see and answer the question of [`confirm`].
+pub(crate) fn can_confirm() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks a question on the terminal, and returns whether the answer is `y` or `yes`.
+pub(crate) async fn confirm(question: &str) -> CliResult<bool> {
+    let answer: io::Result<Vec<u8>> = async {
+        write!(io::stderr(), "{question} [y/N] ")?;
+        // A blocking read would survive Ctrl-C in the shell, and consume the next command.
+        // SAFETY: this process never closes or replaces its stdin.
+        let stdin = unsafe { AsyncFd::register_with_interest(io::stdin(), Interest::READABLE) }?;
+        let _ready = stdin.readable().await?;
+        // A terminal returns one line per read, of at most this size.
+        let mut line = [0; 4096];
+        let length = io::stdin().read(&mut line)?;
+        Ok(line[..length].trim_ascii().to_ascii_lowercase())
+    }
+    .await;
+    let answer =
+        answer.map_err(|error| CliFailure::error(format!("cannot read the answer: {error}")))?;
+    Ok(matches!(&answer[..], b"y" | b"yes"))
 }
 
 /// Returns false if `NO_COLOR` is set.

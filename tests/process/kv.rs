@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use crate::interactive::{InteractiveCommand, sh};
 
 #[track_caller]
-fn kv(cluster: &Cluster, line: &str, code: i32) -> String {
+pub(crate) fn kv(cluster: &Cluster, line: &str, code: i32) -> String {
     sh(cluster, &format!("$Q kv {line}")).with_code(code).stdout
 }
 
 #[track_caller]
-fn document(cluster: &Cluster, line: &str, code: i32) -> Value {
+pub(crate) fn document(cluster: &Cluster, line: &str, code: i32) -> Value {
     serde_json::from_str(&kv(cluster, &format!("{line} -o json"), code)).unwrap()
 }
 

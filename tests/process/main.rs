@@ -41,6 +41,7 @@ mod interactive;
 mod key_encodings;
 mod kills;
 mod kv;
+mod kv_txn;
 mod large_responses;
 mod load_splits;
 mod log_rotation;

@@ -9,7 +9,7 @@ use crate::RECOVERY_TIMEOUT;
 use crate::interactive::{InteractiveCommand, sh};
 
 /// The escape sequence that the line editor prints when it starts reading a line.
-const LINE_EDITOR_START: &str = "\x1b[?2004h";
+pub(crate) const LINE_EDITOR_START: &str = "\x1b[?2004h";
 /// The escape sequence that leaves the alternate screen.
 const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 

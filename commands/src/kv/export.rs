@@ -9,16 +9,19 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_client::Client;
+use quorate_client::{Client, Timestamp};
 use quorate_proto::KeyRange;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::LazyClient;
+use super::as_of::AsOf;
 use super::checkpoint::FileCheckpoint;
 use super::formats::{FileFormat, Formulas};
+use super::kind::KeyKind;
 use super::progress::FileProgress;
 use super::range::{self, RangeArgs, RangeReader};
+use super::view::{ReadView, ViewArgs};
+use super::{LazyClient, with_snapshot};
 use crate::cluster::lock::lock;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
@@ -26,14 +29,16 @@ use crate::output::{self, Format};
 /// Writes pairs to a file.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-An export is not a snapshot: a key written during it may have its old or its new value. TTLs are \
-not exported.")]
+An export of raw keys is not a snapshot: a key written during it may have its old or its new \
+value. TTLs are not exported. With --txn, the whole export is one snapshot, also after --resume.")]
 pub(crate) struct ExportArgs {
     /// The file, or - for stdout
     #[arg(default_value = "-")]
     file: PathBuf,
     #[command(flatten)]
     range: RangeArgs,
+    #[command(flatten)]
+    view: ViewArgs,
     /// File format [default: from the file extension, or else tsv]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
@@ -59,6 +64,8 @@ struct Exported {
     records: u64,
     /// The first key that is not exported yet.
     next: Vec<u8>,
+    /// The read timestamp, or `None` for raw keys.
+    snapshot: Option<u64>,
 }
 
 /// Runs the command.
@@ -82,23 +89,29 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     } else {
         FileProgress::new("export", None)
     };
-    let Exported { records, bytes, .. } = match &stream {
+    let Exported { records, bytes, snapshot, .. } = match &stream {
         Some(file) => {
             let none = &mut FileCheckpoint::default();
-            args.copy(client, range, file, Exported::default(), none, &mut progress).await?
+            let view = args.view.open(client, args.from.options()).await?;
+            args.copy(&view, range, file, Exported::default(), none, &mut progress).await?
         }
         None => args.save(client, range, &mut progress).await?,
     };
     let (seconds, rate) = (progress.seconds(), progress.rate());
     drop(progress);
+    let snapshot = snapshot.map(Timestamp::from_u64);
     let text = match args.shape.format() {
-        Format::Json => json!({
-            "records": records, "bytes": bytes, "seconds": seconds, "records_per_second": rate,
-        })
-        .to_string(),
+        Format::Json => {
+            let document = json!({
+                "records": records, "bytes": bytes, "seconds": seconds, "records_per_second": rate,
+            });
+            with_snapshot(document, snapshot).to_string()
+        }
         Format::Table | Format::Plain => {
             let (records, size) = (output::plural(records, "record"), output::bytes(bytes));
-            format!("exported {records}, {size}, in {seconds:.1} s ({}/s)", output::count(rate))
+            let at =
+                snapshot.map_or_else(String::new, |at| format!(", as of {}", AsOf::Timestamp(at)));
+            format!("exported {records}, {size}, in {seconds:.1} s ({}/s){at}", output::count(rate))
         }
     };
     if stream.is_some() {
@@ -137,6 +150,8 @@ impl ExportArgs {
         mut range: KeyRange,
         progress: &mut FileProgress,
     ) -> CliResult<Exported> {
+        // Reject a bad --at before creating a file.
+        let mut view = self.view.open(client, self.from.options()).await?;
         let failed = |error| self.unwritable(error);
         // Replace the target of a symlink, not the link itself.
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
@@ -153,7 +168,13 @@ impl ExportArgs {
         let metadata = file.metadata().map_err(failed)?;
         let (keys, cluster) = (range::describe(&range), client.cluster_id());
         let formulas = if self.allow_formulas { " with --allow-formulas" } else { "" };
-        let job = format!("{keys} of cluster {cluster} as {}{formulas}", self.file_format().name());
+        let txn = match (self.view.kind(), self.view.at) {
+            (KeyKind::Raw, _) => String::new(),
+            (KeyKind::Transactional, None) => " with --txn".to_owned(),
+            (KeyKind::Transactional, Some(at)) => format!(" with --txn as of {at}"),
+        };
+        let job =
+            format!("{keys} of cluster {cluster} as {}{formulas}{txn}", self.file_format().name());
         let mut checkpoint = FileCheckpoint::new("export", &metadata, job);
         let done = match checkpoint.begin::<Exported>(self.resume)? {
             Some(done) if done.bytes <= metadata.len() => {
@@ -166,8 +187,14 @@ impl ExportArgs {
                 Exported::default()
             }
         };
+        if let Some(at) = done.snapshot.map(Timestamp::from_u64) {
+            view = ReadView::at(client, at).await.map_err(|failure| CliFailure {
+                message: format!("cannot resume: {}; omit --resume to start over", failure.message),
+                ..failure
+            })?;
+        }
         file.set_len(done.bytes).map_err(failed)?;
-        let done = self.copy(client, range, &file, done, &mut checkpoint, progress).await;
+        let done = self.copy(&view, range, &file, done, &mut checkpoint, progress).await;
         let done = done.map_err(|failure| CliFailure {
             message: format!("{}; repeat the command with --resume to continue", failure.message),
             ..failure
@@ -183,7 +210,7 @@ impl ExportArgs {
     /// Appends the range to the file, continuing from `done`.
     async fn copy(
         &self,
-        client: &Client,
+        view: &ReadView,
         range: KeyRange,
         mut file: &File,
         mut done: Exported,
@@ -191,23 +218,26 @@ impl ExportArgs {
         progress: &mut FileProgress,
     ) -> CliResult<Exported> {
         let failed = |error| self.unwritable(error);
-        let mut reader = RangeReader::new(range, false, self.from.options());
+        done.snapshot = view.timestamp().map(Timestamp::as_u64);
         let formulas = if self.allow_formulas { Formulas::Allow } else { Formulas::Escape };
-        loop {
-            let part = reader.next(client, usize::MAX).await?;
-            let text =
-                self.file_format().encode(&part, done.bytes == 0, formulas).map_err(failed)?;
-            file.write_all(&text).map_err(failed)?;
-            done.bytes += text.len() as u64;
-            done.records += part.len() as u64;
-            progress.advance(part.len() as u64, done.bytes);
-            let Some(rest) = &reader.rest else { return Ok(done) };
-            if checkpoint.is_due() {
-                file.sync_data().map_err(failed)?;
-                done.next = rest.start.to_vec();
-                checkpoint.save(&done);
+        RangeReader::with(view, range, false, async |reader| {
+            loop {
+                let part = reader.next(usize::MAX).await?;
+                let text =
+                    self.file_format().encode(&part, done.bytes == 0, formulas).map_err(failed)?;
+                file.write_all(&text).map_err(failed)?;
+                done.bytes += text.len() as u64;
+                done.records += part.len() as u64;
+                progress.advance(part.len() as u64, done.bytes);
+                let Some(rest) = &reader.rest else { return Ok(done) };
+                if checkpoint.is_due() {
+                    file.sync_data().map_err(failed)?;
+                    done.next = rest.start.to_vec();
+                    checkpoint.save(&done);
+                }
             }
-        }
+        })
+        .await
     }
 }
 

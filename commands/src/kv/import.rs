@@ -3,7 +3,7 @@
 //! A thread reads and parses the file, and batches are written with bounded concurrency. The last
 //! line with a given key wins: no two batches in flight share a key, and no batch has a key twice.
 //! So a batch whose outcome is unknown can simply be retried, because this import has not written
-//! its keys in between.
+//! its keys in between. Transactional keys are committed batch by batch, not as one transaction.
 //!
 //! The checkpoint is the file offset of the oldest batch in flight. A resumed import parses the
 //! file from the start, to get the header and line numbers, and writes only the records after that
@@ -18,12 +18,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use quorate_client::{Client, Error, KvPair};
+use quorate_client::bulk::BulkRecord;
+use quorate_client::{Client, KvPair, TxnError, TxnResult};
 use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::batches::{Dialect, ImportEvent, open, read_batches};
 use super::checkpoint::FileCheckpoint;
+use super::kind::{KeyKind, KindArgs};
 use super::progress::FileProgress;
 use super::{LazyClient, verify};
 use crate::exit::{CliFailure, CliResult, Code};
@@ -40,6 +42,8 @@ UTF-16 with a byte order mark. `kv export` writes all three formats, and `kv sca
 pub(crate) struct ImportArgs {
     /// The file, or - for stdin
     pub(super) file: PathBuf,
+    #[command(flatten)]
+    keys: KindArgs,
     /// Stop at the first bad line instead of skipping it
     #[arg(long)]
     strict: bool,
@@ -94,11 +98,12 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
             display_name(&args.file)
         )));
     }
-    let client = cluster.client().await?;
+    let (client, kind) = (cluster.client().await?, args.keys.kind());
     let checkpoint = match args.file.metadata().ok().zip(size) {
         Some((metadata, size)) => {
+            let txn = if kind == KeyKind::Transactional { " with --txn" } else { "" };
             let job = format!(
-                "a file of {size} bytes changed at {}.{:09}, {}, for cluster {}",
+                "a file of {size} bytes changed at {}.{:09}, {}{txn}, for cluster {}",
                 metadata.mtime(),
                 metadata.mtime_nsec(),
                 args.dialect,
@@ -116,7 +121,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     }
     let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
     let events = read_batches(source, &args.file, args.dialect);
-    let bad = load(client, events, &options, in_flight, &mut progress).await?;
+    let bad = load(client, kind, events, &options, in_flight, &mut progress).await?;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
@@ -124,7 +129,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         let (source, size) = open(&args.file)?;
         let progress = FileProgress::new("verify", size);
         Some(
-            verify::verify(client, read_batches(source, &args.file, args.dialect), progress)
+            verify::verify(client, kind, read_batches(source, &args.file, args.dialect), progress)
                 .await?,
         )
     } else {
@@ -163,9 +168,16 @@ pub async fn load_counted(
 ) -> CliResult {
     let (source, _) = open(&options.file)?;
     let events = read_batches(source, &options.file, Dialect::default());
-    load(client, events, options, InFlight::default(), &mut FileProgress::counted(counted))
-        .await
-        .map(|_| ())
+    load(
+        client,
+        KeyKind::Raw,
+        events,
+        options,
+        InFlight::default(),
+        &mut FileProgress::counted(counted),
+    )
+    .await
+    .map(|_| ())
 }
 
 /// Reads back and compares every record of a file. Returns their number.
@@ -179,7 +191,7 @@ pub async fn verify_counted(
 ) -> CliResult<u64> {
     let (source, _) = open(file)?;
     let events = read_batches(source, file, Dialect::default());
-    verify::verify(client, events, FileProgress::counted(counted)).await
+    verify::verify(client, KeyKind::Raw, events, FileProgress::counted(counted)).await
 }
 
 /// Returns the file's name for messages.
@@ -190,6 +202,7 @@ fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
 /// Writes all batches and returns the number of bad lines.
 async fn load(
     client: &Client,
+    kind: KeyKind,
     mut events: mpsc::Receiver<ImportEvent>,
     options: &ImportOptions,
     mut in_flight: InFlight,
@@ -198,7 +211,17 @@ async fn load(
     let retry_timeout = options.retry;
     let mut writing = FuturesUnordered::new();
     let mut bad = 0;
-    while let Some(event) = events.recv().await {
+    loop {
+        // Keep writing while the input stalls: a suspended commit would hold its locks.
+        let event = tokio::select! {
+            biased;
+            event = events.recv() => event,
+            Some(done) = writing.next() => {
+                finished(done, &mut in_flight, progress)?;
+                continue;
+            }
+        };
+        let Some(event) = event else { break };
         match event {
             // Already written by an earlier run.
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
@@ -208,7 +231,7 @@ async fn load(
                     finished(done, &mut in_flight, progress)?;
                 }
                 let id = in_flight.add(&pairs, position);
-                writing.push(write(client.clone(), pairs, position, id, retry_timeout));
+                writing.push(write(client.clone(), kind, pairs, position, id, retry_timeout));
             }
             ImportEvent::Bad(number, why) => {
                 bad += 1;
@@ -282,6 +305,7 @@ fn finished(
 /// Writes one batch, retrying until it succeeds or the timeout passes.
 async fn write(
     client: Client,
+    kind: KeyKind,
     pairs: Vec<KvPair>,
     position: u64,
     id: u64,
@@ -290,7 +314,7 @@ async fn write(
     let records = pairs.len() as u64;
     let deadline = Instant::now() + retry_timeout;
     loop {
-        match client.batch_put(pairs.clone()).await {
+        match write_once(&client, kind, pairs.clone()).await {
             Ok(()) => return Ok(WrittenBatch { id, records, position }),
             Err(error) if should_retry(&error) && Instant::now() < deadline => {
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -300,9 +324,23 @@ async fn write(
     }
 }
 
+async fn write_once(client: &Client, kind: KeyKind, mut pairs: Vec<KvPair>) -> TxnResult<()> {
+    match kind {
+        KeyKind::Raw => Ok(client.batch_put(pairs).await?),
+        KeyKind::Transactional => {
+            pairs.sort_unstable();
+            let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
+            let records: Vec<_> = pairs.into_iter().map(record).collect();
+            client.awaiting_lock_release().load_transactional(&records).await
+        }
+    }
+}
+
 /// Returns whether a batch should be retried. Rewriting records that were applied is harmless.
-fn should_retry(error: &Error) -> bool {
-    error.is_undetermined() || error.is_retryable()
+fn should_retry(error: &TxnError) -> bool {
+    error.is_undetermined()
+        || error.is_retryable()
+        || matches!(error, TxnError::Failed(error) if error.is_undetermined())
 }
 
 /// The keys of all batches that are being written.

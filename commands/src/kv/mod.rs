@@ -1,13 +1,19 @@
 //! `quorate kv`: reads and writes keys and ranges, and imports and exports files.
 //!
 //! Keys and values use one syntax everywhere: UTF-8, with `\xNN` for every unprintable byte.
+//! Commands use raw keys, or transactional keys with `--txn`; `view` hides the difference for reads.
 
+mod as_of;
 mod batches;
 mod checkpoint;
+mod checksum;
 mod csv_rows;
+mod delete_range;
 mod export;
 mod formats;
+mod gc_hold;
 pub mod import;
+mod kind;
 pub mod lines;
 pub(crate) mod progress;
 mod range;
@@ -16,6 +22,7 @@ mod scan;
 mod shell;
 mod tsv_header;
 mod verify;
+mod view;
 mod watch;
 mod write;
 
@@ -23,16 +30,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, Ttl};
+use quorate_client::{Client, Timestamp, Ttl};
 use quorate_proto::key;
 use quorate_proto::limits::MAX_VALUE_BYTES;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
+use self::kind::{KeyKind, KindArgs};
+use self::view::ViewArgs;
 use self::write::WriteArgs;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::output::{self, Format, Table};
+use crate::output::{self, Format};
 
 /// Reads and writes keys.
 #[derive(Clone, Debug, clap::Args)]
@@ -63,7 +72,8 @@ enum KvMode {
 enum Kv {
     /// Write a value
     #[command(
-        after_help = "Put -- before arguments that begin with a dash: quorate kv put -- -key -value"
+        after_help = "Put -- before arguments that begin with a dash: quorate kv put -- -key -value",
+        mut_arg("txn", |arg| arg.conflicts_with_all(["ttl", "operation"]))
     )]
     Put {
         /// UTF-8, with \xNN for other bytes
@@ -71,6 +81,8 @@ enum Kv {
         key: String,
         #[command(flatten)]
         value: ValueArgs,
+        #[command(flatten)]
+        keys: KindArgs,
         #[command(flatten)]
         options: WriteArgs,
     },
@@ -83,18 +95,25 @@ enum Kv {
         #[arg(long)]
         raw: bool,
         #[command(flatten)]
+        view: ViewArgs,
+        #[command(flatten)]
         from: read_from::ReadFromArgs,
         #[command(flatten)]
         options: KvArgs,
     },
     /// Delete a key; deleting a missing key is not an error
+    #[command(mut_arg("txn", |arg| arg.conflicts_with("operation")))]
     Delete {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
         key: String,
         #[command(flatten)]
+        keys: KindArgs,
+        #[command(flatten)]
         options: WriteArgs,
     },
+    /// Delete all keys of a range or a prefix, after a confirmation
+    DeleteRange(delete_range::DeleteRangeArgs),
     /// Compare and swap: write only over an expected value; exit code 4 on a mismatch
     #[command(
         group = clap::ArgGroup::new("condition").required(true),
@@ -149,12 +168,7 @@ enum Kv {
     /// List key-value pairs in key order
     Scan(scan::ScanArgs),
     /// Count the keys and bytes of a range, with a CRC-64 over its pairs
-    Checksum {
-        #[command(flatten)]
-        range: range::RangeArgs,
-        #[command(flatten)]
-        shape: output::OutputArgs,
-    },
+    Checksum(checksum::ChecksumArgs),
     /// Print changes to a key, a prefix or a range as they happen
     Watch(watch::WatchArgs),
     /// Load TSV, CSV or JSON lines from a file, or from stdin with -
@@ -211,10 +225,11 @@ impl KvArgs {
         &self,
         cluster: &'a LazyClient,
         key: &str,
+        kind: KeyKind,
     ) -> CliResult<(&'a Client, Bytes, TimedOperation)> {
         let key = parse_bytes(key, "key")?;
         let client = cluster.client().await?;
-        let timed = TimedOperation::begin(client, &key, self.verbose).await?;
+        let timed = TimedOperation::begin(client, &kind.routing_key(&key), self.verbose).await?;
         Ok((client, key, timed))
     }
 }
@@ -246,11 +261,20 @@ pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
 
 async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
     match command {
-        Kv::Put { key, value, options } => {
-            write::put(cluster, &key, value.bytes()?, value.ttl, &options).await
+        Kv::Put { key, value, keys, options } => match keys.kind() {
+            KeyKind::Raw => write::put(cluster, &key, value.bytes()?, value.ttl, &options).await,
+            KeyKind::Transactional => {
+                write::commit(cluster, &key, Some(value.bytes()?), &options).await
+            }
+        },
+        Kv::Get { key, raw, view, from, options } => {
+            get(cluster, &key, raw, view, from, &options).await
         }
-        Kv::Get { key, raw, from, options } => get(cluster, &key, raw, from, &options).await,
-        Kv::Delete { key, options } => write::delete(cluster, &key, &options).await,
+        Kv::Delete { key, keys, options } => match keys.kind() {
+            KeyKind::Raw => write::delete(cluster, &key, &options).await,
+            KeyKind::Transactional => write::commit(cluster, &key, None, &options).await,
+        },
+        Kv::DeleteRange(args) => delete_range::delete_range(args, cluster).await,
         Kv::Cas { key, expect, absent: _, value, options } => {
             let expected = expect.map(|text| parse_bytes(&text, "expected value")).transpose()?;
             write::cas(cluster, &key, expected, value.bytes()?, value.ttl, &options).await
@@ -262,7 +286,7 @@ async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
             write::status(cluster, &id, key, shape.format()).await
         }
         Kv::Scan(args) => scan::scan(args, cluster).await,
-        Kv::Checksum { range, shape } => checksum(cluster, &range, shape.format()).await,
+        Kv::Checksum(args) => checksum::checksum(args, cluster).await,
         Kv::Watch(args) => watch::watch(args, cluster).await,
         Kv::Import(args) => import::import(args, cluster).await,
         Kv::Export(args) => export::export(args, cluster).await,
@@ -296,15 +320,21 @@ async fn get(
     cluster: &LazyClient,
     text: &str,
     raw: bool,
+    view: ViewArgs,
     from: read_from::ReadFromArgs,
     options: &KvArgs,
 ) -> CliResult {
     use std::io::Write as _;
-    let (client, key, timed) = options.begin(cluster, text).await?;
-    let value = client.get_with(key.clone(), from.options()).await?;
+    let (client, key, timed) = options.begin(cluster, text, view.kind()).await?;
+    let value = view.open(client, from.options()).await?.get(key.clone()).await?;
     timed.report();
     let Some(value) = value else {
-        return Err(CliFailure::new(Code::Error, format!("no value under {text}")));
+        let detail = match view.at {
+            Some(at) => Some(format!(" as of {at}")),
+            None => view.kind().hint(client, key).await.map(|hint| format!("; {hint}")),
+        };
+        let detail = detail.unwrap_or_default();
+        return Err(CliFailure::new(Code::Error, format!("no value under {text}{detail}")));
     };
     if raw {
         let mut stdout = std::io::stdout().lock();
@@ -316,7 +346,7 @@ async fn get(
 }
 
 async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
-    let (client, key, timed) = options.begin(cluster, text).await?;
+    let (client, key, timed) = options.begin(cluster, text, KeyKind::Raw).await?;
     let ttl = client.ttl(key.clone()).await?;
     timed.report();
     let seconds = match ttl.ok_or_else(|| CliFailure::error(format!("no value under {text}")))? {
@@ -334,12 +364,13 @@ async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
     emit_result(format, shown, &json!({"key": key::display(&key), "ttl_seconds": seconds}))
 }
 
-async fn checksum(cluster: &LazyClient, range: &range::RangeArgs, format: Format) -> CliResult {
-    let range = range.ordered()?;
-    let sum = cluster.client().await?.checksum(range).await?;
-    let mut table = Table::new(&["crc64", "keys", "bytes"]);
-    table.push(vec![json!(format!("{:016x}", sum.crc64)), json!(sum.keys), json!(sum.bytes)]);
-    emit_result(format, table.render(format).trim_end(), &table.to_json()[0])
+/// Adds the timestamp of a snapshot to a JSON object. It is a string, because many JSON parsers
+/// would round such a large number.
+fn with_snapshot(mut document: Value, at: Option<Timestamp>) -> Value {
+    if let Some(at) = at {
+        document["snapshot"] = json!(at.as_u64().to_string());
+    }
+    document
 }
 
 /// Prints `text`, or `document` for JSON output.

@@ -1,9 +1,11 @@
 //! Key range arguments, and a reader that scans a range in pages of bounded size.
 
-use quorate_client::{Client, IntoKeyRange as _, KvPair, ReadOptions};
+use quorate_client::{IntoKeyRange as _, KvPair};
 use quorate_proto::{KeyRange, key};
 
+use super::gc_hold::GcHold;
 use super::parse_bytes;
+use super::view::ReadView;
 use crate::exit::{CliFailure, CliResult};
 
 /// Pairs in the first page. Few enough to fit in memory even at the maximum value size.
@@ -12,6 +14,8 @@ const FIRST_PAGE: usize = 16;
 pub(super) const PAGE: usize = 1024;
 /// Target page size in bytes.
 pub(super) const PAGE_BYTES: usize = 4 << 20;
+/// Pages that are read before GC is held back, so that a short scan writes nothing to placement.
+const PAGES_WITHOUT_HOLD: usize = 2;
 
 /// Selects a key range.
 #[derive(Clone, Debug, clap::Args)]
@@ -24,7 +28,7 @@ pub(super) struct RangeArgs {
     pub(super) end: Option<String>,
     /// Select keys with this prefix, instead of START and END
     #[arg(long, allow_negative_numbers = true, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    pub(super) prefix: Option<String>,
 }
 
 impl RangeArgs {
@@ -68,35 +72,54 @@ pub(super) fn describe(range: &KeyRange) -> String {
 }
 
 /// Reads a range page by page.
-pub(super) struct RangeReader {
+pub(super) struct RangeReader<'a> {
+    view: &'a ReadView,
     /// The range still to be read, or `None` after the last page.
     pub(super) rest: Option<KeyRange>,
     reverse: bool,
-    options: ReadOptions,
     page_size: usize,
+    pages_read: usize,
+    hold: Option<GcHold>,
 }
 
-impl RangeReader {
-    pub(super) fn new(range: KeyRange, reverse: bool, options: ReadOptions) -> Self {
-        Self { rest: Some(range), reverse, options, page_size: FIRST_PAGE }
+impl<'a> RangeReader<'a> {
+    /// Runs `work` with a reader of `range`, and then releases the reader's hold on GC.
+    pub(super) async fn with<T>(
+        view: &'a ReadView,
+        range: KeyRange,
+        reverse: bool,
+        work: impl AsyncFnOnce(&mut Self) -> CliResult<T>,
+    ) -> CliResult<T> {
+        let hold = view.timestamp().map(|at| GcHold::new(view.client.placement(), at));
+        let mut reader =
+            Self { view, rest: Some(range), reverse, page_size: FIRST_PAGE, pages_read: 0, hold };
+        let outcome = work(&mut reader).await;
+        if let Some(hold) = reader.hold {
+            hold.release().await;
+        }
+        outcome
     }
 
     /// Returns the next page, of at most `limit` pairs.
-    pub(super) async fn next(&mut self, client: &Client, limit: usize) -> CliResult<Vec<KvPair>> {
+    pub(super) async fn next(&mut self, limit: usize) -> CliResult<Vec<KvPair>> {
         let Some(mut rest) = self.rest.clone() else { return Ok(Vec::new()) };
-        let (KeyRange { start, end }, wanted) = (rest.clone(), limit.min(self.page_size));
-        let part = if self.reverse {
-            client.reverse_scan_with(start, end, wanted, self.options).await?
-        } else {
-            client.scan_with(start, end, wanted, self.options).await?
-        };
+        if let Some(hold) = &mut self.hold
+            && self.pages_read >= PAGES_WITHOUT_HOLD
+        {
+            hold.renew().await;
+        }
+        let wanted = limit.min(self.page_size);
+        let part = self.view.scan(rest.clone(), wanted, self.reverse).await?;
+        self.pages_read += 1;
         // The next page starts right after the last key of this one.
         match part.last() {
             Some((last, _)) if self.reverse => rest.end = last.clone(),
             Some((last, _)) => rest.start = [last.as_ref(), &[0]].concat().into(),
             None => {}
         }
-        self.rest = (part.len() == wanted && !is_empty(&rest)).then_some(rest);
+        // Other clients can write the empty transactional key, which as an end means unbounded.
+        let is_done = is_empty(&rest) || (self.reverse && rest.end.is_empty());
+        self.rest = (part.len() == wanted && !is_done).then_some(rest);
         self.page_size = next_page_size(&part);
         Ok(part)
     }

@@ -14,6 +14,7 @@ pub(crate) struct ReadFromArgs {
     /// learner if there is one, also via ReadIndex), or `stale:MS` (any replica that is at most MS
     /// milliseconds behind; `stale` alone means 10,000)
     #[arg(long = "read", value_name = "REPLICA", default_value = "leader", value_parser = parse)]
+    #[arg(conflicts_with_all = ["txn", "at"])]
     from: ReadFrom,
 }
 

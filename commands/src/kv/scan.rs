@@ -27,6 +27,8 @@ pub(crate) struct ScanArgs {
     #[arg(long)]
     reverse: bool,
     #[command(flatten)]
+    view: super::view::ViewArgs,
+    #[command(flatten)]
     from: super::read_from::ReadFromArgs,
     #[command(flatten)]
     shape: output::OutputArgs,
@@ -37,16 +39,19 @@ pub(crate) struct ScanArgs {
 /// # Errors
 /// The input is invalid, or the scan fails.
 pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
-    let mut reader = RangeReader::new(args.range.parse()?, args.reverse, args.from.options());
-    let client = cluster.client().await?;
+    let range = args.range.parse()?;
+    let view = args.view.open(cluster.client().await?, args.from.options()).await?;
     let mut pages = ScanOutput::new(args.shape.format());
     let mut left = if args.all { usize::MAX } else { args.limit };
-    while left > 0 && reader.rest.is_some() {
-        let part = reader.next(client, left).await?;
-        left -= part.len();
-        output::emit(&pages.take(part, reader.rest.is_none() || left == 0))?;
-    }
-    output::emit(&pages.end())
+    RangeReader::with(&view, range, args.reverse, async |reader| {
+        while left > 0 && reader.rest.is_some() {
+            let part = reader.next(left).await?;
+            left -= part.len();
+            output::emit(&pages.take(part, reader.rest.is_none() || left == 0))?;
+        }
+        output::emit(&pages.end())
+    })
+    .await
 }
 
 /// Formats pages as they arrive, so that memory stays bounded however long the scan is.

@@ -9,7 +9,9 @@ use quorate_proto::key;
 use tokio::sync::mpsc;
 
 use super::batches::ImportEvent;
+use super::kind::KeyKind;
 use super::progress::FileProgress;
+use super::view::ReadView;
 use crate::exit::{CliFailure, CliResult};
 
 /// Number of batches read concurrently.
@@ -23,6 +25,7 @@ const MAX_MISMATCHES: usize = 100_000;
 /// Records are missing or differ, or cannot be read.
 pub(super) async fn verify(
     client: &Client,
+    kind: KeyKind,
     mut events: mpsc::Receiver<ImportEvent>,
     mut progress: FileProgress,
 ) -> CliResult<u64> {
@@ -32,7 +35,7 @@ pub(super) async fn verify(
         let event = if reading.len() < CONCURRENCY { events.recv().await } else { None };
         match event {
             Some(ImportEvent::Batch(pairs, position)) => {
-                reading.push_back(read(client.clone(), pairs, position));
+                reading.push_back(read(client.clone(), kind, pairs, position));
             }
             // The import has already reported these, and stopped at the same point.
             Some(ImportEvent::Bad(..) | ImportEvent::Warning(..) | ImportEvent::ReadError(_)) => {}
@@ -51,9 +54,14 @@ pub(super) async fn verify(
 
 type ReadBack = (Vec<KvPair>, Vec<(Bytes, Option<Bytes>)>, u64);
 
-async fn read(client: Client, pairs: Vec<KvPair>, position: u64) -> CliResult<ReadBack> {
+async fn read(
+    client: Client,
+    kind: KeyKind,
+    pairs: Vec<KvPair>,
+    position: u64,
+) -> CliResult<ReadBack> {
     let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
-    let found = client.batch_get(keys).await?;
+    let found = ReadView::newest(&client, kind).await?.batch_get(keys).await?;
     Ok((pairs, found, position))
 }
 

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{OperationStatus, Swap};
+use quorate_client::{OperationStatus, Swap, Transaction};
 use quorate_proto::key;
 use serde_json::json;
 
+use super::kind::KeyKind;
 use super::{KvArgs, LazyClient, emit_result, parse_bytes};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
@@ -25,7 +26,7 @@ pub(crate) struct WriteArgs {
 /// Calls a write method with the operation id if one is given, and otherwise on the client itself.
 macro_rules! send {
     ($cluster:ident, $args:ident, $method:ident($key:ident $(, $more:expr)*)) => {{
-        let (client, key, timed) = $args.common.begin($cluster, $key).await?;
+        let (client, key, timed) = $args.common.begin($cluster, $key, KeyKind::Raw).await?;
         let response = match &$args.operation {
             Some(id) => client.operation(id).$method(key $(, $more)*).await?,
             None => client.$method(key $(, $more)*).await?,
@@ -58,6 +59,25 @@ pub(super) async fn put(
 
 pub(super) async fn delete(cluster: &LazyClient, key: &str, args: &WriteArgs) -> CliResult {
     send!(cluster, args, delete(key));
+    Ok(())
+}
+
+/// Writes a transactional key in a transaction of its own. Deletes it if `value` is `None`.
+pub(super) async fn commit(
+    cluster: &LazyClient,
+    key: &str,
+    value: Option<Bytes>,
+    args: &WriteArgs,
+) -> CliResult {
+    let (client, key, timed) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
+    let write = |txn: Transaction| {
+        std::future::ready(match &value {
+            Some(value) => txn.put(key.clone(), value.clone()),
+            None => txn.delete(key.clone()),
+        })
+    };
+    client.awaiting_lock_release().transaction(write).await?;
+    timed.report();
     Ok(())
 }
 

@@ -98,6 +98,7 @@ async fn clients_can_do_only_what_is_granted() {
     run("admin", "role revoke admin=admin").assert_fails(1, &["last administrator"]);
     run("admin", "role revoke shop=write").assert_fails(1, &["there is no grant"]);
 
+    the_cli_is_confined_to_its_prefix(home, |line| run("shop", line));
     assert!(!run("shop", "kv get shop/1").with_code(0).stderr.contains("expires"));
     quorate(home, "cert client shop --renew --days 29").with_code(0);
     let warned = run("shop", "kv get shop/1").with_code(0);
@@ -111,6 +112,29 @@ async fn clients_can_do_only_what_is_granted() {
     await_put_result(&shop, true).await;
     for act in ["asked to revoke shop=write:shop/", "failed to revoke admin=admin"] {
         await_text(&format!("\"admin\" at 127.0.0.1 {act}"), || run("admin", "events").stdout);
+    }
+}
+
+fn the_cli_is_confined_to_its_prefix(
+    home: &std::path::Path,
+    run: impl Fn(&str) -> crate::CommandOutput,
+) {
+    // A scan of this many keys tries to hold the safe point, which this role may not do.
+    let records: String = (0..1_200).map(|n| format!("shop/cli/{n:04}\tv\n")).collect();
+    std::fs::write(home.join("shop.tsv"), &records).unwrap();
+    run("kv import shop.tsv --txn --verify").with_code(0);
+    assert_eq!(run("kv export --txn --at 0s --prefix shop/cli/").with_code(0).stdout, records);
+    run("kv scan --txn --reverse --prefix shop/").with_code(0);
+    run("kv get shop/cli/0000").assert_fails(1, &["add --txn"]);
+    run("kv delete-range --txn --prefix shop/cli/ --yes").with_code(0);
+    for line in [
+        "kv get --txn bank/1",
+        "kv put --txn news/1 v",
+        "kv checksum --txn --prefix bank/",
+        "kv delete-range --txn --prefix bank/ --yes",
+        "kv delete-range --prefix news/ --yes",
+    ] {
+        run(line).assert_fails(1, &["lacks the role"]);
     }
 }
 

@@ -21,6 +21,8 @@ use tokio::runtime::Handle;
 
 use super::syntax;
 use crate::cluster::find;
+use crate::exit::CliResult;
+use crate::kv::{kind::KeyKind, view::ReadView};
 use crate::{output, terminal};
 
 /// Maximum number of history lines.
@@ -156,7 +158,9 @@ impl ShellCompleter {
             let (command, arguments) = syntax::expected(&self.grammar, &words)?;
             match arguments.first().filter(|_| !partial.starts_with('-')) {
                 Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
-                    let keys = self.keys(key::parse(partial).ok()?.into());
+                    let is_txn = words.iter().any(|word| word == "--txn");
+                    let kind = if is_txn { KeyKind::Transactional } else { KeyKind::Raw };
+                    let keys = self.keys(kind, key::parse(partial).ok()?.into());
                     let keys = async { tokio::time::timeout(COMPLETION_TIMEOUT, keys).await };
                     return self.runtime.block_on(keys).ok()?.ok();
                 }
@@ -174,7 +178,8 @@ impl ShellCompleter {
     }
 
     /// Returns the keys with this prefix, each cut after its next separator, like path completion.
-    async fn keys(&self, partial: Bytes) -> quorate_client::Result<Vec<String>> {
+    async fn keys(&self, kind: KeyKind, partial: Bytes) -> CliResult<Vec<String>> {
+        let view = ReadView::newest(&self.client, kind).await?;
         let KeyRange { mut start, end } = prefix(partial.clone()).into_key_range();
         let dir = |key: &Bytes| {
             let at = key.iter().skip(partial.len()).position(is_separator)?;
@@ -183,7 +188,7 @@ impl ShellCompleter {
         let offer = |key: &Bytes| syntax::word(dir(key).as_ref().unwrap_or(key));
         let mut completions = Vec::new();
         while completions.len() < MAX_COMPLETIONS - 1 {
-            let Some(key) = self.client.scan_keys(start, end.clone(), 1).await?.pop() else {
+            let Some(key) = view.first_key(KeyRange { start, end: end.clone() }).await? else {
                 return Ok(completions);
             };
             completions.push(offer(&key));
@@ -195,7 +200,7 @@ impl ShellCompleter {
         // Tab inserts the common prefix of the completions. Include the last matching key, so that
         // this prefix is shared by all matching keys even though the list is truncated.
         completions.extend(
-            self.client.reverse_scan(start, end, 1).await?.iter().map(|(key, _)| offer(key)),
+            view.scan(KeyRange { start, end }, 1, true).await?.iter().map(|(key, _)| offer(key)),
         );
         Ok(completions)
     }

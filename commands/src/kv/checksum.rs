@@ -1,0 +1,47 @@
+//! `quorate kv checksum`. The same pairs have the same checksum as raw and as transactional keys.
+
+use quorate_client::{Checksum, ReadOptions};
+use serde_json::json;
+
+use super::progress::FileProgress;
+use super::range::{RangeArgs, RangeReader};
+use super::view::ViewArgs;
+use super::{LazyClient, emit_result, with_snapshot};
+use crate::exit::CliResult;
+use crate::output::{self, Table};
+
+/// Computes the checksum of a range.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct ChecksumArgs {
+    #[command(flatten)]
+    range: RangeArgs,
+    #[command(flatten)]
+    view: ViewArgs,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+}
+
+/// Runs the command.
+pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliResult {
+    let (range, format) = (args.range.ordered()?, args.shape.format());
+    let view = args.view.open(cluster.client().await?, ReadOptions::default()).await?;
+    let sum = match view.timestamp() {
+        None => view.client.checksum(range).await?,
+        // Stores compute checksums only for raw keys.
+        Some(_) => RangeReader::with(&view, range, false, sum_pages).await?,
+    };
+    let mut table = Table::new(&["crc64", "keys", "bytes"]);
+    table.push(vec![json!(format!("{:016x}", sum.crc64)), json!(sum.keys), json!(sum.bytes)]);
+    let document = with_snapshot(table.to_json()[0].take(), view.timestamp());
+    emit_result(format, table.render(format).trim_end(), &document)
+}
+
+async fn sum_pages(reader: &mut RangeReader<'_>) -> CliResult<Checksum> {
+    let (mut sum, mut progress) = (Checksum::default(), FileProgress::new("checksum", None));
+    while reader.rest.is_some() {
+        let page = reader.next(usize::MAX).await?;
+        page.iter().for_each(|(key, value)| sum += Checksum::of(key, value));
+        progress.advance(page.len() as u64, sum.bytes);
+    }
+    Ok(sum)
+}

@@ -1,0 +1,183 @@
+//! `quorate kv delete-range`: deletes a range or a prefix after a confirmation.
+//!
+//! Transactional keys are listed from one snapshot and deleted in ordinary transactions, a page at
+//! a time. The stores' range deletion would be faster, but it destroys old versions and the locks
+//! of running transactions.
+
+use quorate_client::{Client, Timestamp, Transaction};
+use quorate_proto::{KeyRange, key};
+use serde_json::json;
+
+use super::kind::{KeyKind, KindArgs};
+use super::progress::FileProgress;
+use super::range::{self, PAGE_BYTES, RangeArgs, RangeReader};
+use super::view::ReadView;
+use super::{LazyClient, emit_result, with_snapshot};
+use crate::exit::{CliFailure, CliResult};
+use crate::{output, terminal};
+
+/// Maximum number of keys that are counted for the confirmation.
+const MAX_COUNTED: usize = 10_000;
+
+/// Deletes a range.
+#[derive(Clone, Debug, clap::Args)]
+#[command(
+    mut_arg("start", |arg| arg.help("Start key (inclusive); if empty, start at the first key")),
+    mut_arg("end", |arg| arg.help("End key (exclusive); if empty, continue to the last key")),
+    after_help = "The deletion is not atomic; repeat it if it is interrupted. Deleted raw keys are \
+        lost. Deleted transactional keys stay readable with --at until the GC safe point passes."
+)]
+pub(super) struct DeleteRangeArgs {
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Delete all keys of this kind, including those of keyspaces
+    #[arg(long, conflicts_with_all = ["start", "end", "prefix"])]
+    all: bool,
+    #[command(flatten)]
+    keys: KindArgs,
+    /// Do not ask for confirmation; required without a terminal
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+}
+
+impl DeleteRangeArgs {
+    /// Returns the range and its description. Rejects a missing end and an empty prefix, which
+    /// would delete far more than intended if they came from an unset shell variable.
+    fn selection(&self) -> CliResult<(KeyRange, String)> {
+        let (range, kind) = (self.range.ordered()?, self.keys.kind());
+        if self.all {
+            return Ok((range, format!("all {kind} keys")));
+        }
+        if range == KeyRange::default() {
+            return Err(CliFailure::error(
+                "give START END or a --prefix that is not empty; use --all to delete all keys",
+            ));
+        }
+        let keys = match (&self.range.prefix, &self.range.end) {
+            (Some(_), _) => format!("keys with the prefix {}", key::display(&range.start)),
+            (None, Some(_)) => range::describe(&range),
+            (None, None) => {
+                return Err(CliFailure::error(
+                    "END is missing: write '' to delete up to the last key, or use --prefix",
+                ));
+            }
+        };
+        Ok((range, format!("the {kind} {keys}")))
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The range is invalid, the user does not confirm, or the deletion fails, possibly partway.
+pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) -> CliResult {
+    let (range, what) = args.selection()?;
+    if !args.yes && !terminal::can_confirm() {
+        return Err(CliFailure::error(format!(
+            "nothing was deleted: without a terminal, add --yes to delete {what}"
+        )));
+    }
+    let (client, kind) = (cluster.client().await?, args.keys.kind());
+    if !args.yes {
+        confirm(client, kind, range.clone(), &what).await?;
+    }
+    let mut document =
+        json!({"start": key::display(&range.start), "end": key::display(&range.end)});
+    let view = ReadView::newest(client, kind).await?;
+    let text = match view.timestamp() {
+        None => {
+            client.delete_range(range.start, range.end).await?;
+            format!("deleted {what}")
+        }
+        Some(at) => {
+            let deleted = delete_snapshot(&view, range, at).await?;
+            document["deleted"] = json!(deleted);
+            format!("deleted {what} ({})", output::plural(deleted, "key"))
+        }
+    };
+    emit_result(args.shape.format(), text, &with_snapshot(document, view.timestamp()))
+}
+
+/// Shows how many keys the range has, and fails unless the user agrees to delete them.
+async fn confirm(client: &Client, kind: KeyKind, range: KeyRange, what: &str) -> CliResult {
+    let view = ReadView::newest(client, kind).await?;
+    let count = RangeReader::with(&view, range, false, async |reader| {
+        let (mut keys, mut bytes) = (0, 0);
+        while reader.rest.is_some() && keys < MAX_COUNTED && bytes < PAGE_BYTES {
+            let page = reader.next(MAX_COUNTED - keys).await?;
+            keys += page.len();
+            bytes += range::bytes(&page);
+        }
+        let bound = if reader.rest.is_some() { "at least " } else { "" };
+        Ok(format!("{bound}{}", output::plural(keys, "key")))
+    })
+    .await?;
+    let warning = match kind {
+        KeyKind::Raw => " This cannot be undone.",
+        KeyKind::Transactional => "",
+    };
+    let agreed = terminal::confirm(&format!("Delete {what} ({count})?{warning}")).await?;
+    if agreed { Ok(()) } else { Err(CliFailure::error("nothing was deleted")) }
+}
+
+/// Deletes the keys that `view`, a snapshot at `at`, has in the range. Returns their number.
+async fn delete_snapshot(view: &ReadView, range: KeyRange, at: Timestamp) -> CliResult<u64> {
+    // Print this first, so that the user also has it after an interruption.
+    output::note(&format!("to read the keys as they were before, use --txn --at {}", at.as_u64()));
+    let client = view.client.awaiting_lock_release();
+    let mut progress = FileProgress::new("delete", None);
+    let outcome = RangeReader::with(view, range, false, async |reader| {
+        let mut bytes = 0;
+        while reader.rest.is_some() {
+            let page = reader.next(usize::MAX).await?;
+            let page = match &page[..] {
+                [(key, _), rest @ ..] if key.is_empty() => {
+                    progress.warn("skipped the empty key: delete it with the client that wrote it");
+                    rest
+                }
+                all => all,
+            };
+            let delete = |txn: Transaction| async move {
+                page.iter().try_for_each(|(key, _)| txn.delete(key.clone()))
+            };
+            client.transaction(delete).await?;
+            bytes += range::bytes(page) as u64;
+            progress.advance(page.len() as u64, bytes);
+        }
+        Ok(())
+    })
+    .await;
+    let deleted = progress.records();
+    outcome.map(|()| deleted).map_err(|failure| CliFailure {
+        message: format!("{}; stopped after {}", failure.message, output::plural(deleted, "key")),
+        ..failure
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use clap::{Args as _, Command, FromArgMatches as _};
+
+    use super::*;
+
+    fn selected(line: &str) -> CliResult<String> {
+        let command = DeleteRangeArgs::augment_args(Command::new("test").no_binary_name(true));
+        let matches = command.try_get_matches_from(shlex::split(line).unwrap()).unwrap();
+        Ok(DeleteRangeArgs::from_arg_matches(&matches).unwrap().selection()?.1)
+    }
+
+    #[test]
+    fn an_unbounded_range_must_be_explicit() {
+        for line in ["", "''", "'' ''", "--prefix ''"] {
+            assert!(selected(line).unwrap_err().message.contains("use --all"), "{line}");
+        }
+        assert!(selected("a").unwrap_err().message.contains("END is missing"));
+        assert!(selected("b a").unwrap_err().message.contains("smaller key first"));
+        assert_eq!(selected("a ''").unwrap(), "the raw keys from a on");
+        assert_eq!(selected("--prefix a/").unwrap(), "the raw keys with the prefix a/");
+        assert_eq!(selected("--all --txn").unwrap(), "all transactional keys");
+    }
+}

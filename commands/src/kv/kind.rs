@@ -1,0 +1,71 @@
+//! The two kinds of keys, and the `--txn` flag that selects one.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::Client;
+use quorate_proto::{limits::MAX_KEY_BYTES, memcomparable};
+
+/// Maximum time that looking for a key of the other kind may add to a failed read.
+const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Raw and transactional keys are separate data: a key can exist as both, with different values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyKind {
+    Raw,
+    Transactional,
+}
+
+/// The `--txn` flag.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct KindArgs {
+    /// Use transactional keys instead of raw keys
+    #[arg(long)]
+    txn: bool,
+}
+
+impl KindArgs {
+    pub(super) fn kind(self) -> KeyKind {
+        if self.txn { KeyKind::Transactional } else { KeyKind::Raw }
+    }
+}
+
+impl KeyKind {
+    /// Returns a raw key with which to locate the region of `key`.
+    pub(super) fn routing_key(self, key: &Bytes) -> Bytes {
+        match self {
+            Self::Raw => key.clone(),
+            // The extra byte keeps placement from rounding the boundaries for this raw lookup.
+            Self::Transactional => {
+                memcomparable::encode(key).into_iter().chain([0]).take(MAX_KEY_BYTES).collect()
+            }
+        }
+    }
+
+    /// Returns advice if `key` exists as the other kind. Ignores errors, which must not change the
+    /// result of the read that missed the key.
+    pub(super) async fn hint(self, client: &Client, key: Bytes) -> Option<&'static str> {
+        let client = client.with_deadline(HINT_TIMEOUT);
+        match self {
+            // This read waits for no lock. It also needs no timestamp, which would start MVCC
+            // garbage collection in a cluster that has only raw keys.
+            Self::Raw => {
+                let newest = client.key_versions(key, 1).await.ok()?.pop();
+                newest.map(|_| "it exists as a transactional key: add --txn")
+            }
+            Self::Transactional => {
+                client.get(key).await.ok()?.map(|_| "it exists as a raw key: omit --txn")
+            }
+        }
+    }
+}
+
+impl fmt::Display for KeyKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Raw => "raw",
+            Self::Transactional => "transactional",
+        })
+    }
+}
