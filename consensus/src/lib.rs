@@ -1,6 +1,6 @@
 //! The Raft machinery shared by placement and store.
 //!
-//! A *group* is one Raft group. A *Raft worker* is a thread that drives many groups
+//! A *group* is one Raft group. A *Raft worker* drives many groups on a few threads
 //! ([`multi_raft`]). A *node* is a process that hosts peers of groups. All decision logic is
 //! deterministic and free of IO (see `docs/ARCHITECTURE.md`). Only [`node`], the production shell,
 //! uses threads, sockets and clocks.

@@ -9,9 +9,10 @@
 //! Membership changes do not affect the lease. Any quorums of two consecutive configurations
 //! intersect, so a leader elected under the next one needs the vote of a peer that has promised.
 //! The configuration after that takes effect only once a quorum of its voters has acknowledged its
-//! entry. They did so after the lease began, so they have promised too. A leader never proposes its
-//! own demotion, but it can commit one that its predecessor proposed. It then holds no lease and
-//! confirms no read, because a sole remaining voter elects itself despite its promise.
+//! entry. They did so after the lease began, so they have promised too. A leader never proposes the
+//! change that makes it a learner, but it can commit one that its predecessor proposed. It then
+//! holds no lease and confirms no read, because a sole remaining voter elects itself despite its
+//! promise.
 //!
 //! The lease is suspended while a command that changes the region is in flight, because a new
 //! leader elsewhere may apply the change first. It is forfeited for the rest of the term once a

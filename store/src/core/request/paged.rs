@@ -68,7 +68,7 @@ impl ReadRequest {
     /// [`Self::execute`] fails early with [`RegionError::ResponseTooLarge`], and [`Self::paged`]
     /// takes over.
     pub fn allow_paging(&mut self) -> bool {
-        // A scan over several readable ranges is assembled in memory.
+        // A scan that the caller's roles restrict to several key ranges is assembled in memory.
         if !self.readable.is_empty() {
             return false;
         }
@@ -189,7 +189,8 @@ impl PagedRead {
         Ok(None)
     }
 
-    /// Returns the kind of response that carries raw pairs. Other pages are already responses.
+    /// Returns the response type for the pages of a raw read. Transactional reads and lock scans
+    /// ignore it, because they produce their pages as protobuf responses.
     fn raw_kind(&self) -> RequestKind {
         if let ReadOp::BatchGet(_) = self.op {
             RequestKind::BatchGet

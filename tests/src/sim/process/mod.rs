@@ -302,7 +302,8 @@ impl Process {
             if cx.has_mutant(Mutant::ClosedTimestampBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
-            // A merge notification has a region. Other messages carry an epoch in this field.
+            // `merged_into` holds the support epoch, except in merge notifications, which are
+            // the messages that set `region`.
             if cx.has_mutant(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
                 envelope.merged_into = envelope.merged_into.min(1);
             }
