@@ -238,6 +238,9 @@ impl Applier {
         self.slots.insert(region.id, slot);
         // Publish a new `Arc`, so that reads that started earlier fail their confirmation.
         self.directory.set_merging(local, Arc::clone(region), merging);
+        // The size estimates describe the data that the snapshot has replaced.
+        local.stats().set_estimate((0, 0));
+        local.stats().invalidate_measurement();
         Ok(())
     }
 }

@@ -241,6 +241,18 @@ fn last_region_of_an_older_version_is_split_into_a_sentinel() {
 }
 
 #[test]
+fn a_region_is_measured_again_after_a_snapshot() {
+    let mut world = World::new(vec![region(1, "", "")]);
+    world.lead(1);
+    assert!(check(&world.engine, &world.local(1), &SMALL).unwrap().is_none());
+    assert!(!needs_check(&world.local(1), &SMALL));
+    let snapshot = super::install::receive(&filled(1_000), 1, &world.engine);
+    world.applier.install(snapshot).unwrap();
+    assert!(needs_check(&world.local(1), &SMALL));
+    assert!(check(&world.engine, &world.local(1), &SMALL).unwrap().is_some());
+}
+
+#[test]
 fn requested_keys_are_sorted_and_must_be_inside_the_region() {
     let key = |text: &'static str| Bytes::from_static(text.as_bytes());
     let region = region(1, "b", "m");

@@ -50,9 +50,7 @@ pub use self::raw::WriteOutput;
 pub(super) use self::region::AppliedRegion;
 pub use self::shared::SharedApplier;
 use self::split::AppliedSplit;
-use super::directory::{
-    LocalRegion, MergedRegion, PendingMerge, RegionDirectory, RegionWrites, new_group,
-};
+use super::directory::{LocalRegion, MergedRegion, PendingMerge, RegionDirectory, new_group};
 use super::error::RegionError;
 use super::keys;
 
@@ -232,7 +230,7 @@ impl Applier {
         responses: &mut Vec<AppliedRequest<T>>,
         outcome: &mut ApplyOutcome,
     ) -> Result<bool, EngineError> {
-        let mut written = RegionWrites::default();
+        let mut written = std::mem::take(&mut slot.uncounted);
         let mut is_member = true;
         let mut entries = entries.into_iter();
         while is_member && let Some(entry) = entries.next() {
@@ -262,7 +260,7 @@ impl Applier {
             }
         }
         pending.responses.extend(entries.flat_map(|entry| entry.tokens).map(undetermined));
-        slot.local.stats().record_write(written);
+        slot.uncounted = written;
         Ok(is_member)
     }
 

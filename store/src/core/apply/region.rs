@@ -8,7 +8,7 @@ use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::{LogIndex, Region, RegionId, Term};
 use quorate_wire::command::{ApplyState, RegionState};
 
-use crate::core::directory::{LocalRegion, PendingMerge};
+use crate::core::directory::{LocalRegion, PendingMerge, RegionWrites};
 use crate::core::journal::RegionJournal;
 use crate::core::keys;
 use crate::core::snapshot::replicated_state;
@@ -29,6 +29,9 @@ pub(in crate::core) struct AppliedRegion {
     /// The safe point: older MVCC versions may have been collected.
     pub(in crate::core) safe_point: u64,
     pub(in crate::core) journal: RegionJournal,
+    /// Writes that the region's statistics lack. They are counted once they are in the engine, so
+    /// that a size check sees every write that it marks as checked.
+    pub(super) uncounted: RegionWrites,
     /// The engine key of its [`ApplyState`].
     key: Bytes,
 }
@@ -56,6 +59,7 @@ impl AppliedRegion {
             time_ms,
             safe_point,
             journal,
+            uncounted: RegionWrites::default(),
             key,
         }
     }
@@ -92,8 +96,9 @@ impl AppliedRegion {
         );
         self.region = after;
     }
-    /// Publishes the clock and journal once everything applied is in the engine.
+    /// Publishes the clock, journal and statistics once everything applied is in the engine.
     pub(super) fn on_written(&mut self) {
+        self.local.stats().record_write(std::mem::take(&mut self.uncounted));
         self.local.raw().publish(self.time_ms, &mut self.journal);
     }
 

@@ -298,7 +298,7 @@ impl LocalRegionStats {
     pub(super) fn share(&self, parts: u64) -> (u64, u64) {
         (self.bytes() / parts, self.keys() / parts)
     }
-    pub(super) fn set_estimate(&self, (bytes, keys): (u64, u64)) {
+    pub(in crate::core) fn set_estimate(&self, (bytes, keys): (u64, u64)) {
         self.bytes.store(bytes, Ordering::Relaxed);
         self.keys.store(keys, Ordering::Relaxed);
     }

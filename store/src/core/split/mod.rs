@@ -13,6 +13,8 @@ mod plan;
 mod sampler;
 mod sentinel;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::placement::{AskSplitRequest, SplitIds};
@@ -77,7 +79,7 @@ const MIN_REMOVED_KEYS: u64 = 1_024;
 
 /// Returns true if this store leads the region and [`check`] is worth its cost, because:
 ///
-/// - this process has never measured the region;
+/// - it was not measured since the process started or installed a snapshot of it;
 /// - its estimate exceeds a threshold, and an eighth of a threshold was written since the last
 ///   check;
 /// - a quarter of its keys may have been deleted, which the estimate does not reflect; or
@@ -121,6 +123,7 @@ pub fn check(
             return Ok(None);
         }
     }
+    let written_before = stats.written_keys();
     let snapshot = engine.snapshot();
     let mut plan = plan_split(snapshot.as_ref(), &region, options)?;
     if is_last {
@@ -128,6 +131,11 @@ pub fn check(
     }
     if plan.split_keys.is_empty() {
         stats.set_measured(plan.bytes, plan.keys);
+        // The scan has missed data that arrived meanwhile. In the sentinel, a single key matters.
+        let is_replaced = local.region().is_none_or(|now| !Arc::ptr_eq(&now, &region));
+        if is_replaced || (is_last && stats.written_keys() != written_before) {
+            stats.invalidate_measurement();
+        }
         return Ok(None);
     }
     Ok(Some(plan))
