@@ -127,6 +127,13 @@ async fn render(may_block: bool, page: impl FnOnce() -> Response + Send + 'stati
     if !may_block {
         return page();
     }
-    let built = tokio::task::spawn_blocking(page).await;
+    // Build one page at a time, because the thread keeps running if its client disconnects.
+    static BUILDING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let building = BUILDING.lock().await;
+    let build = move || {
+        let _building = building;
+        page()
+    };
+    let built = tokio::task::spawn_blocking(build).await;
     built.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }

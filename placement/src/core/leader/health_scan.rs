@@ -7,7 +7,7 @@
 //! Nothing is cached: each caller runs its own scan. A region that is unhealthy throughout the scan
 //! is always counted, and one that changes meanwhile counts as it was when the scan reached it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
@@ -40,6 +40,8 @@ pub struct ClusterHealth {
 pub struct HealthScan {
     /// The term of the leader that ran the last step, and the last region that it examined.
     cursor: Option<(Term, RegionId)>,
+    /// The stores that were live at the last step.
+    live: BTreeSet<StoreId>,
     counts: StatusCounts,
     /// The fewest caught-up voters beyond a majority in any region.
     spare_voters: Option<usize>,
@@ -50,7 +52,7 @@ pub struct HealthScan {
 
 impl Leader {
     /// Runs one step of a scan, and returns the result if it was the last. A scan that is complete
-    /// or was begun by another leader starts again.
+    /// starts again, and so does one during which the leader changed or a store failed.
     pub fn scan_health(
         &self,
         scan: &mut HealthScan,
@@ -58,12 +60,14 @@ impl Leader {
         now: Instant,
     ) -> Option<ClusterHealth> {
         let stores = self.live_stores(state, now);
-        let cursor = scan.cursor.filter(|(term, _)| *term == self.term);
+        let cursor =
+            scan.cursor.filter(|(term, _)| *term == self.term && scan.live.is_subset(&stores.live));
         let mut candidates = None;
         if cursor.is_none() {
             *scan = HealthScan::default();
             candidates = self.possibly_unhealthy_regions(&stores, REGIONS_PER_STEP);
         }
+        scan.live.clone_from(&stores.live);
         if let Some(candidates) = candidates {
             candidates.into_iter().for_each(|info| scan.examine(self, info, &stores));
             for voters in self.tree.steady_by_voters().keys() {

@@ -255,7 +255,7 @@ fn a_store_is_not_removed_without_a_majority() {
 }
 
 #[test]
-fn many_unhealthy_regions_are_counted_in_steps_and_a_failover_restarts_the_scan() {
+fn many_unhealthy_regions_are_counted_in_steps_and_a_failure_restarts_the_scan() {
     let regions = REGIONS_PER_STEP as u64 + 1;
     let mut cluster = Cluster::new(3, regions - 1);
     let steady = cluster.regions.values().map(|it| led(&it.region, 1, 6)).collect();
@@ -269,6 +269,10 @@ fn many_unhealthy_regions_are_counted_in_steps_and_a_failover_restarts_the_scan(
     assert_eq!(step(&cluster), Some((0, 0, 0)), "a healthy cluster takes one step");
     cluster.leader.disconnected(StoreId(1));
     assert_eq!([step(&cluster), step(&cluster)], [None, Some((regions, 0, 2))]);
+
+    assert_eq!(step(&cluster), None);
+    cluster.leader.disconnected(StoreId(2));
+    assert_eq!([step(&cluster), step(&cluster)], [None, Some((regions, regions, 3))]);
 
     assert_eq!(step(&cluster), None);
     cluster.failover();
