@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::node::Node;
-use quorate_engine::EngineError;
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{PeerId, RegionId};
 
@@ -25,6 +25,7 @@ const MAX_NAMED: usize = 8;
 pub(crate) struct DamageHandler {
     directory: Arc<RegionDirectory>,
     applier: Arc<SharedApplier>,
+    engine: Arc<dyn Engine>,
     node: Arc<Node<RequestToken>>,
     fatal: FatalErrors,
 }
@@ -33,8 +34,8 @@ impl DamageHandler {
     /// Starts a task that polls the engine for damage until the process exits.
     pub(crate) fn start(store: &AgentDriver, applier: Arc<SharedApplier>) -> Self {
         let directory = Arc::clone(applier.lock().directory());
-        let node = Arc::clone(&store.node);
-        let handler = Self { directory, applier, node, fatal: store.fatal.clone() };
+        let (engine, node) = (Arc::clone(&store.joiner.engine), Arc::clone(&store.node));
+        let handler = Self { directory, applier, engine, node, fatal: store.fatal.clone() };
         let (task, fatal) = (handler.clone(), store.fatal.clone());
         store.fatal.spawn(async move {
             loop {
@@ -70,8 +71,9 @@ impl DamageHandler {
             self.report_rebuilds();
         };
         self.quarantine_diverged()?;
-        let unrepairable = repair(|| self.applier.lock(), None, report)?.unrepairable;
-        let repaired = self.applier.lock().take_repaired();
+        let unrepairable =
+            repair(self.engine.as_ref(), || self.applier.lock(), None, report)?.unrepairable;
+        let repaired = self.engine.take_repaired();
         self.node.monitor().report_repairs(repaired);
         let text = |(region, reason)| {
             format!(
@@ -104,7 +106,7 @@ impl DamageHandler {
     /// Records an event for each damaged key range that was handled, whether it was found by
     /// polling or while installing a snapshot.
     fn report_findings(&self) {
-        let findings = self.applier.lock().take_findings();
+        let findings = self.applier.take_findings();
         for DamageFinding { reason, regions } in findings {
             let effect = match &regions[..] {
                 [] => "no serving replica has keys there".to_owned(),

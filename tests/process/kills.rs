@@ -48,7 +48,7 @@ async fn killing_each_store_and_the_placement_leader_loses_no_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_all_processes_at_once_loses_no_write() {
-    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    let mut cluster = Cluster::start(ClusterShape::default().store_flag("--raft-workers=3")).await;
     cluster.split_and_spread_leaders().await;
     let all = all_prefixes();
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());

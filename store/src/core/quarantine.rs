@@ -15,7 +15,7 @@ use std::cell::{RefCell, RefMut};
 use std::ops::DerefMut;
 
 use bytes::Bytes;
-use quorate_engine::{Cf, Damage, EngineError, Reader, WriteBatch};
+use quorate_engine::{Cf, Damage, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
 
 use super::apply::{AppliedRegion, Applier};
@@ -66,11 +66,11 @@ pub struct RepairOutcome {
 /// # Errors
 /// An engine error: stop the process.
 pub fn repair<G: DerefMut<Target = Applier>>(
+    engine: &dyn Engine,
     lock: impl Fn() -> G,
     installing: Option<&Region>,
     on_quarantine: impl Fn(),
 ) -> Result<RepairOutcome, EngineError> {
-    let engine = lock().engine.clone();
     let mut outcome = RepairOutcome::default();
     for damage in engine.damage() {
         let Containment { excise, only_replica, .. } = lock().contain(&damage, installing)?;
@@ -175,11 +175,6 @@ impl Applier {
         std::mem::take(&mut self.findings)
     }
 
-    /// Returns the damaged files that the engine has replaced without loss since the last call.
-    pub fn take_repaired(&self) -> Vec<String> {
-        self.engine.take_repaired()
-    }
-
     /// Records that the engine has finished excising a range, so that snapshots can repair it.
     pub fn excised(&mut self, damage: &Damage) {
         if let Some(at) = self.excising.iter().position(|other| other == damage) {
@@ -211,9 +206,10 @@ impl Applier {
                 Err(error @ EngineError::Damaged { .. }) => error,
                 result => return result,
             };
+            let engine = self.engine.clone();
             let this = RefCell::new(&mut *self);
             let borrow = || RefMut::map(this.borrow_mut(), |this| &mut **this);
-            if !repair(borrow, Some(region), || ())?.has_excised {
+            if !repair(engine.as_ref(), borrow, Some(region), || ())?.has_excised {
                 return Err(error);
             }
         }

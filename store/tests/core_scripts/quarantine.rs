@@ -127,7 +127,7 @@ fn damage_in_an_only_voter_does_not_block_the_rebuild_of_its_neighbour() {
         if is_found_before_the_snapshot {
             let applier = std::cell::RefCell::new(&mut world.applier);
             let borrow = || std::cell::RefMut::map(applier.borrow_mut(), |it| &mut **it);
-            let outcome = repair(borrow, None, || ());
+            let outcome = repair(&world.engine, borrow, None, || ());
             assert_eq!(outcome.unwrap().unrepairable.map(|it| it.0), Some(RegionId(9)));
             assert_eq!(rebuilding(&world.directory()), [RegionId(1)]);
         }

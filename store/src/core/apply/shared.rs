@@ -16,6 +16,7 @@ use quorate_engine::EngineError;
 
 use super::{AppliedRequest, Applier};
 use crate::core::command::has_only_data_commands;
+use crate::core::quarantine::DamageFinding;
 
 /// A store's [`Applier`], shared between threads.
 pub struct SharedApplier {
@@ -32,6 +33,11 @@ impl SharedApplier {
     /// Returns the applier with all its regions. No worker applies until the guard is dropped.
     pub fn lock(&self) -> MappedRwLockWriteGuard<'_, Applier> {
         RwLockWriteGuard::map(self.applier.write(), Mutex::get_mut)
+    }
+
+    /// Calls [`Applier::take_findings`] without pausing the workers.
+    pub fn take_findings(&self) -> Vec<DamageFinding> {
+        self.applier.read().lock().take_findings()
     }
 
     /// Calls [`Applier::apply`], in parallel with other callers if the entries only change data.
