@@ -72,8 +72,7 @@ def slow_store(environment: Environment, *, delay_ms: float = 100, seconds: floa
         leaders = slow.metric("quorate_store_leaders")
     return [
         Figure("p99 of the last run against the first", runs[-1].p99_ms / before.p99_ms, at_most=3),
-        # Placement does not move the leader of the empty last region.
-        Figure("regions that the slow store leads", leaders, at_most=1),
+        Figure("regions that the slow store leads", leaders, at_most=0),
         Figure("errors", sum(run.errors for run in runs), at_most=0),
     ]
 
