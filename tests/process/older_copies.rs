@@ -1,4 +1,6 @@
 //! A data directory that was restored from an older copy is refused, regardless of the leader.
+//!
+//! A *witness* is a process that has seen the restored process in a later state than the copy.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,7 +38,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 3, ..ClusterShape::default() }).await;
     let copies = [copy(&mut cluster.stores[0]), copy(&mut cluster.placements[0])];
-    // Only the first two of each kind acknowledge the writes.
+    // Only the first two stores and placement members acknowledge the writes.
     cluster.stores[2].kill();
     cluster.placements[2].kill();
     let client = cluster.client().await;
@@ -46,7 +48,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
     });
 
-    // No leader survives, and the witnesses know only what they have stored.
+    // Stop the witnesses too, so that no leader remains and detection relies on persisted state.
     for (processes, copy) in [&mut cluster.stores, &mut cluster.placements].into_iter().zip(&copies)
     {
         let [stale, witness, _] = &mut processes[..] else { panic!("three processes") };
@@ -55,7 +57,8 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
         witness.start();
         restore(stale, copy);
         stale.assert_exits_with_error(TIMEOUT, &REFUSAL);
-        // Without a witness, it would now elect the third process, which lacks the writes too.
+        // The refusal must persist while the witness is down. Otherwise the stale process would
+        // elect the third one, which lacks the writes too.
         witness.kill();
         stale.start();
         stale.assert_exits_with_error(TIMEOUT, &REFUSAL);
@@ -114,7 +117,7 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
         Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
-    // The spare store shares no region with the others, so it is no witness.
+    // The spare store shares no region with the others, so it is not a witness.
     let spare = cluster.join_store(&[]);
     let stale = cluster.store_ids()[1];
     let client = cluster.client().await;

@@ -51,8 +51,8 @@ impl TxnSnapshot<'_> {
     ) -> BoxFuture<'a, TxnResult<(Vec<KvPair>, Option<Bytes>)>> {
         Box::pin(async move {
             let mut attempt = self.client.inner.transactional("scan");
-            let longest = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
-            let mut limit = u32::try_from(limit).unwrap_or(longest).clamp(1, longest);
+            let max_page = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
+            let mut limit = u32::try_from(limit).unwrap_or(max_page).clamp(1, max_page);
             let (from, first_key) =
                 if reverse { (end, last_key_below(end)) } else { (start, start.clone()) };
             let boundary: fn(&Region) -> &Bytes = match reverse {

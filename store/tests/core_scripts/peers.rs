@@ -96,8 +96,8 @@ fn change_bumps_the_epoch_and_is_passed_to_raft() {
 #[test]
 fn leaving_a_joint_configuration_survives_a_power_loss() {
     let world = demoted();
-    let left = world.region(1);
-    assert_eq!(world.crash(0).region(1), left);
+    let after_leave = world.region(1);
+    assert_eq!(world.crash(0).region(1), after_leave);
 }
 
 #[test]
@@ -155,18 +155,18 @@ fn leadership_is_not_transferred_to_a_peer_being_demoted() {
         let (promote, demote) = (promote.to_vec(), demote.to_vec());
         Step::EnterJoint(EnterJoint { promote, demote })
     };
-    let know = |world: &World, list: &[(u64, u64)]| {
+    let set_match_indexes = |world: &World, list: &[(u64, u64)]| {
         let peers = list.iter().map(|(peer, at)| matched(*peer, *at)).collect();
         world.set_progress(1, (100, 100), peers);
     };
     // The most up-to-date follower is being demoted too.
-    know(&world, &[(12, 100), (13, 90), (14, 95), (15, 80)]);
+    set_match_indexes(&world, &[(12, 100), (13, 90), (14, 95), (15, 80)]);
     let planned = plan(&world.admitted(1), &step(&[], &[11, 12]), 7);
     assert_eq!(planned, Ok(PeersPlan::TransferLeader(StoreId(4))));
     // A learner that is about to be promoted is not a candidate either.
     apply(&mut world, 1, "1 2 3 4 5 6l");
     world.lead(1);
-    know(&world, &[(12, 90), (13, 90), (14, 95), (15, 80), (16, 100)]);
+    set_match_indexes(&world, &[(12, 90), (13, 90), (14, 95), (15, 80), (16, 100)]);
     let planned = plan(&world.admitted(1), &step(&[16], &[11]), 7);
     assert_eq!(planned, Ok(PeersPlan::TransferLeader(StoreId(4))));
 }
@@ -252,13 +252,13 @@ fn replica_that_applies_its_own_removal_stops_serving_and_is_destroyed() {
     assert!(matches!(&*local.state(), ReplicaState::Removing(_)));
     let id = RegionId(1);
     assert_eq!(directory.admit(&known).unwrap_err(), RegionError::RegionNotFound(id));
-    let mut back = region(1, "", "m");
-    back.epoch.conf_ver = 9;
-    back.peers[0].id = PeerId(19);
-    assert!(matches!(directory.admit_peer(&back, PeerId(19)), PeerAdmission::Refuse(_)));
+    let mut rejoined = region(1, "", "m");
+    rejoined.epoch.conf_ver = 9;
+    rejoined.peers[0].id = PeerId(19);
+    assert!(matches!(directory.admit_peer(&rejoined, PeerId(19)), PeerAdmission::Refuse(_)));
     let other = region(7, "b", "c");
     assert!(matches!(directory.admit_peer(&other, PeerId(71)), PeerAdmission::Hold));
-    let snapshot = directory.admit_snapshot(Arc::new(back.clone()), &[], PeerId(11));
+    let snapshot = directory.admit_snapshot(Arc::new(rejoined.clone()), &[], PeerId(11));
     assert_eq!(snapshot, Err(RegionConflict::Removed { region: id, peer: PeerId(11) }));
     assert!(world.applier.snapshot(id).unwrap().is_none());
 
@@ -273,7 +273,7 @@ fn replica_that_applies_its_own_removal_stops_serving_and_is_destroyed() {
         assert!(matches!(old, PeerAdmission::Refuse(RegionConflict::Removed { .. })), "{old:?}");
         world.restart();
     }
-    let new = world.directory().admit_peer(&back, PeerId(19));
+    let new = world.directory().admit_peer(&rejoined, PeerId(19));
     let PeerAdmission::Create(group) = new else { panic!("{new:?}") };
     assert!(group.members.is_empty() && group.peer == PeerId(19));
 }

@@ -27,7 +27,8 @@
 //! | Adding, removing and replacing stores | `store.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
 //! | Stores with slow disks | `slow_stores.rs` |
-//! | Region health, status counts and listings | `summary.rs` |
+//! | Status counts | `health_scan.rs` |
+//! | Region health and listings | `summary.rs` |
 //! | Generating events | `event_scan.rs` |
 //!
 //! The other submodules each define one type of leader state, such as the timestamp [`oracle`].
@@ -46,6 +47,7 @@ mod advance;
 pub mod availability;
 pub mod deadlocks;
 mod event_scan;
+pub mod health_scan;
 pub mod history;
 pub mod ids;
 pub mod lifecycle_records;
@@ -276,8 +278,8 @@ impl Leader {
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
         self.operators.expire(|region| gone.contains(&region), now_ms);
         let mut due = std::mem::take(&mut self.touched);
-        let plans = now >= self.next_plan;
-        if plans {
+        let is_round_due = now >= self.next_plan;
+        if is_round_due {
             // Records in a steady state are only revisited with the periodic event scan.
             let all = now >= self.next_scan;
             let groups = self.members.groups(|record| all || record.has_pending_change());
@@ -287,7 +289,7 @@ impl Leader {
         for region in due {
             self.advance(state, region, now);
         }
-        if plans {
+        if is_round_due {
             self.next_plan = now + SCHEDULE_INTERVAL;
             self.apply_settings(state);
             self.loads.prune(&self.tree);

@@ -191,8 +191,8 @@ fn a_voter_that_could_be_better_isolated_is_found() {
         view.stores.get_mut(&StoreId(id)).unwrap().stats.snapshots_receiving = 9;
     }
     assert_eq!(better_isolated(&view, &infos[0]), None);
-    let waits = select_target(&view, &infos[1], Some(StoreId(4))).unwrap_err();
-    assert!(waits.contains(&(StoreId(5), FilterReason::Snapshots(9))), "{waits:?}");
+    let blockers = select_target(&view, &infos[1], Some(StoreId(4))).unwrap_err();
+    assert!(blockers.contains(&(StoreId(5), FilterReason::Snapshots(9))), "{blockers:?}");
     view.stores.get_mut(&StoreId(5)).unwrap().state = StoreState::Down;
     assert_eq!(select_target(&view, &infos[1], Some(StoreId(4))), Ok(StoreId(2)));
 }
@@ -245,7 +245,7 @@ fn a_long_search_for_a_movable_replica_spans_several_rounds() {
     model.schedulers.set_paused("balance-leader", true).unwrap();
     model.observe(STEP);
     let view = model.view();
-    // s3 and s2 are searched first, in vain: only s1 is in the zone of the empty s4. The rounds are
+    // The searches of s3 and s2 fail first: only s1 is in the zone of the empty s4. The rounds are
     // further apart than a failed search is normally cached.
     let mut round = |at: u32| model.schedulers.plan(&view, 1, model.now + STEP * 20 * at);
     assert_eq!(round(0), []);

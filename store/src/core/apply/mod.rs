@@ -29,6 +29,7 @@ mod merge;
 mod overlay;
 mod raw;
 mod region;
+mod shared;
 mod split;
 
 use std::collections::HashMap;
@@ -47,6 +48,7 @@ use self::merge::AppliedMerge;
 use self::overlay::Overlay;
 pub use self::raw::WriteOutput;
 pub(super) use self::region::AppliedRegion;
+pub use self::shared::SharedApplier;
 use self::split::AppliedSplit;
 use super::directory::{
     LocalRegion, MergedRegion, PendingMerge, RegionDirectory, RegionWrites, new_group,
@@ -80,8 +82,7 @@ pub struct AppliedRequest<T> {
     pub response: ApplyResponse,
 }
 
-/// The state machine of all regions of a store. The Raft workers and unsafe recovery share it
-/// under a mutex.
+/// The state machine of all regions of a store. Threads share it as a [`SharedApplier`].
 pub struct Applier {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) directory: Arc<RegionDirectory>,
@@ -179,6 +180,8 @@ impl Applier {
             ApplyBatch::new(entries, WriteBatch::with_capacity(entries + tasks.len()));
         outcome.progress.reserve(tasks.len());
         for task in tasks {
+            let local = self.slots.get(&task.group).map(|slot| Arc::clone(&slot.local));
+            let _applying = local.as_ref().map(|local| local.applying.lock());
             let Some(mut slot) = self.take_region(task.group) else {
                 tracing::debug!(region = %task.group, "dropped entries of a region without data");
                 let tokens = task.entries.into_iter().flat_map(|entry| entry.tokens);

@@ -61,8 +61,9 @@ pub(crate) struct Process {
     pub(crate) paused_until: u64,
     /// No Raft log fsync completes before this time.
     pub(crate) hangs_until: u64,
-    /// Raft log fsyncs are very slow until this time.
+    /// Raft log fsyncs take `throttle_delay` longer until this time.
     pub(crate) throttled_until: u64,
+    pub(crate) throttle_delay: u64,
     /// The disk is full, except for its reserve, until this time.
     pub(crate) full_until: u64,
     pub(crate) up: Option<RunningProcess>,
@@ -95,6 +96,7 @@ impl Process {
             paused_until: 0,
             hangs_until: 0,
             throttled_until: 0,
+            throttle_delay: 0,
             full_until: 0,
             up: None,
         }
@@ -300,7 +302,8 @@ impl Process {
             if cx.has_mutant(Mutant::ClosedTimestampBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
-            // A merge notification has a region. Other messages carry an epoch in this field.
+            // `merged_into` holds the support epoch, except in merge notifications, which are
+            // the messages that set `region`.
             if cx.has_mutant(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
                 envelope.merged_into = envelope.merged_into.min(1);
             }
@@ -384,7 +387,7 @@ impl Process {
         let result = act(&mut up.role, &mut host);
         let (mail, pause) = (host.mail, host.pause);
         if pause > 0 {
-            cx.note(format_args!("{node} stands still for {} ms", pause / MS));
+            cx.note(format_args!("{node} stalls for {} ms", pause / MS));
             self.paused_until = self.paused_until.max(cx.now() + pause);
         }
         for event in mail {

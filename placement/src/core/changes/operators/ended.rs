@@ -4,12 +4,13 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{FAILURE_BACKOFF, Operator, OperatorGoal, millis};
+use super::{BY_EVICTION, EVICTION_BACKOFF, FAILURE_BACKOFF, Operator, OperatorGoal, millis};
 
 /// Maximum length in bytes of a retained message.
 const MAX_MESSAGE_BYTES: usize = 256;
-/// Maximum length in bytes of a retained key, and maximum number of retained split keys.
-const MAX_KEY: usize = 64;
+/// Maximum length in bytes of a retained key.
+const MAX_KEY_BYTES: usize = 64;
+/// Maximum number of retained split keys.
 const MAX_KEYS: usize = 16;
 
 /// The outcome of an operator.
@@ -117,7 +118,9 @@ impl EndedOperator {
     pub(super) fn backoff_until_ms(&self) -> Option<u64> {
         // A split by load has its own backoff, and must not delay repairs or moves of its region.
         let is_by_load = matches!(self.operator.goal, OperatorGoal::SplitByLoad { .. });
-        (self.end.is_failure() && !is_by_load).then(|| self.at_ms + millis(FAILURE_BACKOFF))
+        let backoff =
+            if self.operator.by == BY_EVICTION { EVICTION_BACKOFF } else { FAILURE_BACKOFF };
+        (self.end.is_failure() && !is_by_load).then(|| self.at_ms + millis(backoff))
     }
 }
 
@@ -131,8 +134,8 @@ fn truncate_message(mut message: String) -> String {
 }
 
 fn truncate_key(key: &mut Bytes) {
-    if key.len() > MAX_KEY {
+    if key.len() > MAX_KEY_BYTES {
         // Copy, so that the rest of the key is freed.
-        *key = Bytes::copy_from_slice(&key[..MAX_KEY]);
+        *key = Bytes::copy_from_slice(&key[..MAX_KEY_BYTES]);
     }
 }
