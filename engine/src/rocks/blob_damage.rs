@@ -23,6 +23,8 @@ use crate::{Cf, Damage, EngineError, RocksEngine, WriteBatch};
 /// Maximum number of ranges that one finding adds. More keys than this are merged into ranges,
 /// which also contain intact keys.
 const MAX_RANGES: usize = 64;
+/// How long a repair waits for the writes in flight before it is postponed.
+const WRITE_GATE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
 
 type Keys = BTreeSet<Vec<u8>>;
 
@@ -111,7 +113,7 @@ fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineErr
             break;
         }
     }
-    rewrite_readable(engine, file.cf, &keys)?;
+    rewrite_readable(engine, file, &keys)?;
     if !record_unreadable(engine, file.cf, &keys, &format!("{path}: {error}"))? && !keys.is_empty()
     {
         warn!(%path, %error, "a blob file is damaged, but no further key is unreadable");
@@ -160,13 +162,19 @@ fn find_references(
 
 /// Writes the current values of the keys again if they are readable. The cache may hold the only
 /// intact copy of such a value.
-fn rewrite_readable(engine: &RocksEngine, cf: Cf, keys: &Keys) -> Result<(), EngineError> {
-    let shared = &*engine.shared;
+fn rewrite_readable(engine: &RocksEngine, file: &LiveBlob, keys: &Keys) -> Result<(), EngineError> {
+    let (shared, cf) = (&*engine.shared, file.cf);
     for key in keys {
         if shared.damage.lost.check(cf, |range| range.range().contains(key)).is_err() {
             continue;
         }
-        let _exclusive = shared.damage.write_gate.write();
+        // Do not wait for a write stall to end. Its cause may be a damaged SST file, which is
+        // examined only after this function returns.
+        let exclusive = shared.damage.write_gate.try_write_for(WRITE_GATE_TIMEOUT);
+        if exclusive.is_none() || shared.gauge(rocksdb::properties::IS_WRITE_STOPPED) > 0 {
+            shared.damage.suspects.add_blob_file(file.number);
+            break;
+        }
         if let Ok(Some(value)) = shared.database().get_cf(shared.family(cf), key) {
             let mut batch = WriteBatch::new();
             batch.put(cf, key.clone(), value);
