@@ -13,6 +13,7 @@ pub mod backup;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod cert;
 pub mod cluster;
+mod duration;
 pub mod exit;
 pub mod kv;
 pub mod logging;

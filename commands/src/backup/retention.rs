@@ -88,7 +88,7 @@ fn parse_age(text: &str) -> Result<Duration, String> {
     if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "m") {
         return Err("the unit `m` is ambiguous; write `min` or `months`".to_owned());
     }
-    humantime::parse_duration(text).map_err(|_| "expected a duration such as 36h or 30d".to_owned())
+    crate::duration::parse(text).ok_or_else(|| "expected a duration such as 36h or 30d".to_owned())
 }
 
 #[cfg(test)]

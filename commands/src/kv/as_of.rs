@@ -70,7 +70,7 @@ impl FromStr for AsOf {
             return (at.physical_ms >= MIN_PHYSICAL_MS).then_some(Self::Timestamp(at)).ok_or(FORMS);
         }
         let duration = text.strip_prefix('-').or(text.strip_suffix("ago")).unwrap_or(text);
-        let ago = humantime::parse_duration(duration.trim()).ok().map(Self::Ago);
+        let ago = crate::duration::parse(duration.trim()).map(Self::Ago);
         ago.or_else(|| parse_rfc3339(text).map(Self::Time)).ok_or(FORMS)
     }
 }

@@ -22,8 +22,8 @@ const MAX_COUNTED: usize = 10_000;
 /// Deletes a range.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    mut_arg("start", |arg| arg.help("Start key (inclusive); if empty, start at the first key")),
-    mut_arg("end", |arg| arg.help("End key (exclusive); if empty, continue to the last key")),
+    mut_arg("start", |arg| arg.help("Start key (inclusive)")),
+    mut_arg("end", |arg| arg.help("End key (exclusive)")),
     after_help = "The deletion is not atomic; repeat it if it is interrupted. Deleted raw keys are \
         lost. Deleted transactional keys stay readable with --at until the GC safe point passes."
 )]
@@ -33,6 +33,9 @@ pub(super) struct DeleteRangeArgs {
     /// Delete all keys of this kind, including those of keyspaces
     #[arg(long, conflicts_with_all = ["start", "end", "prefix"])]
     all: bool,
+    /// Allow an empty START (from the first key) or an empty END (to the last key)
+    #[arg(long, conflicts_with_all = ["all", "prefix"])]
+    unbounded: bool,
     #[command(flatten)]
     keys: KindArgs,
     /// Do not ask for confirmation; required without a terminal
@@ -43,7 +46,7 @@ pub(super) struct DeleteRangeArgs {
 }
 
 impl DeleteRangeArgs {
-    /// Returns the range and its description. Rejects a missing end and an empty prefix, which
+    /// Returns the range and its description. Rejects an empty bound or prefix, which
     /// would delete far more than intended if they came from an unset shell variable.
     fn selection(&self) -> CliResult<(KeyRange, String)> {
         let (range, kind) = (self.range.ordered()?, self.keys.kind());
@@ -55,12 +58,14 @@ impl DeleteRangeArgs {
                 "give START END or a --prefix that is not empty; use --all to delete all keys",
             ));
         }
-        let keys = match (&self.range.prefix, &self.range.end) {
-            (Some(_), _) => format!("keys with the prefix {}", key::display(&range.start)),
-            (None, Some(_)) => range::describe(&range),
-            (None, None) => {
+        let keys = match &self.range.prefix {
+            Some(_) => format!("keys with the prefix {}", key::display(&range.start)),
+            None if self.unbounded || !(range.start.is_empty() || range.end.is_empty()) => {
+                range::describe(&range)
+            }
+            None => {
                 return Err(CliFailure::error(
-                    "END is missing: write '' to delete up to the last key, or use --prefix",
+                    "START or END is missing or empty: give both, use --prefix, or add --unbounded",
                 ));
             }
         };
@@ -174,9 +179,11 @@ mod tests {
         for line in ["", "''", "'' ''", "--prefix ''"] {
             assert!(selected(line).unwrap_err().message.contains("use --all"), "{line}");
         }
-        assert!(selected("a").unwrap_err().message.contains("END is missing"));
+        for line in ["a", "a ''", "'' b"] {
+            assert!(selected(line).unwrap_err().message.contains("END is missing"), "{line}");
+        }
         assert!(selected("b a").unwrap_err().message.contains("smaller key first"));
-        assert_eq!(selected("a ''").unwrap(), "the raw keys from a on");
+        assert_eq!(selected("a '' --unbounded").unwrap(), "the raw keys from a on");
         assert_eq!(selected("--prefix a/").unwrap(), "the raw keys with the prefix a/");
         assert_eq!(selected("--all --txn").unwrap(), "all transactional keys");
     }
