@@ -54,8 +54,9 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             (None, Some(slow)) => slow.to_string(),
             (None, None) => continue,
         };
-        // The sentinel (the empty last region) leaves a departing store with its replica or in the
-        // store's own drain. Nothing else would move it off a slow store.
+        // Skip the sentinel (the empty last region) unless the store is slow. A leaving store loses
+        // that leader when the replica is moved, and a stopping store transfers it by itself.
+        // Nothing else would move it off a slow store.
         let led = view.tree().led_by(*from);
         for info in led.filter(|info| !info.is_sentinel() || store.slow.is_some()) {
             if round.transfers_left(MAX_EVICTIONS) == 0 {
