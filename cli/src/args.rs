@@ -32,7 +32,7 @@ enum ClientCommand {
     /// Inspect MVCC versions and locks, and resolve stuck transactions
     #[command(
         subcommand,
-        after_help = "To read and write transactional keys, add --txn to a `quorate kv` command."
+        after_help = "To read and write transactional keys, use the kv commands with --txn."
     )]
     Txn(txn::Txn),
     /// Create, list, verify, restore and prune backups in a directory or an S3 bucket

@@ -7,6 +7,6 @@
 pub(crate) fn main() {
     println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
     if std::env::var("TARGET").is_ok_and(|target| target.contains("linux-gnu")) {
-        println!("cargo:rustc-link-arg=-Wl,--allow-multiple-definition");
+        println!("cargo:rustc-link-arg=-Wl,-z,muldefs");
     }
 }
