@@ -49,7 +49,7 @@ const APPEND_MOSTLY_L0_TRIGGER: i32 = 8;
 /// Maximum number of memtables of a family. RocksDB delays writes if all but one wait for a flush.
 /// Families are flushed together, so a lower limit in one of them would stall all.
 const MAX_MEMTABLES: i32 = 5;
-/// The row cache grows more slowly beyond this size, because it holds only commit records.
+/// The row cache grows more slowly beyond this size, because it holds only small records.
 const ROW_CACHE_BASE_BYTES: usize = 128 << 20;
 /// RocksDB's mandatory column family. It holds the sync chain and the MANIFEST's checksum.
 pub(super) const DEFAULT_FAMILY: &str = "default";
@@ -58,7 +58,7 @@ pub(super) const DEFAULT_FAMILY: &str = "default";
 #[derive(Clone)]
 pub struct RocksOptions {
     /// Block cache size in bytes, for uncompressed blocks, blobs, indexes and filters. Default 64
-    /// MiB. The row cache for the latest MVCC versions uses up to half as much in addition.
+    /// MiB. The row cache uses up to half as much in addition.
     pub block_cache_bytes: usize,
     /// Total memtable size in bytes. One column family may use half of it. Default 48 MiB. The
     /// sizes of files and levels follow from it.

@@ -157,7 +157,7 @@ impl RocksEngine {
 impl Reader for RocksEngine {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let read = || get(self.view(), cf, key, &self.shared.reads);
-        if cf == Cf::Lock { self.shared.rows.lock(key, read) } else { read() }
+        self.shared.rows.get(cf, key, read)
     }
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
@@ -166,7 +166,7 @@ impl Reader for RocksEngine {
 
     fn get_nonblocking(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let read = || get_bounded(self.view(), cf, key, &self.shared.nonblocking_reads, &mut 0);
-        if cf == Cf::Lock { self.shared.rows.lock(key, read) } else { read() }
+        self.shared.rows.get(cf, key, read)
     }
 
     fn multi_get_nonblocking(

@@ -1,6 +1,6 @@
-//! A write-through cache of the lock state and the newest commit record of transactional keys.
+//! A cache of small raw values, and of the lock state and newest commit record of transactional keys.
 //!
-//! Nearly every transactional request reads just these two. For the commit record RocksDB needs an
+//! Nearly every point read needs only these. For the commit record RocksDB needs an
 //! iterator over all levels, which costs as much as the rest of the read, and its own row cache
 //! serves neither iterators nor absent keys. A general-purpose cache is unsuitable too, because
 //! cache fills must be ordered with writes.
@@ -15,12 +15,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::blob::MIN_BLOB_BYTES;
 use super::options::without_version;
 use crate::{Cf, EngineError, Op};
 
 const SHARDS: usize = 256;
 /// Memory overhead of a row in bytes, in addition to its key and value.
-const ROW_OVERHEAD: usize = 128;
+const ROW_OVERHEAD: usize = 168;
 
 /// A key's newest record in [`Cf::Write`], if any: the 8-byte version followed by the value.
 pub(super) type NewestRecord = Option<Bytes>;
@@ -30,6 +31,8 @@ pub(super) type NewestRecord = Option<Bytes>;
 struct CachedRow {
     is_unlocked: bool,
     newest: Option<NewestRecord>,
+    /// The value in [`Cf::Data`], if it is cached.
+    raw: Option<Bytes>,
 }
 
 #[derive(Default)]
@@ -44,7 +47,7 @@ struct CacheShard {
     young_bytes: usize,
 }
 
-/// A sharded cache of each key's lock state and newest commit record.
+/// A sharded cache of each key's raw value, lock state and newest commit record.
 pub(super) struct RowCache {
     shards: Vec<Mutex<CacheShard>>,
     hasher: RandomState,
@@ -79,6 +82,27 @@ impl RowCache {
         self.bytes.load(Ordering::Relaxed) / SHARDS / 2
     }
 
+    /// Returns the value of a key in any family. Calls `read` on a cache miss.
+    pub(super) fn get(
+        &self,
+        cf: Cf,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        match cf {
+            Cf::Lock => self.lock(key, read),
+            Cf::Data => self.read_through(
+                key,
+                |row| row.raw.clone().map(Some),
+                read,
+                // The block cache already holds each blob as an entry of its own.
+                |found| found.as_ref().is_some_and(|it| (it.len() as u64) < MIN_BLOB_BYTES),
+                |row, found| row.raw.clone_from(found),
+            ),
+            Cf::Raft | Cf::Meta | Cf::Write | Cf::Value | Cf::Rollback | Cf::Journal => read(),
+        }
+    }
+
     /// Returns the lock of a key. Calls `read` unless the key is cached as unlocked.
     pub(super) fn lock(
         &self,
@@ -89,6 +113,7 @@ impl RowCache {
             key,
             |row| row.is_unlocked.then_some(None),
             read,
+            |_| true,
             |row, lock| row.is_unlocked = lock.is_none(),
         )
     }
@@ -103,6 +128,7 @@ impl RowCache {
             key,
             |row| row.newest.clone(),
             read,
+            |_| true,
             |row, found| row.newest = Some(found.clone()),
         )
     }
@@ -112,6 +138,7 @@ impl RowCache {
         key: &[u8],
         known: impl FnOnce(&CachedRow) -> Option<T>,
         read: impl FnOnce() -> Result<T, EngineError>,
+        is_cacheable: impl FnOnce(&T) -> bool,
         keep: impl FnOnce(&mut CachedRow, &T),
     ) -> Result<T, EngineError> {
         let shard = &self.shards[self.shard_of(key)];
@@ -125,6 +152,9 @@ impl RowCache {
             shard.written
         };
         let found = read()?;
+        if !is_cacheable(&found) {
+            return Ok(found);
+        }
         let mut shard = shard.lock();
         if shard.writing == 0 && shard.written == written {
             if !shard.young.contains_key(key) {
@@ -144,12 +174,13 @@ impl RowCache {
         let mut changes = Vec::new();
         for op in ops {
             let (row, record) = match op {
-                Op::DeleteRange { cf: Cf::Lock | Cf::Write, .. } => return self.clear(write),
+                Op::DeleteRange { cf: Cf::Data | Cf::Lock | Cf::Write, .. } => {
+                    return self.clear(write);
+                }
                 Op::Put { cf: Cf::Write, key, value } => (without_version(key), Some((key, value))),
                 Op::Delete { cf: Cf::Write, key } => (without_version(key), None),
-                Op::Put { cf: Cf::Lock, key, .. } | Op::Delete { cf: Cf::Lock, key } => {
-                    (Some(&key[..]), None)
-                }
+                Op::Put { cf: Cf::Data | Cf::Lock, key, .. }
+                | Op::Delete { cf: Cf::Data | Cf::Lock, key } => (Some(&key[..]), None),
                 Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => continue,
             };
             changes.extend(row.map(|key| (self.shard_of(key), key, record)));
@@ -206,7 +237,7 @@ impl RowCache {
 
 impl CachedRow {
     fn bytes(&self) -> usize {
-        self.newest.iter().flatten().map(Bytes::len).sum()
+        self.newest.iter().flatten().chain(&self.raw).map(Bytes::len).sum()
     }
 }
 

@@ -91,3 +91,22 @@ fn reads_equal_those_of_a_snapshot_after_any_changes() {
         }
     }
 }
+
+#[test]
+fn a_small_raw_value_is_cached_until_any_kind_of_write_changes_it() {
+    let (cf, key) = (Cf::Data, Bytes::from_static(b"k"));
+    for op in [
+        Op::Put { cf, key: key.clone(), value: "new".into() },
+        Op::Delete { cf, key: key.clone() },
+        Op::DeleteRange { cf, start: "a".into(), end: "z".into() },
+    ] {
+        let cache = RowCache::new(1 << 24);
+        let get = |stored: Bytes| cache.get(cf, &key, || Ok(Some(stored))).ok().flatten();
+        get(vec![0; MIN_BLOB_BYTES as usize].into());
+        assert_eq!(get("old".into()), Some("old".into()), "a blob is not cached");
+        assert_eq!(get("not read".into()), Some("old".into()));
+        assert_eq!(cache.newest(&key, || Ok(None)).ok(), Some(None), "families are separate");
+        assert_eq!(cache.write(&[op], || Ok::<_, ()>(())), Ok(()));
+        assert_eq!(get("new".into()), Some("new".into()));
+    }
+}

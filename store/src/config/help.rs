@@ -47,7 +47,7 @@ pub const HELP: &[(&str, &str)] = &[
     ),
     (
         "engine.block_cache_mib",
-        "block cache size in MiB; the row cache for the newest versions of transactional keys takes up to 50% in addition",
+        "block cache size in MiB; the row cache for small values takes up to 50% in addition",
     ),
     ("engine.memtable_mib", "total memtable size in MiB"),
     ("engine.wal_mib", "MiB of write-ahead log at which memtables are flushed"),
