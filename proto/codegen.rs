@@ -88,6 +88,7 @@ pub(crate) fn generator(codec: &str) -> Builder {
         .boxed(".quorate.command.Command.raw.subscribe")
         .boxed(".quorate.command.Command.ingest")
         .boxed(".quorate.ingest.IngestChunk.part.header")
+        .type_attribute(".quorate.change_feed.Position", "#[derive(PartialOrd, Ord)]")
         .codec_path(codec)
         .emit_rerun_if_changed(false)
 }

@@ -32,7 +32,8 @@
 //! - [`RawKv`]: the same operations as a trait, which [`Fake`] implements for application tests;
 //! - [`Transaction`]: Percolator transactions with snapshot isolation (`txn`);
 //! - [`Operation`]: a write with a user-chosen idempotency key;
-//! - [`Watcher`]: a stream of changes ([`watch`]);
+//! - [`Watcher`]: the changes of raw keys ([`watch`]);
+//! - [`change_feed`]: the commits of transactional keys, in timestamp order;
 //! - [`bulk`]: export and import, for backup and restore;
 //! - [`idempotency`]: the operation ids that make retried writes idempotent;
 //! - `execute`, `retry`: the retry loop of one operation on one region;
@@ -46,6 +47,7 @@
 mod backoff;
 mod batch;
 pub mod bulk;
+pub mod change_feed;
 mod checksum;
 mod client;
 mod command;

@@ -24,7 +24,7 @@ use quorate_proto::{
     tls::{self, LinkActivity},
     wire::metapb,
 };
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::OnceCell};
 use tonic::transport::{Channel, Endpoint};
 use tracing::debug;
 
@@ -52,6 +52,8 @@ pub(crate) struct StoreDirectory {
     fresh: Cache<StoreId, Arc<str>>,
     last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
     backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
+    /// The connections that change feeds share.
+    channels: Mutex<BTreeMap<StoreId, Arc<OnceCell<Channel>>>>,
 }
 
 /// The reconnect backoff of an unreachable or unresponsive store.
@@ -79,6 +81,7 @@ impl StoreDirectory {
             fresh,
             last_known: Mutex::default(),
             backoffs: Mutex::default(),
+            channels: Mutex::default(),
         }
     }
 
@@ -146,6 +149,17 @@ impl StoreDirectory {
         }
     }
 
+    /// Returns the shared connection to `store` for calls that use no lane, and opens it if needed.
+    pub(crate) async fn channel(&self, store: StoreId) -> Result<Channel, String> {
+        let slot = Arc::clone(self.channels.lock().entry(store).or_default());
+        slot.get_or_try_init(|| async { Ok(self.dial(store).await?.0) }).await.cloned()
+    }
+
+    /// Makes the next call of [`Self::channel`] reconnect, because `store` may have a new address.
+    pub(crate) fn forget_channel(&self, store: StoreId) {
+        self.channels.lock().remove(&store);
+    }
+
     /// Records that `store` responded to a request for a stream, and clears its backoff.
     pub(crate) fn opened(&self, store: StoreId) {
         if self.backoffs.lock().remove(&store).is_some() {
@@ -176,6 +190,7 @@ impl StoreDirectory {
     /// Evicts the cached address of `store`, which now belongs to another store.
     pub(crate) fn forget_address(&self, store: StoreId) {
         self.fresh.invalidate(&store);
+        self.forget_channel(store);
     }
 
     /// Returns the last connection error of `store` and whether its backoff is still running, or

@@ -23,6 +23,8 @@ pub const KEYSPACES_SINCE: u32 = 11;
 pub const SLOW_STORES_SINCE: u32 = 11;
 /// The first cluster version with `RawCASRequest.delete`: older stores would write an empty value.
 pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
+/// The cluster version that introduced the change feed of transactional keys.
+pub const CHANGE_FEED_SINCE: u32 = 11;
 /// The first cluster version with roles, restore and unsafe recovery. Older stores would not check
 /// permissions, and older placement members would drop the rules.
 pub const OPERATIONS_SINCE: u32 = 9;
@@ -62,6 +64,12 @@ pub const MAX_READ_BYTES: usize = MAX_FRAME_BYTES - 64 * 1024;
 pub const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024 - 64 * 1024;
 /// Maximum size in bytes of a message that a server sends to another server or to a client.
 pub const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
+/// The size in bytes at which a page of a change feed ends.
+pub const MAX_FEED_PAGE_BYTES: usize = 1 << 20;
+/// Maximum size of such a page, whose last change may have two values of the largest size.
+pub const MAX_FEED_RESPONSE_BYTES: usize = MAX_FEED_PAGE_BYTES + 2 * MAX_ENTRY_BYTES;
+/// Maximum number of locks in such a page, and of pushed transactions in the request for it.
+pub const MAX_FEED_LOCKS: usize = 1_024;
 /// Maximum size of a recovery message, which lists all regions of a store or of the cluster.
 pub const MAX_RECOVERY_BYTES: usize = 256 << 20;
 /// Maximum encoding overhead of a pair in bytes: a tag and a length of up to four bytes each for

@@ -52,6 +52,10 @@ pub mod quorate {
     pub mod raw {
         tonic::include_proto!("quorate.raw");
     }
+    /// The change feed of transactional keys.
+    pub mod change_feed {
+        tonic::include_proto!("quorate.change_feed");
+    }
     /// Bulk ingestion of records as files.
     pub mod ingest {
         tonic::include_proto!("quorate.ingest");
@@ -77,5 +81,5 @@ pub mod quorate {
         tonic::include_proto!("quorate.placement_state");
     }
 }
-pub use quorate::consistency;
 pub use quorate::{access, command, ingest, peer, placement, placement_state, raw, recovery};
+pub use quorate::{change_feed, consistency};

@@ -240,7 +240,10 @@ impl Ingest for IngestService {
             return Err(Status::permission_denied(denial.to_string()));
         }
         match self.handler.replicate(region, plan.command(files, self.time_ms())).await {
-            Ok(()) => Ok(Response::new(IngestResponse {})),
+            Ok(()) => {
+                self.handler.close_history_gaps(region).await;
+                Ok(Response::new(IngestResponse {}))
+            }
             Err(RequestFailure::Region(error)) => Err(refused(error)),
             Err(_) => Err(Status::unknown(format!("{region} has lost its leader"))),
         }

@@ -49,8 +49,8 @@ use crate::raft::Raft;
 use crate::raft_callbacks::{self, ChangedRegions, StoreCallbacks};
 use crate::recovery::StoreRecoveryService;
 use crate::service::{
-    ApplyNotifier, ClusterServices, Delivery, Forwarding, HandlerDeps, RequestHandler,
-    RequestToken, TikvService,
+    ApplyNotifier, ClusterServices, Delivery, FeedGateway, FeedSourceService, Forwarding,
+    HandlerDeps, RequestHandler, RequestToken, TikvService,
 };
 use crate::shutdown;
 use crate::status_pages::{RunningComponents, StorePages, StorePhase};
@@ -202,6 +202,7 @@ struct Store {
 struct RunningStore {
     node: Arc<Node<RequestToken>>,
     handler: Arc<RequestHandler>,
+    placement: Arc<PlacementHandle>,
     dynamic_settings: Arc<DynamicSettings>,
     drain_sender: mpsc::Sender<DrainRequest>,
     conditions: ConditionReporter,
@@ -369,7 +370,7 @@ impl Store {
             runtime: Handle::current(),
         });
         let driver = AgentDriver {
-            placement,
+            placement: Arc::clone(&placement),
             joiner: self.joiner.clone(),
             identity: self.identity.clone(),
             node: Arc::clone(&node),
@@ -406,6 +407,7 @@ impl Store {
         Ok(RunningStore {
             node,
             handler,
+            placement,
             dynamic_settings,
             drain_sender,
             conditions,
@@ -444,6 +446,8 @@ impl Store {
                 service.dynamic_settings.clone(),
             ))
             .add_service(health.server())
+            .add_service(FeedSourceService::start(&service.handler))
+            .add_service(FeedGateway::server(Arc::clone(&service.placement), &self.config.limits))
             .add_service(service.recovery.server())
             .add_service(service.ingest.clone())
             .add_service(service.consistency.server())

@@ -90,7 +90,7 @@ pub(super) enum RegionResponse<R> {
 
 impl Inner {
     /// Returns the retry state for a transactional request that starts now.
-    pub(super) fn transactional(&self, operation: &'static str) -> RetryState {
+    pub(crate) fn transactional(&self, operation: &'static str) -> RetryState {
         RetryState::new(operation, OperationKind::Transactional, self.options.deadline)
     }
 

@@ -12,7 +12,7 @@ use super::error::{TxnError, refused};
 
 /// The status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TxnOutcome {
+pub(crate) enum TxnOutcome {
     /// Committed at this timestamp.
     Committed(Tso),
     /// Rolled back, which is final.

@@ -74,11 +74,27 @@ impl Client {
     /// As [`Client::get`]. The call can be repeated for the remaining locks.
     pub async fn end_transactions(&self, locks: Vec<LockInfo>) -> TxnResult<()> {
         // At `Tso::MAX`, every lock has expired.
-        let resolutions: Vec<_> =
-            by_transaction(locks).map(|locks| self.end_transaction(locks, Tso::MAX)).collect();
+        let end = |locks| self.end_transaction(locks, Tso::ZERO, Tso::MAX);
+        let resolutions: Vec<_> = by_transaction(locks).map(end).collect();
         // A failure of one transaction must not hold up the others.
         let ended: Vec<_> = stream::iter(resolutions).buffer_unordered(CONCURRENCY).collect().await;
-        ended.into_iter().collect()
+        ended.into_iter().try_for_each(|outcome| outcome.map(drop))
+    }
+
+    /// Releases the locks of transactions that have ended or expired at the fresh timestamp `now`,
+    /// and pushes the commits of the others past it. Returns one lock and the outcome of each.
+    pub(crate) async fn resolve_or_push(
+        &self,
+        locks: Vec<LockInfo>,
+        now: Tso,
+    ) -> Vec<(LockInfo, TxnResult<TxnOutcome>)> {
+        let resolutions: Vec<_> =
+            by_transaction(locks)
+                .map(|locks| async move {
+                    (locks[0].clone(), self.end_transaction(locks, now, now).await)
+                })
+                .collect();
+        stream::iter(resolutions).buffer_unordered(CONCURRENCY).collect().await
     }
 
     /// Ends the transaction that holds `lock` and releases all of its locks. The transaction is
@@ -111,7 +127,7 @@ impl Client {
             TxnOutcome::RolledBack => {}
         }
         for locks in by_transaction(locks) {
-            self.end_transaction(locks, now).await?;
+            self.end_transaction(locks, Tso::ZERO, now).await?;
         }
         match self.locks_of(lock.start).await?.len() {
             0 => Ok(resolved),
@@ -124,17 +140,23 @@ impl Client {
     }
 
     /// Releases the locks of one transaction, as grouped by [`by_transaction`], unless it is alive
-    /// at `now`.
-    fn end_transaction(&self, locks: Vec<LockInfo>, now: Tso) -> BoxFuture<'_, TxnResult<()>> {
+    /// at `now`. In that case, tries to push its commit past `reader`.
+    fn end_transaction(
+        &self,
+        locks: Vec<LockInfo>,
+        reader: Tso,
+        now: Tso,
+    ) -> BoxFuture<'_, TxnResult<TxnOutcome>> {
         Box::pin(async move {
             let mut attempt = self.inner.transactional("end_transactions");
-            match self.outcome(&mut attempt, &locks[0], Tso::ZERO, now).await? {
+            let outcome = self.outcome(&mut attempt, &locks[0], reader, now).await?;
+            match outcome {
                 TxnOutcome::Alive { .. } => {}
-                outcome @ (TxnOutcome::Committed(_) | TxnOutcome::RolledBack) => {
+                TxnOutcome::Committed(_) | TxnOutcome::RolledBack => {
                     self.release(&attempt, locks, outcome).await;
                 }
             }
-            Ok(())
+            Ok(outcome)
         })
     }
 

@@ -37,6 +37,7 @@ mod resolve;
 mod snapshot;
 mod writes;
 
+pub(crate) use self::lock::TxnOutcome;
 pub use self::{
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},

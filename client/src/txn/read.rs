@@ -132,6 +132,26 @@ impl TxnSnapshot<'_> {
     }
 }
 
+impl Client {
+    /// Brings the cached route of `key` up to date, by reading the key through the retry loop.
+    pub(crate) async fn refresh_txn_route(
+        &self,
+        operation: &'static str,
+        key: Bytes,
+        at: Tso,
+    ) -> crate::Result<()> {
+        let request = ScanRequest {
+            start_key: key.clone(),
+            end_key: after(&key),
+            limit: 1,
+            key_only: true,
+            version: at.0,
+            ..ScanRequest::default()
+        };
+        self.inner.call_one(&mut self.inner.transactional(operation), &key, request).await.map(drop)
+    }
+}
+
 /// Returns the greatest valid key below `end`, which is unbounded if it is empty.
 ///
 /// A reverse scan is routed by this key, because the region directly below a boundary may be too

@@ -62,6 +62,9 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         // The store itself requires `admin` and reports a denial in the response body, because
         // clients retry after a gRPC error status.
         ("tikvpb.Tikv", "SplitRegion") => Authenticated,
+        // The store also checks the range of each feed.
+        ("quorate.change_feed.ChangeFeed", "Watch") => Reader,
+        ("quorate.change_feed.FeedSource", "Read" | "Wait") => Reader,
         ("grpc.health.v1.Health", "Check" | "Watch") => Connected,
         // These need no role: clients retry them after any error, and they reveal no keys.
         (

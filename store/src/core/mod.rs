@@ -17,6 +17,7 @@
 //!   scan, then [`ReadPath::confirm`].
 //! * [`txn_scheduler`]: orders transactional commands with latches, and queues lock waiters.
 //! * [`mvcc`]: the Percolator operations, as pure functions from a view of the engine to writes.
+//! * [`change_feed`]: reads MVCC versions in the order of their commit timestamps.
 //! * [`command`]: encodes and decodes the commands in a region's Raft log.
 //! * [`apply`]: the replicated state machine of all regions. It checks each command against the
 //!   region's epoch again. [`machine`] adapts it to the Raft workers.
@@ -26,7 +27,7 @@
 //! * [`directory`]: the regions on this store. Network threads validate requests against it; only
 //!   the applier changes initialized regions.
 //! * [`keys`] and [`value`]: the key layout in the engine and the encoding of raw values.
-//! * [`journal`]: the deduplication table and the change feed of raw writes.
+//! * [`journal`]: the deduplication table and the recorded changes of watched raw keys.
 //! * [`error`]: the region errors that make a client retry.
 //!
 //! # The life of a replica
@@ -51,6 +52,7 @@ pub mod admission;
 pub mod agent;
 pub mod apply;
 pub mod backoff;
+pub mod change_feed;
 pub mod cluster_cache;
 pub mod command;
 pub mod directory;

@@ -128,6 +128,7 @@ impl Applier {
             time_ms: slot.time_ms,
             safe_point: slot.safe_point,
             raw: slot.journal.state(),
+            history_gaps: slot.history_gaps.clone(),
             merging: slot.merging.map(Into::into),
             taken_in: slot.merged_regions.iter().map(|region| region.0).collect(),
         };
@@ -162,7 +163,7 @@ impl Applier {
             tracing::warn!(region = %group, "dropped a snapshot of a region that was removed");
             return Ok(InstallOutcome::default());
         };
-        let raw = decode_state(state.clone())?.raw;
+        let SnapshotState { raw, history_gaps, .. } = decode_state(state.clone())?;
         let SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions } =
             parse_state(state)?;
         let region = Arc::new(region);
@@ -179,8 +180,15 @@ impl Applier {
         self.slots.remove(&group);
 
         let (at, term) = (index.0, term.0);
-        let reference =
-            SnapshotRef { id: id.clone(), index: at, term, time_ms, safe_point, raw: raw.clone() };
+        let reference = SnapshotRef {
+            id: id.clone(),
+            index: at,
+            term,
+            time_ms,
+            safe_point,
+            raw: raw.clone(),
+            history_gaps: history_gaps.clone(),
+        };
         let installing = RegionState {
             state: PeerState::Installing.into(),
             installing: Some(reference),
@@ -200,7 +208,7 @@ impl Applier {
             merged.push((other.id(), other.peer()));
         }
         self.engine.write_synced(batch)?;
-        let applied = ApplyState { index: at, term, time_ms, safe_point, raw };
+        let applied = ApplyState { index: at, term, time_ms, safe_point, raw, history_gaps };
         self.finish_install(&local, &region, (merging, merged_regions), &id, &applied)?;
         self.engine.discard_staged(&id)?;
         Ok(InstallOutcome { members: members(&region), merged })

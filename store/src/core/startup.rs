@@ -144,6 +144,7 @@ impl Applier {
                     time_ms: snapshot.time_ms,
                     safe_point: snapshot.safe_point,
                     raw: snapshot.raw,
+                    history_gaps: snapshot.history_gaps,
                 };
                 tracing::info!(region = %id, snapshot = %snapshot.id, "resuming installation");
                 let installed =

@@ -108,7 +108,7 @@ impl PlacementHandle {
     }
 
     /// Returns the client for requests to other stores.
-    async fn stores(&self) -> Result<&Client, Error> {
+    pub(crate) async fn stores(&self) -> Result<&Client, Error> {
         let connect = || async {
             let placement = self.client().await.clone();
             Client::with_placement(placement, ClientOptions::default()).await

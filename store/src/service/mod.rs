@@ -6,7 +6,8 @@
 //! * [`admission`]: delays writes while compaction is behind.
 //! * [`read`]: executes the steps of reads that [`core::request`](crate::core::request) chooses.
 //! * [`txn_runner`]: executes the steps of [`core::txn_scheduler`](crate::core::txn_scheduler).
-//! * [`watchers`]: long polls for changes to watched keys.
+//! * [`watchers`]: long polls for changes to raw keys; [`change_feed`]: changes to transactional
+//!   keys.
 //! * [`blocking_read`]: reads on blocking threads; [`disk_latency`]: decides when a cache miss
 //!   needs one.
 //! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
@@ -23,6 +24,7 @@
 
 mod admission;
 mod blocking_read;
+mod change_feed;
 mod cluster;
 mod delivery;
 mod disk_latency;
@@ -57,6 +59,7 @@ use tokio::sync::Semaphore;
 use crate::budget::{Budget, ResponseQuota};
 use crate::config::StoreLimitsConfig;
 use crate::core::admission::WriteAdmission;
+use crate::core::change_feed::{ChangeFeeds, FeedLimits};
 use crate::core::request::{RequestOutput, access::after_revocation, route, to_wire};
 use crate::core::txn_scheduler::TxnRuntime;
 use crate::core::{ReadPath, RegionDirectory, RegionError};
@@ -65,6 +68,7 @@ use crate::metrics::StoreMetrics;
 use crate::placement_time::PlacementTime;
 use crate::raft::Raft;
 
+pub(crate) use self::change_feed::{FeedGateway, FeedSourceService};
 pub(crate) use self::cluster::ClusterServices;
 pub(crate) use self::delivery::Delivery;
 pub(crate) use self::forward::Forwarding;
@@ -97,6 +101,7 @@ pub(crate) struct RequestHandler {
     pub(crate) limits: RequestLimits,
     runtime: Handle,
     watchers: Watchers,
+    pub(crate) feeds: ChangeFeeds,
     disk: DiskLatency,
     /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
     scans: Arc<Semaphore>,
@@ -150,8 +155,13 @@ impl RequestHandler {
             parts;
         let reads = ReadPath::new(Arc::clone(&directory), Arc::clone(&engine));
         let concurrency = Arc::clone(reads.concurrency());
+        let feed_limits = FeedLimits {
+            index_bytes: limits.answer_bytes as usize,
+            scan_bytes: change_feed::SCAN_BYTES,
+        };
         Arc::new(Self {
             reads,
+            feeds: ChangeFeeds::new(Arc::clone(&directory), Arc::clone(&engine), feed_limits),
             transactions: TxnRuntime::new(Arc::clone(&directory), engine, concurrency),
             cluster: parts.cluster,
             placement_calls: PlacementCalls::default(),

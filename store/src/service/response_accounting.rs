@@ -82,9 +82,14 @@ pub(super) fn attach_reservation(reply: &mut RequestResult, reservation: MemoryP
         Ok(RequestOutput::Done) | Err(_) => None,
     };
     if let Some(bytes) = first {
-        let data = std::mem::take(bytes);
-        *bytes = Bytes::from_owner(HeldBytes { data, reservation: Some(reservation) });
+        hold_reservation(bytes, reservation);
     }
+}
+
+/// Ties `reservation` to one field of a response.
+pub(super) fn hold_reservation(field: &mut Bytes, reservation: MemoryPermit) {
+    let data = std::mem::take(field);
+    *field = Bytes::from_owner(HeldBytes { data, reservation: Some(reservation) });
 }
 
 /// Returns a field of a read's response that stays alive until the response is encoded.

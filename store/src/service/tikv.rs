@@ -52,15 +52,17 @@ impl TikvService {
         self.handler.directory.check_cluster(context.cluster_id)?;
         self.handler.cluster.destroy_range(request.start_key, request.end_key).await
     }
+}
 
+impl RequestHandler {
     /// Returns the response memory quota of the request's connection.
-    fn response_quota<T>(&self, request: &Request<T>) -> ResponseQuota {
+    pub(super) fn response_quota<T>(&self, request: &Request<T>) -> ResponseQuota {
         let extensions = request.extensions();
-        self.handler.budget().quota(extensions.get::<Caller>()).for_call(extensions.get().cloned())
+        self.budget.quota(extensions.get::<Caller>()).for_call(extensions.get().cloned())
     }
 }
 
-fn permissions<T>(request: &Request<T>) -> Result<LivePermissions, Status> {
+pub(super) fn permissions<T>(request: &Request<T>) -> Result<LivePermissions, Status> {
     Caller::of(request.extensions()).cloned().map(LivePermissions::new)
 }
 
@@ -88,7 +90,7 @@ macro_rules! calls {
                     &self,
                     request: Request<$request>,
                 ) -> Result<Reply<$response>, Status> {
-                    let quota = self.response_quota(&request);
+                    let quota = self.handler.response_quota(&request);
                     let from = &mut permissions(&request)?;
                     let command = RequestCmd::$kind(request.into_inner());
                     match self.handler.serve_unary(&quota, Some(from), command).await {
@@ -106,7 +108,7 @@ macro_rules! calls {
                     &self,
                     request: Request<$boxed_request>,
                 ) -> Result<Reply<$boxed_response>, Status> {
-                    let quota = self.response_quota(&request);
+                    let quota = self.handler.response_quota(&request);
                     let from = &mut permissions(&request)?;
                     let command = RequestCmd::$boxed_kind(Box::new(request.into_inner()));
                     match self.handler.serve_unary(&quota, Some(from), command).await {
@@ -142,7 +144,7 @@ macro_rules! calls {
                 &self,
                 request: Request<Streaming<BatchCommandsRequest>>,
             ) -> Result<Reply<BatchStream>, Status> {
-                let quota = self.response_quota(&request);
+                let quota = self.handler.response_quota(&request);
                 let from = permissions(&request)?;
                 let percent = background_percent(&request)?;
                 let stream = BatchStream::new(Arc::clone(&self.handler), request.into_inner());

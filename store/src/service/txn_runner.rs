@@ -34,7 +34,12 @@ impl RequestHandler {
             let read_context = transaction
                 .limit_lock_scan(super::response_accounting::MIN_CHARGED_BYTES)
                 .map(Box::new);
-            match (handler.run_txn_task(transaction).await, read_context) {
+            let deleted_from = transaction.is_range_deletion().then(|| transaction.region());
+            let result = handler.run_txn_task(transaction).await;
+            if let Some(region) = deleted_from {
+                Box::pin(handler.close_history_gaps(region)).await;
+            }
+            match (result, read_context) {
                 (Err(RequestFailure::Region(RegionError::ResponseTooLarge { .. })), Some(read)) => {
                     token.complete(WaitOutcome::ReadReady(read));
                 }

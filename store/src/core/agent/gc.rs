@@ -158,7 +158,7 @@ impl Agent {
                 self.effects.push(AgentEffect::ResolveLocks(id, locks));
             }
             MaintenanceTask::Gc(up_to) => state.led.entry(id).or_default().up_to = up_to,
-            MaintenanceTask::Barrier => {}
+            MaintenanceTask::Barrier | MaintenanceTask::CloseHistoryGaps => {}
         }
     }
 

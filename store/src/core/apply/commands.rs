@@ -10,6 +10,7 @@ use quorate_wire::command::{Command, IngestFiles, Write, command::Raw};
 
 use super::raw::DataWriter;
 use super::{AppliedRegion, AppliedRequest, Applier, ApplyBatch, ApplyResponse, undetermined};
+use crate::core::change_feed::gaps;
 use crate::core::command::Commands;
 use crate::core::directory::{RegionWrites, check_range, key_not_in_region};
 use crate::core::error::RegionError;
@@ -102,6 +103,9 @@ impl<T> ApplyBatch<T> {
             Err(refused)
         } else {
             slot.raise_safe_point(command.safe_point);
+            if command.close_gaps_ts != 0 {
+                slot.change_gaps(|all| gaps::close(all, command.close_gaps_ts));
+            }
             let response = applier.if_intact(slot, self, |slot, work| {
                 slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut work.batch)?;
                 DataWriter { work, slot, applier, written }.apply(command)
@@ -125,6 +129,9 @@ impl<T> ApplyBatch<T> {
         }
         assert!(!self.has_files, "files were staged at an unapplied epoch");
         self.has_files = true;
+        if ingest::is_transactional(files) {
+            slot.open_gap(&slot.region.range.clone());
+        }
         ingest::mark(&mut self.batch, files);
         slot.journal.record_expiry(files.expires_ms);
         written.puts += files.entries;

@@ -21,6 +21,7 @@ use quorate_wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, BATCH_BYTES, RegionChange};
+use crate::core::change_feed::gaps;
 use crate::core::directory::{LocalRegion, MergedRegion, PendingMerge, RegionDirectory, members};
 use crate::core::error::RegionError;
 use crate::core::journal::RegionJournal;
@@ -166,6 +167,7 @@ impl<T> ApplyBatch<T> {
         );
         slot.time_ms = slot.time_ms.max(source_state.time_ms);
         slot.raise_safe_point(source_state.safe_point);
+        slot.change_gaps(|all| gaps::add(all, std::mem::take(&mut source_state.history_gaps)));
         if source_state.local.view().is_quarantined() {
             applier.mark_quarantined(&slot.local, &mut self.batch)?;
         }

@@ -119,6 +119,9 @@ impl<T> DataWriter<'_, T> {
         }
         writes.into_iter().try_for_each(|write| self.write(write))?;
         for range in ranges {
+            if transactional {
+                self.slot.open_gap(&range);
+            }
             self.work.delete_range(engine, &range, transactional, self.written)?;
             if !transactional {
                 self.notify_watchers(|| (Kind::DeleteRange, range.start, range.end));
@@ -157,7 +160,8 @@ impl<T> DataWriter<'_, T> {
                         WriteOutput::Compared { swapped: false, found }
                     }
                     _ => WriteOutput::Failed(
-                        "the value did not match on the first attempt: retry as a new operation",
+                        "the compare-and-swap found another value and wrote nothing, but the key \
+                         has the expected value now: retry with a new operation id",
                     ),
                 }
             }
@@ -214,6 +218,9 @@ impl<T> DataWriter<'_, T> {
         let cf = Cf::from_number(family).filter(|cf| *cf != Cf::Journal);
         let cf =
             cf.ok_or_else(|| corrupt("a write in the log", &"its column family is not known"))?;
+        if cf == Cf::Lock || (cf == Cf::Write && !delete) {
+            self.slot.unpublished.push((cf, key.clone(), (!delete).then(|| value.clone())));
+        }
         if delete {
             if cf == Cf::Data {
                 self.notify_watchers(|| (Kind::Delete, key.clone(), Bytes::new()));

@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, WriteBatch};
-use quorate_proto::{LogIndex, Region, RegionId, Term};
+use quorate_proto::wire::change_feed::HistoryGap;
+use quorate_proto::{KeyRange, LogIndex, Region, RegionId, Term};
 use quorate_wire::command::{ApplyState, RegionState};
 
+use crate::core::change_feed::{AppliedWrite, gaps};
 use crate::core::directory::{LocalRegion, PendingMerge, RegionWrites};
 use crate::core::journal::RegionJournal;
 use crate::core::keys;
@@ -29,8 +31,13 @@ pub(in crate::core) struct AppliedRegion {
     /// The safe point: older MVCC versions may have been collected.
     pub(in crate::core) safe_point: u64,
     pub(in crate::core) journal: RegionJournal,
-    /// Writes that the region's statistics lack. They are counted once they are in the engine, so
-    /// that a size check sees every write that it marks as checked.
+    /// The ranges that were changed outside MVCC since the safe point.
+    pub(in crate::core) history_gaps: Vec<HistoryGap>,
+    /// The lock and commit records in the pending batch, for change feeds. They are collected even
+    /// without a feed, because one may subscribe before the batch is written.
+    pub(super) unpublished: Vec<AppliedWrite>,
+    /// The totals of the pending batch. They are added to the region's statistics only after the
+    /// batch is written, or a concurrent size measurement could miss the data and reset the count.
     pub(super) uncounted: RegionWrites,
     /// The engine key of its [`ApplyState`].
     key: Bytes,
@@ -47,6 +54,7 @@ impl AppliedRegion {
         let (index, term) = (LogIndex(applied.index), Term(applied.term));
         let &ApplyState { time_ms, safe_point, .. } = applied;
         local.raise_safe_point(safe_point);
+        local.set_history_gaps(applied.history_gaps.clone());
         let mut journal = RegionJournal::new(&region.range, applied.raw.clone());
         local.raw().publish(time_ms, &mut journal);
         Self {
@@ -59,20 +67,33 @@ impl AppliedRegion {
             time_ms,
             safe_point,
             journal,
+            history_gaps: applied.history_gaps.clone(),
+            unpublished: Vec::new(),
             uncounted: RegionWrites::default(),
             key,
         }
     }
     pub(in crate::core) fn apply_state(&self) -> ApplyState {
         let &Self { index, term, time_ms, safe_point, .. } = self;
-        ApplyState { index: index.0, term: term.0, time_ms, safe_point, raw: self.journal.state() }
+        let (raw, history_gaps) = (self.journal.state(), self.history_gaps.clone());
+        ApplyState { index: index.0, term: term.0, time_ms, safe_point, raw, history_gaps }
     }
     /// Raises the safe point. Readers see the new value before any version is deleted.
     pub(in crate::core) fn raise_safe_point(&mut self, to: u64) {
         if to > self.safe_point {
             self.safe_point = to;
             self.local.raise_safe_point(to);
+            self.change_gaps(|all| all.retain(|gap| gap.until_ts > to));
         }
+    }
+    /// Records that the transactional data of `range` is about to change outside MVCC.
+    pub(super) fn open_gap(&mut self, range: &KeyRange) {
+        self.change_gaps(|all| gaps::add(all, vec![gaps::open(range)]));
+    }
+    /// Changes the history gaps. Readers see the change before the batch is written.
+    pub(super) fn change_gaps(&mut self, change: impl FnOnce(&mut Vec<HistoryGap>)) {
+        change(&mut self.history_gaps);
+        self.local.set_history_gaps(self.history_gaps.clone());
     }
     /// Returns the region's state in its stored form.
     pub(in crate::core) fn state(&self) -> RegionState {
@@ -96,10 +117,11 @@ impl AppliedRegion {
         );
         self.region = after;
     }
-    /// Publishes the clock, journal and statistics once everything applied is in the engine.
+    /// Publishes the clock, journal, statistics and MVCC records once the batch is in the engine.
     pub(super) fn on_written(&mut self) {
         self.local.stats().record_write(std::mem::take(&mut self.uncounted));
         self.local.raw().publish(self.time_ms, &mut self.journal);
+        self.local.feeds().publish(&self.region, std::mem::take(&mut self.unpublished));
     }
 
     pub(super) fn save(&self, batch: &mut WriteBatch) {

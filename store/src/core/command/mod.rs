@@ -206,6 +206,12 @@ pub fn delete_versions(stamp: Stamp, term: Term, range: KeyRange) -> Result<Byte
     encode(Command { delete_range: Some(range), term: term.0, ..stamped(stamp) })
 }
 
+/// Encodes a command that closes the region's open history gaps at a fresh `timestamp`.
+pub(super) fn close_history_gaps(stamp: Stamp, term: Term, timestamp: Tso) -> Bytes {
+    let command = Command { close_gaps_ts: timestamp.0, term: term.0, ..stamped(stamp) };
+    encode(command).expect("a command without keys is small")
+}
+
 /// Encodes a split. Propose it with `suspends_lease`.
 ///
 /// # Errors
@@ -342,7 +348,7 @@ pub fn has_only_data_commands(mut data: &[u8]) -> bool {
             let Ok((field, kind)) = decode_key(&mut command) else { return false };
             // These are the fields of `Command` other than splits, merges, membership changes and
             // ingestion. A new field counts as an epoch change until it is listed here.
-            if !matches!(field, 1..=5 | 12..=19 | 21)
+            if !matches!(field, 1..=5 | 12..=19 | 21 | 22)
                 || skip_field(kind, field, &mut command, DecodeContext::default()).is_err()
             {
                 return false;

@@ -6,9 +6,11 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_consensus::view::GroupView;
+use quorate_proto::wire::change_feed::HistoryGap;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 
 use super::merging::{MergedRegion, PendingMerge};
+use crate::core::change_feed::FeedSubscribers;
 use crate::core::journal::RawRegionState;
 use crate::core::split::KeySampler;
 
@@ -45,8 +47,7 @@ impl ReplicaState {
     }
 }
 
-/// A local replica, shared between threads. Its state is read without a lock; only `resolved` and
-/// the sampled keys are behind a mutex.
+/// A local replica, shared between threads. Requests read its lifecycle state without a lock.
 #[derive(Debug)]
 pub struct LocalRegion {
     id: RegionId,
@@ -56,6 +57,8 @@ pub struct LocalRegion {
     stats: LocalRegionStats,
     sampler: KeySampler,
     raw: RawRegionState,
+    feeds: FeedSubscribers,
+    history_gaps: Mutex<Vec<HistoryGap>>,
     safe_point: AtomicU64,
     collected: AtomicU64,
     /// The region version and the timestamp up to which locks were resolved at that version.
@@ -81,6 +84,8 @@ impl LocalRegion {
             stats: LocalRegionStats::default(),
             sampler: KeySampler::default(),
             raw: RawRegionState::default(),
+            feeds: FeedSubscribers::default(),
+            history_gaps: Mutex::default(),
             safe_point: AtomicU64::new(0),
             collected: AtomicU64::new(0),
             resolved: Mutex::default(),
@@ -175,6 +180,18 @@ impl LocalRegion {
     /// Returns the region's clock and journal progress.
     pub fn raw(&self) -> &RawRegionState {
         &self.raw
+    }
+    /// Returns the change feeds that read from this replica.
+    pub(in crate::core) fn feeds(&self) -> &FeedSubscribers {
+        &self.feeds
+    }
+    /// Returns the ranges that were changed outside MVCC. Check them after reading: a gap is added
+    /// before the data changes.
+    pub(in crate::core) fn history_gaps(&self) -> Vec<HistoryGap> {
+        self.history_gaps.lock().clone()
+    }
+    pub(in crate::core) fn set_history_gaps(&self, gaps: Vec<HistoryGap>) {
+        *self.history_gaps.lock() = gaps;
     }
     /// Returns the region's size estimates and counters.
     pub fn stats(&self) -> &LocalRegionStats {

@@ -54,7 +54,9 @@ impl IngestPlan {
         }
         let admitted = directory.admit(&header.context.unwrap_or_default())?;
         admitted.check_leader()?;
-        if admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
+        // Refusing spares a running change feed the history gap, which would end it.
+        let has_feed = header.transactional && admitted.local.feeds().has_any();
+        if has_feed || admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
             return Err(RegionError::Busy(WATCHED_REGION_ERROR));
         }
         Ok(Self { term: admitted.local.view().term(), admitted, header })

@@ -104,6 +104,12 @@ impl MemoryLocks {
         self.keys.iter().any(|(key, id)| range.contains(key.encoded()) && self.blocks(at, id))
     }
 
+    /// Returns the lowest timestamp at which a locked key of this memcomparable range can commit.
+    pub(in crate::core) fn min_commit_ts(&self, range: &KeyRange) -> Option<Tso> {
+        let locked = self.keys.iter().filter(|(key, _)| range.contains(key.encoded()));
+        locked.map(|(_, id)| self.by_id[id].commit_ts).min()
+    }
+
     fn blocks(&self, at: &ReadAt, id: &MemoryLockId) -> bool {
         !at.ignores_locks
             && self.by_id[id].commit_ts <= at.ts

@@ -35,6 +35,7 @@ mod changes;
 mod commit;
 mod error;
 mod gc;
+pub(super) mod history;
 mod key;
 mod latches;
 mod locks;

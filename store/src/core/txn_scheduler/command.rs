@@ -131,6 +131,8 @@ pub(super) enum Evaluation {
     Delete(KeyRange, ResponseCmd),
     /// Raise the region's safe point, then respond.
     RaiseSafePoint(Tso, ResponseCmd),
+    /// Fetch a timestamp, close the region's history gaps with it, then respond.
+    CloseHistoryGaps,
     /// A 1PC or async-commit prewrite needs a timestamp.
     NeedsTimestamp(PendingPrewrite),
     /// Another transaction holds a lock that the command needs.

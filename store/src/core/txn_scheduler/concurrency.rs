@@ -26,10 +26,19 @@ impl ConcurrencyManager {
         leadership: Leadership,
         check: impl FnOnce(&MemoryLocks) -> bool,
     ) -> bool {
-        match self.regions.read().get(&region) {
-            Some((known, locks)) if *known == leadership => !locks.is_empty() && check(locks),
-            Some(_) | None => false,
-        }
+        self.inspect(region, leadership, check).unwrap_or(false)
+    }
+
+    /// Calls `inspect` with the memory locks of this term and version, if there are any.
+    pub(super) fn inspect<T>(
+        &self,
+        region: RegionId,
+        leadership: Leadership,
+        inspect: impl FnOnce(&MemoryLocks) -> T,
+    ) -> Option<T> {
+        let regions = self.regions.read();
+        let (known, locks) = regions.get(&region)?;
+        (*known == leadership && !locks.is_empty()).then(|| inspect(locks))
     }
 
     /// Records a read at the maximum timestamp. Call it before checking the locks.

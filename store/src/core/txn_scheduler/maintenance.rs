@@ -1,5 +1,5 @@
 //! Internal tasks that a leader runs through the transaction scheduler: MVCC garbage collection,
-//! and resolving proposals whose outcome is unknown.
+//! resolving proposals whose outcome is unknown, and closing the history gaps of change feeds.
 //!
 //! GC has two phases, because a transaction's outcome is recorded in one region while its locks are
 //! in others. First **every** region raises its safe point, so that it rejects older requests, and
@@ -36,6 +36,9 @@ pub enum MaintenanceTask {
     /// Deletes versions that no read at or above this timestamp needs. All regions must have
     /// completed [`MaintenanceTask::RaiseSafePoint`] up to it.
     Gc(Tso),
+    /// Closes the region's open history gaps with a fresh timestamp: see
+    /// [`change_feed`](crate::core::change_feed).
+    CloseHistoryGaps,
 }
 
 /// An internal task in progress.
@@ -59,6 +62,8 @@ impl RunningMaintenance {
         match self.task {
             // Wait for commands in flight, which started under the old safe point.
             MaintenanceTask::RaiseSafePoint(_) => LatchScope::Range(region.clone()),
+            // No range deletion may open a gap after the timestamp has been fetched.
+            MaintenanceTask::CloseHistoryGaps => LatchScope::Range(region.clone()),
             // GC needs no latches, because no command changes obsolete versions.
             MaintenanceTask::Barrier | MaintenanceTask::Gc(_) => LatchScope::Keys(Vec::new()),
         }
@@ -77,6 +82,7 @@ impl RunningMaintenance {
                 })
             }
             MaintenanceTask::Gc(up_to) => self.collect(view, up_to),
+            MaintenanceTask::CloseHistoryGaps => Ok(Evaluation::CloseHistoryGaps),
         }
     }
 

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_consensus::time::Instant;
 use quorate_engine::Engine;
-use quorate_proto::RegionId;
+use quorate_proto::{KeyRange, RegionId, Tso};
 use quorate_wire::kvrpcpb::LockInfo;
 
 pub(super) use self::command::{LockSelection, TxnCommand};
@@ -98,5 +98,23 @@ impl<W: Clone> TxnRuntime<W> {
     /// [`MaintenanceTask::Barrier`] resolves.
     pub fn watch(&self, region: RegionId, waker: W) -> bool {
         self.scheduler.lock().watch(region, waker)
+    }
+
+    pub(super) fn has_latch_table(&self, region: RegionId) -> bool {
+        self.scheduler.lock().has_table(region)
+    }
+
+    /// Records a read of a memcomparable range at `read_ts`. Returns the lowest commit timestamp
+    /// that a 1PC or async-commit prewrite in flight can still get there. Later prewrites commit
+    /// above `read_ts`.
+    pub(super) fn first_commit_in_flight(
+        &self,
+        region: RegionId,
+        leadership: Leadership,
+        range: &KeyRange,
+        read_ts: Tso,
+    ) -> Option<Tso> {
+        self.concurrency.reads.record_region(region, read_ts);
+        self.concurrency.inspect(region, leadership, |locks| locks.min_commit_ts(range))?
     }
 }

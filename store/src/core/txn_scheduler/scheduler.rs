@@ -276,6 +276,10 @@ impl<W: Clone> TxnScheduler<W> {
         table.map(|table| table.watchers.push(waker)).is_some()
     }
 
+    pub(super) fn has_table(&self, region: RegionId) -> bool {
+        self.tables.contains_key(&region)
+    }
+
     /// Registers `waker` to be woken when `key` changes. The caller holds the key's latch, so no
     /// change is missed. `before` is the request's previous wait; if that was for the same key, the
     /// request keeps its queue position.

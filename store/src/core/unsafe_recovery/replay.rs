@@ -18,6 +18,7 @@ use quorate_wire::command::{ApplyState, PeerState, RegionState};
 use super::survey::changes_epoch;
 use super::{ORDER_KEY, ParsedOrder};
 use crate::core::apply::{AppliedRegion, Applier, BATCH_BYTES};
+use crate::core::change_feed::gaps;
 use crate::core::command::Commands;
 use crate::core::directory::PendingMerge;
 use crate::core::journal::RegionJournal;
@@ -89,6 +90,8 @@ pub(super) fn finish(
             time_ms: before.iter().map(|slot| slot.time_ms).max().unwrap_or(0),
             safe_point: before.iter().map(|slot| slot.safe_point).max().unwrap_or(0),
             raw: journal.state(),
+            // The lost replicas may have had commits that change feeds have already delivered.
+            history_gaps: vec![gaps::open(range)],
         };
         keys::put_region_state(&mut batch, region.id, &serving_state(region, region.peers[0].id));
         keys::put_apply_state(&mut batch, region.id, &applied);

@@ -65,6 +65,8 @@ enum TxnPhase {
     Opening(LatchHandle),
     /// The request waits for a timestamp.
     AwaitingTimestamp(TxnAdmission, LatchHandle, MemoryLockId, PendingPrewrite),
+    /// The request waits for the timestamp with which it closes the region's history gaps.
+    ClosingGaps(TxnAdmission, LatchHandle),
     /// The response is ready, provided that the lease still holds.
     Confirming(TxnAdmission, LatchHandle, Lease, ResponseCmd),
     /// The response is ready, provided that the command is applied.
@@ -166,6 +168,11 @@ impl TxnTask {
     /// Returns true for a prewrite.
     pub fn is_prewrite(&self) -> bool {
         matches!(self.cmd, TxnCommand::Prewrite(_))
+    }
+
+    /// Returns true for a range deletion, which opens a history gap.
+    pub fn is_range_deletion(&self) -> bool {
+        matches!(self.cmd, TxnCommand::DeleteRange(_))
     }
 
     /// Returns true for a prewrite that stores a value.
@@ -344,6 +351,10 @@ impl TxnTask {
                     None => TxnStep::FetchTimestamp,
                 };
             }
+            Ok(Evaluation::CloseHistoryGaps) => {
+                self.phase = TxnPhase::ClosingGaps(admission, handle);
+                return TxnStep::FetchTimestamp;
+            }
             Ok(Evaluation::TooLarge(limit)) => {
                 let error = RegionError::ResponseTooLarge { region: self.region(), limit };
                 return self.fail(runtime, handle, error.into(), to_wake);
@@ -490,13 +501,21 @@ impl TxnTask {
         if matches!(phase, TxnPhase::CheckingTimestamp) {
             return self.compare_with_fresh(timestamp);
         }
+        let no_timestamp = RegionError::Busy("could not get a timestamp from placement");
+        if let TxnPhase::ClosingGaps(TxnAdmission { admitted, term }, handle) = phase {
+            let Some(timestamp) = timestamp else {
+                return self.fail(runtime, handle, no_timestamp.into(), to_wake);
+            };
+            self.phase = TxnPhase::Proposed(handle, None, self.cmd.empty_response());
+            let command = command::close_history_gaps(admitted.stamp(time_ms), term, timestamp);
+            return TxnStep::Propose(self.region(), command);
+        }
         let TxnPhase::AwaitingTimestamp(admission, handle, memory_lock, prewrite) = phase else {
             panic!("unexpected timestamp in phase {phase:?}");
         };
         let Some(timestamp) = timestamp else {
             runtime.scheduler.lock().remove_memory_lock(handle, memory_lock, to_wake);
-            let message = "could not get a timestamp from placement";
-            return self.fail(runtime, handle, RegionError::Busy(message).into(), to_wake);
+            return self.fail(runtime, handle, no_timestamp.into(), to_wake);
         };
         let effect = prewrite.at(timestamp);
         if let PrewriteOutcome::Async(commit_ts) | PrewriteOutcome::Committed(commit_ts) =

@@ -1,0 +1,331 @@
+//! The background task of a change feed: routing, reads, lock resolution and pacing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    future::{BoxFuture, join_all},
+    stream,
+};
+use quorate_proto::{
+    KeyRange, StoreId, Tso, key,
+    limits::MAX_FEED_RESPONSE_BYTES,
+    wire::{
+        change_feed::{
+            ReadRequest, Retry, feed_source_client::FeedSourceClient,
+            read_response::Result as ReadResult,
+        },
+        kvrpcpb::LockInfo,
+    },
+};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tonic::{Code, Status, transport::Channel};
+
+use super::{FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound};
+use crate::{
+    Client, Error, Result, Timestamp, execute::RegionLookup, options::MAX_TIMEOUT,
+    routers::KeyMode, scan::lower_end, txn::TxnOutcome,
+};
+
+const OPERATION: &str = "change_feed";
+/// Minimum time between two rounds without a backlog. It trades latency for CPU.
+const ROUND_INTERVAL: Duration = Duration::from_millis(10);
+/// Added to [`ROUND_INTERVAL`] for each region, because a round checks them all.
+const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
+/// Time between two rounds while nothing changes, or while the feed is blocked.
+const IDLE_INTERVAL: Duration = Duration::from_millis(200);
+/// How long locks may block the feed before their transactions are checked.
+const LOCK_CHECK_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of regions whose leaders are looked up at the same time.
+const CONCURRENT_LOOKUPS: usize = 256;
+
+pub(super) type EventBatch = Result<Vec<FeedEvent>, FeedError>;
+
+pub(super) struct FeedDriver {
+    client: Client,
+    range: KeyRange,
+    merger: FeedMerger,
+    /// The first watched key of each region, by region id. Empty if the routes must be rebuilt.
+    first_keys: BTreeMap<u64, Bytes>,
+    /// Timeout of one read. It grows while reads are slow.
+    read_timeout: Duration,
+    /// The running long polls. They are never cancelled, which would reset many HTTP/2 streams.
+    long_polls: JoinSet<StoreId>,
+    polled_stores: BTreeSet<StoreId>,
+}
+
+/// The outcome of a round of reads.
+enum RoundOutcome {
+    /// Every store has returned a page.
+    Read,
+    /// The feed cannot advance for this reason.
+    Blocked(String),
+}
+
+impl FeedDriver {
+    /// Runs rounds until every store has returned a page. Also returns the feed's start timestamp.
+    pub(super) fn open(
+        client: &Client,
+        range: KeyRange,
+        options: FeedOptions,
+    ) -> BoxFuture<'_, Result<(Self, Timestamp), FeedError>> {
+        Box::pin(async move {
+            let (started_at, now) = (Instant::now(), client.placement().timestamp().await?);
+            let mut after = options.after.unwrap_or(now);
+            if after > now {
+                let (after, now) = (after.as_u64(), now.as_u64());
+                let reason = format!("timestamp {after} is in the future: the cluster is at {now}");
+                return Err(Error::InvalidArgument(reason).into());
+            }
+            let mut driver = Self::new(client, range, after, options);
+            loop {
+                let reason = match driver.round(false).await {
+                    Ok(RoundOutcome::Read) => return Ok((driver, after)),
+                    Ok(RoundOutcome::Blocked(reason)) => reason,
+                    // A feed without a start timestamp may start at any time during this call.
+                    Err(error @ FeedError::HistoryGap { until, .. }) if options.after.is_none() => {
+                        after = until;
+                        driver = Self::new(client, driver.range, after, options);
+                        error.to_string()
+                    }
+                    Err(error) => return Err(error),
+                };
+                if started_at.elapsed() >= client.inner.options.deadline {
+                    return Err(FeedError::Stalled { reason });
+                }
+                sleep(ROUND_INTERVAL).await;
+            }
+        })
+    }
+
+    fn new(client: &Client, range: KeyRange, after: Timestamp, options: FeedOptions) -> Self {
+        let ids = (client.cluster_id(), rand::random());
+        Self {
+            client: client.clone(),
+            merger: FeedMerger::new(ids, range.clone(), Tso(after.as_u64()), options),
+            range,
+            first_keys: BTreeMap::new(),
+            read_timeout: client.inner.options.read_attempt.min(MAX_TIMEOUT),
+            long_polls: JoinSet::new(),
+            polled_stores: BTreeSet::new(),
+        }
+    }
+
+    /// Runs the feed until it fails permanently or the receiver of `batches` is dropped.
+    pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>) {
+        let runtime = self.client.inner.stores.directory().runtime().clone();
+        runtime.spawn(async move {
+            tokio::select! {
+                _ = self.run(&batches) => {}
+                () = batches.closed() => {}
+            }
+        });
+    }
+
+    async fn run(&mut self, batches: &mpsc::Sender<EventBatch>) -> Option<()> {
+        // The time spent in rounds without progress, and how much of it has been reported.
+        let (mut stalled, mut reported) = (Duration::ZERO, Duration::ZERO);
+        loop {
+            // Waiting here is the backpressure of a slow consumer.
+            let slot = batches.reserve().await.ok()?;
+            let started_at = Instant::now();
+            let outcome = match self.round(stalled >= LOCK_CHECK_DELAY).await {
+                Ok(outcome) => outcome,
+                Err(error) if error.is_retryable() => RoundOutcome::Blocked(error.to_string()),
+                Err(error) => {
+                    slot.send(Err(error));
+                    return None;
+                }
+            };
+            let events = self.merger.take_events();
+            let has_commits = events.iter().any(|event| matches!(event, FeedEvent::Commit(_)));
+            let mut has_advanced = !events.is_empty();
+            if has_advanced {
+                slot.send(Ok(events));
+            } else if let RoundOutcome::Blocked(reason) = &outcome
+                && stalled + started_at.elapsed() - reported >= self.client.inner.options.deadline
+            {
+                slot.send(Err(FeedError::Stalled { reason: reason.clone() }));
+                reported = stalled + started_at.elapsed();
+            }
+            match (outcome, self.merger.next_round()) {
+                (RoundOutcome::Read, NextRound::Now) => has_advanced = true,
+                (RoundOutcome::Read, next) => {
+                    if next == NextRound::OnChange && !has_commits {
+                        self.wait_for_changes().await;
+                    }
+                    let regions = self.first_keys.len() as u32;
+                    sleep_until(started_at + ROUND_INTERVAL + INTERVAL_PER_REGION * regions).await;
+                }
+                (RoundOutcome::Blocked(_), _) => {
+                    sleep((stalled / 8).clamp(ROUND_INTERVAL, IDLE_INTERVAL)).await;
+                }
+            }
+            stalled += started_at.elapsed();
+            if has_advanced {
+                (stalled, reported) = (Duration::ZERO, Duration::ZERO);
+            }
+        }
+    }
+
+    /// Reads one page from each store. With `checks_locks`, also resolves the locks in the way.
+    async fn round(&mut self, checks_locks: bool) -> Result<RoundOutcome, FeedError> {
+        if self.first_keys.is_empty() {
+            self.build_routes().await?;
+        }
+        let to_ts = Tso(self.client.placement().timestamp().await?.as_u64());
+        let requests = self.merger.start_round(to_ts, checks_locks);
+        let started_at = Instant::now();
+        let responses = join_all(requests.into_iter().map(|request| self.read(request))).await;
+        let shortest = self.client.inner.options.read_attempt;
+        self.read_timeout = (started_at.elapsed() * 2).max(shortest).min(MAX_TIMEOUT);
+        let (mut locks, mut stale, mut obstacle) = (Vec::new(), Vec::new(), None);
+        for (store, response) in responses {
+            match response {
+                ReadResult::Page(mut page) => {
+                    locks.append(&mut page.locks);
+                    self.merger.add_page(store, page);
+                }
+                ReadResult::Retry(Retry { reason, region_ids }) => {
+                    stale.extend(region_ids.iter().filter_map(|id| self.first_keys.remove(id)));
+                    obstacle = Some(format!("{store}: {reason}"));
+                }
+                ReadResult::SafePoint(at) => {
+                    return Err(FeedError::TooOld { safe_point: Timestamp::from_u64(at) });
+                }
+                ReadResult::Gap(gap) => {
+                    let range = KeyRange::new(gap.start, gap.end);
+                    let until = Timestamp::from_u64(gap.until_ts);
+                    return Err(FeedError::HistoryGap { range, until });
+                }
+                ReadResult::Invalid(reason) => {
+                    return Err(Error::Refused { operation: OPERATION, reason }.into());
+                }
+            }
+        }
+        if !stale.is_empty() {
+            self.first_keys.clear();
+            let refresh = |key| self.client.refresh_txn_route(OPERATION, key, to_ts);
+            stream::iter(stale)
+                .map(Ok)
+                .try_for_each_concurrent(CONCURRENT_LOOKUPS, refresh)
+                .await?;
+        }
+        Ok(match obstacle {
+            Some(reason) => RoundOutcome::Blocked(reason),
+            None if locks.is_empty() => RoundOutcome::Read,
+            None => self.resolve(locks, to_ts).await,
+        })
+    }
+
+    /// Passes the cached routes of the range to the merger.
+    async fn build_routes(&mut self) -> Result<()> {
+        let (inner, keys) = (&self.client.inner, KeyMode::Transactional);
+        let (mut routes, mut first_keys) = (Vec::new(), BTreeMap::new());
+        let mut key = self.range.start.clone();
+        loop {
+            let mut attempt = inner.transactional(OPERATION);
+            let route =
+                inner.route(&mut attempt, &RegionLookup::At(keys.routing_key(&key))).await?;
+            let Some(leader) = route.target() else {
+                inner.routers.of(keys).write().invalidate(&route.region);
+                attempt.last_error = format!("{} has no voters", route.region.id);
+                return Err(attempt.timeout());
+            };
+            first_keys.insert(route.region.id.0, key);
+            key = lower_end(&self.range.end, &keys.plain_key(&route.region.range.end));
+            routes.push((route, leader));
+            if key == self.range.end {
+                break;
+            }
+        }
+        self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader)));
+        self.first_keys = first_keys;
+        Ok(())
+    }
+
+    /// Sends a read. If the store does not respond, all of its routes count as stale.
+    async fn read(&self, request: ReadRequest) -> (StoreId, ReadResult) {
+        let store = StoreId(request.store_id);
+        let region_ids = request.regions.iter().map(|region| region.id).collect();
+        let call = async {
+            let response = connect(&self.client, store).await?.read(request).await?.into_inner();
+            response.result.ok_or_else(|| Status::unknown("the response is of an unknown kind"))
+        };
+        let status = match timeout(self.read_timeout, call).await {
+            Ok(Ok(result)) => return (store, result),
+            Ok(Err(status)) => status,
+            Err(_) => Status::unavailable(format!("no response within {:?}", self.read_timeout)),
+        };
+        let reason = status.message().to_owned();
+        let result = match status.code() {
+            Code::PermissionDenied | Code::Unauthenticated => ReadResult::Invalid(reason),
+            Code::Unimplemented => {
+                ReadResult::Invalid(format!("{store} has no change feed: upgrade the cluster"))
+            }
+            _ => {
+                self.client.inner.stores.directory().forget_channel(store);
+                ReadResult::Retry(Retry { reason, region_ids })
+            }
+        };
+        (store, result)
+    }
+
+    /// Releases the locks of finished or abandoned transactions, and pushes running ones past
+    /// `to_ts`.
+    async fn resolve(&mut self, locks: Vec<LockInfo>, to_ts: Tso) -> RoundOutcome {
+        let mut outcome = RoundOutcome::Read;
+        for (lock, result) in self.client.resolve_or_push(locks, to_ts).await {
+            let (key, start_ts) = (key::display(&lock.key), Tso(lock.lock_version));
+            match result {
+                Ok(TxnOutcome::Committed(_) | TxnOutcome::RolledBack) => {}
+                Ok(TxnOutcome::Alive { pushed: true }) => self.merger.on_pushed(start_ts, to_ts),
+                Ok(TxnOutcome::Alive { pushed: false }) => {
+                    outcome = RoundOutcome::Blocked(format!(
+                        "{key} is locked by the transaction that began at {start_ts}; see \
+                         `quorate txn locks` and `quorate txn resolve`"
+                    ));
+                }
+                Err(error) => {
+                    outcome =
+                        RoundOutcome::Blocked(format!("cannot resolve the lock on {key}: {error}"));
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Waits until a store may have changes, for at most [`IDLE_INTERVAL`].
+    async fn wait_for_changes(&mut self) {
+        while let Some(Ok(store)) = self.long_polls.try_join_next() {
+            self.polled_stores.remove(&store);
+        }
+        for (store, request) in self.merger.long_polls() {
+            if self.polled_stores.insert(store) {
+                let client = self.client.clone();
+                self.long_polls.spawn(async move {
+                    // The next read runs into the same error, and handles it.
+                    let _ = async { connect(&client, store).await?.wait(request).await }.await;
+                    store
+                });
+            }
+        }
+        if let Ok(Some(Ok(store))) = timeout(IDLE_INTERVAL, self.long_polls.join_next()).await {
+            self.polled_stores.remove(&store);
+        }
+    }
+}
+
+async fn connect(client: &Client, store: StoreId) -> Result<FeedSourceClient<Channel>, Status> {
+    let channel = client.inner.stores.directory().channel(store).await;
+    let source = FeedSourceClient::new(channel.map_err(Status::unavailable)?);
+    Ok(source.max_decoding_message_size(MAX_FEED_RESPONSE_BYTES))
+}

@@ -1,0 +1,173 @@
+//! The change feed: the commits of a range of transactional keys, in timestamp order.
+//!
+//! ```no_run
+//! # use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
+//! # async fn example(client: quorate_client::Client) -> Result<(), FeedError> {
+//! use futures::TryStreamExt;
+//!
+//! let accounts = quorate_client::prefix("account/");
+//! let mut feed = client.change_feed(accounts, FeedOptions::default()).await?;
+//! while let Some(event) = feed.try_next().await? {
+//!     if let FeedEvent::Commit(commit) = event {
+//!         println!("{} keys changed at {}", commit.changes.len(), commit.commit_ts.as_u64());
+//!     }
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A background task (`driver`) reads one page from each store per round, and `merger` puts the
+//! pages in order. The task pauses while the consumer is behind.
+
+mod driver;
+mod error;
+mod merger;
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures::Stream;
+use tokio::sync::mpsc;
+
+use self::driver::{EventBatch, FeedDriver};
+pub use self::error::FeedError;
+#[doc(hidden)]
+pub use self::merger::{FeedMerger, NextRound};
+use crate::{Client, Error, IntoKeyRange, Timestamp, scan::check_range};
+
+/// The options of [`Client::change_feed`].
+#[derive(Clone, Copy, Debug)]
+#[must_use]
+pub struct FeedOptions {
+    after: Option<Timestamp>,
+    previous_values: bool,
+    buffer_bytes: usize,
+}
+
+impl Default for FeedOptions {
+    fn default() -> Self {
+        Self { after: None, previous_values: false, buffer_bytes: 16 << 20 }
+    }
+}
+
+impl FeedOptions {
+    /// Starts with the first commit after `timestamp`, instead of now. To resume a feed, pass its
+    /// [`ChangeFeed::position`]. To mirror a range, pass the timestamp at which it was read.
+    pub fn after(self, timestamp: Timestamp) -> Self {
+        Self { after: Some(timestamp), ..self }
+    }
+
+    /// Sets whether [`KeyChange::previous`] is filled in, which costs a store one seek per change.
+    pub fn previous_values(self, previous_values: bool) -> Self {
+        Self { previous_values, ..self }
+    }
+
+    /// Sets about how much the feed reads ahead, and the size above which a commit is
+    /// [cut into parts](Commit::is_partial). The default is 16 MiB.
+    pub fn buffer_bytes(self, buffer_bytes: usize) -> Self {
+        Self { buffer_bytes, ..self }
+    }
+}
+
+/// An item of a [`ChangeFeed`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FeedEvent {
+    /// Keys have changed.
+    Commit(Commit),
+    /// No commit at or below this timestamp follows. Sent several times a second, even if nothing
+    /// changes.
+    Resolved(Timestamp),
+}
+
+/// All changes of the watched range at one commit timestamp. They usually belong to one
+/// transaction, but several transactions can share a timestamp.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Commit {
+    /// The commit timestamp.
+    pub commit_ts: Timestamp,
+    /// The changes, in key order.
+    pub changes: Vec<KeyChange>,
+    /// True if the changes exceed [`FeedOptions::buffer_bytes`], and continue in the next event.
+    pub is_partial: bool,
+}
+
+/// A put or delete of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyChange {
+    /// The changed key.
+    pub key: Bytes,
+    /// The new value, or `None` if the key was deleted.
+    pub value: Option<Bytes>,
+    /// The value before the commit. `None` if there was none, or without
+    /// [`FeedOptions::previous_values`].
+    pub previous: Option<Bytes>,
+    /// The start timestamp, which identifies the transaction.
+    pub start_ts: Timestamp,
+}
+
+/// A stream that yields every commit of a range exactly once, in timestamp order.
+///
+/// After a [retryable](FeedError::is_retryable) error it continues without loss. After any other
+/// error it ends.
+#[derive(Debug)]
+pub struct ChangeFeed {
+    batches: mpsc::Receiver<EventBatch>,
+    events: std::vec::IntoIter<FeedEvent>,
+    position: Timestamp,
+}
+
+impl Client {
+    /// Opens a feed of the transactional keys in `range`. [`Client::watch`] is for raw keys.
+    ///
+    /// # Errors
+    /// Any [`FeedError`]: the call returns only after every region's leader has accepted the feed.
+    pub async fn change_feed(
+        &self,
+        range: impl IntoKeyRange,
+        options: FeedOptions,
+    ) -> Result<ChangeFeed, FeedError> {
+        let range = range.into_key_range();
+        check_range(&range.start, &range.end)?;
+        if !range.contains(&range.start) {
+            return Err(Error::InvalidArgument("the range contains no keys".to_owned()).into());
+        }
+        let (driver, position) = FeedDriver::open(self, range, options).await?;
+        let (sender, batches) = mpsc::channel(1);
+        driver.spawn(sender);
+        Ok(ChangeFeed { batches, events: Vec::new().into_iter(), position })
+    }
+}
+
+impl ChangeFeed {
+    /// Returns the timestamp up to which all commits have been yielded completely. A feed that
+    /// starts [after](FeedOptions::after) it continues with the next commit.
+    pub fn position(&self) -> Timestamp {
+        self.position
+    }
+}
+
+impl Stream for ChangeFeed {
+    type Item = Result<FeedEvent, FeedError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(event) = self.events.next() {
+                self.position = match event {
+                    FeedEvent::Commit(Commit { is_partial: true, .. }) => self.position,
+                    FeedEvent::Commit(Commit { commit_ts: at, .. }) | FeedEvent::Resolved(at) => at,
+                };
+                return Poll::Ready(Some(Ok(event)));
+            }
+            match ready!(self.batches.poll_recv(cx)) {
+                Some(events) => self.events = events?.into_iter(),
+                None => return Poll::Ready(None),
+            }
+        }
+    }
+}

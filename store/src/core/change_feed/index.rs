@@ -1,0 +1,378 @@
+//! One feed's unread commits and locks in the regions that this store leads, ordered by position.
+//!
+//! Invariant: once a region is scanned, the index has all of its commits from `floor` up to the
+//! region's `evicted_from`, and all of its locks below `evicted_from`. A lock's position is the
+//! lowest at which it can commit.
+//!
+//! If memory is short, the highest entries are evicted. Their region is scanned again when the feed
+//! reaches them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+use quorate_proto::wire::change_feed::{Position, ReadRequest};
+use quorate_proto::{KeyRange, Region, RegionId, Tso};
+
+use super::scan::ScanCursor;
+use crate::core::mvcc::history::{HistoryUpdate, PendingChange};
+use crate::core::txn_scheduler::Leadership;
+
+/// Approximate memory of an entry, apart from its key.
+const ENTRY_BYTES: usize = 128;
+/// Number of entries that an index keeps even without free memory, so that its feed advances.
+const MIN_ENTRIES: usize = 2;
+/// Maximum sum of the regions in all indexes.
+const MAX_INDEXED_REGIONS: usize = 1 << 18;
+
+/// The memory that all indexes of a store share. An index may use as much as remains free, so no
+/// feed can take all of it.
+#[derive(Debug)]
+pub(super) struct IndexMemory {
+    limit: usize,
+    used: AtomicUsize,
+    regions: AtomicUsize,
+}
+
+impl IndexMemory {
+    pub(super) fn new(limit: usize) -> Self {
+        Self { limit, used: 0.into(), regions: 0.into() }
+    }
+
+    pub(super) fn used(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+}
+
+/// One index's share of the [`IndexMemory`]. Released on drop.
+#[derive(Debug)]
+struct MemoryShare {
+    memory: Arc<IndexMemory>,
+    bytes: usize,
+    regions: usize,
+}
+
+impl MemoryShare {
+    fn add(&mut self, entry: &Position) {
+        self.bytes += ENTRY_BYTES + entry.key.len();
+        self.memory.used.fetch_add(ENTRY_BYTES + entry.key.len(), Relaxed);
+    }
+
+    fn remove(&mut self, entry: &Position) {
+        self.bytes -= ENTRY_BYTES + entry.key.len();
+        self.memory.used.fetch_sub(ENTRY_BYTES + entry.key.len(), Relaxed);
+    }
+
+    fn is_exceeded(&self) -> bool {
+        self.bytes > self.memory.limit.saturating_sub(self.memory.used())
+    }
+
+    /// Sets the number of indexed regions. Returns false if the store's limit does not allow it.
+    fn set_regions(&mut self, count: usize) -> bool {
+        let resize = |all| Some(all - self.regions + count).filter(|it| *it <= MAX_INDEXED_REGIONS);
+        let fits = self.memory.regions.fetch_update(Relaxed, Relaxed, resize).is_ok();
+        if fits {
+            self.regions = count;
+        }
+        fits
+    }
+}
+
+impl Drop for MemoryShare {
+    fn drop(&mut self) {
+        self.memory.used.fetch_sub(self.bytes, Relaxed);
+        self.set_regions(0);
+    }
+}
+
+/// The state of one region in an index.
+#[derive(Debug)]
+struct IndexedRegion {
+    /// The entries are valid only in this term and region version, because data then changes only
+    /// through applied writes. `None` once they are known to be invalid.
+    leadership: Option<Leadership>,
+    /// The next step of the scan, or `None` if it is complete.
+    scan: Option<ScanCursor>,
+    /// The lowest position that was evicted since the scan began.
+    evicted_from: Option<Position>,
+}
+
+#[derive(Debug)]
+pub(super) struct FeedIndex {
+    regions: BTreeMap<RegionId, IndexedRegion>,
+    /// Commits below this position are no longer needed.
+    floor: Position,
+    commits: BTreeMap<Position, RegionId>,
+    locks: BTreeMap<Position, RegionId>,
+    locks_by_key: BTreeMap<Bytes, PendingChange>,
+    /// While a page of locks is being scanned: the keys whose locks have changed meanwhile.
+    changed_locks: Option<BTreeSet<Bytes>>,
+    /// The `min_commit_ts` of the transactions that the client has pushed, by start timestamp.
+    pushed: BTreeMap<Tso, Tso>,
+    /// The timestamp of the feed's last read.
+    read_ts: Tso,
+    waker: Option<Waker>,
+    memory: MemoryShare,
+}
+
+impl FeedIndex {
+    pub(super) fn new(memory: Arc<IndexMemory>) -> Self {
+        Self {
+            regions: BTreeMap::new(),
+            floor: Position::default(),
+            commits: BTreeMap::new(),
+            locks: BTreeMap::new(),
+            locks_by_key: BTreeMap::new(),
+            changed_locks: None,
+            pushed: BTreeMap::new(),
+            read_ts: Tso::ZERO,
+            waker: None,
+            memory: MemoryShare { memory, bytes: 0, regions: 0 },
+        }
+    }
+
+    /// Drops the entries that a read of `regions` from `from` cannot use or no longer needs.
+    /// Returns false if the store's indexes would have too many regions.
+    pub(super) fn begin_read(
+        &mut self,
+        request: &ReadRequest,
+        from: &Position,
+        leadership_of: impl Fn(RegionId) -> Option<Leadership>,
+    ) -> bool {
+        let (has_rewound, before) = (*from < self.floor, self.regions.len());
+        self.regions.retain(|id, it| {
+            !has_rewound && it.leadership.is_some() && it.leadership == leadership_of(*id)
+        });
+        if self.regions.len() < before {
+            self.remove_entries_of_other_regions();
+        }
+        // The client reads again from `delivered` if a route changes. Keep those commits too,
+        // unless memory is short.
+        let has_evicted = self.regions.values().any(|it| it.evicted_from.is_some());
+        let needed = request.delivered.as_ref().filter(|_| !has_evicted).unwrap_or(from).min(from);
+        if has_rewound || *needed > self.floor {
+            self.floor = Position { key: Bytes::copy_from_slice(&needed.key), ..*needed };
+        }
+        let kept = self.commits.split_off(&self.floor);
+        for at in std::mem::replace(&mut self.commits, kept).keys() {
+            self.memory.remove(at);
+        }
+        self.read_ts = Tso(request.to_ts);
+        self.set_pushed(request.pushed.iter().map(|it| (Tso(it.start_ts), Tso(it.min_commit_ts))));
+        self.memory.set_regions(request.regions.len())
+    }
+
+    fn remove_entries_of_other_regions(&mut self) {
+        let mut keep = |at: &Position, region: &mut RegionId| {
+            let is_kept = self.regions.contains_key(region);
+            if !is_kept {
+                self.memory.remove(at);
+            }
+            is_kept
+        };
+        self.commits.retain(&mut keep);
+        self.locks.retain(&mut keep);
+        self.locks_by_key.retain(|key, lock| {
+            self.locks.contains_key(&Position { commit_ts: lock.min_commit_ts.0, key: key.clone() })
+        });
+    }
+
+    fn set_pushed(&mut self, pushed: impl Iterator<Item = (Tso, Tso)>) {
+        let pushed = BTreeMap::from_iter(pushed);
+        if pushed == self.pushed {
+            return;
+        }
+        self.pushed = pushed;
+        let locks = self.locks.iter().map(|(at, id)| (*id, &at.key, self.locks_by_key[&at.key]));
+        let moved: Vec<_> = locks
+            .filter(|(_, _, lock)| self.pushed.contains_key(&lock.start_ts))
+            .map(|(region, key, lock)| (region, key.clone(), lock))
+            .collect();
+        for (region, key, lock) in moved {
+            self.set_lock(region, key, Some(lock));
+        }
+    }
+
+    /// Starts a scan of the memcomparable `range` if the index cannot serve the region from `from`.
+    /// Returns true if it has started one.
+    pub(super) fn scan_if_needed(
+        &mut self,
+        (id, leadership): (RegionId, Leadership),
+        range: &KeyRange,
+        from: &Position,
+    ) -> bool {
+        if let Some(region) = self.regions.get(&id) {
+            let is_used_up = region.evicted_from.as_ref().is_some_and(|at| at <= from);
+            // While a lock blocks the feed, another scan would only evict the same entries.
+            let is_blocked = self.first_lock().is_some_and(|at| at <= from);
+            if !is_used_up || is_blocked || region.leadership.is_none() {
+                return false;
+            }
+        }
+        let scan = Some(ScanCursor::new(range));
+        let region = IndexedRegion { leadership: Some(leadership), scan, evicted_from: None };
+        self.regions.insert(id, region);
+        true
+    }
+
+    /// Returns the next step of the first unfinished scan at or after region `first`, and the
+    /// lowest commit timestamp that it must find.
+    pub(super) fn next_scan(&mut self, first: RegionId) -> Option<(RegionId, ScanCursor, u64)> {
+        let mut regions = self.regions.range(first..);
+        let (id, cursor) = regions.find_map(|(id, it)| Some((*id, it.scan.clone()?)))?;
+        self.changed_locks = matches!(cursor, ScanCursor::Locks { .. }).then(BTreeSet::new);
+        Some((id, cursor, self.floor.commit_ts))
+    }
+
+    /// Adds what a step of a scan has found. `next` is the scan's next step.
+    pub(super) fn on_scanned(
+        &mut self,
+        id: RegionId,
+        found: Vec<HistoryUpdate>,
+        next: Option<ScanCursor>,
+    ) {
+        let changed_locks = self.changed_locks.take().unwrap_or_default();
+        for update in found {
+            match update {
+                HistoryUpdate::Commit(at) => self.add_commit(id, at),
+                // The applier's update may be newer than what the scan has seen.
+                HistoryUpdate::Lock(key, _) if changed_locks.contains(&key) => {}
+                HistoryUpdate::Lock(key, lock) => self.set_lock(id, key, lock),
+            }
+        }
+        self.regions.entry(id).and_modify(|region| region.scan = next);
+    }
+
+    /// Records applied writes. Returns false if the index no longer needs those of this region.
+    pub(super) fn update<'a>(
+        &mut self,
+        region: &Region,
+        updates: impl Iterator<Item = &'a HistoryUpdate>,
+    ) -> bool {
+        let Some(indexed) = self.regions.get(&region.id) else { return false };
+        if indexed.leadership.is_none_or(|it| it.version != region.epoch.version) {
+            self.invalidate(region.id);
+            return false;
+        }
+        for update in updates {
+            match update {
+                HistoryUpdate::Commit(at) => {
+                    self.add_commit(region.id, at.clone());
+                    self.wake();
+                }
+                HistoryUpdate::Lock(key, lock) => {
+                    let lock = lock.map(|lock| self.with_tighter_bound(region.id, key, lock));
+                    self.set_lock(region.id, key.clone(), lock);
+                    if let Some(changed_locks) = &mut self.changed_locks {
+                        changed_locks.insert(key.clone());
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    /// Raises the bound of a lock that has just been applied. A 2PC transaction gets its commit
+    /// timestamp after all of its prewrites, so a new lock commits above the last read, however
+    /// long ago its transaction started.
+    fn with_tighter_bound(&self, id: RegionId, key: &Bytes, lock: PendingChange) -> PendingChange {
+        let region = &self.regions[&id];
+        let knows_all_locks = region.scan.is_none() && region.evicted_from.is_none();
+        let bound = match self.locks_by_key.get(key) {
+            Some(old) if old.start_ts == lock.start_ts => old.min_commit_ts,
+            None if knows_all_locks && !lock.is_async_commit => self.read_ts.next(),
+            Some(_) | None => Tso::ZERO,
+        };
+        PendingChange { min_commit_ts: lock.min_commit_ts.max(bound), ..lock }
+    }
+
+    /// Marks a region's entries as unusable.
+    pub(super) fn invalidate(&mut self, id: RegionId) {
+        self.regions.entry(id).and_modify(|region| region.leadership = None);
+        self.wake();
+    }
+
+    fn add_commit(&mut self, region: RegionId, at: Position) {
+        if at >= self.floor && !self.is_evicted(region, &at) && !self.commits.contains_key(&at) {
+            self.memory.add(&at);
+            self.commits.insert(at, region);
+            self.evict();
+        }
+    }
+
+    fn set_lock(&mut self, region: RegionId, key: Bytes, lock: Option<PendingChange>) {
+        let mut at = Position { commit_ts: 0, key };
+        if let Some(old) = self.locks_by_key.remove(&at.key) {
+            at.commit_ts = old.min_commit_ts.0;
+            self.locks.remove(&at);
+            self.memory.remove(&at);
+        }
+        let Some(mut lock) = lock else { return };
+        let pushed = self.pushed.get(&lock.start_ts).copied().unwrap_or_default();
+        lock.min_commit_ts = lock.min_commit_ts.max(pushed);
+        at.commit_ts = lock.min_commit_ts.0;
+        if !self.is_evicted(region, &at) {
+            self.memory.add(&at);
+            self.locks_by_key.insert(at.key.clone(), lock);
+            self.locks.insert(at, region);
+            self.evict();
+        }
+    }
+
+    fn is_evicted(&self, region: RegionId, at: &Position) -> bool {
+        self.regions[&region].evicted_from.as_ref().is_some_and(|from| at >= from)
+    }
+
+    /// Evicts the highest entries until the index fits into its share of the memory.
+    fn evict(&mut self) {
+        while self.memory.is_exceeded() && self.commits.len() + self.locks.len() > MIN_ENTRIES {
+            let is_lock = self.locks.last_key_value() > self.commits.last_key_value();
+            let entries = if is_lock { &mut self.locks } else { &mut self.commits };
+            let Some((at, region)) = entries.pop_last() else { return };
+            if is_lock {
+                self.locks_by_key.remove(&at.key);
+            }
+            self.memory.remove(&at);
+            if !self.is_evicted(region, &at) {
+                self.regions.entry(region).and_modify(|region| region.evicted_from = Some(at));
+            }
+        }
+    }
+
+    /// Returns the lowest position at which the index may lack an entry, or `None` if it has all.
+    pub(super) fn incomplete_from(&self) -> Option<&Position> {
+        let limits = self.regions.values().filter_map(|region| match region {
+            IndexedRegion { leadership: Some(_), scan: None, evicted_from } => {
+                evicted_from.as_ref()
+            }
+            IndexedRegion { .. } => Some(&self.floor),
+        });
+        limits.min()
+    }
+
+    pub(super) fn first_lock(&self) -> Option<&Position> {
+        self.locks().next()
+    }
+
+    pub(super) fn locks(&self) -> impl Iterator<Item = &Position> {
+        self.locks.keys()
+    }
+
+    pub(super) fn commits(&self, from: &Position) -> impl Iterator<Item = &Position> {
+        self.commits.range(from..).map(|(at, _)| at)
+    }
+
+    pub(super) fn poll_changes(&mut self, from: &Position, waker: &Waker) -> Poll<()> {
+        if self.commits(from).next().is_some() || self.incomplete_from().is_some() {
+            return Poll::Ready(());
+        }
+        self.waker = Some(waker.clone());
+        Poll::Pending
+    }
+
+    fn wake(&mut self) {
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+}

@@ -1,0 +1,137 @@
+//! The store's side of the change feed for transactional keys (`docs/adr/0069`).
+//!
+//! A feed is a series of MVCC reads. Each returns the commits of some regions between a position
+//! and a fresh timestamp, in timestamp order, and stops at the first lock. The rules that make a
+//! snapshot read repeatable guarantee that no commit can appear in that interval later.
+//!
+//! * `read`: the steps of one read.
+//! * `index`: a feed's unread commits and locks in timestamp order, because the engine has them in
+//!   key order. It is only a cache: `scan` fills it from the engine, and `subscribers` updates it
+//!   when writes are applied.
+//! * `gaps`: the replicated record of changes that left no versions.
+
+pub(super) mod gaps;
+mod index;
+mod read;
+mod scan;
+mod subscribers;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_consensus::time::Instant;
+use quorate_engine::Engine;
+use quorate_proto::wire::change_feed::Position;
+use quorate_proto::{KeyRange, RegionId};
+
+use self::index::{FeedIndex, IndexMemory};
+pub use self::read::FeedRead;
+pub(crate) use self::read::retry;
+pub(super) use self::subscribers::{AppliedWrite, FeedSubscribers};
+use super::RegionDirectory;
+use super::txn_scheduler::TxnTask;
+
+/// Maximum number of feeds that read from one store.
+const MAX_FEEDS: usize = 4_096;
+/// How long the index of a feed is kept after its last read.
+const INDEX_TTL: Duration = Duration::from_secs(30);
+/// Replaces [`INDEX_TTL`] while the store has [`MAX_FEEDS`] feeds.
+const INDEX_TTL_WHEN_FULL: Duration = Duration::from_secs(1);
+
+/// Limits on the resources that change feeds use in one store.
+#[derive(Clone, Copy, Debug)]
+pub struct FeedLimits {
+    /// Memory for the entries of all indexes.
+    pub index_bytes: usize,
+    /// Bytes of MVCC records that one read scans to fill its index.
+    pub scan_bytes: usize,
+}
+
+/// The feeds that read from this store.
+pub struct ChangeFeeds {
+    directory: Arc<RegionDirectory>,
+    engine: Arc<dyn Engine>,
+    memory: Arc<IndexMemory>,
+    scan_bytes: usize,
+    /// The feeds by id, each with the time of its last read.
+    feeds: Mutex<BTreeMap<u64, (Arc<CachedFeed>, Instant)>>,
+}
+
+/// The state that a store caches for one feed.
+#[derive(Debug)]
+struct CachedFeed {
+    /// The watched user keys.
+    range: KeyRange,
+    /// Held during a read, so that a retry cannot change the index under an earlier attempt.
+    reading: Mutex<()>,
+    /// Never held during IO, because the applier needs it.
+    index: Mutex<FeedIndex>,
+}
+
+impl ChangeFeeds {
+    /// Creates the state of a store without feeds.
+    pub fn new(
+        directory: Arc<RegionDirectory>,
+        engine: Arc<dyn Engine>,
+        limits: FeedLimits,
+    ) -> Self {
+        let memory = Arc::new(IndexMemory::new(limits.index_bytes));
+        Self { directory, engine, memory, scan_bytes: limits.scan_bytes, feeds: Mutex::default() }
+    }
+
+    /// Returns the number of feeds that have read recently.
+    pub fn count(&self) -> usize {
+        self.feeds.lock().len()
+    }
+
+    /// Returns the memory that the entries of all indexes use.
+    pub fn index_bytes(&self) -> usize {
+        self.memory.used()
+    }
+
+    /// Drops the indexes of feeds that have stopped reading. Call it every few seconds.
+    pub fn expire(&self, now: Instant) {
+        self.expire_after(INDEX_TTL, now);
+    }
+
+    fn expire_after(&self, ttl: Duration, now: Instant) {
+        self.feeds.lock().retain(|_, (_, read_at)| now.since(*read_at) < ttl);
+    }
+
+    /// Returns `Ready` if a read from `from` may find changes. Otherwise registers `waker`.
+    pub fn poll_changes(&self, feed_id: u64, from: &Position, waker: &Waker) -> Poll<()> {
+        let feed = self.feeds.lock().get(&feed_id).map(|(feed, _)| Arc::clone(feed));
+        feed.map_or(Poll::Ready(()), |feed| feed.index.lock().poll_changes(from, waker))
+    }
+
+    /// Returns the task that closes a region's open history gaps, if it has any.
+    pub fn close_gaps(&self, region: RegionId) -> Option<TxnTask> {
+        gaps::closing_task(&*self.directory.get(region)?, self.directory.store())
+    }
+
+    /// Returns the feed with this id, and creates it if necessary. Returns `None` if there are too
+    /// many.
+    fn open(&self, id: u64, range: &KeyRange, now: Instant) -> Option<Arc<CachedFeed>> {
+        if self.count() >= MAX_FEEDS {
+            self.expire_after(INDEX_TTL_WHEN_FULL, now);
+        }
+        let mut feeds = self.feeds.lock();
+        if let Some((feed, read_at)) = feeds.get_mut(&id).filter(|(it, _)| it.range == *range) {
+            *read_at = now;
+            return Some(Arc::clone(feed));
+        }
+        (feeds.len() < MAX_FEEDS).then(|| {
+            let feed = Arc::new(CachedFeed {
+                // Copy the keys, or they would keep the whole request in memory.
+                range: KeyRange::new(range.start.to_vec(), range.end.to_vec()),
+                reading: Mutex::default(),
+                index: Mutex::new(FeedIndex::new(Arc::clone(&self.memory))),
+            });
+            feeds.insert(id, (Arc::clone(&feed), now));
+            feed
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! The public `ChangeFeed` service. It runs the SDK's feed with the store's own credentials, so it
+//! checks the caller's role before every event.
+
+use std::sync::Arc;
+
+use futures::stream::{self, BoxStream, StreamExt as _};
+use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
+use quorate_client::{Error, Timestamp};
+use quorate_proto::KeyRange;
+use quorate_proto::wire::change_feed::change_feed_server::{ChangeFeed, ChangeFeedServer};
+use quorate_proto::wire::change_feed::watch_response::Event;
+use quorate_proto::wire::change_feed::{Change, Commit, WatchRequest, WatchResponse};
+use tokio::sync::Semaphore;
+use tonic::{Code, Request, Response, Status};
+
+use super::authorize;
+use crate::config::StoreLimitsConfig;
+use crate::placement::PlacementHandle;
+use crate::service::tikv::permissions;
+
+/// The buffer of each stream. Commits are cut into parts of this size, which fit gRPC's default
+/// message limit of 4 MiB unless a single change is larger.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Serves change feeds to clients without the SDK.
+pub(crate) struct FeedGateway {
+    placement: Arc<PlacementHandle>,
+    streams: Arc<Semaphore>,
+}
+
+impl FeedGateway {
+    pub(crate) fn server(
+        placement: Arc<PlacementHandle>,
+        limits: &StoreLimitsConfig,
+    ) -> ChangeFeedServer<Self> {
+        let streams = Arc::new(Semaphore::new(limits.answer_bytes as usize / BUFFER_BYTES));
+        ChangeFeedServer::new(Self { placement, streams })
+    }
+}
+
+#[tonic::async_trait]
+impl ChangeFeed for FeedGateway {
+    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+
+    async fn watch(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let mut permissions = permissions(&request)?;
+        let WatchRequest { start_key, end_key, after_ts, previous_values } = request.into_inner();
+        let range = KeyRange::new(start_key, end_key);
+        authorize(&mut permissions, &range)?;
+        let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(
+                "this store serves one feed per MiB of `limits.answer_bytes`, and all are in use: \
+                 call another store, or raise that setting",
+            )
+        })?;
+        let mut options =
+            FeedOptions::default().previous_values(previous_values).buffer_bytes(BUFFER_BYTES);
+        if let Some(after_ts) = after_ts {
+            options = options.after(Timestamp::from_u64(after_ts));
+        }
+        let client = self.placement.stores().await.map_err(|error| status(error.into()))?;
+        let feed = client.change_feed(range.clone(), options).await.map_err(status)?;
+        let events = stream::iter([Ok(FeedEvent::Resolved(feed.position()))]).chain(feed);
+        // tonic ends the call at the first error.
+        let responses = events.map(move |event| {
+            let _held = &permit;
+            authorize(&mut permissions, &range)?;
+            event.map(response).map_err(status)
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+}
+
+fn response(event: FeedEvent) -> WatchResponse {
+    let event = match event {
+        FeedEvent::Resolved(at) => Some(Event::ResolvedTs(at.as_u64())),
+        FeedEvent::Commit(commit) => {
+            let changes = commit.changes.into_iter().map(|change| Change {
+                key: change.key,
+                value: change.value,
+                previous: change.previous,
+                start_ts: change.start_ts.as_u64(),
+            });
+            let (commit_ts, is_partial) = (commit.commit_ts.as_u64(), commit.is_partial);
+            Some(Event::Commit(Commit { commit_ts, changes: changes.collect(), is_partial }))
+        }
+        _ => None,
+    };
+    WatchResponse { event }
+}
+
+fn status(error: FeedError) -> Status {
+    let code = match &error {
+        error if error.is_retryable() => Code::Unavailable,
+        FeedError::TooOld { .. } => Code::OutOfRange,
+        FeedError::HistoryGap { .. } => Code::DataLoss,
+        FeedError::Failed(Error::InvalidArgument(_)) => Code::InvalidArgument,
+        _ => Code::FailedPrecondition,
+    };
+    Status::new(code, error.to_string())
+}

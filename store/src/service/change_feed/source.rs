@@ -1,0 +1,157 @@
+//! Executes the steps of [`core::change_feed`](crate::core::change_feed) for the `FeedSource`
+//! service.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use prost::Message as _;
+use quorate_consensus::node::clock;
+use quorate_proto::limits::MAX_READ_BYTES;
+use quorate_proto::wire::change_feed::feed_source_server::{FeedSource, FeedSourceServer};
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{ReadRequest, ReadResponse, WaitRequest, WaitResponse};
+use quorate_proto::{KeyRange, RegionId, Tso};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status};
+
+use super::authorize;
+use crate::budget::ResponseQuota;
+use crate::core::change_feed::{FeedRead, retry};
+use crate::core::txn_scheduler::TxnTask;
+use crate::service::blocking_read::READ_BUSY_REASON;
+use crate::service::response_accounting::hold_reservation;
+use crate::service::tikv::permissions;
+use crate::service::{Delivery, RequestHandler};
+
+/// Maximum number of reads on blocking threads.
+const CONCURRENT_READS: usize = 4;
+/// Maximum number of regions in which one read runs a task at the same time.
+const CONCURRENT_TASKS: usize = 256;
+/// How long a `Wait` call waits for changes.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the indexes of finished feeds are dropped.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the response to a range deletion or an ingestion waits for its history gap to close.
+const CLOSE_GAPS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Serves the reads of change feeds.
+pub(crate) struct FeedSourceService {
+    handler: Arc<RequestHandler>,
+    readers: Arc<Semaphore>,
+}
+
+impl FeedSourceService {
+    pub(crate) fn start(handler: &Arc<RequestHandler>) -> Delivery<FeedSourceServer<Self>> {
+        let expiring = Arc::clone(handler);
+        handler.fatal.spawn(async move {
+            loop {
+                sleep(EXPIRY_INTERVAL).await;
+                expiring.feeds.expire(clock::now());
+            }
+        });
+        let readers = Arc::new(Semaphore::new(CONCURRENT_READS));
+        Delivery(FeedSourceServer::new(Self { handler: Arc::clone(handler), readers }))
+    }
+
+    async fn serve(&self, request: ReadRequest, quota: ResponseQuota) -> ReadResult {
+        let handler = &self.handler;
+        if !handler.budget.has_capacity(usize::MAX) {
+            return retry("too many in-flight requests on this store");
+        }
+        let _permit = handler.budget.take(0);
+        let to_ts = Tso(request.to_ts);
+        // The store's estimate of placement's clock can lag, so only placement can tell for sure.
+        if to_ts.physical_ms() > handler.time.latest(clock::now()) {
+            match handler.cluster.timestamp().await {
+                Some(fresh) if to_ts <= fresh => {}
+                Some(_) => {
+                    return ReadResult::Invalid(format!("timestamp {to_ts} is in the future"));
+                }
+                None => return retry("could not get a timestamp from placement"),
+            }
+        }
+        let mut read = match handler.feeds.admit(request, &handler.transactions, clock::now()) {
+            Ok(read) => read,
+            Err(refusal) => return refusal,
+        };
+        read.lease_renewals().iter().for_each(|region| handler.raft.renew_lease(*region));
+        for region in handler.run_feed_tasks(read.take_tasks()).await {
+            read.on_task_succeeded(region);
+        }
+        self.execute(read, quota).await.unwrap_or_else(|| retry(READ_BUSY_REASON))
+    }
+
+    /// Runs the read on a blocking thread. Returns `None` if there is no memory for its response.
+    async fn execute(&self, read: FeedRead, quota: ResponseQuota) -> Option<ReadResult> {
+        let handler = Arc::clone(&self.handler);
+        let (mut reservation, reader) =
+            handler.budget.reserve(read.limit_bytes(), &quota, &self.readers).await?;
+        let executed = self.handler.runtime.spawn_blocking(move || {
+            let _reader = reader;
+            handler.feeds.execute(&read).unwrap_or_else(|error| {
+                handler.fatal.report_engine_error(&error);
+                retry(&error.to_string())
+            })
+        });
+        let mut result = executed.await.ok()?;
+        if let ReadResult::Page(page) = &mut result {
+            if !reservation.resize(page.encoded_len().min(MAX_READ_BYTES)) {
+                return None;
+            }
+            hold_reservation(&mut page.next.get_or_insert_default().key, reservation);
+        }
+        Some(result)
+    }
+}
+
+impl RequestHandler {
+    /// Runs internal tasks, and returns the regions in which they have succeeded.
+    async fn run_feed_tasks(self: &Arc<Self>, tasks: Vec<TxnTask>) -> Vec<RegionId> {
+        if self.raft.is_stalled() {
+            return Vec::new();
+        }
+        // Each task is spawned, because it must complete even if the client disconnects.
+        let spawned = stream::iter(tasks).map(|task| {
+            let (handler, region) = (Arc::clone(self), task.region());
+            self.runtime.spawn(async move {
+                handler.run_txn_task(Box::new(task)).await.ok().map(|_| region)
+            })
+        });
+        let results: Vec<_> = spawned.buffer_unordered(CONCURRENT_TASKS).collect().await;
+        results.into_iter().filter_map(|result| result.ok()?).collect()
+    }
+
+    /// Closes a region's open history gaps. If that fails, the next feed that reads the region
+    /// closes them.
+    pub(crate) async fn close_history_gaps(self: &Arc<Self>, region: RegionId) {
+        let tasks = Vec::from_iter(self.feeds.close_gaps(region));
+        let _ = timeout(CLOSE_GAPS_TIMEOUT, self.run_feed_tasks(tasks)).await;
+    }
+}
+
+#[tonic::async_trait]
+impl FeedSource for FeedSourceService {
+    async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {
+        let (mut permissions, quota) =
+            (permissions(&request)?, self.handler.response_quota(&request));
+        let request = request.into_inner();
+        // One check is enough: the read returns only commits from before its arrival.
+        let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());
+        authorize(&mut permissions, &range)?;
+        let result = timeout(self.handler.limits.timeout(), self.serve(request, quota)).await;
+        let result =
+            result.map_err(|_| Status::unavailable("the read of a change feed timed out"))?;
+        Ok(Response::new(ReadResponse { result: Some(result) }))
+    }
+
+    async fn wait(&self, request: Request<WaitRequest>) -> Result<Response<WaitResponse>, Status> {
+        let WaitRequest { feed_id, from } = request.into_inner();
+        let from = from.unwrap_or_default();
+        let changed = poll_fn(|cx| self.handler.feeds.poll_changes(feed_id, &from, cx.waker()));
+        let _ = timeout(LONG_POLL_TIMEOUT, changed).await;
+        Ok(Response::new(WaitResponse {}))
+    }
+}
