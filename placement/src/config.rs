@@ -42,8 +42,9 @@ pub struct PlacementConfig {
     pub join: Vec<String>,
     /// `HOST:PORT` at which others reach this member. If empty, taken from `members` or `listen`.
     pub advertise: String,
-    /// Number of stores that a new cluster waits for before it bootstraps. 0 means 3 for a new
-    /// cluster and the original value for an existing one, which rejects any other value.
+    /// Number of stores that a new cluster waits for before it bootstraps. If 0, a new cluster
+    /// waits for 3 and an existing one keeps its value. An existing cluster rejects a different
+    /// nonzero value.
     pub initial_stores: u32,
     /// Voters per region in a new cluster: 1, 3 or 5.
     pub replicas: u32,
@@ -153,7 +154,10 @@ pub const HELP: &[(&str, &str)] = &[
         "advertise",
         "HOST:PORT at which others reach this member (empty: taken from members or listen)",
     ),
-    ("initial_stores", "stores needed to bootstrap a cluster (0: 3, or the original value)"),
+    (
+        "initial_stores",
+        "stores needed to bootstrap (if 0, a new cluster needs 3; an existing one keeps its value)",
+    ),
     ("replicas", "voters per region in a new cluster: 1, 3 or 5"),
     ("shutdown_secs", "graceful shutdown timeout in seconds"),
     ("request_timeout_ms", "milliseconds after which a pending request times out"),

@@ -159,7 +159,7 @@ impl CheckHost for MemberCheckHost {
     }
 
     fn propose_marker(&self, group: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {
-        // The marker is attached to a no-op command: an empty `SaveRegions`.
+        // The check's id is attached to a no-op command: an empty `SaveRegions`.
         let command = mark(Command::SaveRegions(Vec::new()).encode(), id);
         Box::pin(async move {
             let ended = self

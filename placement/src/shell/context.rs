@@ -44,7 +44,7 @@ pub(crate) struct ServiceContext {
     pub(crate) transports: watch::Sender<StoreTransports>,
     /// The heartbeat streams of the stores connected to this member.
     pub(crate) streams: Streams,
-    /// Client connections that were given rounded region boundaries.
+    /// Client connections that were given region boundaries rounded to memcomparable keys.
     pub(crate) connections: NumberedConnections,
     /// Set when shutdown begins.
     pub(crate) stopping: watch::Sender<bool>,

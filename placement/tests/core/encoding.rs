@@ -41,7 +41,7 @@ fn operator_goals_and_outcomes() {
         (
             2,
             Kind::AddReplica(goal::AddReplica { to: 4, analytics: true }),
-            "add a analytics replica on s4",
+            "add an analytics replica on s4",
         ),
         (
             2,

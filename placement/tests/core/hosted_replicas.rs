@@ -66,7 +66,7 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
     assert!(!placement.reports_leaderless(2, &child), "the parent's route still covers the keys");
     let parent = placement.first("m", 2);
     placement.deliver(report(1, false, vec![led(&parent, 1, 6)]));
-    assert!(placement.leader.tree().find(b"a").is_none(), "a hole");
+    assert!(placement.leader.tree().find(b"a").is_none(), "no region covers the key");
 
     assert!(placement.reports_leaderless(2, &child), "the route changed");
     let info = placement.leader.tree().find(b"a").unwrap().clone();
@@ -75,7 +75,11 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
         (child.clone(), None, false)
     );
     let counts = health(&placement.leader, &placement.machine.state, seconds(1)).counts;
-    assert_eq!((counts.regions, counts.leaderless), (3, 2), "with the sentinel");
+    assert_eq!(
+        (counts.regions, counts.leaderless),
+        (3, 2),
+        "the counts include the sentinel region"
+    );
     let message = "r40 was unknown to placement: s2 has a leaderless replica";
     let decisions: Vec<&str> =
         placement.leader.history().of(child.id).map(|decision| decision.what.as_str()).collect();
@@ -103,7 +107,7 @@ fn a_leaderless_report_never_replaces_a_known_region() {
     ));
     let before = placement.leader.tree().clone();
     for claim in [
-        // Newer and narrower: accepted only from a leader.
+        // A newer epoch with a smaller range is accepted only from a leader.
         region(40, "", "c", 9),
         // Another id.
         region(41, "", "m", 9),

@@ -1,4 +1,4 @@
-//! The replicated registry of keyspaces: names, ids, removal and its grants.
+//! Tests of the replicated keyspace registry: names, ids, and removal along with role grants.
 
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, CommandOutcome};
 use quorate_placement::core::replicated::state::ClusterState;

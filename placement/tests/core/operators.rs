@@ -99,7 +99,7 @@ fn a_split_is_done_when_the_region_ends_at_a_key() {
         let (mut operators, _) = one_region();
         operators.start(split(keys), ms(0)).unwrap();
         operators.observe(&led(&region(1, "", "", 1), 3, 7), ms(1));
-        assert!(operators.of(RegionId(1)).is_some(), "a new leader does not matter");
+        assert!(operators.of(RegionId(1)).is_some(), "a leader change does not end the split");
         operators.observe(&led(&region(1, "", "f", 2), 1, 6), ms(1));
         assert_eq!(operators.ended().last().unwrap().end, end, "{keys:?}");
     }

@@ -68,7 +68,7 @@ fn a_joined_member_moves_once_its_old_address_is_silent() {
         assert_eq!(response, CommandOutcome::MemberJoined(second));
         assert_eq!(address(&group, second), ELSEWHERE);
     }
-    assert_eq!(group.machine.state.counters(), before, "no id is taken, and Raft knows no address");
+    assert_eq!(group.machine.state.counters(), before, "a move changes no id or Raft membership");
     assert_eq!(group.machine.reloaded().members(), group.machine.state.members());
     assert_eq!(group.machine.reloaded().candidates(), group.machine.state.candidates());
     assert_eq!(decide(&group, &moved(second)), Ok(Some(second)), "the new address is registered");

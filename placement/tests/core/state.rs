@@ -153,7 +153,7 @@ fn ids_are_never_handed_out_twice_across_leaders() {
             panic!("no ids")
         };
         let mut range = IdRange::new(first, count);
-        // The leader steps down with most of its range unused.
+        // The leader steps down with most of its reserved ids unused.
         for _ in 0..2 {
             let taken = range.take(3).unwrap();
             for id in taken..taken + 3 {
@@ -166,7 +166,7 @@ fn ids_are_never_handed_out_twice_across_leaders() {
         else {
             panic!("not joined")
         };
-        assert!(seen.insert(store.0), "{store} has the id of something else");
+        assert!(seen.insert(store.0), "the id of {store} was already allocated");
     }
 }
 

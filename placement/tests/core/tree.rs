@@ -30,7 +30,7 @@ fn a_split_replaces_the_parent_in_either_order() {
         // A late report of the parent, from a store that missed the split.
         assert_eq!(tree.insert(parent.clone()), Err(Stale::Epoch(RegionId(1))));
     }
-    // Only the right part is known yet: the late parent must not come back over it.
+    // Only the right half is known so far. A late report of the parent must not replace it.
     let mut tree = tree_of([parent.clone()]);
     let offered = tree.insert(right.clone()).unwrap();
     assert_eq!(offered.evicted, [RegionId(1)]);
@@ -68,7 +68,7 @@ fn a_report_without_a_route_change_is_flagged() {
 fn former_regions_are_bounded() {
     let mut tree = tree_of([]);
     for version in 1..MAX_FORMER as u64 + 4 {
-        // Each takes the place of the one before.
+        // Each region replaces the previous one.
         tree.insert(led(&region(version, "", "", version), 1, 6)).unwrap();
     }
     let (first, second) = (RegionId(1), RegionId(2));

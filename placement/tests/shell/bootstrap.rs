@@ -29,7 +29,8 @@ async fn a_sole_initial_member_uses_its_advertised_address() {
 async fn a_group_bootstraps_once_all_its_members_have_started() {
     let dir = tempfile::tempdir().unwrap();
     let configs = group(dir.path(), 3);
-    // Two of three are a majority, but are indistinguishable from two that lost their disks.
+    // Two of three members are a majority, but must wait: they cannot tell a first start from the
+    // loss of both their disks.
     let first = Member::start(configs[0].clone());
     let second = Member::start(configs[1].clone());
     for member in [&first, &second] {

@@ -68,7 +68,8 @@ impl RecentLoads {
         });
         store.last_report = now;
         if report.full || now == store.first_report {
-            // The traffic up to this report is unknown, or its duration is.
+            // Start a new window: either the traffic up to this report or the period that it covers
+            // is unknown.
             store.start = now;
             store.counts.clear();
             return;

@@ -229,7 +229,8 @@ impl StoreContacts {
                 millis => new_operations.saturating_mul(1_000) / millis,
             }
         });
-        // Responses from another placement leader do not count.
+        // Treat the reports before the first one that this leader receives as out of date, so that
+        // acknowledging another leader's response does not make a report current.
         let first = (sequence.saturating_sub(1), Instant::default());
         let outdated = before.map_or(first, |last_seen| last_seen.outdated);
         // A report from an older stream may arrive out of order.

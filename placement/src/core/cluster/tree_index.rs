@@ -1,4 +1,4 @@
-//! Secondary indexes of the region tree, which spare periodic work a scan of all regions.
+//! Secondary indexes of the region tree, so that periodic work need not scan all regions.
 //!
 //! The tree updates them with every change. They depend only on the tree's contents, not on the
 //! order of the changes. The sentinel (the empty last region) is in no store's lists.

@@ -143,7 +143,8 @@ impl FailureDetector {
         cannot_reach(one, other) || cannot_reach(other, one)
     }
 
-    /// Iterates over the stores that another store cannot reach. Every broken link ends at one.
+    /// Iterates over the stores that another store cannot reach. Every broken link involves one of
+    /// them.
     pub fn unreachable_stores(&self) -> impl Iterator<Item = StoreId> {
         self.stores.values().flat_map(|last| last.unreachable.keys().copied())
     }

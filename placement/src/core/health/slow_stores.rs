@@ -39,14 +39,16 @@ const BASELINE_WINDOW: Duration = Duration::from_secs(4);
 const MAX_SAMPLES: usize = 8;
 /// Longer fsyncs count as this long, which keeps the arithmetic from overflowing.
 const MAX_LATENCY: Duration = Duration::from_secs(3_600);
-/// The period in which outliers add up. It spans several pauses of an intermittent stall.
+/// The period over which outlier scores are summed. It spans several pauses of an intermittent
+/// stall.
 const SCORE_WINDOW: Duration = Duration::from_secs(30);
 /// The score at which a store is slow. An outlier scores 1, and a severe one 2.
 const SLOW_SCORE: usize = 10;
-/// An outlier is severe from this multiple of [`SlowStoreSettings::min_fsync`].
+/// An outlier is severe if its latency is at least this multiple of
+/// [`SlowStoreSettings::min_fsync`].
 const SEVERE_FACTOR: u32 = 5;
-/// The progress of a recovery that one bad sample undoes. A store that stalls every few seconds
-/// never recovers, but occasional noise only delays the recovery.
+/// The time that one bad sample deducts from a slow store's progress towards recovery. A store that
+/// stalls every few seconds never recovers, but occasional noise only delays the recovery.
 const RECOVERY_PENALTY: Duration = Duration::from_secs(10);
 /// A store that becomes slow within this time after a recovery has relapsed.
 const RELAPSE_WINDOW: Duration = Duration::from_secs(15 * 60);
@@ -70,7 +72,7 @@ struct History {
     outliers: Vec<(Instant, Duration)>,
     /// While the store is slow: the time of its good samples, less the penalties.
     healthy_time: Duration,
-    /// The time of its last recovery, and its relapses until then.
+    /// The time of its last recovery, and its number of relapses at that time.
     recovered: Option<(Instant, u32)>,
 }
 
@@ -138,8 +140,8 @@ impl SlowStoreDetector {
                 self.evaluated_until = self.evaluated_until.max(sample.at);
                 let Some(latency) = sample.mean else { continue };
                 if let Some(slow) = self.slow.get(id) {
-                    // The margin adds hysteresis. The store must also have become faster itself,
-                    // so that it does not recover merely because the others stall too.
+                    // The 50 % margin adds hysteresis. The store must also have become faster
+                    // itself, so that it does not recover merely because the others stall too.
                     let is_good = !is_outlier(latency + latency / 2)
                         && latency < settings.min_fsync.max(slow.fsync / 2);
                     if history.count_towards_recovery(is_good, slow.relapses, settings, now) {

@@ -258,7 +258,7 @@ impl Leader {
             record.operator == operator.id && record.state == MemberState::Syncing
         });
         let progressed = syncing.map(|record| record.catch_up.progressed_ms()).max().unwrap_or(0);
-        // Extend rarely, since each extension is replicated.
+        // Extend the deadline rarely, since each extension is replicated.
         if progressed + time / 2 > operator.deadline_ms
             && self.operators.extend(operator.region, now_ms)
         {

@@ -106,7 +106,7 @@ impl Leader {
     /// other regions are [steady](RegionStatus::is_steady) and have only caught-up replicas.
     ///
     /// Returns `None` if there may be more than `limit`, or if a steady region may have too few
-    /// voters to satisfy its rules or to spare one.
+    /// voters to satisfy its rules or to survive the loss of one.
     pub(super) fn possibly_unhealthy_regions(
         &self,
         stores: &LiveStores,

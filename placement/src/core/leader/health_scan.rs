@@ -140,7 +140,7 @@ impl HealthScan {
         self.record_tolerance(info, |peer| health(peer) == ReplicaHealth::CaughtUp);
     }
 
-    /// Records how many voters a region can spare, and the stores of those that it cannot.
+    /// Records how many voter failures a region tolerates, and the stores that its quorum needs.
     fn record_tolerance(&mut self, info: &RegionStatus, is_caught_up: impl Fn(&Peer) -> bool) {
         // Outside a joint configuration, the two sets are equal.
         for half in voter_sets(info).into_iter().take(1 + usize::from(info.is_joint())) {

@@ -31,7 +31,8 @@ pub struct PlanBatcher {
     pending: VecDeque<PendingEvent>,
     /// The number of the first queued event.
     first: u64,
-    /// The plan generation and the time at which the batch in flight was built.
+    /// The value of [`ClusterState::plans_generation`] and the time, both as of when the batch in
+    /// flight was built.
     in_flight: Option<(u64, u64)>,
 }
 

@@ -14,7 +14,8 @@ use super::{Cluster, FIRST};
 use crate::support::{health, joining, led, report};
 
 impl Cluster {
-    /// Returns the regions without a quorum, the under-replicated ones, and the tolerated failures.
+    /// Returns the numbers of regions without a quorum, of under-replicated regions, and of
+    /// tolerated failures.
     fn measured(&self) -> (u64, u64, u32) {
         let counts = health(&self.leader, &self.machine.state, self.now).counts;
         (counts.without_quorum, counts.under_replicated, counts.tolerated_failures)
@@ -57,7 +58,7 @@ fn killed_stores_count_as_soon_as_their_streams_end() {
     cluster.leader.disconnected(StoreId(1));
     assert_eq!((cluster.measured(), cluster.needed()), ((0, 2, 0), vec![2, 3]));
     let leaderless = health(&cluster.leader, &cluster.machine.state, cluster.now).counts.leaderless;
-    assert_eq!(leaderless, 0, "an election is no outage");
+    assert_eq!(leaderless, 0, "a region is not counted as leaderless during an election");
     cluster.leader.disconnected(StoreId(2));
     assert_eq!(cluster.measured(), (2, 2, 0));
     assert_eq!(cluster.conditions(), ["s1 store-silent", "s2 store-silent"]);
@@ -134,10 +135,14 @@ fn a_region_is_unavailable_if_its_followers_lag_and_it_commits_nothing() {
         }
         cluster.measured().0
     };
-    assert_eq!(run(&followers, &[10, 11, 12, 13, 14]), 0, "a bulk load");
-    assert_eq!(run(&followers, &[14]), 0, "a slow fsync");
+    assert_eq!(
+        run(&followers, &[10, 11, 12, 13, 14]),
+        0,
+        "the commit index advances, as under a bulk load"
+    );
+    assert_eq!(run(&followers, &[14]), 0, "a brief pause may be a slow fsync");
     assert_eq!(run(&followers, &[14, 14]), 1);
-    assert_eq!(run(&followers[..1], &[14]), 0, "a majority is not behind");
+    assert_eq!(run(&followers[..1], &[14]), 0, "a majority is caught up");
     assert_eq!(run(&followers, &[100; 5]), 0, "nothing waits for a commit");
 }
 
@@ -200,7 +205,7 @@ fn a_store_that_is_refused_as_an_older_copy_is_repaired_at_once() {
     let mut cluster = Cluster::settled(4, 1);
     let incarnation = cluster.leader.stores().last(StoreId(3)).unwrap().incarnation;
     report_older_copy(&mut cluster, false, 3, incarnation);
-    // The refused run reports once more before it exits.
+    // The refused process reports once more before it exits.
     cluster.report_led(3, true);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     cluster.leader.disconnected(StoreId(3));

@@ -36,7 +36,8 @@ impl Cluster {
         rates.filter(|(_, rate)| *rate > 0).map(|(id, rate)| (id, counts(rate).into())).collect()
     }
 
-    /// Splits a region into parts with equally many loaded keys, or refuses if there is only one.
+    /// Splits a region so that each part has the same number of keys with load. Refuses if there
+    /// are fewer such keys than parts.
     pub(super) fn split_by_load(&mut self, store: StoreId, order: &Order, parts: usize) {
         let region = order.region;
         let keys = self.writes_in(&self.regions[&region].region);
@@ -100,8 +101,8 @@ impl Cluster {
     }
 }
 
-/// Returns a cluster of three stores with all schedulers running. Its regions are too large to
-/// merge if there are several.
+/// Returns a cluster of three stores with all schedulers running. If `regions` is above 1, each
+/// region gets 64 MiB, so that the merge checker leaves them alone.
 fn cluster(regions: u64) -> Cluster {
     let mut cluster = Cluster::new(3, regions);
     if regions > 1 {
@@ -125,13 +126,13 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     assert!(cluster.events().iter().any(|text| text == event), "{:?}", cluster.events());
     assert!(cluster.decisions(RegionId(1_001)).contains(&format!("load-split: {event}")));
 
-    // Nothing more happens, also under a new placement leader that knows no load at first.
+    // No further operator runs, even under a new placement leader, which starts without load data.
     let done = cluster.done.clone();
     assert_eq!(done.len(), 3, "{done:?}");
     cluster.serve(10 * MINUTE);
     assert!(cluster.load_split_status().ends_with("its store is not overloaded"));
     cluster.failover();
-    // Region reports are too rare to show a moderate load in time.
+    // Omit the load from region reports: real ones are too rare to show a moderate load in time.
     cluster.regions.values_mut().for_each(|hosted| hosted.written = 0);
     cluster.seconds(10 * MINUTE);
     assert_eq!(cluster.done, done);

@@ -172,7 +172,7 @@ fn skipped_merges_are_explained() {
     cluster.set("placement.rules", rules);
     cluster.set("merge.enabled", "on");
     cluster.seconds(MINUTE);
-    assert_explains(&cluster, 100, "other placement rules begin at k000001");
+    assert_explains(&cluster, 100, "would cross a placement rule boundary at k000001");
     assert!(cluster.done.is_empty());
     cluster.set("placement.rules", "");
     cluster.seconds(MINUTE);

@@ -147,7 +147,7 @@ fn a_source_with_a_dead_replica_resumes() {
 fn the_source_resumes_if_the_target_changes() {
     let mut cluster = Cluster::new(3, 3);
     cluster.stores.get_mut(&3).unwrap().dead = true;
-    // The store died unnoticed, so that the merge begins.
+    // Placement has not noticed that the store is dead, so the merge can start.
     cluster.regions.get_mut(&SECOND).unwrap().merging = None;
     let id = merge(&mut cluster);
     cluster.until("r101 freezes for r100");
@@ -180,7 +180,7 @@ fn no_region_stays_frozen_after_a_cancellation() {
             cluster.seconds(15);
             let context = format!("cancelled at tick {at}: {:?}", cluster.done);
             let is_merged = !cluster.regions.contains_key(&SECOND);
-            // A `CommitMerge` that was already sent may win.
+            // A `CommitMerge` that was already sent may apply despite the cancellation.
             assert!(is_merged || !cancel_failed, "{context}");
             assert_idle(&cluster);
         }
@@ -280,7 +280,7 @@ fn invalid_merges_are_refused_with_the_violated_rule() {
     }
     cluster.set("placement.rules", "5 voters from \"k000001\" to \"k000002\"");
     let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
-    assert!(refused.starts_with("other placement rules begin at k000001"), "{refused}");
+    assert!(refused.contains("would cross a placement rule boundary at k000001"), "{refused}");
     cluster.set("placement.rules", "");
     cluster.stores.get_mut(&4).unwrap().old = true;
     cluster.seconds(2);

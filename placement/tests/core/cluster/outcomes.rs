@@ -163,7 +163,7 @@ fn outcomes_are_not_replicated_until_the_cluster_version_is_raised() {
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert_eq!(operator_ids(cluster.machine.state.ended()), [0; 0]);
     cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
-    // The outcomes that this leader has are replicated with the next entry.
+    // The outcomes from before the upgrade are replicated with the next log entry.
     let second = move_replica(&mut cluster, 4, 2);
     cluster.seconds(20);
     let known = operator_ids(cluster.machine.state.ended());

@@ -26,7 +26,7 @@ fn status(cluster: &Cluster, id: u64) -> ScatterStatus {
     cluster.leader.schedulers().scatter.status(RegionId(id)).unwrap()
 }
 
-/// Requests the regions, and runs until all of them are scattered.
+/// Requests that the regions be scattered, and runs until all of them are.
 fn scatter(cluster: &mut Cluster, ids: Range<u64>, group: &str) {
     request(cluster, ids.clone(), group);
     for _ in 0..3_000 {
@@ -40,7 +40,7 @@ fn scatter(cluster: &mut Cluster, ids: Range<u64>, group: &str) {
     panic!("not scattered: {:?}", cluster.done);
 }
 
-/// Returns the voters and the leaders that each store has of the regions.
+/// Returns each store's voter count and leader count among these regions.
 fn counts(cluster: &Cluster, ids: Range<u64>) -> (Vec<usize>, Vec<usize>) {
     let count = |predicate: &dyn Fn(RegionId, u64) -> bool| {
         let count_on =

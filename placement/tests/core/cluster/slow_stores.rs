@@ -70,7 +70,7 @@ impl ProbedCluster {
         }
     }
 
-    /// Returns a cluster in which store 1 has lost its leaders to fsyncs of 100 ms.
+    /// Returns a cluster in which store 1 has lost its leaders because its fsyncs take 100 ms.
     fn with_slow_store() -> Self {
         let mut probed = Self::new(3);
         probed.run(15, first_disk_latency(100));
@@ -98,7 +98,7 @@ impl ProbedCluster {
     }
 }
 
-/// Returns disks of which only the first takes `millis`, and the others 1 ms.
+/// Returns a latency function: an fsync takes `millis` on store 1, and 1 ms on the others.
 fn first_disk_latency(millis: u64) -> impl Fn(u64, u64) -> u64 {
     move |store, _| if store == 1 { millis } else { 1 }
 }
@@ -203,7 +203,7 @@ fn at_most_a_minority_is_slow() {
     let mut probed = ProbedCluster::new(5);
     probed.run(15, |store, _| if store <= 2 { 100 } else { 1 });
     assert_eq!((probed.slow(), probed.leaders()), (vec![1, 2], [0, 0, 30]));
-    // The first two are fast again, but have not recovered yet.
+    // Stores 1 and 2 are fast again but still count as slow, so store 3 cannot be marked slow.
     probed.run(20, |store, _| if store == 3 { 100 } else { 1 });
     assert_eq!(probed.slow(), [1, 2]);
 }

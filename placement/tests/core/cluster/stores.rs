@@ -125,7 +125,7 @@ fn a_store_counts_as_leaving_once_its_removal_is_approved() {
     assert!(cluster.leader.remove_store(state, StoreId(2), false, false, now).is_ok());
     assert!(cluster.leader.remove_store(state, StoreId(2), false, false, now).is_ok());
     assert!(cluster.leader.remove_store(state, StoreId(3), false, false, now).is_err());
-    // The first command was lost.
+    // The removal of s2 is never replicated, so its approval expires.
     cluster.seconds(20);
     assert_eq!(remove(&mut cluster, 3, false, false), Ok(2));
 }
@@ -184,7 +184,8 @@ fn removal_waits_until_both_halves_of_a_split_are_reported() {
     (model.delays_all_orders, model.held) = (true, Some(Vec::new()));
     move_replica(&mut cluster, 3, 4);
     remove(&mut cluster, 4, false, false).unwrap();
-    // Another store leads the new half. The old half's leader is silent and has added the replica.
+    // The region splits, and another store leads the new region. The parent's leader has added the
+    // replica but sends no report.
     let mut half = model::info(&cluster.regions[&FIRST], &BTreeSet::new());
     half.region.id = RegionId(900);
     half.region.range.end = "k".into();
@@ -213,7 +214,7 @@ fn a_running_move_does_not_block_removal() {
         ticks += 1;
         assert!(ticks < 600, "the move never reached its joint configuration: {:?}", cluster.done);
     }
-    // All four stores have a replica now, and s3 will have none.
+    // All four stores have a replica now, but the move frees s3, which can then take s1's voter.
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(2));
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [2, 3, 4]);

@@ -187,7 +187,7 @@ fn an_unreported_region_keeps_its_lifecycles_after_a_failover() {
     cluster.report_all(true);
     cluster.seconds(20);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 3, 4], vec![]));
-    // Missing reports do not end the operator. Another region that owns its keys does.
+    // The operator survives missing reports, but ends once another region owns its region's keys.
     cluster.stores.get_mut(&2).unwrap().stuck = true;
     let id = move_replica(&mut cluster, 4, 2);
     cluster.seconds(5);
@@ -216,7 +216,8 @@ fn repeated_failures_back_off_exponentially() {
         let operators = cluster.leader.operators();
         operators.ended().filter(|one| one.operator.region == FIRST && failed(&one.end)).count()
     };
-    // Each attempt takes a minute, with backoffs of 15 s, 30 s, 60 s… A fixed 15 s would give 20.
+    // Each attempt takes a minute, with backoffs of 15 s, 30 s, 60 s… A fixed backoff of 15 s would
+    // allow 20 attempts.
     let times = tried(&cluster);
     assert!((5..=9).contains(&times), "{times}");
     let decisions = cluster.decisions(FIRST);

@@ -40,7 +40,7 @@ fn the_next_leader_knows_where_a_replica_has_moved() {
 fn a_plan_is_kept_for_a_region_whose_route_was_never_saved() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
-    // The saved route is that of its parent region.
+    // Save only the route of the parent from which the region was split.
     let mut routes = cluster.leader.to_save(usize::MAX);
     routes[0].region.id = RegionId(99);
     routes[0].region.epoch.version -= 1;

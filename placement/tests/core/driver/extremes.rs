@@ -175,7 +175,7 @@ fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
     assert!(set(&mut bench, "schedule.paused", "balance").unwrap_err().contains("no scheduler"));
 
     assert!(set(&mut bench, "store.suspect_ms", "20").unwrap_err().contains("from 1000 to"));
-    // An earlier release may have put that into the log.
+    // An earlier release may have written this out-of-range value to the log.
     bench.state.apply(Command::ChangeSettings(vec![("store.suspect_ms".into(), "20".into())]));
     assert_eq!(bench.state.settings().number("store.suspect_ms"), 20);
     set(&mut bench, "merge.max_bytes", "10MiB").unwrap();

@@ -46,13 +46,13 @@ fn safe_points_follow_the_retention_and_gc_waits_for_all_regions() {
     bench.advance(25_000);
     let txn = bench.state.safe_points().txn;
     let age = gc_status(&mut bench).now_ms - txn.physical_ms();
-    assert!((20_000..24_000).contains(&age), "{age} ms, in steps of a tenth");
+    assert!((20_000..24_000).contains(&age), "the safe point is {age} ms old");
 
     let none = [Tso::ZERO; 2];
 
     let sent = report(&mut bench, &regions, &none).unwrap();
     assert_eq!((sent.txn, sent.gc), (txn.0, 0));
-    // One region is not enough: the other may still hold locks of its transactions.
+    // Both regions must resolve their locks, because a transaction may span them.
     report(&mut bench, &regions, &[txn, Tso::ZERO]);
     bench.advance(1_100);
     assert_eq!(report(&mut bench, &regions, &[txn, txn]).unwrap().gc, 0);
@@ -62,7 +62,7 @@ fn safe_points_follow_the_retention_and_gc_waits_for_all_regions() {
     bench.advance(10_000);
     let sent = report(&mut bench, &regions, &[txn, txn]).unwrap();
     assert!(sent.txn > txn.0);
-    assert_eq!(sent.gc, txn.0, "the next step waits for the regions again");
+    assert_eq!(sent.gc, txn.0, "the GC safe point waits for regions to resolve locks again");
     let status = gc_status(&mut bench);
     assert_eq!((status.resolved_ms, status.held_by.as_str()), (txn.physical_ms(), ""));
 }

@@ -58,7 +58,7 @@ fn newer_clients_advance_the_txn_safe_point_first() {
         bench.request(pdpb::GetGcSafePointRequest::default()).unwrap().safe_point,
         at(1_000)
     );
-    // One keyspace must not move the safe points of all.
+    // A request for one keyspace must not move the cluster's safe points.
     let scope = |keyspace_id| Some(pdpb::KeyspaceScope { keyspace_id });
     let mut txn = advance_txn(at(3_000));
     txn.keyspace_scope = scope(0);

@@ -78,7 +78,7 @@ fn followers_move_if_no_leader_can() {
     model.run(40, STEP);
     let work = led_work(&model);
     let max = *work.values().max().unwrap();
-    assert!(max <= 20_000, "each store leads one: {work:?}");
+    assert!(max <= 20_000, "each store leads one hot region: {work:?}");
     let followers = model.started.iter().filter(|operator| {
         operator.candidate.by == "hot-region" && operator.candidate.goal.moves_replica().0.is_some()
     });

@@ -48,14 +48,14 @@ fn a_fourth_store_joins_three_with_200_regions() {
     model.assert_no_thrash();
     let moves =
         model.started.iter().filter(|operator| operator.candidate.by == "balance-region").count();
-    assert!(moves <= 150, "{moves} moves, where 150 make it perfectly even");
+    assert!(moves <= 150, "{moves} moves, but 150 suffice for perfect balance");
     let moved: BTreeSet<RegionId> = model
         .started
         .iter()
         .filter(|operator| operator.candidate.goal.moves_replica().0.is_some())
         .map(|operator| operator.candidate.region)
         .collect();
-    assert_eq!(moved.len(), moves, "each region at most once");
+    assert_eq!(moved.len(), moves, "each region moves at most once");
     assert_eq!(model.truth[&SENTINEL].region.epoch.conf_ver, 1);
 }
 
@@ -169,7 +169,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
     assert_eq!(counts[&StoreId(2)].0, 120, "zone a has one store left: {counts:?}");
     assert_eq!(isolation(&model), [3, 3, 3], "every region is still in three zones");
     assert_converged(&model);
-    // Leaders are spread over the five that are left.
+    // Leaders are spread over the five remaining stores.
     assert!(model.skews().1 <= 0.10, "{counts:?}");
     let regions = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
     assert!(regions.clone().all(|truth| truth.region.peer_on(StoreId(1)).is_none()));
@@ -189,8 +189,8 @@ fn a_fourth_zone_takes_replicas_without_reducing_isolation() {
     model.run(12, STEP);
     let counts = model.counts();
     let replicas: Vec<usize> = counts.values().map(|count| count.0).collect();
-    assert_eq!(replicas[..2], [90, 90], "zones a and b keep all: {counts:?}");
-    assert!(replicas[2].abs_diff(replicas[3]) <= 3, "zone c is shared: {counts:?}");
+    assert_eq!(replicas[..2], [90, 90], "zones a and b keep all their replicas: {counts:?}");
+    assert!(replicas[2].abs_diff(replicas[3]) <= 3, "zone c's stores are balanced: {counts:?}");
     model.run(6, STEP);
     assert_converged(&model);
     model.assert_no_thrash();

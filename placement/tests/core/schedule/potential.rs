@@ -1,5 +1,6 @@
-//! The potential that every scheduler operator must lower, computed independently from the model's
-//! state once all running operators finish. See `placement/src/core/scheduling/schedulers/mod.rs`.
+//! The potential function (a measure of imbalance) that every scheduler operator must lower,
+//! computed independently from the model's state once all running operators finish. See
+//! `placement/src/core/scheduling/schedulers/mod.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -245,8 +245,8 @@ fn a_long_search_for_a_movable_replica_spans_several_rounds() {
     model.schedulers.set_paused("balance-leader", true).unwrap();
     model.observe(STEP);
     let view = model.view();
-    // The searches of s3 and s2 fail first: only s1 is in the zone of the empty s4. The rounds are
-    // further apart than a failed search is normally cached.
+    // The first two rounds find no movable replica on s3 and s2, because only s1 shares a zone with
+    // the empty s4. The interval between rounds exceeds the cache TTL of a failed search.
     let mut round = |at: u32| model.schedulers.plan(&view, 1, model.now + STEP * 20 * at);
     assert_eq!(round(0), []);
     assert_eq!(round(1), []);

@@ -50,7 +50,11 @@ impl MemberChange {
             |nodes: &[NodeId]| nodes.iter().map(|node| name(*node)).collect::<Vec<_>>().join("+");
         match self {
             MemberChange::Add { to, role } => {
-                format!("add a {} replica on {}", role.name(), name(*to))
+                let article = match role {
+                    ReplicaRole::Standard => "a",
+                    ReplicaRole::Analytics => "an",
+                };
+                format!("add {article} {} replica on {}", role.name(), name(*to))
             }
             MemberChange::Move { from, to } => {
                 format!("move a replica from {} to {}", name(*from), name(*to))

@@ -66,12 +66,16 @@ fn check(group: &Group, next: &ConfStep) {
     match change {
         ConfChange::EnterJoint { promote, demote } => {
             let verdict = check_joint_change(group, promote, demote);
-            assert!(verdict.is_ok(), "{}: {promote:?} for {demote:?}: {verdict:?}", group.id);
+            assert!(
+                verdict.is_ok(),
+                "{}: promoting {promote:?} and demoting {demote:?} is unsafe: {verdict:?}",
+                group.id
+            );
         }
         ConfChange::AddLearner { node, peer } => {
             assert!(group.on(*node).is_none(), "{}: {node:?} gets a second replica", group.id);
             let is_new = peer.0 != 0 && group.peer(*peer).is_none();
-            assert!(is_new, "{}: {peer} is used again", group.id);
+            assert!(is_new, "{}: new peer id {peer} is 0 or already in use", group.id);
         }
         ConfChange::LeaveJoint => {
             let is_demoted = group.leader_member().is_some_and(|it| it.role == Role::DemotingVoter);

@@ -97,7 +97,7 @@ pub enum MergeError {
         "{source_region} is on {here}, {target} is on {there}: regions are merged only on the same stores"
     )]
     OtherStores { source_region: RegionId, here: String, target: RegionId, there: String },
-    #[error("other placement rules begin at {at}, between {source_region} and {target}")]
+    #[error("merging {source_region} into {target} would cross a placement rule boundary at {at}")]
     OtherRules { source_region: RegionId, target: RegionId, at: String },
     #[error("a replica of {0} is being changed: see `quorate member list {0}`")]
     PendingChange(RegionId),

@@ -62,7 +62,8 @@ pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 pub const MAX_CHANGE_DURATION: Duration = Duration::from_secs(2 * 3_600);
 /// How long a region is not scheduled after one of its operators failed.
 pub const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
-/// Replaces [`FAILURE_BACKOFF`] after a failed eviction, which delays requests until it succeeds.
+/// The backoff after a failed leader eviction. It is shorter than [`FAILURE_BACKOFF`] because
+/// requests are delayed until the leader has moved.
 pub const EVICTION_BACKOFF: Duration = Duration::from_secs(2);
 /// A step is resent if it has shown no effect after this long.
 pub const RESEND_AFTER: Duration = Duration::from_secs(2);

@@ -79,8 +79,8 @@ impl KeyEncoding {
         let exact = &info.region.range;
         let (range, tag) = if hints.rounds() {
             let range = memcomparable::round(exact)?;
-            // The region that starts at the encoded empty key is also returned for the regions
-            // before it, so it needs a tag too.
+            // The region that starts at the encoded empty key is also returned in place of the
+            // regions before it, so it needs a tag too.
             let differs = range != *exact || exact.start == memcomparable::encode(&[]);
             (range, differs.then_some(RouteTag::Rounded { connection: hints.connection }))
         } else {

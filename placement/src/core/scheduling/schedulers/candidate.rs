@@ -23,7 +23,8 @@ use crate::core::scheduling::filter::{
 
 /// Maximum number of eligible replicas that are compared to find the best fit.
 const MAX_COMPARED: usize = 64;
-/// Number of replicas that failed searches may scan before the rest waits for the next round.
+/// Maximum number of replicas that unsuccessful searches scan per round. Further searches wait for
+/// the next round.
 const MAX_SCANNED: usize = 20_000;
 /// How long a failed search is cached.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(3);
@@ -48,8 +49,9 @@ pub(super) struct CandidateSearch {
 }
 
 impl CandidateSearch {
-    /// Starts a round. Drops expired cache entries, unless the last round was cut short: the later
-    /// pairs of stores would then never be searched.
+    /// Starts a round. Drops expired cache entries, unless the last round reached [`MAX_SCANNED`].
+    /// Otherwise the same searches could repeat, and the remaining pairs of stores would never be
+    /// searched.
     pub(super) fn expire(&mut self, now: Instant) {
         self.now = now;
         if !self.is_budget_exhausted() {

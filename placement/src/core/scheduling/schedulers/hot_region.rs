@@ -89,7 +89,8 @@ impl HotRegion {
         let bound: Vector = std::array::from_fn(|kind| min[kind].max(mean[kind] * settings.share));
         let mut active = [false; DIMENSIONS];
         let mut found = Vec::new();
-        // No region with less work can reach half of any bound.
+        // Skip regions with less work than this: they are below half the hot threshold in every
+        // dimension.
         let min_work = bound[0].min(bound[1] / READS_PER_WRITE).min(bound[2] / cores) * 0.5;
         for region in view.with_work(min_work) {
             let load = loads(&region.load);

@@ -14,7 +14,7 @@
 //! load. One split runs at a time. After each, its key range is not split again for a while. This
 //! pause doubles with every split, so that a hot spot that keeps moving leaves few regions behind.
 //!
-//! The state is local to the placement leader. If that changes after a split, [`hot_region`]
+//! The state is local to the placement leader. If the leader changes after a split, [`hot_region`]
 //! spreads the parts instead.
 //!
 //! [`hot_region`]: super::hot_region
@@ -268,7 +268,7 @@ impl LoadSplit {
                 obstacle.get_or_insert_with(|| format!("{region} is not split: {why}"));
                 continue;
             }
-            // Each part should be a store's fair share.
+            // Each part should have about the mean load per store.
             let (work, mean) = (load.work(), work_stats[1].mean);
             let max_parts = (work * MERGE_DIVISOR / settings.split_load).floor().min(MAX_PARTS);
             let parts = (work / mean).round().min(max_parts).max(2.0) as usize;
