@@ -1,4 +1,4 @@
-//! The background work that an engine owes, and the levels at which it stalls writers.
+//! An engine's flush and compaction backlogs, and the thresholds at which they stall writes.
 
 /// One backlog of flush or compaction work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -180,8 +180,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
     fn stage(&self, name: &str) -> Result<Box<dyn Stage>, EngineError>;
 
     /// Resumes an unfinished staged file, possibly of an earlier process, after its last
-    /// checkpoint, and returns that checkpoint's note. Verifies the contents, and returns `None` if
-    /// the file is missing or damaged. A damaged file is removed.
+    /// checkpoint, and returns the `note` that was passed to [`Stage::checkpoint`]. Verifies the
+    /// contents, and returns `None` if the file is missing or damaged. A damaged file is removed.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -190,7 +190,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// As [`Engine::stage`].
     fn resume_stage(&self, name: &str) -> Result<Option<ResumedStage>, EngineError>;
 
-    /// Returns the names and notes of unfinished staged files that have a checkpoint, sorted.
+    /// Returns the sorted names of the unfinished staged files that have a checkpoint, each with
+    /// the `note` that was last passed to [`Stage::checkpoint`].
     ///
     /// # Errors
     /// The directory cannot be read.

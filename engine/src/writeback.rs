@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 
-/// Size of a piece: roughly the bytes that a disk can write in the time of one fsync.
+/// Bytes per writeback call: roughly the amount that a disk can write in the time of one fsync.
 const PIECE_BYTES: usize = 128 << 10;
 
 /// Appends `bytes` with at most one piece in flight to the disk, then fsyncs the file.

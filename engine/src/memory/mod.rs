@@ -46,7 +46,8 @@ struct MemoryState {
     /// Undo records of the unsynced batches, oldest first.
     unsynced: Vec<Vec<(Cf, Entry)>>,
     staged: BTreeMap<String, Arc<Vec<StagedRecord>>>,
-    /// Unfinished staged files as of their last checkpoint, with the checkpoint's note.
+    /// Unfinished staged files as of their last checkpoint, each with the opaque bytes that the
+    /// caller passed to [`Stage::checkpoint`].
     unfinished: BTreeMap<String, (Vec<StagedRecord>, Bytes)>,
     /// Ranges that cannot be read; see [`MemoryEngine::corrupt`].
     damage: Vec<Damage>,

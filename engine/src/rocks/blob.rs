@@ -136,7 +136,8 @@ impl BlobVerifier {
         let (mut header, mut footer) = ([0; HEADER_BYTES as usize], [0; FOOTER_BYTES as usize]);
         file.read_exact_at(&mut header, 0)?;
         file.read_exact_at(&mut footer, size - FOOTER_BYTES)?;
-        // The header has no checksum. After the family's id come no flags, LZ4 and no expiration.
+        // The header has no checksum. After the column family id, expect zero flags, the LZ4
+        // compression type and a zero expiration range.
         let is_known_format = header[..8] == MAGIC_AND_VERSION
             && header[12..14] == [0, sst::LZ4]
             && header[14..] == [0; 16];

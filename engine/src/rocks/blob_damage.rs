@@ -2,7 +2,7 @@
 //!
 //! RocksDB's errors name neither the key nor, usually, the file. So this module reads each key that
 //! may be affected, and records those that fail as lost (module `lost`). Damage to a value that was
-//! overwritten or deleted costs nothing. Excising a lost range deletes its references, so no blob
+//! overwritten or deleted loses no data. Excising a lost range deletes its references, so no blob
 //! file is ever patched; garbage collection removes the damaged one. A damaged value that is still
 //! cached is written again instead.
 
@@ -20,15 +20,16 @@ use super::suspects::{BlobSuspects, is_blob_damage};
 use super::{RocksShared, ffi, lost};
 use crate::{Cf, Damage, EngineError, RocksEngine, WriteBatch};
 
-/// Maximum number of ranges that one finding adds. More keys than this are merged into ranges,
-/// which also contain intact keys.
+/// Maximum number of lost ranges recorded for one damaged file or failed read. If more keys are
+/// unreadable, they are merged into wider ranges, which also contain intact keys.
 const MAX_RANGES: usize = 64;
 /// How long a repair waits for the writes in flight before it is postponed.
 const WRITE_GATE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
 
 type Keys = BTreeSet<Vec<u8>>;
 
-/// Examines the suspects. The caller holds the lock on the damage findings.
+/// Examines the blob files and key ranges on which errors were reported. The caller holds the lock
+/// on the damage findings.
 pub(super) fn examine(engine: &RocksEngine, suspects: BlobSuspects) -> Result<(), EngineError> {
     let shared = &*engine.shared;
     if suspects.files.is_empty() && suspects.reads.is_empty() {

@@ -23,8 +23,8 @@ use crate::{Cf, EngineError, RocksEngine, RocksOptions};
 const BUSY: GarbageLimit = GarbageLimit { percent: 30, bytes: 32 << 20 };
 /// The limit on garbage if the engine is idle or the disk is nearly full.
 const EAGER: GarbageLimit = GarbageLimit { percent: 10, bytes: 256 << 10 };
-/// One round of collection frees this fraction of the garbage (as a divisor). Each round rewrites
-/// most SST files of the family, and needs temporary space for the values that it copies.
+/// One round of collection frees `1 / ROUND_DIVISOR` of the garbage. Each round rewrites most SST
+/// files of the family, and needs temporary space for the values that it copies.
 const ROUND_DIVISOR: u64 = 4;
 /// Lower bound of the scaled size of the first level below level 0.
 const MIN_LEVEL_BASE_BYTES: u64 = 16 << 10;
@@ -38,8 +38,9 @@ const MAX_FILE_RATIO: u64 = 4;
 /// Readahead of one compaction in bytes: for one blob file, and for all of them together.
 const READAHEAD_BYTES: u64 = 256 << 10;
 const TOTAL_READAHEAD_BYTES: u64 = 8 << 20;
-/// Eager collection may copy all blobs, which a short pause in the writes does not justify. It waits
-/// for one idle call for each this many bytes, up to [`MAX_IDLE_CALLS`].
+/// Eager collection may copy all blobs, which a short pause in the writes does not justify. The
+/// engine must first be idle for `blob bytes / BYTES_PER_IDLE_CALL` calls of [`adjust`], at most
+/// [`MAX_IDLE_CALLS`].
 const BYTES_PER_IDLE_CALL: u64 = 256 << 20;
 const MAX_IDLE_CALLS: u64 = 100;
 
@@ -123,8 +124,8 @@ pub(super) fn adjust(
     Ok(())
 }
 
-/// Selects the fewest oldest files that hold a round's share of the garbage, but no more than can
-/// be copied in `space` bytes. Returns `None` if not even one can.
+/// Selects files, oldest first, until they hold `1 / ROUND_DIVISOR` of the garbage or their live
+/// values would exceed `space` bytes. Returns `None` if no file is selected.
 fn plan(files: &[LiveBlob], space: u64) -> Option<Round> {
     let wanted = files.iter().map(|file| file.garbage).sum::<u64>().div_ceil(ROUND_DIVISOR);
     let (mut count, mut bytes, mut garbage) = (0_u32, 0, 0);

@@ -35,7 +35,8 @@ const STALL_LIMITS: [(&str, &str, &str); 4] = [
 /// Below this many files in level 0, the default limits do not slow writers down.
 const L0_SLOWDOWN_FILES: u64 = 20;
 
-/// Maximum attempts to get the keys of a damaged Raft log block replaced; [`LOG_PAUSE`] apart.
+/// Maximum number of requests to the owner of the Raft log to replace the keys of a damaged block.
+/// They are [`LOG_PAUSE`] apart.
 const LOG_ATTEMPTS: u32 = 50;
 const LOG_PAUSE: Duration = Duration::from_millis(100);
 

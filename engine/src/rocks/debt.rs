@@ -13,7 +13,7 @@ use crate::{Backlog, Cf, WriteDebt};
 
 /// The stall thresholds of one column family.
 pub(super) struct StallThresholds {
-    /// The family's backlogs while they are empty.
+    /// The family's thresholds, as backlogs whose current amount is 0.
     empty: WriteDebt,
     /// True while the thresholds for compaction are disabled, because a damaged file makes
     /// compactions fail. Throttling writes would not reduce that backlog.

@@ -167,7 +167,7 @@ fn estimate(
         return Ok(Vec::new());
     };
     let past_last = [last.as_slice(), &[0]].concat();
-    // A byte of an SST file that refers to blobs stands for more bytes on disk.
+    // Scale up the sizes in SST files that refer to blobs, to include the blobs themselves.
     let blobs = blob::list(shared, cf)?;
     let has_blobs =
         |file: &&LiveFile| named_file(&file.name).is_some_and(|it| blobs.referrers.contains(&it));
@@ -182,7 +182,7 @@ fn estimate(
     let mut spans = Vec::new();
     for (start, end) in deletions.ranges {
         let weight = weight(&start, &end);
-        // A range within one block has no size, but may refer to many large values.
+        // A range within one block has an estimated size of 0, but may refer to many large values.
         let gain = size(&start, &end) * weight + HALF_BLOCK_BYTES * (weight - 1);
         spans.push(DeletedSpan { gain, start, end, key: None });
     }

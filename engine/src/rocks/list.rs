@@ -25,7 +25,7 @@ pub(super) struct SegmentList {
     pub(super) entries: u64,
     /// Total bytes of keys and values in all segments.
     pub(super) bytes: u64,
-    /// The caller's note from the last checkpoint.
+    /// The opaque bytes that the caller saved with the last checkpoint.
     pub(super) note: Bytes,
     /// The non-empty column families, in the order of [`Cf::REGIONAL`].
     pub(super) parts: Vec<StagedFamily>,

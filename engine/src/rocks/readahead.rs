@@ -33,7 +33,7 @@ const DISTANCE: u64 = 4 * STEP;
 /// Readahead stops after this many bytes of consecutive fsyncs that each cover at least a [`STEP`].
 /// Nearly all pages are then overwritten completely and need not be read.
 const BULK_BYTES: u64 = 16 * STEP;
-/// Readahead resumes this many bytes after the last such run.
+/// Readahead resumes this many bytes after the end of a bulk write (see [`BULK_BYTES`]).
 const BULK_PAUSE: u64 = 128 * STEP;
 /// Bytes written between directory listings. Modification times are coarse, so a file that is being
 /// written may appear unchanged.

@@ -95,7 +95,7 @@ impl RowCache {
                 key,
                 |row| row.raw.clone().map(Some),
                 read,
-                // The block cache already holds each blob as an entry of its own.
+                // Skip large values: the block cache already holds each blob as a separate entry.
                 |found| found.as_ref().is_some_and(|it| (it.len() as u64) < MIN_BLOB_BYTES),
                 |row, found| row.raw.clone_from(found),
             ),

@@ -19,7 +19,7 @@ pub(super) struct ScrubCursor {
     files: Vec<LiveSst>,
     /// The file being verified (once its metadata has passed), and the index of its next block.
     open: Option<(SstFile, usize)>,
-    /// The same for blob files, which follow the SST files.
+    /// The blob files left in this pass. They are verified after the SST files.
     blobs: Vec<LiveBlob>,
     open_blob: Option<BlobVerifier>,
 }

@@ -267,7 +267,8 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the names and notes of the unfinished files that can be resumed.
+/// Returns the names of the unfinished files that can be resumed, each with the opaque bytes that
+/// the caller saved with its last checkpoint.
 pub(super) fn unfinished(dir: &Path) -> io::Result<Vec<(String, Bytes)>> {
     let mut found = Vec::new();
     for name in list::names(dir, "open")? {
