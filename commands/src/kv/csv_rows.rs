@@ -91,7 +91,7 @@ pub(super) fn rows(
         let breaks = row.as_slice().iter().filter(|byte| **byte == b'\n').count();
         let number = read.number - breaks as u64;
         if read.ended && (found || read.source.limit() == 0) {
-            let message = format!("line {number}: a row does not end: close its double quote");
+            let message = format!("line {number}: unterminated row: close its double quote");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         if !found {

@@ -47,7 +47,7 @@ pub(super) struct DeleteRangeArgs {
 
 impl DeleteRangeArgs {
     /// Returns the range and its description. Rejects an empty bound or prefix, which
-    /// would delete far more than intended if they came from an unset shell variable.
+    /// would delete far more than intended if it came from an unset shell variable.
     fn selection(&self) -> CliResult<(KeyRange, String)> {
         let (range, kind) = (self.range.ordered()?, self.keys.kind());
         if self.all {

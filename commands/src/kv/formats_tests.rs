@@ -42,7 +42,7 @@ fn arbitrary_bytes_round_trip_and_the_format_is_detected() {
     let pairs: Vec<KvPair> = pairs.collect();
     for format in [FileFormat::Tsv, FileFormat::Csv, FileFormat::Jsonl] {
         let text = format.encode(&pairs, true, Formulas::Escape).unwrap();
-        assert!(!text.contains(&0x1b), "{format:?} would reach a terminal");
+        assert!(!text.contains(&0x1b), "{format:?} output contains a raw ESC byte");
         let mut next = records(&text[..], Dialect::default(), FileFormat::Tsv).unwrap();
         let lines =
             std::iter::from_fn(|| next().unwrap()).inspect(|line| assert_eq!(line.warning, None));
@@ -137,7 +137,7 @@ fn bad_records_do_not_stop_the_rest() {
 #[test]
 fn unclosed_quote_consumes_bounded_input_and_memory() {
     let text = &b"key,value\na,1\nb,\"2\nc,3\n"[..];
-    let wanted = ["2 a=1", "line 3: a row does not end: close its double quote"];
+    let wanted = ["2 a=1", "line 3: unterminated row: close its double quote"];
     assert_eq!(read("-", text), wanted);
     assert_eq!(read("-", text.chain(io::repeat(b'x'))), wanted);
 }

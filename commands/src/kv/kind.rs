@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::{limits::MAX_KEY_BYTES, memcomparable};
 
-/// Maximum time that looking for a key of the other kind may add to a failed read.
+/// Timeout for checking whether a missing raw key exists as a transactional key, or vice versa.
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Raw and transactional keys are separate data: a key can exist as both, with different values.
@@ -36,7 +36,8 @@ impl KeyKind {
     pub(super) fn routing_key(self, key: &Bytes) -> Bytes {
         match self {
             Self::Raw => key.clone(),
-            // The extra byte keeps placement from rounding the boundaries for this raw lookup.
+            // With the extra byte, the key is not a valid memcomparable encoding, so placement
+            // treats the lookup as raw and returns exact region boundaries.
             Self::Transactional => {
                 memcomparable::encode(key).into_iter().chain([0]).take(MAX_KEY_BYTES).collect()
             }

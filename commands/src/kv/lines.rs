@@ -48,7 +48,7 @@ pub enum BadLine {
     #[error(transparent)]
     OutOfBounds(#[from] OutOfBounds),
     /// The line is longer than any valid record.
-    #[error("longer than any key and value, {MAX_LINE_BYTES} bytes")]
+    #[error("longer than the maximum line length, {MAX_LINE_BYTES} bytes")]
     LongLine,
     /// A CSV row does not match its header.
     #[error(

@@ -14,7 +14,8 @@ const FIRST_PAGE: usize = 16;
 pub(super) const PAGE: usize = 1024;
 /// Target page size in bytes.
 pub(super) const PAGE_BYTES: usize = 4 << 20;
-/// Pages that are read before GC is held back, so that a short scan writes nothing to placement.
+/// Number of pages read before the scan sets a service safe point to delay GC, so that a short scan
+/// writes nothing to placement.
 const PAGES_WITHOUT_HOLD: usize = 2;
 
 /// Selects a key range.
@@ -117,7 +118,8 @@ impl<'a> RangeReader<'a> {
             Some((last, _)) => rest.start = [last.as_ref(), &[0]].concat().into(),
             None => {}
         }
-        // Other clients can write the empty transactional key, which as an end means unbounded.
+        // Stop a reverse scan at the empty key, which other transactional clients can write. As the
+        // next page's end key, it would mean "unbounded".
         let is_done = is_empty(&rest) || (self.reverse && rest.end.is_empty());
         self.rest = (part.len() == wanted && !is_done).then_some(rest);
         self.page_size = next_page_size(&part);
