@@ -229,7 +229,7 @@ async fn input_beyond_a_limit_is_refused_by_the_command_and_by_the_store() {
         Some(8 * 1024 * 1024)
     );
 
-    // The store rejects these from a client that does not check limits.
+    // The store itself rejects invalid keys and values, in case a client does not check them.
     let route = client.locate("large").await.unwrap();
     let context = crate::handover::context_of(&route.region, route.leader);
     let mut store = TikvConnection::connect(&cluster.stores[0].address).await.unwrap();

@@ -17,7 +17,8 @@ async fn workloads_run_and_their_results_are_compared() {
     };
     bench("--load --prepare").with_code(0);
 
-    // Watch deliveries count the writes. Only YCSB D and E insert keys, new ones in each run.
+    // The writes are counted through the events that a watch delivers. Only YCSB D and E insert
+    // keys, new ones in each run.
     let mut keys = 100;
     for (workload, share, inserts) in [
         ("a", 70..130, false),

@@ -123,7 +123,7 @@ mod on_linux {
         set_soft_limit(store, 140);
         let connections: Vec<_> =
             (0..140).map(|_| TcpStream::connect(&store.address).unwrap()).collect();
-        // Several memtables, each of which needs new files.
+        // Fill several memtables, so that their flushes must open new files.
         for number in 0..16 {
             client.put(format!("large/{number}"), vec![7; 256 << 10]).await.unwrap();
         }

@@ -137,7 +137,7 @@ fn damage(dir: &Path, older: &BTreeMap<PathBuf, Vec<u8>>, seed: u64, rng: &mut S
         "flipped bit" => bytes[at] ^= 1 << rng.random_range(0..8),
         "truncation" => bytes.truncate(at),
         "older copy" => {
-            // An SST file never changes, so another old one takes its place.
+            // An SST file is immutable and has no older version, so use a different old SST file.
             let stale = |old: &(&PathBuf, &Vec<u8>)| is_of_kind(old.0) && *old.1 != bytes;
             let same_path = older.get_key_value(&path).filter(stale);
             bytes = same_path.or(older.iter().find(stale)).map_or(Vec::new(), |old| old.1.clone());

@@ -41,7 +41,8 @@ async fn largest_pairs_round_trip_through_every_read(cluster: &Cluster, client: 
         client.put(key, value).await.unwrap();
     }
     assert_eq!(client.get(key(b'2')).await.unwrap(), Some(value(b'2')));
-    // Each pair ends a page, so the next start key is longer than the key limit.
+    // Each pair fills a page, so the next page starts at the successor of a maximum-length key,
+    // which exceeds the key size limit.
     assert_eq!(client.scan("k", "l", 10).await.unwrap(), pairs);
     let mut reversed = client.reverse_scan("k", "l", 10).await.unwrap();
     reversed.reverse();
@@ -200,7 +201,7 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
             let script = format!("$Q {command} {shape} | true; exit ${{PIPESTATUS[0]}}");
             assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {shape}");
             let shown = in_a_narrow_window(cluster, &format!("{command} {shape}"));
-            // The first line has no exemption from the width limit.
+            // The first line may wrap at most once, even if `too_wide` would exempt it.
             let first = shown.lines().next().unwrap_or_default();
             let fits = first.chars().count() <= 2 * COLUMNS;
             assert!(shape.contains("json") || fits, "{command}: {first}");
@@ -230,7 +231,7 @@ fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
                 // The usage line is never wrapped, and contains the binary's file name.
                 width <= COLUMNS || !line.trim().contains(' ') || line.starts_with("Usage: ")
             } else if has_header {
-                // A row may break once. Wider tables are shown as records: `NAME  cell`.
+                // A row may wrap once. Wider tables are shown as records: `NAME  cell`.
                 width <= 2 * COLUMNS
             } else {
                 let (name, cell) = line.split_once("  ").unwrap_or(("", line));

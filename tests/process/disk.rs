@@ -48,7 +48,7 @@ impl Disk {
         let taken = other.metadata().unwrap().len();
         let wanted = (taken + space(&self.path).unwrap().available).saturating_sub(mib << 20);
         match wanted.checked_sub(taken) {
-            // The store may take the last bytes first.
+            // Ignore a failed write: the store may have used up the space first.
             Some(more) => drop((&other).write_all(&vec![0; more as usize])),
             None => other.set_len(wanted).unwrap(),
         }

@@ -1,4 +1,4 @@
-//! `status`, the metrics and `may-stop` follow killed, paused and wiped processes.
+//! `status`, the metrics and `may-stop` reflect killed, paused and wiped processes.
 //!
 //! Stores are suspected only after an hour here, so whatever these tests see comes from the fast
 //! failure detector.

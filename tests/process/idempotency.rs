@@ -68,7 +68,8 @@ async fn each_increment_applies_once_and_is_watched_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn named_operation_reports_its_status() {
-    // A leader accepts writes until it detects its lost quorum, which slow ticks delay by seconds.
+    // With slow ticks, a leader takes seconds to detect a lost quorum, and accepts writes
+    // meanwhile.
     let shape = ClusterShape { placements: 1, ..ClusterShape::default() };
     let mut cluster = Cluster::start(shape.store_flag("--raft-tick-ms=400")).await;
     let client = cluster.client().await.with_deadline(2 * RECOVERY_TIMEOUT);

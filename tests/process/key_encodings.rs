@@ -51,7 +51,8 @@ async fn a_wrong_guess_of_the_key_encoding_loses_no_keys() {
         sdk.get(key(number)).await.unwrap().unwrap();
     }
 
-    // 700 lies between the boundary 600 and its rounded form.
+    // Key 700 lies between the region boundary at 600 and that boundary rounded to a memcomparable
+    // key.
     for end in [700, 2_000] {
         let found = connect().await.scan_keys(key(248)..key(end), 10_000).await.unwrap();
         assert_eq!(found.len() as u64, end - 248);

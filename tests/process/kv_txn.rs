@@ -169,7 +169,8 @@ async fn range_deletion_needs_confirmation_and_keeps_history() {
     let counts =
         || ["checksum", "checksum --txn"].map(|line| document(cluster, line, 0)["keys"].take());
 
-    // An open pipe is not read for an answer, and neither is a terminal that shows no question.
+    // The command does not wait for confirmation if stdin is a pipe, or if stderr is redirected so
+    // that the prompt is invisible.
     let mut piped = InteractiveCommand::piped(cluster, "$Q kv delete-range --all");
     piped.expect("add --yes to delete all raw keys");
     assert_eq!(piped.code(), Some(1));

@@ -133,7 +133,7 @@ async fn every_kind_of_large_read_is_served_whole() {
     for part in rows.chunks(100) {
         store.prewrite(part, part[0].key.clone(), now(&sdk).await, true).await;
     }
-    // Each lock names the primary, so few of them make a large response.
+    // Each lock includes the maximum-length primary key, so 2,100 locks make a large response.
     let (locked, start) = (self::rows("l", 2_100, 1), now(&sdk).await);
     for part in locked.chunks(700) {
         store.prewrite(part, vec![b'p'; MAX_KEY_BYTES].into(), start, false).await;

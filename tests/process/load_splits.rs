@@ -37,7 +37,8 @@ async fn parts(placement: &PlacementClient) -> Result<Vec<RegionInfo>, String> {
 async fn a_hot_range_is_split_spread_and_merged_afterwards() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let placement = cluster.placement().await;
-    // No merge starts yet, so that a pause of the readers on a busy machine cannot fail the test.
+    // Disable merges for now, so that a pause of the readers on a busy machine cannot fail the
+    // test.
     for setting in
         ["hot.split_load=12", "hot.split_after_ms=1s", "merge.min_age_ms=0", "merge.at_once=0"]
     {

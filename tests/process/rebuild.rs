@@ -1,4 +1,4 @@
-//! Damaged SST files cost only the affected replicas, which are rebuilt in place.
+//! A damaged SST file disables only the affected replicas, which are rebuilt in place.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
@@ -176,7 +176,8 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_n
     until("the state is in an SST file", TIMEOUT, || {
         (flip_bit(&member.data, "data", b"cluster") > 0).then_some(()).ok_or("not yet".to_owned())
     });
-    // The block also holds the term and the vote, so only a running store can replace it.
+    // Damage the Raft log while the store runs. The block also holds the term and the vote, which
+    // only a running store can rewrite from memory.
     let store = &mut cluster.stores[0];
     stop(store);
     store.start();

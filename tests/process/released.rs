@@ -74,8 +74,8 @@ fn version_10_cluster_upgrades_with_disjoint_watched_keys() {
         let key = format!("watched/{name}");
         put(&key, "after");
         let ran = next(&std::fs::read_to_string(up.data.join("revisions").join(name)).unwrap());
-        // Journaling expires about an hour after the archive was made. After that the watch must
-        // report `missed`, and never skip the write silently.
+        // The regions stop recording changes for these watches about an hour after the archive was
+        // made. After that the watch must report `missed`, and never skip the write silently.
         let expected =
             [(0, format!("put\t{key}\tafter\n")), (2, format!("missed\t{key}\t{key}\\x00\n"))];
         let event = (ran.code, ran.stdout);

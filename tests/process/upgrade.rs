@@ -64,7 +64,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
                 "{config_output:?}"
             );
         }
-        // One version proposes a split and the other applies it.
+        // A store of one release proposes a split, and stores of the other release apply it.
         let key = vec![all[machine], b'~'];
         cluster.split(&cluster.placement().await, vec![key.into()]).await;
     }

@@ -151,7 +151,8 @@ fn a_shared_connection_gives_no_wrong_result_and_fails_only_raw_clients_rarely()
             let tally = run(kind, connection, true);
             assert_eq!(tally.wrong.first(), None, "{kind:?}, {connection:?}");
             match kind {
-                // The keys here are memcomparable forms far more often than real ones.
+                // Tolerate failures: these raw keys are valid memcomparable encodings far more
+                // often than real keys are, so placement often guesses wrong.
                 ClientKind::RawV1 => assert!(tally.right > 2 * tally.failed.len() as u64),
                 ClientKind::RawV2 | ClientKind::Transactional => {
                     assert_eq!(tally.failed.first(), None, "{kind:?}, {connection:?}");
@@ -170,7 +171,7 @@ fn no_sequence_of_guesses_gives_a_wrong_result() {
     }
 }
 
-/// Shows that the models can detect the fault.
+/// Shows that the client models detect the wrong results that route tags prevent.
 #[test]
 fn without_tags_wrong_guesses_give_wrong_results() {
     let tally = run(ClientKind::RawV1, Connection::Own, false);

@@ -75,7 +75,7 @@ fn accepts_an_atomic_key_with_unknown_outcomes() {
     let lossy = Simulated { unknown: 15, ..BUSY };
     for seed in 0..500 {
         let history = lossy.run(&mut SmallRng::seed_from_u64(seed));
-        assert!(history.iter().any(|op| op.output.is_none()), "seed {seed} loses nothing");
+        assert!(history.iter().any(|op| op.output.is_none()), "seed {seed} has no unknown outcome");
         let outcome = check(&KvModel::default(), &history);
         assert!(outcome.is_linearizable(), "seed {seed}: {outcome:?}");
     }
@@ -165,7 +165,7 @@ fn thousands_of_lost_writes_do_not_hide_a_violation() {
     let mut history: Vec<_> = history.into_iter().map(|op| keyed("key", op)).collect();
     assert_eq!(check_kv_within(&history, 100_000), KvVerdict::Linearizable);
 
-    // Lost writes may appear late, but not reappear after being overwritten.
+    // Writes with unknown outcomes may appear late, but not reappear after being overwritten.
     let read = |value: &str, invoke| KeyOperation {
         client: 1,
         input: KvInput::Get,

@@ -15,8 +15,9 @@ fn value(text: &str) -> Value {
     (text != "-").then(|| text.as_bytes().to_vec())
 }
 
-/// `T1 10-20 r:x=1 w:y=2`: a name, start and commit (`?` unknown, `!` aborted), reads at the start,
-/// and writes. Real time is that of the timestamps.
+/// Parses a line such as `T1 10-20 r:x=1 w:y=2`: a name, the start and commit timestamps (`?` for
+/// an unknown outcome, `!` if aborted), reads at the start timestamp, and writes. The two
+/// timestamps also serve as the real times at which the transaction began and ended.
 fn transaction(line: &str) -> Transaction {
     let mut words = line.split_whitespace();
     let name = words.next().unwrap().to_owned();

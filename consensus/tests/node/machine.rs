@@ -1,5 +1,5 @@
-//! A state machine of numbers: each command stores one under its group. A change of members is a
-//! command that begins with [`MEMBERS`].
+//! A test state machine in which each command stores one number under its group's id. A change of
+//! members is a command that begins with [`MEMBERS`].
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;

@@ -39,7 +39,7 @@ async fn ten_thousand_commands_reach_every_replica() {
         }
     }
     let counters = cluster.node(1).counters();
-    assert!(counters.log_syncs.get() < 3 * 10_000, "writes are merged");
+    assert!(counters.log_syncs.get() < 3 * 10_000, "writes share fsyncs");
     cluster.stop().await;
 }
 

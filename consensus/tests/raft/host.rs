@@ -54,7 +54,7 @@ pub(crate) struct Host {
     pub(crate) stalls: bool,
     pub(crate) installs_slowly: bool,
     pub(crate) applies_slowly: bool,
-    /// The started jobs that wait for such a command.
+    /// The started jobs that wait for a script command.
     pub(crate) paused_jobs: Vec<DiskJob<u64>>,
     /// Simulates an older version, which neither reports its applied index nor takes part in
     /// store support.

@@ -1,5 +1,5 @@
-//! Tests the leases that store support carries: what ends them, and that a pledge never leaves a
-//! group without a leader.
+//! Tests leader leases that are renewed by liveness heartbeats (store support): what ends them, and
+//! that a follower's pledge not to vote never leaves a group without a leader.
 
 use crate::script::Runner;
 
@@ -93,7 +93,7 @@ fn a_joint_configuration_gets_no_lease_from_support() {
     assert!(!holds_lease(&runner, 2));
     runner.play("change 2 r1 1,2,3l,4; tick 10");
     assert!(holds_lease(&runner, 2));
-    // The learner's support does not count.
+    // The learner's liveness heartbeats do not renew the lease.
     runner.play("cut 2-1 2-4; tick 4");
     assert!(!holds_lease(&runner, 2));
 }

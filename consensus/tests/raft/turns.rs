@@ -103,7 +103,7 @@ fn commands_are_refused_while_too_much_log_waits_for_the_disk() {
     let mut process = start(1);
     process.0.stalls = true;
     let large = "x".repeat(BACKLOG_BYTES * 2 / 3);
-    // The first is being written, and two more fill the backlog.
+    // The first command is being written, two more fill the backlog, and the fourth is refused.
     for token in 1..=4 {
         work(&mut process, propose(token, &large), usize::MAX);
     }

@@ -212,7 +212,8 @@ fn reports_with_long_keys_are_split_to_fit_the_message_limit() {
     };
     check(&script.step(AgentEvent::Connected), |report| report.regions.len());
 
-    // The same holds for regions that lost their leader before placement learned of them.
+    // Reports also stay within the size limit for regions that lost their leader before placement
+    // learned of them.
     let mut reported = Vec::new();
     for id in 1..=3_000 {
         script.world.local(id).view().set_leader(Term(7), None);

@@ -76,8 +76,8 @@ fn order_is_checked_against_local_state() {
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(22)));
     assert_eq!(script.order_result(transfer(1, 1, 3)), "r1 to 3");
     assert_eq!(script.order_result(transfer(1, 1, 9)), "refused: r1 has no replica on s9");
-    // These are dropped silently, because reports reveal them: wrong epoch, wrong leader, no
-    // replica.
+    // Orders with a wrong epoch, for a region led elsewhere, or for an unknown region are dropped
+    // silently, because placement learns the actual state from reports.
     for stale in [transfer(1, 2, 3), transfer(2, 1, 3), transfer(7, 1, 3)] {
         assert_eq!(script.order_result(stale), "");
     }

@@ -121,7 +121,7 @@ fn a_range_delete_sees_what_the_same_batch_wrote() {
     world.try_apply(vec![task]).0.unwrap();
     assert_eq!(world.keys(), ["b", "c"]);
     assert_eq!(world.get("b").unwrap(), "4");
-    // The same with more keys than are deleted one by one.
+    // Repeat with enough keys to exceed the limit for point deletes.
     let many: Vec<(String, &str)> = (0..1100).map(|n| (format!("b{n:04}"), "v")).collect();
     let entries = [put_all(now, &many).unwrap(), delete_range(now, b"b", b"c").unwrap()];
     let task = world.task(1, &entries);

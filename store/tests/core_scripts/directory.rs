@@ -93,7 +93,8 @@ fn epoch_not_match_lists_all_regions_split_from_the_old_one() {
         let regions = error.to_wire().epoch_not_match.unwrap().current_regions;
         regions.into_iter().map(|region| region.id).collect::<Vec<_>>()
     };
-    // Nearest first, and without regions that were already neighbours before the splits.
+    // The error lists the split-off regions, nearest first, and omits regions that were already
+    // neighbours before the splits.
     assert_eq!(ids(&old), [2, 5, 4, 3]);
     let later = metapb::RegionEpoch { conf_ver: 1, version: 3 };
     assert_eq!(ids(&Context { region_epoch: Some(later), ..old }), [2, 5]);

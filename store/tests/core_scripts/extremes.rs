@@ -279,7 +279,7 @@ fn locks_that_earlier_releases_accepted_can_be_ended() {
         assert_eq!(store.lock_of_a(), None);
     }
 
-    // A secondary follows a primary that was committed in the future.
+    // A secondary lock can be committed at a future timestamp if its primary already was.
     let mut store = Store::new();
     store.finish(*parse(store.request(0, &[])), None).unwrap();
     let RequestCmd::ResolveLock(mut req) = store.request(5, &[(3, TOMORROW)]) else {

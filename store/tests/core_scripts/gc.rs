@@ -171,7 +171,7 @@ fn apparently_empty_region_advances_its_safe_point_through_the_log() {
     );
     let entries = store.entries;
     store.deliver_safe_points(28, 28);
-    assert_eq!(store.entries, entries, "once for each safe point");
+    assert_eq!(store.entries, entries, "a repeated safe point proposes no entry");
 }
 
 #[test]

@@ -122,7 +122,8 @@ fn ingestion_never_silently_bypasses_watchers() {
     assert_eq!(world.get("a"), None);
     assert!(plan(&world, 1, false).is_err());
 
-    // A watcher that returns after a day finds a gap.
+    // A day later the watch has expired, so ingestion is allowed. It advances the revision, so that
+    // a resumed watch detects the missed changes.
     world.apply(1, command::tick(stamp(&world.region(1), 86_400_000)));
     let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
     assert!(!is_refused(&mut world, files));

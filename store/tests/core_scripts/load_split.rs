@@ -132,7 +132,7 @@ fn assert_near(found: &[Bytes], expected: [u64; 2], tolerance: u64) {
 
 #[test]
 fn uniform_load_is_split_evenly_for_each_kind_of_request() {
-    // The period of 256 would defeat a sampler that takes every nth request.
+    // The keys repeat every 256 requests, which would bias a sampler that takes every nth request.
     let kinds: [fn(&Client<'_>, u64); 3] =
         [|it, n| it.get(n % 256), |it, n| it.batch_get(n % 256), |it, n| it.put(n % 256)];
     for send in kinds {

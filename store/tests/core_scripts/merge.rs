@@ -257,7 +257,7 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
                 world.applier.destroy(RegionId(1)).unwrap();
                 frozen
             }
-            // Its log does not have that entry.
+            // Use an index that is missing from the source's log.
             false => frozen.next(),
         };
         let command = commit_command(&world.region(2), &frozen_source, frozen);

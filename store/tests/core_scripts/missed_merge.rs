@@ -105,7 +105,7 @@ fn snapshot_lists_the_regions_merged_into_it<D: Disk>() {
     let gone = world.directory().merged_into(RegionId(1)).unwrap();
     assert!(
         gone.region.epoch.version >= stopped.epoch.version,
-        "never below the source's last version"
+        "the tombstone's version is at least the source's last version"
     );
     world = world.restarted();
     assert_eq!(world.directory().merged_into(RegionId(1)).unwrap(), gone);

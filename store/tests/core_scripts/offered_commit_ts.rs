@@ -24,7 +24,7 @@ impl Store {
         let mut first = parse(RequestCmd::Prewrite(store.offer("first", 15).into()));
         assert!(
             matches!(store.open(&mut first, "first"), TxnStep::FetchTimestamp),
-            "earlier reads unknown"
+            "a new leader does not know of earlier reads, so it fetches a timestamp"
         );
         let step = first.on_timestamp(&store.scheduler, Some(Tso(20)), 0, &mut store.woken);
         assert_eq!(prewritten(store.replicate(&mut first, step)).one_pc_commit_ts, 20);
@@ -239,7 +239,7 @@ fn barrier(request: impl FnOnce(Option<TxnContext>) -> RequestCmd) -> RequestCmd
     read.read_index_applied();
     assert!(matches!(read.next(&follower.reads, no_lease), ReadStep::Execute(_)));
 
-    // Every test store is store 1.
+    // Readdress the request to store 1, because the leader's fixture has that id too.
     barrier.context.as_mut().unwrap().peer = follower.context().peer;
     RequestCmd::Scan(barrier)
 }

@@ -21,7 +21,7 @@ impl ApplyListener<u64> for ExpectDone {
     }
 }
 
-/// The data of an entry. The applier drops it in the middle of a batch, and is then paused.
+/// Entry data whose `Drop` blocks, which pauses the applier in the middle of a batch.
 struct PausingData {
     data: Bytes,
     paused: mpsc::Sender<()>,

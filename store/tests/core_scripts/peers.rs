@@ -223,7 +223,7 @@ fn split_children_inherit_peer_roles() {
     assert_eq!(
         roles,
         [Role::Voter, Role::DemotingVoter, Role::Voter, Role::IncomingVoter],
-        "a joint configuration from its first entry on"
+        "the new region starts in the joint configuration"
     );
     apply(&mut world, 9, "1 2l 3 4");
     apply(&mut world, 1, "1 2l 3 4");

@@ -74,7 +74,7 @@ fn a_snapshot_installed_during_an_excision_does_not_end_the_quarantine() {
     let damage = contain(&mut world);
     rebuild(&mut world);
     excise(&mut world, &damage);
-    assert_eq!(world.get("g"), None, "the excision removes what the snapshot brought");
+    assert_eq!(world.get("g"), None, "excising the range also deletes the snapshot's data");
     assert!(!serves(&world, 1));
     assert!(!serves(&world.crash(0), 1));
 }

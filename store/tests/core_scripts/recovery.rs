@@ -71,7 +71,7 @@ fn whole_logs_are_applied_wherever_the_store_crashes() {
         let order = order(&world);
         world.engine.fail_after(writes);
         let first = world.applier.execute_recovery(order.clone());
-        assert!(first.is_ok() || writes < 15, "not every crash is tried: {first:?}");
+        assert!(first.is_ok() || writes < 15, "the loop misses later crash points: {first:?}");
         world.engine = world.engine.crash(|unsynced| keep.min(unsynced));
         world.restart();
         world.applier.execute_recovery(order).unwrap();

@@ -37,7 +37,7 @@ fn stream_starts_with_a_full_report_and_continues_with_changes() {
     let second = reporter.report(&directory, NOW);
     assert!(!second.full && second.reports.is_empty());
 
-    // A split, a new term, a lost and a won region.
+    // One region splits, one has a new term, and the store loses one leadership and gains another.
     world.split(5, vec![child(7, "g")]);
     world.lead(7);
     let pushed = reporter.report_one(&world.local(7), NOW).unwrap();
@@ -102,7 +102,11 @@ fn load_is_reported_once_it_reaches_the_threshold() {
     world.lead(1);
     let mut reporter = Reporter::new();
     let first = reporter.report(&directory, NOW).reports.remove(0);
-    assert_eq!((first.written_keys, first.written_bytes), (0, 0), "not the leader's load");
+    assert_eq!(
+        (first.written_keys, first.written_bytes),
+        (0, 0),
+        "writes as a follower do not count"
+    );
     assert_eq!((first.approximate_keys, first.approximate_bytes), (1, 21));
 
     world.put(1, "small", "change");
@@ -180,7 +184,7 @@ fn replica_with_apply_lag_is_reported_as_pending() {
     let peers = vec![applied(12, 3_976), applied(13, 3_975), matched(14, 5_000)];
     world.set_progress(1, (5_010, 5_000), peers);
     let report = Reporter::new().report(&world.directory(), NOW).reports.remove(0);
-    assert_eq!(report.pending_peers, [13], "over 1024 behind; old versions send no index");
+    assert_eq!(report.pending_peers, [13], "only p13 reports an apply lag above 1024 entries");
     let reported: Vec<u64> = report.progress.iter().map(|peer| peer.applied_index).collect();
     assert_eq!((reported, report.commit_index), (vec![3_976, 3_975, 0], 5_000));
 }
@@ -209,7 +213,7 @@ fn follower_replicas_are_reported_round_robin() {
     assert_eq!(seen.len(), 599, "all regions except the one led by this store");
     assert!(!seen.contains(&100));
 
-    // Then at a lower rate: all of them within 45 minutes, at any report interval.
+    // Later passes are slower, but list every replica within 45 minutes at any report interval.
     let mut now = NOW;
     for (seconds, max) in [(1, 1), (10, 3), (60, 14)] {
         let (mut seen, started_at) = (BTreeSet::new(), now);

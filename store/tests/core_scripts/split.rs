@@ -136,7 +136,8 @@ fn an_uninitialized_split_child_keeps_its_group_view() {
     let PeerAdmission::Create(waiting) = world.directory().admit_peer(&new, PeerId(21)) else {
         panic!("expected a new replica, because no local region overlaps it");
     };
-    // Another region is created on this store, and splits off the region that is waiting.
+    // Another region is created on this store, and splits off the region of the uninitialized
+    // replica.
     world.applier.bootstrap(vec![region(3, "g", "m")]).unwrap();
     let (outcome, result) = world.split(3, vec![child(2, "h")]);
     assert_eq!(result, ApplyResponse::Done);

@@ -135,7 +135,8 @@ fn a_grown_region_is_size_checked_by_its_leader() {
         assert!(!needs_check(&local, &SMALL), "measured and within bounds");
         assert!(local.stats().is_measured());
     }
-    // A small write does not trigger a check. Writes of an eighth of the limit that exceed it do.
+    // A small write does not trigger a check. A check is due once the writes add up to an eighth of
+    // the size limit and the estimated size exceeds that limit.
     let local = world.local(1);
     local.stats().set_measured(2_900, 90);
     world.put(1, "zz", &"v".repeat(150));
@@ -207,7 +208,7 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     let refused = put(&mut world, b"\xff\xfe and so on");
     assert!(matches!(refused, ApplyResponse::Refused(RegionError::KeyNotInRegion { .. })));
 
-    // A large last region is also split among its keys.
+    // A last region with too many keys is also split in the middle, like any other.
     for number in 0..101u8 {
         assert_eq!(put(&mut world, &[0xff, 0xff, number + 1]), ApplyResponse::Done);
     }

@@ -84,7 +84,7 @@ fn placement_clock_jump_does_not_reduce_staleness() {
     world.local(1).view().set_closed_timestamp(3_700_900, at(1_000));
     assert!(admit(&world, 1_500, 500).is_ok());
     let refused = admit(&world, 1_501, 500).unwrap_err();
-    assert_eq!(refused, too_old(3_700_900), "half a second has passed here");
+    assert_eq!(refused, too_old(3_700_900), "the bound has passed by the local clock");
 }
 
 #[test]
@@ -104,7 +104,8 @@ fn liveness_heartbeats_bound_the_staleness_of_a_quiescent_group() {
     let quiesced = QuiescentPeriod { leader: NodeId(2), since: 7, until: u64::MAX };
     view.set_quiesced(quiesced);
     assert!(view.is_quiescent());
-    // A minute later, stores 2 and 3 have confirmed at 60.8 s and 60.7 s; this store is not listed.
+    // A minute later, liveness heartbeats show that stores 2 and 3 confirmed the leader at 60.8 s
+    // and 60.7 s; this store is not listed.
     let heartbeats = |request: QuiescentPeriod| {
         assert_eq!(request.leader, NodeId(2));
         if !request.covers_round(50) {

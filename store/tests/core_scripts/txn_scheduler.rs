@@ -169,7 +169,7 @@ fn command_from_an_earlier_term_or_epoch_is_rejected() {
     let mut store = Store::new();
     let mut old = store.prewrite(10, false);
     let view = Arc::clone(store.world.local(1).view());
-    // Log entries have term 6.
+    // Evaluate the request in term 5. The fixture then applies its entry in term 6.
     view.set_leader(Term(5), view.leader());
     let step = store.advance(&mut old, "old");
     let step = store.replicate(&mut old, step);

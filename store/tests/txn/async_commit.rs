@@ -81,7 +81,8 @@ fn commit_above_max_commit_ts_falls_back_to_2pc() {
     }
 }
 
-/// The client interprets 0 as a fallback to 2PC, and would report a commit that did not happen.
+/// The client interprets a timestamp of 0 as a fallback to 2PC, and would report a commit that did
+/// not happen.
 #[test]
 fn check_only_async_prewrite_still_returns_a_timestamp() {
     let world = World::default();
@@ -89,7 +90,7 @@ fn check_only_async_prewrite_still_returns_a_timestamp() {
         .and("k", MutationKind::CheckNotExists)
         .with(|request| request.primary = key("p"));
     let after = ts(30).next();
-    // Like the Go client, do not list such a key among the secondaries.
+    // Like the Go client, do not list a `CheckNotExists` key among the secondaries.
     let mode = CommitMode::Async { secondaries: Vec::new(), max_commit_ts: ts(99) };
     assert_eq!(
         world.prewrite(&txn.clone().with(|request| request.mode = mode)),
@@ -176,7 +177,7 @@ fn a_transaction_that_lacks_a_lock_is_rolled_back_permanently() {
     let parts = [check_secondaries(&world, "k l")];
     assert_eq!(parts, [SecondaryLocks::RolledBack]);
 
-    assert!(world.prewrite_at(&late, 50).is_err(), "the missing lock comes too late");
+    assert!(world.prewrite_at(&late, 50).is_err(), "a prewrite after the rollback is rejected");
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn key_with_more_versions_than_one_page_is_collected() {
     assert_eq!(world.records(), [("write", 6)].into());
 }
 
-/// If it were accepted below the safe point, a delayed retry could revive a transaction that was
+/// If a delayed retry were accepted below the safe point, it could revive a transaction that was
 /// rolled back.
 #[test]
 fn requests_below_the_safe_point_are_refused() {
@@ -101,7 +101,8 @@ fn requests_below_the_safe_point_are_refused() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
-    /// Reads at and above the safe point see the same before and after, however small the pages.
+    /// Reads at and above the safe point return the same results before and after GC, for any GC
+    /// page size.
     #[test]
     fn gc_does_not_change_reads_at_or_above_the_safe_point(
         changes in prop::collection::vec((0_u8..4, 0_u8..4), 1..40),

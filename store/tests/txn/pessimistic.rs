@@ -54,7 +54,7 @@ fn a_lock_request_can_return_the_newest_values() {
     world.delete(30, "b", 40);
     let wanted = PessimisticLock { return_mode: ReturnMode::Values, ..request(15, "a b c", 50) };
     assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
-    // A retry returns them too.
+    // A retry returns the same values.
     assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
     let wanted = PessimisticLock { return_mode: ReturnMode::Existence, ..wanted };
     let exist: Vec<_> =

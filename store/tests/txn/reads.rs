@@ -62,7 +62,7 @@ fn locks_that_change_nothing_block_no_read() {
         .apply(pessimistic_lock(&world.view(), &crate::pessimistic::request(30, "l", 30)))
         .unwrap();
     assert_eq!((world.get(50, "k"), world.get(50, "l")), ("old".into(), "old".into()));
-    // Neither does the commit record of the `Lock` mutation.
+    // The commit record of the `Lock` mutation does not hide the value either.
     world.commit(30, "k", 60).unwrap();
     assert_eq!(world.get(70, "k"), "old");
 }

@@ -135,7 +135,7 @@ fn expired_pessimistic_primary_rolls_the_transaction_back() {
         |key| CheckTxnStatus { resolving_pessimistic_lock: true, ..status_request(10, key, 999) };
     assert_eq!(check(&world, &pessimistic_check("p")), Ok(TxnStatus::TtlExpired));
     assert!(lock("p").is_err() && world.prewrite(&Txn::put(10, "p", "late")).is_err());
-    // A transaction that is known only from a secondary lock cannot lock its primary later either.
+    // If the primary is not locked yet, the rollback also prevents locking it later.
     let end = CheckTxnStatus { rollback_if_not_exist: true, ..pessimistic_check("q") };
     assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(lock("q").is_err());

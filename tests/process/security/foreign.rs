@@ -65,7 +65,7 @@ fn expiry_is_that_of_the_verified_path() {
         (20, "root ca 20; mid 800; cat mid.crt >> ca.crt"),
         // A CA with the same name but another key is not on the verified path.
         (20, "root ca 20; cp ca.crt t; key ca; root ca 900; cat t >> ca.crt"),
-        // A renewed authority or intermediate replaces the old one beside it.
+        // If a file has both an old and a renewed CA or intermediate, the renewed one counts.
         (300, "cp ca.crt t; root ca 20; cat t >> ca.crt"),
         (300, "mid 20; cat mid.crt >> n.crt; sign mid ca 800 $CA; cat mid.crt >> n.crt"),
         (300, "key old; root old 20; cat old.crt | tee -a n.crt >> ca.crt"),

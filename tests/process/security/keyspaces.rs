@@ -135,7 +135,7 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     shop.put("a", "tea").await;
     shop.put("z", "milk").await;
     bank.put("a", "gold").await;
-    // Both kinds of the shop's keys span two regions.
+    // Split so that the raw and the transactional keys of `shop` each span two regions.
     cluster.ok(r"region split r\x00\x00\xffm\x00\x00\x00\xfc");
     cluster.ok(r"region split x\x00\x00\xffm\x00\x00\x00\xfc");
     assert_eq!(bank.values().await, ["gold", "gold"]);

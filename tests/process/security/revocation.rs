@@ -99,7 +99,7 @@ async fn an_open_upload_is_not_applied() {
 
     cluster.role("revoke shop=admin");
     let records = vec![IngestRecord { key: "k".into(), value: "v".into(), expires_ms: None }];
-    // These fail if the call itself arrived after the revocation.
+    // These sends fail if the call itself arrived after the revocation.
     let _ = send(Part::Records(IngestRecords { records }.encode_to_vec().into()));
     let _ = send(Part::End(true));
     let status = upload.await.unwrap().unwrap_err();

@@ -248,7 +248,7 @@ async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop
     let found = at.store.kv_scan(scan).await.unwrap().into_inner();
     assert_eq!(keys(found.pairs), ["news/z", "shop/u", "shop/z"]);
 
-    // A probe for the leader is checked against the region before the role.
+    // A client's leader probe gets a region error, because the region is checked before the role.
     let context = Some(wire::Context { region_epoch: None, ..at.raw });
     let probe = wire::RawGetRequest { context, key: "bank/1".into(), cf: String::new() };
     assert!(at.store.raw_get(probe).await.unwrap().get_ref().region_error.is_some());
@@ -307,7 +307,8 @@ async fn a_reader_releases_only_its_own_locks(admin: &Client, shop: &Client, sto
     let left = writer.kv_scan_lock(scan.clone()).await.unwrap().into_inner().locks;
     assert_eq!(left.into_iter().map(|lock| lock.key).collect::<Vec<_>>(), ["bank/b"]);
 
-    // The same holds for a pessimistic rollback that names no keys.
+    // A pessimistic rollback that names no keys also releases only locks that the caller may
+    // access.
     let holder = admin.begin().await.unwrap();
     for key in ["bank/c", "news/c"] {
         holder.get_for_update(key).await.unwrap();

@@ -22,7 +22,8 @@ const SETTINGS: [(&str, &str); 2] =
     [("lifecycle.stable_ms", "300"), ("lifecycle.catch_up_ms", "5000")];
 /// Timeout of one request while a configuration change is blocked.
 const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long to wait for a blocked configuration. Leaders step down soon after.
+/// How long to wait for a step while processes are paused to prolong it. A leader without a quorum
+/// steps down soon after this time.
 const BRIEF_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The workload's pause between operations. Two of these clusters share a machine.
 const PACE: Duration = Duration::from_millis(12);

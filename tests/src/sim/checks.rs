@@ -321,7 +321,9 @@ impl Checks {
         let (id, epoch) = (region.id, region.epoch);
         let (outgoing, incoming) = region.voters();
         if incoming % 2 == 0 || outgoing % 2 == 0 {
-            self.fail(|| format!("{id} at {epoch:?} has {incoming} and {outgoing} voters"));
+            self.fail(|| {
+                format!("{id} at {epoch:?} has an even voter count: {incoming} new, {outgoing} old")
+            });
         }
         self.check_live_configuration(region);
         for peer in &region.peers {

@@ -401,7 +401,8 @@ impl SimSettings {
     }
 }
 
-/// Draws the range of clock rates. 1.2 / 0.82 stays below 1.5, the ratio of vote promise to lease.
+/// Draws the range of clock rates. The ratio of the fastest to the slowest (1.2 / 0.82) stays below
+/// 1.5, the ratio of `vote_promise_ms` to the lease duration, so leases remain safe.
 fn rates(rng: &mut SmallRng) -> Span {
     pick(rng, &[(1_000_000, 1_000_000), (950_000, 1_050_000), (820_000, 1_200_000)])
 }

@@ -83,7 +83,7 @@ fn an_unknown_swap_takes_effect_at_its_linearization_point() {
     accepts(&[write(1, 0, 1), lost_swap(1, 2, 2), read(1, 3, 4), read(2, 5, 6)]);
     accepts(&[write(1, 0, 1), lost_swap(7, 2, 2), read(1, 3, 4)]);
     refuses(&[write(1, 0, 1), lost_swap(7, 2, 2), read(2, 3, 4)]);
-    // The lost swap can succeed only if the lost write took effect.
+    // Both outcomes are unknown. The swap can succeed only if the write of 7 took effect.
     accepts(&[write(1, 0, 1), lost_swap(7, 2, 2), write(7, 2, NEVER), read(2, 3, 4)]);
 }
 
@@ -111,7 +111,10 @@ fn unknown_writes_beyond_one_word_of_bits_count_once_each() {
     for again in [0, 63, 64, 68] {
         let mut history = history.clone();
         history.push(read(again, 4_000, 4_001));
-        assert!(check(&Register, &history).is_illegal(), "{again} once more");
+        assert!(
+            check(&Register, &history).is_illegal(),
+            "overwritten value {again} was read again"
+        );
     }
 }
 

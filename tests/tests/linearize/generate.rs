@@ -136,7 +136,7 @@ pub(crate) fn arbitrary(rng: &mut SmallRng) -> Vec<KeyOperation> {
         .collect()
 }
 
-/// Whether some order explains `ops`, by trying all of them.
+/// Returns whether `ops` is linearizable, by trying every order.
 pub(crate) fn brute_force(ops: &[KeyOperation]) -> bool {
     let left: Vec<&KeyOperation> = ops.iter().collect();
     orders(&KvModel::default(), &KvModel::default().initial(), &left)

@@ -78,7 +78,7 @@ fn refuses_any_read_of_a_value_never_written() {
             mutated += 1;
         }
     }
-    assert!(mutated > 100, "{mutated} reads only");
+    assert!(mutated > 100, "only {mutated} reads were mutated");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Mutations after which no order can explain a history.
+//! Mutations that make a history non-linearizable.
 //!
 //! Each relies on unique values: a read's result identifies the operation that wrote it.
 

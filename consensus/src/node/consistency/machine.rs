@@ -1,4 +1,6 @@
-//! Tracks the checks that local replicas take part in, and takes snapshots at their markers.
+//! Tracks the consistency checks that local replicas take part in. A check's *marker* is a no-op
+//! Raft command that carries its id. Each replica takes an engine snapshot right after it applies
+//! the marker, so that all replicas checksum the state at the same log index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ pub struct LocalChecks {
 
 struct OpenCheck {
     group: RegionId,
-    /// Taken when the marker is applied.
+    /// Delivers the snapshot to the check. `None` once the marker has been applied.
     snapshot: Option<oneshot::Sender<SnapshotSource>>,
 }
 

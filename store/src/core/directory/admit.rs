@@ -255,7 +255,7 @@ impl AdmittedRegion {
     pub fn check_range(&self, start: &[u8], end: &[u8]) -> Result<(), RegionError> {
         check_range(&self.region, start, end)
     }
-    /// Returns the stamp for a command that was validated against this region.
+    /// Returns the epoch and time to attach to a command that was validated against this region.
     pub fn stamp(&self, time_ms: u64) -> Stamp {
         Stamp::of(&self.region, time_ms)
     }

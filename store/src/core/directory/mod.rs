@@ -283,7 +283,8 @@ impl RegionDirectory {
         merged_regions: &[RegionId],
     ) -> Result<Vec<Replaced>, RegionConflict> {
         let mut index = self.index.write();
-        // A replica that linked a chain of merges at admission may have been destroyed since.
+        // Include the regions found at admission. If A was merged into B and B into this region,
+        // B's replica may have been destroyed since, and A could then no longer be found.
         let merged_regions = [merged_regions, index.reservations.replaced_by(region)].concat();
         let obsolete = index.check_snapshot(local, region, &merged_regions)?;
         let mut replaced = Vec::with_capacity(obsolete.len());

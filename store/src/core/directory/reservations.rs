@@ -35,7 +35,8 @@ impl Reservations {
         replaced: Vec<RegionId>,
     ) -> Result<(), RegionConflict> {
         self.0.retain(Reservation::is_pending);
-        // A replaced replica never catches up, so waiting for its reservation would never end.
+        // Ignore the reservations of replicas that this snapshot replaces: those replicas never
+        // catch up, so their reservations would block it forever.
         let conflict = self.0.iter().map(|it| &it.region).find(|other| {
             other.id != region.id
                 && !replaced.contains(&other.id)

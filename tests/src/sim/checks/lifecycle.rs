@@ -179,7 +179,9 @@ impl Checks {
         let outgoing = members.iter().filter(|member| member.is_outgoing()).count();
         // A joining member has an empty configuration until its first snapshot.
         if !members.is_empty() && (incoming % 2 == 0 || outgoing % 2 == 0) {
-            self.fail(|| format!("{node} has {incoming} and {outgoing} voters of placement"));
+            self.fail(|| {
+                format!("{node} has an even placement voter count: {incoming} new, {outgoing} old")
+            });
         }
     }
 

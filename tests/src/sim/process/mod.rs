@@ -47,7 +47,7 @@ use crate::sim::store::StoreRole;
 
 const HEARTBEAT_INTERVAL: u64 = liveness::HEARTBEAT_INTERVAL.as_nanos() as u64;
 const TICK_INTERVAL: u64 = 50 * MS;
-/// Small enough that a long disk stall under load reaches it.
+/// The limit on log bytes that wait for the disk. A long disk stall under load reaches it.
 const BACKLOG_BYTES: usize = 8 << 10;
 
 /// A process, running or not.

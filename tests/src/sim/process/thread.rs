@@ -24,7 +24,7 @@ pub(super) struct Thread {
     is_idle: bool,
     /// The number of the event that resumes it. Events with older numbers are ignored.
     event: u64,
-    /// The running job of each lane.
+    /// The running disk job of each [`Lane`].
     jobs: [Option<RunningJob>; 2],
     /// The outcomes of finished jobs, for the end of the current turn.
     outcomes: Vec<JobOutcome>,
@@ -36,7 +36,7 @@ pub(super) struct Thread {
 
 enum RunningJob {
     Started(DiskJob<SimToken>),
-    /// A log write that waits for its fsync. A mutant has already reported the outcome.
+    /// A log write that waits for its fsync. Holds `None` if a mutant reported the outcome early.
     Syncing(Option<JobOutcome>),
 }
 
@@ -170,7 +170,8 @@ impl Process {
     /// Starts the jobs that may run now. Each takes effect after a delay.
     fn start_jobs(&mut self, worker: &mut Worker<SimToken>, index: usize, cx: &mut SimContext) {
         let disk = StreamId::Disk(self.id);
-        // With a mutant, a lane can be busy although the worker considers it free.
+        // If a mutant reported a log write before its fsync, the worker considers the write
+        // finished. Start no job until that fsync completes.
         if matches!(self.running().threads[index].jobs[0], Some(RunningJob::Syncing(None))) {
             return;
         }

@@ -213,7 +213,7 @@ impl StoreRole {
                     (None, Err(failure)) => self.fail(caller, failure, host),
                 },
                 TokenWaiter::Read(read) => match result(read.read.region()) {
-                    // The tick advanced the region's time, so retry the read.
+                    // The read's no-op command advanced the region's clock, so retry the read.
                     Ok(_) => self.schedule(ServingJob::Next(read), host),
                     Err(failure) => self.fail(read.caller, failure, host),
                 },

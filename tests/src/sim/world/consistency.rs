@@ -1,7 +1,8 @@
 //! Consistency checks. They run back to back during the fault phase and must find no difference.
 //! After healing, one replica is made to diverge, and exactly that one must be found and rebuilt.
 //!
-//! Markers go through the simulated Raft logs. Checksums are collected directly, without a network.
+//! The no-op command that marks a check's log index goes through the simulated Raft log. Checksums
+//! are collected directly, without a network.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;

@@ -209,7 +209,7 @@ impl World {
             | SimEvent::Job { node, run_number, .. }
             | SimEvent::Transfer { node, run_number, .. }
             | SimEvent::Tick { node, run_number } => (*node, *run_number),
-            // The stream id identifies the incarnation.
+            // Deliver to the current incarnation: the stream id already tells incarnations apart.
             SimEvent::StreamBroken { node, .. } => {
                 (*node, self.processes.get(node).map_or(0, |process| process.run_number))
             }

@@ -1,6 +1,7 @@
 //! Slow disks: leaders must leave a single slow store, also across a failover of placement.
 //!
-//! The disk probe is a thread of the store's shell, so the world sends its reports.
+//! The store's disk probe is a thread that the simulator does not run, so this module sends the
+//! latency reports in its place.
 
 use quorate_placement::core::driver::applied::GROUP;
 use quorate_proto::wire::placement::DiskLatencyReport;
