@@ -5,6 +5,7 @@
 
 mod as_of;
 mod batches;
+mod change_feed;
 mod checkpoint;
 mod checksum;
 mod csv_rows;

@@ -2,11 +2,14 @@
 //!
 //! A revision is printed only after all events before it, so resuming never skips an event.
 
+use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_client::{IntoKeyRange as _, Revision, WatchEvent, Watcher};
 use quorate_proto::key;
 use serde_json::json;
 
+use super::change_feed::{self, FeedArgs};
+use super::kind::{KeyKind, KindArgs};
 use super::range::{self, RangeArgs};
 use super::{LazyClient, parse_bytes};
 use crate::exit::{CliFailure, CliResult, Code};
@@ -14,7 +17,7 @@ use crate::output::{self, Format};
 use crate::terminal;
 
 /// Approximate number of bytes buffered per write while more events are ready.
-const BURST_BYTES: usize = 16 << 10;
+pub(super) const BURST_BYTES: usize = 16 << 10;
 
 /// Prints changes.
 #[derive(Clone, Debug, clap::Args)]
@@ -25,15 +28,22 @@ const BURST_BYTES: usize = 16 << 10;
     after_help = "\
 Prints one line per event: put KEY VALUE, delete KEY, expire KEY, delete-range START END, or missed START \
 END for changes that are no longer kept (then the exit code is 2). The revision is on stderr when the \
-watch is ready and when it ends, and with -o json in every event."
+watch is ready and when it ends, and with -o json in every event.
+
+With --txn, prints whole transactions in commit order: a line put KEY VALUE or delete KEY for each change, \
+then commit TIMESTAMP. With -o json, each commit is one line."
 )]
 pub(crate) struct WatchArgs {
     #[command(flatten)]
     range: RangeArgs,
     /// Resume an earlier watch after this revision, with the same keys
-    #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "prefix"])]
+    #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "prefix", "txn", "after", "previous", "resolved"])]
     revision: Option<Revision>,
-    /// Exit after this many events
+    #[command(flatten)]
+    kind: KindArgs,
+    #[command(flatten)]
+    feed: FeedArgs,
+    /// Exit after this many events, or with --txn after this many commits
     #[arg(long, value_name = "COUNT")]
     limit: Option<u64>,
     #[command(flatten)]
@@ -52,6 +62,10 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         _ => args.range.ordered()?,
     };
     let client = cluster.client().await?;
+    let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.shape.format());
+    if args.kind.kind() == KeyKind::Transactional {
+        return change_feed::follow(client, range, args.feed, limit, format).await;
+    }
     let watch = match &args.revision {
         Some(revision) => client.resume_watch(revision),
         None => client.watch(range).await?,
@@ -63,7 +77,7 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
     let outcome = tokio::select! {
         biased;
         () = ended => Ok(()),
-        outcome = printer.print(args.limit.unwrap_or(u64::MAX), args.shape.format()) => outcome,
+        outcome = printer.print(limit, format) => outcome,
     };
     // After a closed pipe it is unknown how many events were consumed, so print no revision.
     if outcome != Err(CliFailure::quiet(Code::Done)) {
@@ -138,16 +152,9 @@ fn line(event: &WatchEvent, format: Format, revision: impl FnOnce() -> String) -
             ("missed", vec![("start", &range.start), ("end", &range.end)])
         }
     };
-    let joined = |show: fn(&[u8]) -> String, gap| {
-        fields.iter().map(|(_, bytes)| show(bytes)).collect::<Vec<_>>().join(gap)
-    };
     match format {
-        Format::Plain => format!("{kind}\t{}\n", joined(key::display, "\t")),
-        Format::Table => {
-            format!(
-                "{kind:6}  {}\n",
-                joined(|bytes| output::shown(&super::scan::truncated_cell(bytes)), "  ")
-            )
+        Format::Plain | Format::Table => {
+            text_line(kind, fields.iter().map(|field| field.1), format)
         }
         Format::Json => {
             let mut object = json!({"event": kind, "revision": revision()});
@@ -157,4 +164,20 @@ fn line(event: &WatchEvent, format: Format, revision: impl FnOnce() -> String) -
             format!("{object}\n")
         }
     }
+}
+
+/// Formats an event for a terminal or as tab-separated fields.
+pub(super) fn text_line<'a>(
+    kind: &str,
+    fields: impl IntoIterator<Item = &'a Bytes>,
+    format: Format,
+) -> String {
+    let joined = |show: fn(&[u8]) -> String, gap| {
+        fields.into_iter().map(|bytes| show(bytes)).collect::<Vec<_>>().join(gap)
+    };
+    if format == Format::Table {
+        let cells = joined(|bytes| output::shown(&super::scan::truncated_cell(bytes)), "  ");
+        return format!("{kind:6}  {cells}\n");
+    }
+    format!("{kind}\t{}\n", joined(key::display, "\t"))
 }

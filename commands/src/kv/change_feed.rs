@@ -1,0 +1,167 @@
+//! `quorate kv watch --txn`: prints the change feed, and the timestamp after which to resume.
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _};
+use quorate_client::change_feed::{ChangeFeed, Commit, FeedError, FeedEvent, FeedOptions};
+use quorate_client::{Client, KeyRange, Timestamp};
+use quorate_proto::key;
+use serde_json::json;
+
+use super::as_of::AsOf;
+use super::watch::{BURST_BYTES, text_line};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Format};
+use crate::terminal;
+
+/// The flags that only a watch of transactional keys has.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct FeedArgs {
+    /// With --txn: start after this timestamp, RFC 3339 time or duration ago, instead of now
+    #[arg(long, value_name = "TIME", requires = "txn", allow_hyphen_values = true)]
+    after: Option<AsOf>,
+    /// With --txn: also print the value that each key had before
+    #[arg(long, requires = "txn")]
+    previous: bool,
+    /// With --txn: also print resolved timestamps, at or below which no further commit follows
+    #[arg(long, requires = "txn")]
+    resolved: bool,
+}
+
+impl From<FeedError> for CliFailure {
+    fn from(error: FeedError) -> Self {
+        match error {
+            FeedError::Failed(error) => error.into(),
+            error if error.is_retryable() => Self::unavailable(error.to_string()),
+            error => Self::error(error.to_string()),
+        }
+    }
+}
+
+/// Prints up to `limit` commits of `range`.
+///
+/// # Errors
+/// The feed cannot be opened, or cannot continue without a gap.
+pub(super) async fn follow(
+    client: &Client,
+    range: KeyRange,
+    args: FeedArgs,
+    limit: u64,
+    format: Format,
+) -> CliResult {
+    let mut options = FeedOptions::default().previous_values(args.previous);
+    if let Some(after) = args.after {
+        options = options.after(after.resolve(client.placement().timestamp().await?)?);
+    }
+    let feed = client.change_feed(range, options).await?;
+    let ended = terminal::exit_signal()?;
+    let mut printer = FeedPrinter { printed: feed.position(), feed, args, format };
+    output::note(&format!("watching commits after {}", AsOf::Timestamp(printer.printed)));
+    tokio::select! {
+        biased;
+        () = ended => {}
+        outcome = printer.print(limit) => match outcome {
+            Ok(()) => {}
+            // After a closed pipe it is unknown how many commits were consumed.
+            Err(failure) if failure.code == Code::Done => return Err(failure),
+            Err(failure) => {
+                output::note(&format!("printed all commits up to {}", printer.printed.as_u64()));
+                return Err(failure);
+            }
+        },
+    }
+    output::note(&format!("to resume, pass --after {}", printer.printed.as_u64()));
+    Ok(())
+}
+
+struct FeedPrinter {
+    feed: ChangeFeed,
+    args: FeedArgs,
+    format: Format,
+    /// The timestamp up to which all commits have reached stdout.
+    printed: Timestamp,
+}
+
+impl FeedPrinter {
+    async fn print(&mut self, mut left: u64) -> CliResult {
+        let mut text = String::new();
+        while left > 0 {
+            let ready = (text.len() < BURST_BYTES).then(|| self.feed.next().now_or_never());
+            let next = match ready.flatten() {
+                Some(next) => next,
+                None => {
+                    self.flush(&mut text).await?;
+                    self.feed.next().await
+                }
+            };
+            match next {
+                Some(Ok(FeedEvent::Commit(commit))) => {
+                    text += &self.commit_lines(&commit);
+                    left -= u64::from(!commit.is_partial);
+                }
+                Some(Ok(FeedEvent::Resolved(at))) if self.args.resolved => {
+                    text += &self.resolved_line(at);
+                }
+                Some(Ok(_)) => {}
+                Some(Err(error)) if error.is_retryable() => {
+                    output::note(&format!("still trying: {error}"));
+                }
+                Some(Err(error)) => return self.flush(&mut text).await.and(Err(error.into())),
+                None => break,
+            }
+        }
+        self.flush(&mut text).await
+    }
+
+    async fn flush(&mut self, text: &mut String) -> CliResult {
+        let text = std::mem::take(text);
+        if !text.is_empty() {
+            terminal::blocking(move || output::emit(&text)).await??;
+        }
+        self.printed = self.feed.position();
+        Ok(())
+    }
+
+    fn commit_lines(&self, commit: &Commit) -> String {
+        let commit_ts = decimal(commit.commit_ts);
+        if self.format == Format::Json {
+            let shown = |value: &Option<Bytes>| json!(value.as_deref().map(key::display));
+            let changes = commit.changes.iter().map(|change| {
+                let mut object = json!({
+                    "key": key::display(&change.key),
+                    "value": shown(&change.value),
+                    "start_ts": decimal(change.start_ts),
+                });
+                if self.args.previous {
+                    object["previous"] = shown(&change.previous);
+                }
+                object
+            });
+            let (changes, partial) = (Vec::from_iter(changes), commit.is_partial);
+            let object =
+                json!({"event": "commit", "ts": commit_ts, "changes": changes, "partial": partial});
+            return format!("{object}\n");
+        }
+        let mut text = String::new();
+        for change in &commit.changes {
+            let kind = if change.value.is_some() { "put" } else { "delete" };
+            let fields = [&change.key].into_iter().chain(&change.value).chain(&change.previous);
+            text += &text_line(kind, fields, self.format);
+        }
+        if !commit.is_partial {
+            text += &text_line("commit", [&commit_ts.into()], self.format);
+        }
+        text
+    }
+
+    fn resolved_line(&self, at: Timestamp) -> String {
+        match self.format {
+            Format::Json => format!("{}\n", json!({"event": "resolved", "ts": decimal(at)})),
+            format => text_line("resolved", [&decimal(at).into()], format),
+        }
+    }
+}
+
+/// Timestamps are strings in JSON, because many parsers round numbers above 2⁵³.
+fn decimal(timestamp: Timestamp) -> String {
+    timestamp.as_u64().to_string()
+}
