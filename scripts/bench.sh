@@ -7,10 +7,11 @@
 #   transactions  one-key transactions with 64 clients, against raw calls and against etcd
 #   cas, ids      compare-and-swap against puts; puts with operation ids against puts without
 #   watchers      puts into a region with 1,000 watchers (of one key, or of one range each) against none
+#   feed          transactions with a change feed against none, and the feed's latency
 #   expiry        scans of a region after 90 % of its keys expired, against one that never had them
 #   versions      scans of keys with old versions, before and after GC
 #   --against P   compare with the binary P, such as an older quorate, instead of etcd (raw only)
-#   --parts L     parts to run (default "raw transactions cas ids watchers expiry versions"),
+#   --parts L     parts to run (default "raw transactions cas ids watchers feed expiry versions"),
 #                 or only "tls": TLS and a prefix role against plaintext, with 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
@@ -34,7 +35,7 @@ set -euo pipefail
 . "$QUORATE_ROOT/scripts/bench-report-lib.sh"
 
 rounds=3 seconds=10 clients="1 64 256" workloads="put get" slice_ms="" csv="" against="" other=etcd
-parts="raw transactions cas ids watchers expiry versions" keys=100000 value_size=256 regions=100
+parts="raw transactions cas ids watchers feed expiry versions" keys=100000 value_size=256 regions=100
 sync_ms="" etcd="" plot="" launcher=()
 while [ $# -gt 0 ]; do
     needs_value "$1" $#
@@ -53,7 +54,7 @@ while [ $# -gt 0 ]; do
     --plot) plot="$(realpath -- "$2")"; shift 2 ;;
     --against) against="$(realpath -- "$2")" other=other parts=raw; shift 2 ;;
     --parts) parts="$2"; shift 2 ;;
-    -h | --help) sed -n '2,27s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h | --help) sed -n '2,28s/^# \{0,1\}//p' "$0"; exit 0 ;;
     *) fail "unknown argument $1: see --help" ;;
     esac
 done
@@ -66,7 +67,7 @@ done
 [ "$parts" != tls ] || other=tls
 for part in $parts; do
     case "$part/$other" in
-    raw/* | tls/tls | transactions/etcd | cas/etcd | ids/etcd | watchers/etcd | expiry/etcd | versions/etcd) ;;
+    raw/* | tls/tls | transactions/etcd | cas/etcd | ids/etcd | watchers/etcd | feed/etcd | expiry/etcd | versions/etcd) ;;
     *) fail "part $part is unknown, cannot run against $other, or must run alone: see --help" ;;
     esac
 done
@@ -142,6 +143,8 @@ bench_without-ids() { bench_quorate --no-operation-ids "$@"; }
 bench_unwatched() { bench_quorate --prefix wa0 "$@"; }
 bench_key-watchers() { bench_quorate --prefix wa1 --watchers 1000 --watch key "$@"; }
 bench_share-watchers() { bench_quorate --prefix wa2 --watchers 1000 --watch share "$@"; }
+bench_without-feed() { bench_transactions --prefix fe0 "$@"; }
+bench_with-feed() { bench_transactions --prefix fe1 --watchers 1 --watch all "$@"; }
 bench_never-expired() { keys=$((keys / 10)) bench_quorate --prefix ex0 "$@"; }
 bench_collected() { keys=$((keys / 10)) bench_quorate --prefix ex1 "$@"; }
 
@@ -317,6 +320,15 @@ if wanted watchers; then
     done
 fi
 
+if wanted feed; then
+    ours_alone
+    say "loading the same keys with transactions, into $((2 * regions)) more regions"
+    for system in without-feed with-feed; do "bench_$system" --regions "$regions" --load --balanced --prepare; done
+    for round in $(seq "$rounds"); do in_turns put 64 without-feed with-feed; done
+    feed_latency="$(keys=$((keys / 20)) bench_with-feed --workload put --rate 1000 --seconds "$seconds" -o plain |
+        awk -F'\t' '$1 == "delivery_latency_us" { print $2 }')"
+fi
+
 # Prints the highest number of expired keys that any replica has removed.
 expired_keys() {
     local address
@@ -376,6 +388,10 @@ if wanted ids; then ratios with-ids without-ids; fi
 if wanted watchers; then
     ratios key-watchers unwatched
     ratios share-watchers unwatched
+fi
+if wanted feed; then
+    ratios with-feed without-feed
+    echo "µs from the start of a transaction to its event, at 1,000/s in 5 of $regions regions: $feed_latency"
 fi
 if wanted expiry; then ratios collected never-expired; fi
 if wanted versions; then

@@ -51,5 +51,8 @@ async fn workloads_run_and_their_results_are_compared() {
     quorate("bench compare open other").assert_fails(1, &["other", "-o json"]);
     bench("--workload cas --clients 101").assert_fails(1, &["at least --clients"]);
     bench("--watchers 101").assert_fails(1, &["raise --keys"]);
-    bench("--watchers 1 --target transactions").assert_fails(1, &["--target quorate"]);
+    bench("--workload cas --target transactions").assert_fails(1, &["--target quorate"]);
+
+    let feeds = run("--workload put --clients 2 --watchers 3 --target transactions");
+    assert!(feeds["deliveries"] == 200 && feeds["delivery_latency_us"]["p50"].as_u64() > Some(0));
 }

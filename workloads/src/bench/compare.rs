@@ -13,12 +13,13 @@ use super::report::{PARTS, rounded};
 /// Maximum size of a result file; far larger than any real one.
 const MAX_BYTES: u64 = 1 << 20;
 /// The measurements that are compared.
-const MEASUREMENTS: [&str; 7] = [
+const MEASUREMENTS: [&str; 8] = [
     "operations_per_second",
     "latency_us",
     "read_latency_us",
     "write_latency_us",
     "service_time_us",
+    "delivery_latency_us",
     "cpu_us_per_operation",
     "syncs_per_second",
 ];

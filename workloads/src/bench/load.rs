@@ -41,12 +41,19 @@ pub(super) struct BenchResult {
     pub(super) usage: Usage,
     /// Changes delivered to watchers, if there are any watchers.
     pub(super) deliveries: Option<u64>,
+    /// With change feeds: the time from the start of each write to its delivery.
+    pub(super) delivery: Option<Histogram<u64>>,
+}
+
+/// Returns an empty histogram of microseconds.
+pub(super) fn latency_histogram() -> CliResult<Histogram<u64>> {
+    Histogram::new_with_bounds(1, MAX_MICROS, 3)
+        .map_err(|error| CliFailure::error(format!("cannot create a histogram: {error}")))
 }
 
 impl BenchResult {
     pub(super) fn empty() -> CliResult<Self> {
-        let histogram = Histogram::new_with_bounds(1, MAX_MICROS, 3)
-            .map_err(|error| CliFailure::error(format!("cannot create a histogram: {error}")))?;
+        let histogram = latency_histogram()?;
         Ok(Self {
             elapsed: Duration::ZERO,
             reads: histogram.clone(),
@@ -58,6 +65,7 @@ impl BenchResult {
             first_error: None,
             usage: Usage::default(),
             deliveries: None,
+            delivery: None,
         })
     }
 }

@@ -40,6 +40,8 @@ const QUORATE_SYNCS: &str = "quorate_engine_syncs_total";
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 /// Maximum duration of the warm-up or the run (one year), so that its end fits in an `Instant`.
 const MAX_SECONDS: f64 = 31_536_000.0;
+/// Maximum of `--keys`.
+const MAX_KEYS: u64 = 1_000_000_000;
 /// Pause between loading and measuring, to let background work finish.
 const SETTLE: Duration = Duration::from_secs(1);
 /// Memory limit for the key-value pairs that clients cache for compare-and-swap.
@@ -69,7 +71,7 @@ pub struct BenchArgs {
     distribution: Option<Distribution>,
     /// Number of keys
     #[arg(long, value_name = "COUNT", default_value_t = 100_000,
-          value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+          value_parser = clap::value_parser!(u64).range(1..=MAX_KEYS))]
     keys: u64,
     /// Key prefix; 13 digits follow it
     #[arg(long, value_name = "TEXT", default_value = "key")]
@@ -88,7 +90,8 @@ pub struct BenchArgs {
     /// Write without operation ids, as TiKV's clients do
     #[arg(long)]
     no_operation_ids: bool,
-    /// Number of watchers, which use a separate set of connections
+    /// Number of watchers, which use a separate set of connections. With transactions, each is a
+    /// change feed
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     watchers: Option<u64>,
     /// The keys that each watcher watches
@@ -221,12 +224,14 @@ fn check(args: &BenchArgs) -> Result<(), String> {
     for (requested, flag) in [
         (swaps, "--workload cas"),
         (args.no_operation_ids, "--no-operation-ids"),
-        (args.watchers.is_some(), "--watchers"),
         (args.expiring > 0, "--expiring"),
     ] {
         if requested && args.target != System::Quorate {
             return Err(format!("{flag} needs --target quorate"));
         }
+    }
+    if args.watchers.is_some() && matches!(args.target, System::Etcd | System::EtcdTransactions) {
+        return Err("--watchers needs --target quorate or --target transactions".to_owned());
     }
     if args.watchers > Some(keys) {
         return Err(format!("each watcher needs a key of its own: raise --keys {keys}"));
@@ -254,8 +259,9 @@ async fn measure(
     until: StopCondition,
     monitored: &MonitoredProcesses,
 ) -> CliResult<BenchResult> {
+    let (watchers, is_transactional) = (args.watchers.unwrap_or(0), args.target != System::Quorate);
     let watcher_set =
-        Arc::new(WatcherSet::new(generator.space(), args.watchers.unwrap_or(0), args.watch));
+        Arc::new(WatcherSet::new(generator.space(), watchers, args.watch, is_transactional)?);
     let _readers = match args.watchers {
         Some(_) => Some(watcher_set.listen(&args.connection.client().await?).await?),
         None => None,
@@ -278,9 +284,11 @@ async fn measure(
     let (warm_up, unmonitored) = (StopCondition::Elapsed(warm_up), MonitoredProcesses::default());
     load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &unmonitored).await?;
     watcher_set.deliveries(timeout).await?;
+    watcher_set.take_latencies();
     let mut measured = load::run(&mut clients, until, args.rate, timeout, monitored).await?;
     if args.watchers.is_some() && measured.errors == 0 {
         measured.deliveries = Some(watcher_set.deliveries(timeout).await?);
+        measured.delivery = watcher_set.take_latencies();
     }
     Ok(measured)
 }

@@ -99,6 +99,8 @@ impl BenchReport {
             fields.push(("unsent", json!(self.measured.unsent)));
         }
         fields.extend(self.measured.deliveries.map(|count| ("deliveries", json!(count))));
+        fields
+            .extend(self.measured.delivery.iter().map(|it| ("delivery_latency_us", latencies(it))));
         fields.push((
             "cpu_us_per_operation",
             json!({

@@ -1,19 +1,23 @@
 //! Watchers that run alongside the writers. Their deliveries are checked against the writes,
 //! because a feed that delivers nothing would look cheap.
 
+use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::stream::{self, BoxStream, StreamExt as _};
+use hdrhistogram::Histogram;
 use parking_lot::Mutex;
+use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
 use quorate_client::{Client, WatchEvent};
 use quorate_commands::exit::{CliFailure, CliResult};
 use tokio::task::JoinSet;
 
 use super::keys::BenchKeys;
+use super::load::latency_histogram;
 
 /// Maximum number of watches opened concurrently.
 const MAX_CONCURRENT_OPENS: usize = 32;
@@ -26,6 +30,8 @@ pub(super) enum WatchShape {
     Key,
     /// An equal share of all keys, so that every write is delivered once
     Share,
+    /// Like share, but the last watcher also watches the keys beyond --keys, which stay idle
+    All,
 }
 
 impl WatchShape {
@@ -34,6 +40,7 @@ impl WatchShape {
         match self {
             Self::Key => "key",
             Self::Share => "share",
+            Self::All => "all",
         }
     }
 }
@@ -46,32 +53,69 @@ pub(super) struct WatcherSet {
     due: AtomicU64,
     delivered: AtomicU64,
     first_error: Mutex<Option<String>>,
+    /// Set if the watchers are change feeds.
+    feed_timer: Option<Mutex<DeliveryTimer>>,
+}
+
+/// Measures the time from the start of each write to its delivery.
+struct DeliveryTimer {
+    /// The start times of each key's undelivered writes.
+    started: HashMap<Bytes, VecDeque<Instant>>,
+    micros: Histogram<u64>,
+}
+
+impl DeliveryTimer {
+    fn on_delivered(&mut self, key: Bytes) {
+        let Some(mut started) = self.started.remove(&key) else { return };
+        let Some(first) = started.pop_front() else { return };
+        self.micros.saturating_record(first.elapsed().as_micros() as u64);
+        if !started.is_empty() {
+            self.started.insert(key, started);
+        }
+    }
 }
 
 impl WatcherSet {
     /// Spreads watchers evenly over the keys. There must be no more watchers than keys.
-    pub(super) fn new(keys: &BenchKeys, watchers: u64, shape: WatchShape) -> Self {
+    pub(super) fn new(
+        keys: &BenchKeys,
+        watchers: u64,
+        shape: WatchShape,
+        is_transactional: bool,
+    ) -> CliResult<Self> {
         let edge = |watcher| keys.boundary(watcher, watchers);
         let range = |watcher| match shape {
             WatchShape::Key => edge(watcher)..[&edge(watcher)[..], &[0]].concat().into(),
-            WatchShape::Share => edge(watcher)..edge(watcher + 1),
+            WatchShape::All if watcher + 1 == watchers => edge(watcher)..keys.key(super::MAX_KEYS),
+            WatchShape::Share | WatchShape::All => edge(watcher)..edge(watcher + 1),
         };
-        Self { ranges: (0..watchers).map(range).collect(), ..Self::default() }
+        let timer = DeliveryTimer { started: HashMap::new(), micros: latency_histogram()? };
+        let feed_timer = is_transactional.then(|| Mutex::new(timer));
+        Ok(Self { ranges: (0..watchers).map(range).collect(), feed_timer, ..Self::default() })
     }
 
     /// Opens the watches, which are consumed until the returned set is dropped.
     pub(super) async fn listen(self: &Arc<Self>, client: &Client) -> CliResult<JoinSet<()>> {
-        let watches = self.ranges.iter().map(|range| client.watch(range.clone()));
+        let watches = self.ranges.iter().map(|range| Arc::clone(self).open(client, range.clone()));
         let mut watches = stream::iter(watches).buffer_unordered(MAX_CONCURRENT_OPENS);
         let mut readers = JoinSet::new();
         while let Some(watch) = watches.next().await {
-            let watcher_set = Arc::clone(self);
-            readers.spawn(watch?.for_each(move |event| {
-                watcher_set.count(event);
-                std::future::ready(())
-            }));
+            readers.spawn(watch?.collect());
         }
         Ok(readers)
+    }
+
+    /// Opens one watch or change feed, as a stream that counts its events.
+    async fn open(
+        self: Arc<Self>,
+        client: &Client,
+        range: Range<Bytes>,
+    ) -> CliResult<BoxStream<'static, ()>> {
+        if self.feed_timer.is_none() {
+            return Ok(client.watch(range).await?.map(move |event| self.count(event)).boxed());
+        }
+        let feed = client.change_feed(range, FeedOptions::default()).await?;
+        Ok(feed.map(move |event| self.count_commit(event)).boxed())
     }
 
     /// Records that `key` is about to be written, so that its delivery is expected.
@@ -79,6 +123,9 @@ impl WatcherSet {
         let at = self.ranges.partition_point(|range| range.end <= key);
         if self.ranges.get(at).is_some_and(|range| range.contains(key)) {
             self.due.fetch_add(1, Relaxed);
+            if let Some(timer) = &self.feed_timer {
+                timer.lock().started.entry(key.clone()).or_default().push_back(Instant::now());
+            }
         }
     }
 
@@ -99,6 +146,27 @@ impl WatcherSet {
             "allow a longer --timeout, and a --prefix that no other client writes to".to_owned()
         });
         Err(CliFailure::error(format!("watchers got {delivered} changes for {due} writes: {why}")))
+    }
+
+    /// Returns the latencies of the change feeds' deliveries since the last call.
+    pub(super) fn take_latencies(&self) -> Option<Histogram<u64>> {
+        let micros = &mut self.feed_timer.as_ref()?.lock().micros;
+        Some(std::mem::replace(micros, Histogram::new_from(micros)))
+    }
+
+    fn count_commit(&self, event: Result<FeedEvent, FeedError>) {
+        match (event, &self.feed_timer) {
+            (Ok(FeedEvent::Commit(commit)), Some(timer)) => {
+                for change in commit.changes {
+                    timer.lock().on_delivered(change.key);
+                    self.delivered.fetch_add(1, Relaxed);
+                }
+            }
+            (Ok(_), _) => {}
+            (Err(error), _) => {
+                self.first_error.lock().get_or_insert(error.to_string());
+            }
+        }
     }
 
     fn count(&self, event: quorate_client::Result<WatchEvent>) {
