@@ -143,6 +143,18 @@ fn writes_stay_correct_under_admission_control() {
 }
 
 #[test]
+fn change_feeds_deliver_every_commit_once_and_in_order() {
+    let outcomes = sweep(|seed| {
+        let case = Case::from_seed(seed).with_change_feed()?;
+        Some(if seed % 4 == 0 { case.with_damage() } else { case })
+    });
+    let count = outcomes.len() as u64;
+    let changes: u64 = outcomes.iter().map(|outcome| outcome.feed_changes).sum();
+    println!("{changes} delivered changes in {count} seeds");
+    assert!(count < 30 || changes > 10 * count, "the seeds covered too little");
+}
+
+#[test]
 fn damaged_replicas_are_rebuilt() {
     let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_damage()));
     let count = outcomes.len() as u64;

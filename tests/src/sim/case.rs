@@ -75,6 +75,12 @@ impl Case {
         self
     }
 
+    /// Adds a consumer of the change feed. Returns `None` unless the case has transactions.
+    pub fn with_change_feed(mut self) -> Option<Self> {
+        self.settings.change_feed = true;
+        self.has_transactions().then_some(self)
+    }
+
     /// Repeatedly corrupts the files of one store.
     #[must_use]
     pub fn with_damage(mut self) -> Self {
@@ -151,6 +157,15 @@ impl Case {
         self.mutant = Some(mutant);
         self.settings.consistency |=
             matches!(mutant, Mutant::ChecksumAfterBatch | Mutant::ChecksumOfRawOnly);
+        self.settings.change_feed |= self.has_transactions()
+            && matches!(
+                mutant,
+                Mutant::FeedPassesLocks
+                    | Mutant::FeedPassesCommitsInFlight
+                    | Mutant::FeedServedWithoutLease
+                    | Mutant::FeedIgnoresSplits
+                    | Mutant::FeedResumesAfterUnreadEvents
+            );
         let needs_damage =
             matches!(mutant, Mutant::ExcisedWithoutQuarantine | Mutant::QuarantineNotDurable);
         if needs_damage { self.with_damage() } else { self }

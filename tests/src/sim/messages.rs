@@ -7,6 +7,7 @@ use quorate_consensus::multi_raft::SnapshotRequest;
 use quorate_consensus::worker::Lane;
 use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::replicated::command::{MemberJoinRequest, StoreJoinRequest};
+use quorate_proto::wire::change_feed;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_proto::wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
 use quorate_proto::wire::recovery::PrepareResponse;
@@ -153,6 +154,16 @@ pub(crate) enum Body {
     KvResponse {
         call: u64,
         response: Option<Box<ResponseCmd>>,
+    },
+    /// A read of a change feed.
+    FeedRequest {
+        call: u64,
+        request: Box<change_feed::ReadRequest>,
+    },
+    /// The response to a read of a change feed.
+    FeedResponse {
+        call: u64,
+        result: Box<change_feed::read_response::Result>,
     },
     /// A request to placement.
     PdRequest {

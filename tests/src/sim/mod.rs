@@ -21,6 +21,7 @@ mod client;
 mod clock;
 mod cx;
 mod event_queue;
+mod feed_checker;
 mod messages;
 mod mutant;
 mod network;

@@ -103,6 +103,8 @@ pub(crate) struct SimSettings {
     pub(crate) consistency: bool,
     /// Whether placement splits regions by load, at a low threshold.
     pub(crate) load_splits: bool,
+    /// Whether a client follows the change feed.
+    pub(crate) change_feed: bool,
     /// Whether disks become slow at the end: first all, then one.
     pub(crate) slow_disks: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
@@ -340,6 +342,7 @@ impl SimSettings {
             write_pressure: false,
             consistency: false,
             slow_disks: false,
+            change_feed: false,
             load_splits: false,
             raise_at: match schedulers_run && txn_clients + single_writers == 0 {
                 true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,

@@ -6,6 +6,7 @@
 mod admission;
 mod background;
 mod barriers;
+mod change_feed;
 mod consistency;
 mod damage;
 mod ingesting;
@@ -30,6 +31,7 @@ use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::admission::WriteAdmission;
 use quorate_store::core::agent::placement_time::PlacementTime;
 use quorate_store::core::agent::{Agent, AgentEvent, OUTCOME_UNKNOWN};
+use quorate_store::core::change_feed::ChangeFeeds;
 use quorate_store::core::cluster_cache::ClusterCache;
 use quorate_store::core::read::FeedPolls;
 use quorate_store::core::txn_scheduler::TxnRuntime;
@@ -40,6 +42,7 @@ use quorate_store::identity::StoreIdentity;
 
 use self::background::RequestPurpose;
 pub(crate) use self::background::joining;
+use self::change_feed::PendingFeedRead;
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
@@ -62,6 +65,8 @@ pub(crate) struct StoreRole {
     transactions: TxnRuntime<u64>,
     tasks: BTreeMap<u64, Task>,
     polls: BTreeMap<RegionId, FeedPolls<SimCaller>>,
+    feeds: ChangeFeeds,
+    feed_reads: BTreeMap<u64, PendingFeedRead>,
     /// Whether a graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
     /// For a mutant: the previous timestamp fetched for a transaction.
@@ -128,6 +133,12 @@ impl StoreRole {
             id,
             reads,
             admission: WriteAdmission::default(),
+            feeds: ChangeFeeds::new(
+                Arc::clone(&directory),
+                engine.clone(),
+                change_feed::limits(node),
+            ),
+            feed_reads: BTreeMap::new(),
             transactions: TxnRuntime::new(Arc::clone(&directory), engine, published),
             tasks: BTreeMap::new(),
             polls: BTreeMap::new(),

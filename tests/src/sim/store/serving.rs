@@ -68,6 +68,8 @@ pub(super) enum ServingJob {
     Transaction(u64),
     /// Serves one round of a region's watch polls.
     WatchRound(RegionId),
+    /// Executes an admitted read of a change feed.
+    FeedRead(u64),
     /// Wakes a task whose wait has timed out.
     Wake(u64),
     /// Submits a task's delayed proposal.
@@ -82,7 +84,8 @@ impl StoreRole {
         if host.cx.net.faulty && host.cx.random_bool(services, host.cx.settings.pause_in_read) {
             host.pause = host.cx.random_in(services, PAUSE);
         }
-        let may_stall = host.cx.net.faulty && matches!(job, ServingJob::Execute(..));
+        let may_stall =
+            host.cx.net.faulty && matches!(job, ServingJob::Execute(..) | ServingJob::FeedRead(_));
         let stalls = may_stall && host.cx.random_bool(services, host.cx.settings.stall_in_read);
         let step = if host.cx.random_bool(services, 0.05) { SLOW_STEP } else { STEP };
         let after = host.cx.random_in(services, (0, if stalls { STALL } else { step }));
@@ -215,6 +218,7 @@ impl StoreRole {
             ServingJob::Admitted(write) => return self.start_write(*write, host),
             ServingJob::Transaction(task) => return self.task(task, host),
             ServingJob::WatchRound(region) => return self.serve_feed(region, host),
+            ServingJob::FeedRead(read) => return self.execute_feed_read(read, host),
             ServingJob::Ingest(caller, region, command) => {
                 let token = self.token(TokenWaiter::Write { caller, region });
                 return host.propose(region, command, token, false);

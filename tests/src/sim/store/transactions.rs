@@ -52,6 +52,8 @@ pub(super) enum TaskOrigin {
     Agent(u64),
     /// A blocked read, with its job number.
     Read(u64),
+    /// A read of a change feed, with its number.
+    Feed(u64),
 }
 
 /// The event that a task waits for.
@@ -291,6 +293,10 @@ impl StoreRole {
                         self.step_agent(AgentEvent::Maintenance(call, response), host)
                     }
                     TaskOrigin::Read(read) => self.on_maintenance_done(read, response, host),
+                    TaskOrigin::Feed(read) => {
+                        let succeeded = response.is_ok().then(|| task.transaction.region());
+                        self.on_feed_task_done(read, succeeded, host)
+                    }
                 }
                 return woken.into_iter().for_each(|number| self.call(number, host));
             }

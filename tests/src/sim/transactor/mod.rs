@@ -3,8 +3,10 @@
 //!
 //! A transaction has many fallible steps, so each client is a future ([`client`], [`lock`],
 //! [`commit`], [`resolve`]). The simulator polls it when a request completes, and supplies its time
-//! and randomness. Single-writer raw clients ([`single_writer`]) run in the same way.
+//! and randomness. Single-writer raw clients ([`single_writer`]) and the consumer of the
+//! [`change_feed`] run in the same way.
 
+mod change_feed;
 mod client;
 mod commit;
 mod lists;
@@ -19,6 +21,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use quorate_proto::wire::change_feed::{ReadRequest, read_response::Result as ReadResult};
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::kvrpcpb::LockInfo;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -31,7 +34,9 @@ use self::single_writer::SingleWriter;
 use super::api_mutants;
 use super::cx::SimContext;
 use super::event_queue::MS;
+use super::feed_checker::FeedLog;
 use super::messages::{Body, PdReply, PdRequest, SimEvent};
+use super::mutant::Mutant;
 use super::placement::MEMBERS;
 use super::random::{LinkLane, happens, random_in, stream};
 use super::settings::SimSettings;
@@ -47,6 +52,7 @@ const REQUEST_TIMEOUT: u64 = 700 * MS;
 enum IoRequest {
     Placement(Box<PdRequest>),
     Store(StoreId, Box<RequestCmd>),
+    Feed(Box<ReadRequest>),
     Sleep(u64),
 }
 
@@ -54,6 +60,7 @@ enum IoRequest {
 enum IoResult {
     PlacementReply(PdReply),
     StoreResponse(Box<ResponseCmd>),
+    Feed(Box<ReadResult>),
     /// A timeout, or the end of a sleep.
     Elapsed,
 }
@@ -69,6 +76,7 @@ struct SharedState {
     /// Whether the client should start no further transaction.
     stopped: bool,
     history: Vec<Transaction>,
+    feeds: Vec<FeedLog>,
     committed: u64,
     /// Transactions aborted by deadlock detection.
     deadlocks: u64,
@@ -125,9 +133,7 @@ impl SimHandle {
         loop {
             match self.io(IoRequest::Placement(PdRequest::Timestamps(count).into())).await {
                 IoResult::PlacementReply(PdReply::Timestamp(timestamp)) => return timestamp,
-                IoResult::PlacementReply(_) | IoResult::StoreResponse(_) | IoResult::Elapsed => {
-                    self.sleep(20).await
-                }
+                _ => self.sleep(20).await,
             }
         }
     }
@@ -146,7 +152,12 @@ impl SimHandle {
 }
 
 impl TxnClientDriver {
-    pub(crate) fn new(number: u64, seed: u64, settings: &SimSettings) -> Self {
+    pub(crate) fn new(
+        number: u64,
+        seed: u64,
+        settings: &SimSettings,
+        mutant: Option<Mutant>,
+    ) -> Self {
         let shared = SharedState {
             rng: stream(seed, &format!("transactor {number}")),
             now: 0,
@@ -156,6 +167,7 @@ impl TxnClientDriver {
             next: 0,
             stopped: false,
             history: Vec::new(),
+            feeds: Vec::new(),
             committed: 0,
             deadlocks: 0,
             client_commit_ts_used: 0,
@@ -163,9 +175,12 @@ impl TxnClientDriver {
         };
         let shared = Rc::new(RefCell::new(shared));
         let client = TxnClient::new(number, settings.accounts, SimHandle(Rc::clone(&shared)));
-        let run = || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(client.run()) };
-        let mut task = (number <= settings.txn_clients).then(run);
-        if number <= settings.single_writers {
+        let mut task: Option<Pin<Box<dyn Future<Output = ()>>>> = None;
+        if number <= settings.txn_clients {
+            task = Some(Box::pin(client.run()));
+        } else if settings.change_feed && number == settings.txn_clients + 1 {
+            task = Some(Box::pin(client.follow_feed(mutant)));
+        } else if number <= settings.single_writers {
             task = Some(Box::pin(SingleWriter::run(number, SimHandle(Rc::clone(&shared)))));
         }
         Self {
@@ -201,6 +216,14 @@ impl TxnClientDriver {
 
     pub(crate) fn deadlocks(&self) -> u64 {
         self.shared.borrow().deadlocks
+    }
+
+    pub(crate) fn feed_changes(&self) -> u64 {
+        self.shared.borrow().feeds.iter().map(|feed| feed.changes.len() as u64).sum()
+    }
+
+    pub(crate) fn take_feeds(&self) -> Vec<FeedLog> {
+        std::mem::take(&mut self.shared.borrow_mut().feeds)
     }
 
     pub(crate) fn history(&self) -> Vec<Transaction> {
@@ -253,6 +276,9 @@ impl TxnClientDriver {
                     // A store holds a watch poll for a second.
                     let times = if matches!(*request, RequestCmd::Watch(_)) { 3 } else { 1 };
                     (store.into(), Body::KvRequest { call, request }, times * REQUEST_TIMEOUT)
+                }
+                IoRequest::Feed(request) => {
+                    (NodeId(request.store_id), Body::FeedRequest { call, request }, REQUEST_TIMEOUT)
                 }
                 IoRequest::Sleep(time) => {
                     cx.after(time, SimEvent::TxnClient { client: self.number, call });
@@ -327,6 +353,15 @@ impl TxnClientDriver {
             self.placement = hint.unwrap_or_else(|| cx.next_member(self.placement));
         }
         self.complete(call, IoResult::PlacementReply(placement_reply), cx);
+    }
+
+    pub(crate) fn on_feed_response(
+        &mut self,
+        call: u64,
+        result: Box<ReadResult>,
+        cx: &mut SimContext,
+    ) {
+        self.complete(call, IoResult::Feed(result), cx);
     }
 
     /// Handles a store's response. `None` means that the store is down.

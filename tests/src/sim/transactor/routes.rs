@@ -27,6 +27,12 @@ impl CachedRegion {
         self.region.range.contains(&memcomparable::encode(plain))
     }
 
+    /// Returns the leader, or a random peer if it is unknown.
+    pub(super) fn target(&self, sim: &SimHandle) -> Peer {
+        let peers = &self.region.peers;
+        self.leader.unwrap_or_else(|| peers[sim.below(peers.len() as u64) as usize])
+    }
+
     /// Returns the region's exclusive end as a user key, or empty if it is unbounded.
     pub(super) fn end(&self) -> Vec<u8> {
         let end = memcomparable::up(&self.region.range.end);
@@ -68,14 +74,12 @@ impl RegionCache {
                     self.forget(&region);
                     self.known.borrow_mut().push(CachedRegion { region, leader });
                 }
-                IoResult::PlacementReply(_) | IoResult::StoreResponse(_) | IoResult::Elapsed => {
-                    sim.sleep(20).await
-                }
+                _ => sim.sleep(20).await,
             }
         }
     }
 
-    fn forget(&self, region: &Region) {
+    pub(super) fn forget(&self, region: &Region) {
         self.known.borrow_mut().retain(|known| !known.region.range.overlaps(&region.range));
     }
 

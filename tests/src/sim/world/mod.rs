@@ -92,10 +92,13 @@ impl World {
         let ts_clients = timestamp_clients(&cx.settings);
         // The last client only resolves locks that the others left.
         let lock_resolver = u64::from(cx.settings.txn_clients > 0);
-        let txn_clients =
-            (1..=cx.settings.txn_clients + lock_resolver + cx.settings.single_writers)
-                .map(|number| TxnClientDriver::new(number, seed, &cx.settings))
-                .collect();
+        let feed_consumer = u64::from(cx.settings.change_feed);
+        let txn_clients = (1..=cx.settings.txn_clients
+            + feed_consumer
+            + lock_resolver
+            + cx.settings.single_writers)
+            .map(|number| TxnClientDriver::new(number, seed, &cx.settings, cx.mutant))
+            .collect();
         let mut world = Self {
             cx,
             processes: BTreeMap::new(),

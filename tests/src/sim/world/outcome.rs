@@ -27,6 +27,8 @@ pub struct SeedOutcome {
     pub deadlocks: u64,
     /// Commits at the timestamp that their client offered.
     pub client_commit_ts_used: u64,
+    /// Changes that the change feed delivered.
+    pub feed_changes: u64,
     /// Old versions that were removed, over all replicas.
     pub collected: u64,
     /// Entries applied over all replicas.
@@ -103,6 +105,7 @@ impl World {
                 .map(TxnClientDriver::client_commit_ts_used)
                 .sum(),
             deadlocks: self.txn_clients.iter().map(TxnClientDriver::deadlocks).sum(),
+            feed_changes: self.txn_clients.iter().map(TxnClientDriver::feed_changes).sum(),
             collected: checks.promises.collected,
             redirected: checks.redirected,
             follower_reads: checks.follower_reads,

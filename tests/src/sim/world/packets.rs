@@ -32,6 +32,8 @@ impl World {
                 | Body::Request(_)
                 | Body::Response { .. }
                 | Body::KvRequest { .. }
+                | Body::FeedRequest { .. }
+                | Body::FeedResponse { .. }
                 | Body::KvResponse { .. }
                 | Body::PdRequest { .. } => {}
             }
@@ -84,7 +86,10 @@ impl World {
                 process
                     .with_store(cx, |store, host| store.on_barrier_response(call, response, host));
             }
-            Body::Response { .. } => {}
+            Body::FeedRequest { call, request } => {
+                process.with_store(cx, |store, host| store.read_feed(from, call, *request, host));
+            }
+            Body::Response { .. } | Body::FeedResponse { .. } => {}
         }
         Ok(())
     }
@@ -112,6 +117,9 @@ impl World {
                 Body::KvResponse { call, response } => {
                     client.on_response(call, response, &mut self.cx)
                 }
+                Body::FeedResponse { call, result } => {
+                    client.on_feed_response(call, result, &mut self.cx)
+                }
                 other => panic!("a transactional client gets {other:?}"),
             }
             return;
@@ -134,6 +142,8 @@ impl World {
             | Body::SnapshotPacket(_)
             | Body::Request(_)
             | Body::KvRequest { .. }
+            | Body::FeedRequest { .. }
+            | Body::FeedResponse { .. }
             | Body::KvResponse { .. }
             | Body::PdRequest { .. } => {}
         }
@@ -162,11 +172,14 @@ impl World {
                 let body = Body::PdResponse { call, reply: PdReply::NotLeader(None) };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::KvRequest { call, .. } => {
+            Body::KvRequest { call, .. } | Body::FeedRequest { call, .. } => {
                 let body = Body::KvResponse { call, response: None };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::Response { .. } | Body::KvResponse { .. } | Body::PdResponse { .. } => {}
+            Body::Response { .. }
+            | Body::KvResponse { .. }
+            | Body::FeedResponse { .. }
+            | Body::PdResponse { .. } => {}
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Finishes all transactions and checks their history for snapshot isolation.
+//! Finishes all transactions and checks their history for snapshot isolation, and against the
+//! change feed.
 
 use super::World;
 use crate::sim::event_queue::MS;
@@ -49,6 +50,11 @@ impl World {
         if let Err(violations) = checked {
             let message: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
             self.cx.checks.fail(|| message.join("; "));
+        }
+        for feed in self.txn_clients.iter().flat_map(TxnClientDriver::take_feeds) {
+            if let Err(violation) = feed.check(&self.cx.checks.versions) {
+                self.cx.checks.fail(|| violation);
+            }
         }
     }
 }

@@ -1,0 +1,72 @@
+//! Checks the events of a change feed against all versions that the stores have committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_client::change_feed::FeedEvent;
+use quorate_proto::KeyRange;
+
+use crate::snapshot_isolation::Version;
+
+/// A commit timestamp, a key, its new value and its previous value.
+type Change = (u64, Bytes, Option<Bytes>, Option<Bytes>);
+
+/// What the consumer of one feed has received, over all of its restarts.
+#[derive(Debug)]
+pub(crate) struct FeedLog {
+    pub(crate) range: KeyRange,
+    /// The timestamp after which the feed started.
+    after: u64,
+    /// The timestamp up to which the feed claims to be complete.
+    pub(crate) position: u64,
+    pub(crate) changes: Vec<Change>,
+}
+
+impl FeedLog {
+    pub(crate) fn new(range: KeyRange, after: u64) -> Self {
+        Self { range, after, position: after, changes: Vec::new() }
+    }
+
+    /// Records an event, and checks that it does not contradict earlier ones.
+    pub(crate) fn record(&mut self, event: FeedEvent) -> Result<(), String> {
+        match event {
+            FeedEvent::Resolved(at) if at.as_u64() >= self.position => self.position = at.as_u64(),
+            FeedEvent::Commit(commit) if commit.commit_ts.as_u64() > self.position => {
+                let (at, changes) = (commit.commit_ts.as_u64(), commit.changes.into_iter());
+                self.changes.extend(changes.map(|it| (at, it.key, it.value, it.previous)));
+                if !commit.is_partial {
+                    self.position = at;
+                }
+            }
+            _ => return Err(format!("a feed at {} went back to {event:?}", self.position)),
+        }
+        Ok(())
+    }
+
+    /// Drops the parts of an incomplete commit, which a resumed feed sends again.
+    pub(crate) fn discard_partial_commit(&mut self) {
+        self.changes.retain(|(commit_ts, ..)| *commit_ts <= self.position);
+    }
+
+    /// Checks that the feed has delivered exactly the versions up to its position, in order.
+    pub(crate) fn check(&self, versions: &BTreeSet<Version>) -> Result<(), String> {
+        let (mut expected, mut newest) = (BTreeSet::new(), BTreeMap::new());
+        for Version { key, commit_ts, value } in versions {
+            let value = value.clone().map(Bytes::from);
+            let previous = newest.insert(key, value.clone()).flatten();
+            if self.range.contains(key) && (self.after + 1..=self.position).contains(commit_ts) {
+                expected.insert((*commit_ts, Bytes::from(key.clone()), value, previous));
+            }
+        }
+        let (mut delivered, mut expected) = (self.changes.iter(), expected.iter());
+        loop {
+            match (delivered.next(), expected.next()) {
+                (None, None) => return Ok(()),
+                (got, wanted) if got == wanted => {}
+                (got, wanted) => {
+                    return Err(format!("a feed delivered {got:?} instead of {wanted:?}"));
+                }
+            }
+        }
+    }
+}

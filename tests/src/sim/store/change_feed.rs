@@ -1,0 +1,111 @@
+//! Serves the reads of change feeds in a simulated store, one event per step.
+
+use std::sync::Arc;
+
+use quorate_consensus::multi_raft::RaftEvent;
+use quorate_engine::EngineError;
+use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
+use quorate_proto::wire::change_feed::{ReadRequest, Retry};
+use quorate_proto::{NodeId, RegionId};
+use quorate_store::core::change_feed::{FeedLimits, FeedRead};
+use quorate_store::core::txn_scheduler::TxnRuntime;
+
+use super::StoreRole;
+use super::serving::{ServingJob, SimCaller};
+use super::transactions::TaskOrigin;
+use crate::sim::messages::Body;
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+use crate::sim::random::LinkLane;
+use crate::sim::txn_guarantees::Expected;
+
+/// An admitted read.
+pub(super) struct PendingFeedRead {
+    caller: SimCaller,
+    read: FeedRead,
+    running_tasks: usize,
+}
+
+/// Returns a store's limits. Every second store evicts entries and needs several reads per scan.
+pub(super) fn limits(node: NodeId) -> FeedLimits {
+    match node.0 % 2 {
+        0 => FeedLimits { index_bytes: 2_000, scan_bytes: 4_000 },
+        _ => FeedLimits { index_bytes: 1 << 20, scan_bytes: 1 << 20 },
+    }
+}
+
+impl StoreRole {
+    pub(crate) fn read_feed(
+        &mut self,
+        client: NodeId,
+        call: u64,
+        mut request: ReadRequest,
+        host: &mut Host<'_>,
+    ) {
+        let caller = SimCaller { client, call, kind: None };
+        if host.cx.has_mutant(Mutant::FeedIgnoresSplits) {
+            for route in &mut request.regions {
+                let region = self.directory.get(RegionId(route.id)).and_then(|it| it.region());
+                route.version = region.map_or(route.version, |it| it.epoch.version);
+            }
+        }
+        let without_memory_locks =
+            host.cx.has_mutant(Mutant::FeedPassesCommitsInFlight).then(|| {
+                TxnRuntime::new(
+                    Arc::clone(&self.directory),
+                    Arc::new(host.disk.clone()),
+                    Arc::default(),
+                )
+            });
+        let transactions = without_memory_locks.as_ref().unwrap_or(&self.transactions);
+        self.feeds.expire(host.now);
+        let mut read = match self.feeds.admit(request, transactions, host.now) {
+            Ok(read) => read,
+            Err(refusal) => return respond(caller, refusal, host),
+        };
+        host.mail
+            .extend(read.lease_renewals().iter().map(|&group| RaftEvent::RenewLease { group }));
+        let (number, mut tasks) = (self.number(), read.take_tasks());
+        if host.cx.has_mutant(Mutant::FeedServedWithoutLease) {
+            tasks.drain(..).for_each(|task| read.on_task_succeeded(task.region()));
+        }
+        self.feed_reads
+            .insert(number, PendingFeedRead { caller, read, running_tasks: tasks.len() });
+        if tasks.is_empty() {
+            self.schedule(ServingJob::FeedRead(number), host);
+        }
+        for task in tasks {
+            self.begin_task(TaskOrigin::Feed(number), Expected::Any, Box::new(task), host);
+        }
+    }
+
+    /// Handles the end of one of a read's tasks. `succeeded` is its region, unless it has failed.
+    pub(super) fn on_feed_task_done(
+        &mut self,
+        number: u64,
+        succeeded: Option<RegionId>,
+        host: &mut Host<'_>,
+    ) {
+        let Some(pending) = self.feed_reads.get_mut(&number) else { return };
+        succeeded.into_iter().for_each(|region| pending.read.on_task_succeeded(region));
+        pending.running_tasks -= 1;
+        if pending.running_tasks == 0 {
+            self.schedule(ServingJob::FeedRead(number), host);
+        }
+    }
+
+    pub(super) fn execute_feed_read(&mut self, number: u64, host: &mut Host<'_>) {
+        let Some(pending) = self.feed_reads.remove(&number) else { return };
+        let result = match self.feeds.execute(&pending.read) {
+            Ok(result) => result,
+            Err(EngineError::Damaged { .. }) => ReadResult::Retry(Retry::default()),
+            Err(error) => return host.cx.checks.fail(|| format!("a feed cannot read: {error}")),
+        };
+        respond(pending.caller, result, host);
+    }
+}
+
+fn respond(caller: SimCaller, result: ReadResult, host: &mut Host<'_>) {
+    let body = Body::FeedResponse { call: caller.call, result: Box::new(result) };
+    host.cx.send(host.node, caller.client, LinkLane::Services, body);
+}
