@@ -1,6 +1,7 @@
 //! Transactions on real processes, with TiKV's unmodified Rust client and with the SDK.
 
 mod bank;
+mod change_feed;
 mod checked;
 mod crashed_clients;
 mod edge_cases;

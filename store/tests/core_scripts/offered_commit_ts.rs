@@ -15,11 +15,11 @@ use super::txn_scheduler::{NOW, Store, parse, prewritten};
 use super::world::child;
 
 /// The timestamp that placement returns.
-const FRESH: u64 = 900;
+pub(super) const FRESH: u64 = 900;
 
 impl Store {
     /// Returns a store that has fetched the timestamp 20 in its current term.
-    fn with_timestamp() -> Self {
+    pub(super) fn with_timestamp() -> Self {
         let mut store = Self::new();
         let mut first = parse(RequestCmd::Prewrite(store.offer("first", 15).into()));
         assert!(
@@ -31,7 +31,7 @@ impl Store {
         store
     }
 
-    fn offer(&self, key: &'static str, min_commit_ts: u64) -> PrewriteRequest {
+    pub(super) fn offer(&self, key: &'static str, min_commit_ts: u64) -> PrewriteRequest {
         PrewriteRequest {
             context: Some(self.context()),
             mutations: vec![Mutation { key: key.into(), value: "1".into(), ..Mutation::default() }],
@@ -44,7 +44,7 @@ impl Store {
     }
 
     /// Runs a request to completion.
-    fn run_to_completion(&mut self, request: RequestCmd) -> TxnStep {
+    pub(super) fn run_to_completion(&mut self, request: RequestCmd) -> TxnStep {
         self.run_observed(request, |_| {})
     }
 
@@ -66,7 +66,7 @@ impl Store {
         }
     }
 
-    fn commit(&mut self, request: PrewriteRequest) -> u64 {
+    pub(super) fn commit(&mut self, request: PrewriteRequest) -> u64 {
         prewritten(self.run_to_completion(RequestCmd::Prewrite(request.into()))).one_pc_commit_ts
     }
 

@@ -2,7 +2,10 @@
 
 use futures::StreamExt as _;
 use prost::Message as _;
+use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
 use quorate_client::{WatchEvent, prefix};
+use quorate_proto::wire::change_feed::change_feed_client::ChangeFeedClient;
+use quorate_proto::wire::change_feed::{WatchRequest, watch_response::Event};
 use quorate_proto::wire::ingest::ingest_chunk::Part;
 use quorate_proto::wire::ingest::ingest_client::IngestClient;
 use quorate_proto::wire::ingest::{IngestChunk, IngestHeader, IngestRecord, IngestRecords};
@@ -77,6 +80,38 @@ async fn a_waiting_watch_gets_no_later_write() {
         assert_eq!(watches.pop().unwrap().await.unwrap(), Ok(WatchEvent::Put { key, value }));
         let error = watches.pop().unwrap().await.unwrap().unwrap_err();
         assert!(error.to_string().contains("lacks the role read"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_feed_needs_its_role_at_all_times() {
+    let cluster = TlsCluster::start(1).await;
+    cluster.role("grant admin=admin shop=read:shop/ shop=read:news/");
+    let is_denied = |error| matches!(error, FeedError::Failed(it) if it.is_permission_denied());
+    let open = |keys| cluster.shop.change_feed(prefix(keys), FeedOptions::default());
+    let channel = cluster.shop.placement().dialer().dial(&cluster.store.address).await.unwrap();
+    let mut service = ChangeFeedClient::new(channel);
+    assert!(is_denied(open("shop").await.unwrap_err()));
+    let status = service.watch(WatchRequest::default()).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::PermissionDenied);
+
+    let mut feed = open("shop/").await.unwrap();
+    let (start_key, end_key) = ("shop/".into(), "shop0".into());
+    let request = WatchRequest { start_key, end_key, ..WatchRequest::default() };
+    let mut responses = service.watch(request).await.unwrap().into_inner();
+    cluster.role("revoke shop=read:shop/");
+    cluster.admin.transaction(|txn| async move { txn.put("shop/1", "later") }).await.unwrap();
+    loop {
+        match feed.next().await.unwrap() {
+            Ok(event) => assert!(matches!(event, FeedEvent::Resolved(_)), "{event:?}"),
+            Err(error) => break assert!(is_denied(error)),
+        }
+    }
+    loop {
+        match responses.next().await.unwrap() {
+            Ok(response) => assert!(matches!(response.event, Some(Event::ResolvedTs(_)))),
+            Err(status) => break assert_eq!(status.code(), tonic::Code::PermissionDenied),
+        }
     }
 }
 

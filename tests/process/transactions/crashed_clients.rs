@@ -7,7 +7,8 @@
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::process::eventually;
+use quorate_client::change_feed::FeedOptions;
+use quorate_tests::process::{Cluster, eventually};
 use tikv_client::{CheckLevel, Error, TransactionClient, TransactionOptions};
 
 use super::{ACCOUNTS, account, start};
@@ -77,14 +78,8 @@ async fn write(client: &TransactionClient, crash_point: &str) -> Result<(), Erro
     txn.commit().await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_of_crashed_clients_are_resolved() {
-    let (cluster, client) = start().await;
-    let mut first = client.begin_optimistic().await.unwrap();
-    for number in 0..ACCOUNTS {
-        first.put(account(number), "before").await.unwrap();
-    }
-    first.commit().await.unwrap();
+/// Runs one client to each crash point.
+fn leave_locks(cluster: &Cluster) {
     let placement = &cluster.placement_addresses()[0];
     for crash_point in CRASH_POINTS {
         let died = Command::new(std::env::current_exe().unwrap())
@@ -105,6 +100,29 @@ async fn locks_of_crashed_clients_are_resolved() {
         names.iter().filter(|name| left.lines().any(|line| line.starts_with(name.as_str()))).count()
     };
     assert_eq!(CRASH_POINTS.map(held), [3, 3, 2, 3], "{left}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_feed_resolves_the_locks_of_crashed_clients() {
+    let (cluster, _) = start().await;
+    let client = cluster.client().await;
+    let options = FeedOptions::default().after(client.placement().timestamp().await.unwrap());
+    leave_locks(&cluster);
+    let mut feed = client.change_feed(.., options).await.unwrap();
+    let commits = super::change_feed::catch_up(&client, &mut feed).await.into_iter();
+    let changed = commits.map(|it| Vec::from_iter(it.changes.into_iter().map(|it| it.key)));
+    assert_eq!(Vec::from_iter(changed), [keys("async"), keys("committed")]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locks_of_crashed_clients_are_resolved() {
+    let (cluster, client) = start().await;
+    let mut first = client.begin_optimistic().await.unwrap();
+    for number in 0..ACCOUNTS {
+        first.put(account(number), "before").await.unwrap();
+    }
+    first.commit().await.unwrap();
+    leave_locks(&cluster);
 
     // Pessimistic locks do not block readers.
     for (crash_point, value) in [
