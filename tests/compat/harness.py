@@ -84,8 +84,12 @@ def kill_leader(*keys):
 
     for key in keys:
         wait_for(f"{victim['store']} to lead {key}", lambda key=key: leads(key))
+    kill_store(victim["address"])
+
+
+def kill_store(address):
     members = pathlib.Path(os.environ["QUORATE_CLUSTER"], "cluster.toml").read_text().split("[[member]]")
-    (member,) = (member for member in members if f'\naddress = "{victim["address"]}"' in member)
+    (member,) = (member for member in members if f'\naddress = "{address}"' in member)
     os.kill(int(re.search(r"^pid = (\d+)$", member, re.MULTILINE)[1]), signal.SIGKILL)
 
 

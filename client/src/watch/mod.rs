@@ -81,8 +81,8 @@ pub enum WatchEvent {
 pub struct Revision(pub(crate) Bookmark);
 
 /// A stream that yields every change of a range exactly once. The changes of one region arrive in
-/// log order, and those of one key stay in order across splits and merges. Transactional keys are
-/// not watched.
+/// log order, and those of one key stay in order across splits and merges. Transactional keys have
+/// [`Client::change_feed`] instead.
 ///
 /// After a retryable error ([`Error::is_retryable`]) the stream continues without loss. After any
 /// other error it ends.
