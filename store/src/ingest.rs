@@ -239,6 +239,7 @@ impl Ingest for IngestService {
             caller.security().denied(&caller, &denial);
             return Err(Status::permission_denied(denial.to_string()));
         }
+        plan.check_no_feed().map_err(refused)?;
         match self.handler.replicate(region, plan.command(files, self.time_ms())).await {
             Ok(()) => {
                 self.handler.close_history_gaps(region).await;

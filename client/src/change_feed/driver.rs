@@ -44,6 +44,8 @@ const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long locks may block the feed before their transactions are checked.
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(200);
+/// Time between two rounds while the consumer is behind. They keep the stores' indexes alive.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of regions whose leaders are looked up at the same time.
 const CONCURRENT_LOOKUPS: usize = 256;
 
@@ -135,7 +137,12 @@ impl FeedDriver {
         let (mut stalled, mut reported) = (Duration::ZERO, Duration::ZERO);
         loop {
             // Waiting here is the backpressure of a slow consumer.
-            let slot = batches.reserve().await.ok()?;
+            let Ok(slot) = timeout(KEEPALIVE_INTERVAL, batches.reserve()).await else {
+                // A lasting error recurs in the first round after the consumer has returned.
+                let _ = self.round(false).await;
+                continue;
+            };
+            let slot = slot.ok()?;
             let started_at = Instant::now();
             let outcome = match self.round(stalled >= LOCK_CHECK_DELAY).await {
                 Ok(outcome) => outcome,
@@ -150,10 +157,16 @@ impl FeedDriver {
             let mut has_advanced = !events.is_empty();
             if has_advanced {
                 slot.send(Ok(events));
-            } else if let RoundOutcome::Blocked(reason) = &outcome
-                && stalled + started_at.elapsed() - reported >= self.client.inner.options.deadline
+            } else if stalled + started_at.elapsed() - reported
+                >= self.client.inner.options.deadline
             {
-                slot.send(Err(FeedError::Stalled { reason: reason.clone() }));
+                let reason = match &outcome {
+                    RoundOutcome::Blocked(reason) => reason,
+                    RoundOutcome::Read => {
+                        "it waits for unfinished commits; see `quorate txn locks`"
+                    }
+                };
+                slot.send(Err(FeedError::Stalled { reason: reason.to_owned() }));
                 reported = stalled + started_at.elapsed();
             }
             match (outcome, self.merger.next_round()) {

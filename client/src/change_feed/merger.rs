@@ -96,7 +96,8 @@ impl FeedMerger {
         }
     }
 
-    /// Starts a round at a fresh timestamp. Returns a request for each store whose buffer has room.
+    /// Starts a round at a fresh timestamp. Returns a request for each store. If its buffer is
+    /// full, the request asks for no changes and only keeps the store's index from expiring.
     pub fn start_round(&mut self, to_ts: Tso, wants_locks: bool) -> Vec<ReadRequest> {
         self.to_ts = to_ts;
         self.pushed.retain(|_, min_commit_ts| min_commit_ts.0 >= self.delivered.commit_ts);
@@ -109,12 +110,12 @@ impl FeedMerger {
             from: Some(source.next.clone()),
             delivered: Some(self.delivered.clone()),
             to_ts: to_ts.0,
-            limit_bytes: self.page_bytes() as u64,
+            limit_bytes: if self.has_room(source) { self.page_bytes() as u64 } else { 0 },
             wants_locks,
-            pushed: pushed.clone().take(MAX_FEED_LOCKS).collect(),
+            pushed: pushed.clone().collect(),
             ..self.template.clone()
         };
-        self.sources_with_room().map(request).collect()
+        self.sources.iter().map(request).collect()
     }
 
     /// A store's buffer holds up to two pages, and about as much again waits for the consumer.
@@ -122,8 +123,8 @@ impl FeedMerger {
         (self.buffer_bytes / 4 / self.sources.len().max(1)).clamp(1, MAX_FEED_PAGE_BYTES)
     }
 
-    fn sources_with_room(&self) -> impl Iterator<Item = (&StoreId, &Source)> {
-        self.sources.iter().filter(|(_, source)| source.bytes < self.page_bytes())
+    fn has_room(&self, source: &Source) -> bool {
+        source.bytes < self.page_bytes()
     }
 
     /// Accepts a store's response to its request in the current round.
@@ -137,6 +138,12 @@ impl FeedMerger {
     /// Records that the transaction that started at `start_ts` can only commit above `past`.
     pub fn on_pushed(&mut self, start_ts: Tso, past: Tso) {
         self.pushed.insert(start_ts, past.next());
+        // Forget the oldest push. If a store still needs it, the store reports that lock again.
+        if self.pushed.len() > MAX_FEED_LOCKS
+            && let Some((&oldest, _)) = self.pushed.iter().min_by_key(|(_, at)| **at)
+        {
+            self.pushed.remove(&oldest);
+        }
     }
 
     /// Returns the events that the pages so far allow.
@@ -191,7 +198,7 @@ impl FeedMerger {
 
     /// Returns when to start the next round. Call it after [`Self::take_events`].
     pub fn next_round(&self) -> NextRound {
-        if self.sources_with_room().any(|(_, source)| source.has_more) {
+        if self.sources.values().any(|source| source.has_more && self.has_room(source)) {
             NextRound::Now
         } else if self.resolved_ts() < self.to_ts {
             NextRound::Soon

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};
 use quorate_engine::WriteBatch;
+use quorate_proto::limits::CHANGE_FEED_SINCE;
 use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::wire::change_feed::{HistoryGap, Position};
 use quorate_proto::{KeyRange, RegionId, Term, Tso};
@@ -95,7 +96,7 @@ impl Store {
 
 fn destroy(world: &mut World, id: u64, start: &[u8], end: &[u8]) {
     let (stamp, range) = (stamp(&world.region(id), 0), mvcc::encoded_range(start, end));
-    world.apply(id, command::delete_versions(stamp, Term(6), range).unwrap());
+    world.apply(id, command::delete_versions(stamp, Term(6), range, CHANGE_FEED_SINCE).unwrap());
 }
 
 fn raise_safe_point(world: &mut World, to: u64) {
@@ -179,6 +180,29 @@ fn a_lock_holds_back_later_commits_until_it_is_pushed() {
 }
 
 #[test]
+fn a_store_that_is_ahead_keeps_its_index_without_sending_more() {
+    let mut store = Store::new();
+    for number in 1..100 {
+        store.lock_keys(2 * number, &["a".into()]);
+        store.unlock_key(2 * number, "a", 2 * number + 1);
+    }
+    let limits = FeedLimits { index_bytes: 10_000, scan_bytes: 1_000 };
+    let mut feed = Feed::new(&store, KeyRange::default(), 0, limits);
+    // The second store never responds.
+    let other = region(2, "", "");
+    feed.merger.set_routes([(&*store.world.region(1), peer(1, 1)), (&other, peer(2, 2))]);
+    (0..20).for_each(|_| assert_eq!(feed.round(&store, 500), Ok(0)));
+    let request = feed.merger.start_round(Tso(500), false).remove(0);
+    assert_eq!((request.store_id, request.limit_bytes), (1, 0));
+    assert!((4..10).contains(&request.from.unwrap().commit_ts));
+
+    // The buffered page is read again, but the region is not scanned again.
+    feed.merger.set_routes([(&*store.world.region(1), peer(1, 1))]);
+    assert!(feed.round(&store, 500).unwrap() >= 3);
+    assert_eq!(feed.delivered[0], (3, "a".into()));
+}
+
+#[test]
 fn a_one_phase_commit_never_lands_behind_the_feed() {
     let mut store = Store::with_timestamp();
     let mut feed = Feed::of_all_keys(&store, 20);
@@ -245,6 +269,9 @@ fn a_range_deletion_ends_the_feeds_that_it_affects() {
 #[test]
 fn gaps_survive_merges_splits_restarts_and_snapshots() {
     let mut world: World = World::three_regions();
+    let (stamp, range) = (stamp(&world.region(2), 0), mvcc::encoded_range(b"n", b"o"));
+    world.apply(2, command::delete_versions(stamp, Term(6), range, CHANGE_FEED_SINCE - 1).unwrap());
+    assert_eq!(stored_gaps(&world, 2), [], "a replica of an older release would have none");
     let deleted = (0..20).map(|number| [&[b'n', number][..], &[0; 1_000]].concat());
     for key in deleted.clone() {
         destroy(&mut world, 2, &key, &[&key[..], b"z"].concat());

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use quorate_consensus::multi_raft::SnapshotInstall;
 use quorate_engine::{Cf, Engine, WriteBatch};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::command::{CommandError, delete_range, delete_versions, txn_writes};
 use quorate_store::core::mvcc::{
@@ -128,14 +129,15 @@ fn range_delete_removes_either_versions_or_raw_data() {
         world.put(1, "b", "raw");
         let range = encoded_range(b"b", b"c");
         assert_eq!(
-            world.apply(1, delete_versions(stamp, Term(0), range).unwrap()).1,
+            world.apply(1, delete_versions(stamp, Term(0), range, KNOWN_VERSION).unwrap()).1,
             ApplyResponse::Done
         );
         assert_eq!((world.keys().len(), versions(&world)), (1, 2));
-        let all = delete_versions(stamp, Term(0), encoded_range(b"", b"")).unwrap();
+        let all = delete_versions(stamp, Term(0), encoded_range(b"", b""), KNOWN_VERSION).unwrap();
         assert_eq!(world.apply(1, all).1, ApplyResponse::Done);
         assert_eq!((versions(&world), dump(&world.engine, Cf::Value).len()), (0, 0));
-        let empty_delete = delete_versions(stamp, Term(0), encoded_range(b"b", b"b"));
+        let empty_delete =
+            delete_versions(stamp, Term(0), encoded_range(b"b", b"b"), KNOWN_VERSION);
         assert_eq!(empty_delete, Err(CommandError::EmptyRange));
     }
 }

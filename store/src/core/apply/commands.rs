@@ -96,7 +96,11 @@ impl<T> ApplyBatch<T> {
                     raised.map_or_else(ApplyResponse::Refused, |()| ApplyResponse::Undetermined)
                 );
             }
-            self.ingest(slot, conf_ver, &files, written)
+            let ingested = self.ingest(slot, conf_ver, &files, written);
+            if ingested.is_ok() && command.opens_gap {
+                slot.open_gap(&slot.region.range.clone());
+            }
+            ingested
         } else if let Some(split) = command.split {
             self.split(slot, applier, conf_ver, split)?
         } else if let Err(refused) = check_keys(&slot.region, &command) {
@@ -129,9 +133,6 @@ impl<T> ApplyBatch<T> {
         }
         assert!(!self.has_files, "files were staged at an unapplied epoch");
         self.has_files = true;
-        if ingest::is_transactional(files) {
-            slot.open_gap(&slot.region.range.clone());
-        }
         ingest::mark(&mut self.batch, files);
         slot.journal.record_expiry(files.expires_ms);
         written.puts += files.entries;

@@ -119,7 +119,7 @@ impl<T> DataWriter<'_, T> {
         }
         writes.into_iter().try_for_each(|write| self.write(write))?;
         for range in ranges {
-            if transactional {
+            if command.opens_gap {
                 self.slot.open_gap(&range);
             }
             self.work.delete_range(engine, &range, transactional, self.written)?;

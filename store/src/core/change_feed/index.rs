@@ -27,6 +27,10 @@ const MIN_ENTRIES: usize = 2;
 /// Maximum sum of the regions in all indexes.
 const MAX_INDEXED_REGIONS: usize = 1 << 18;
 
+fn size(entry: &Position) -> usize {
+    ENTRY_BYTES + entry.key.len()
+}
+
 /// The memory that all indexes of a store share. An index may use as much as remains free, so no
 /// feed can take all of it.
 #[derive(Debug)]
@@ -56,17 +60,21 @@ struct MemoryShare {
 
 impl MemoryShare {
     fn add(&mut self, entry: &Position) {
-        self.bytes += ENTRY_BYTES + entry.key.len();
-        self.memory.used.fetch_add(ENTRY_BYTES + entry.key.len(), Relaxed);
+        self.bytes += size(entry);
+        self.memory.used.fetch_add(size(entry), Relaxed);
     }
 
     fn remove(&mut self, entry: &Position) {
-        self.bytes -= ENTRY_BYTES + entry.key.len();
-        self.memory.used.fetch_sub(ENTRY_BYTES + entry.key.len(), Relaxed);
+        self.bytes -= size(entry);
+        self.memory.used.fetch_sub(size(entry), Relaxed);
+    }
+
+    fn free(&self) -> usize {
+        self.memory.limit.saturating_sub(self.memory.used())
     }
 
     fn is_exceeded(&self) -> bool {
-        self.bytes > self.memory.limit.saturating_sub(self.memory.used())
+        self.bytes > self.free()
     }
 
     /// Sets the number of indexed regions. Returns false if the store's limit does not allow it.
@@ -139,19 +147,20 @@ impl FeedIndex {
         &mut self,
         request: &ReadRequest,
         from: &Position,
-        leadership_of: impl Fn(RegionId) -> Option<Leadership>,
+        regions: &BTreeMap<RegionId, Leadership>,
     ) -> bool {
         let (has_rewound, before) = (*from < self.floor, self.regions.len());
         self.regions.retain(|id, it| {
-            !has_rewound && it.leadership.is_some() && it.leadership == leadership_of(*id)
+            !has_rewound && it.leadership.is_some() && it.leadership.as_ref() == regions.get(id)
         });
         if self.regions.len() < before {
             self.remove_entries_of_other_regions();
         }
-        // The client reads again from `delivered` if a route changes. Keep those commits too,
-        // unless memory is short.
-        let has_evicted = self.regions.values().any(|it| it.evicted_from.is_some());
-        let needed = request.delivered.as_ref().filter(|_| !has_evicted).unwrap_or(from).min(from);
+        // The client reads again from `delivered` if a route changes. Keep the commits from there
+        // on, unless they leave too little memory for unread ones.
+        let delivered = request.delivered.as_ref().unwrap_or(from).min(from);
+        let buffered: usize = self.commits.range(delivered..from).map(|(at, _)| size(at)).sum();
+        let needed = if buffered > self.memory.free() / 2 { from } else { delivered };
         if has_rewound || *needed > self.floor {
             self.floor = Position { key: Bytes::copy_from_slice(&needed.key), ..*needed };
         }
@@ -159,9 +168,11 @@ impl FeedIndex {
         for at in std::mem::replace(&mut self.commits, kept).keys() {
             self.memory.remove(at);
         }
+        // Other indexes may have grown since the last read.
+        self.evict();
         self.read_ts = Tso(request.to_ts);
         self.set_pushed(request.pushed.iter().map(|it| (Tso(it.start_ts), Tso(it.min_commit_ts))));
-        self.memory.set_regions(request.regions.len())
+        self.memory.set_regions(regions.len())
     }
 
     fn remove_entries_of_other_regions(&mut self) {

@@ -75,7 +75,7 @@ impl FeedRead {
 
     /// Returns the number of bytes after which the page ends.
     pub fn limit_bytes(&self) -> usize {
-        self.request.limit_bytes.clamp(1, MAX_FEED_PAGE_BYTES as u64) as usize
+        self.request.limit_bytes.min(MAX_FEED_PAGE_BYTES as u64) as usize
     }
 
     /// Returns the response to send instead of a page, if the regions cannot serve the read.
@@ -222,8 +222,9 @@ impl ChangeFeeds {
 
 /// Starts the scans that the read needs. Returns false if the index would be too large.
 fn prepare_index(FeedRead { request, from, feed, regions, .. }: &FeedRead) -> bool {
+    let leaderships = regions.iter().map(|(id, region)| (*id, region.leadership)).collect();
     let mut index = feed.index.lock();
-    if !index.begin_read(request, from, |id| Some(regions.get(&id)?.leadership)) {
+    if !index.begin_read(request, from, &leaderships) {
         return false;
     }
     let scanned: Vec<_> = regions

@@ -15,7 +15,8 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use quorate_engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
-    LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
+    CHANGE_FEED_SINCE, LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits,
+    check_bound, check_key,
 };
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
 use quorate_wire::command::{
@@ -197,13 +198,20 @@ pub fn txn_writes(
 ///
 /// # Errors
 /// The range is empty.
-pub fn delete_versions(stamp: Stamp, term: Term, range: KeyRange) -> Result<Bytes, CommandError> {
+pub fn delete_versions(
+    stamp: Stamp,
+    term: Term,
+    range: KeyRange,
+    cluster_version: u32,
+) -> Result<Bytes, CommandError> {
     let KeyRange { start, end } = range;
     if !end.is_empty() && start >= end {
         return Err(CommandError::EmptyRange);
     }
     let range = DeleteRange { start, end, transactional: true };
-    encode(Command { delete_range: Some(range), term: term.0, ..stamped(stamp) })
+    // Replicas of older releases record no history gaps, and all replicas must have the same ones.
+    let opens_gap = cluster_version >= CHANGE_FEED_SINCE;
+    encode(Command { delete_range: Some(range), term: term.0, opens_gap, ..stamped(stamp) })
 }
 
 /// Encodes a command that closes the region's open history gaps at a fresh `timestamp`.
@@ -348,7 +356,7 @@ pub fn has_only_data_commands(mut data: &[u8]) -> bool {
             let Ok((field, kind)) = decode_key(&mut command) else { return false };
             // These are the fields of `Command` other than splits, merges, membership changes and
             // ingestion. A new field counts as an epoch change until it is listed here.
-            if !matches!(field, 1..=5 | 12..=19 | 21 | 22)
+            if !matches!(field, 1..=5 | 12..=19 | 21..=23)
                 || skip_field(kind, field, &mut command, DecodeContext::default()).is_err()
             {
                 return false;

@@ -36,11 +36,6 @@ fn file_name(region: &Region, id: u64, cf: Cf) -> String {
     format!("ingest-{}-{version}-{conf_ver}-{id}-{}", region.id.0, cf.name())
 }
 
-/// Returns true if the files contain commit records.
-pub(super) fn is_transactional(files: &IngestFiles) -> bool {
-    files.names.iter().any(|name| name.ends_with(Cf::Write.name()))
-}
-
 /// Returns the region and epoch that a file was staged for, or `None` for a snapshot file.
 pub(super) fn parse_staged_name(name: &str) -> Option<(RegionId, Epoch)> {
     let mut numbers = name.strip_prefix("ingest-")?.split('-').map_while(|it| it.parse().ok());

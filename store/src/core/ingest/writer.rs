@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
-use quorate_proto::limits::{self, OPERATIONS_SINCE, OutOfBounds};
+use quorate_proto::limits::{self, CHANGE_FEED_SINCE, OPERATIONS_SINCE, OutOfBounds};
 use quorate_proto::{Peer, StoreId, Term, Tso};
 use quorate_wire::command::{Command, IngestFiles};
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
@@ -40,6 +40,8 @@ pub enum IngestError {
 pub struct IngestPlan {
     admitted: AdmittedRegion,
     term: Term,
+    /// Whether applying the files opens a history gap for change feeds.
+    opens_gap: bool,
     header: IngestHeader,
 }
 
@@ -54,12 +56,24 @@ impl IngestPlan {
         }
         let admitted = directory.admit(&header.context.unwrap_or_default())?;
         admitted.check_leader()?;
-        // Refusing spares a running change feed the history gap, which would end it.
-        let has_feed = header.transactional && admitted.local.feeds().has_any();
-        if has_feed || admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
+        if admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
             return Err(RegionError::Busy(WATCHED_REGION_ERROR));
         }
-        Ok(Self { term: admitted.local.view().term(), admitted, header })
+        let opens_gap = header.transactional && directory.version() >= CHANGE_FEED_SINCE;
+        let plan = Self { term: admitted.local.view().term(), opens_gap, admitted, header };
+        plan.check_no_feed().map(|()| plan)
+    }
+
+    /// Checks that the ingestion would not end a running change feed with a history gap. Check
+    /// again after the upload, because a feed needs a moment to reach a newly split region.
+    ///
+    /// # Errors
+    /// A feed reads the region.
+    pub fn check_no_feed(&self) -> Result<(), RegionError> {
+        match self.opens_gap && self.admitted.local.feeds().has_any() {
+            true => Err(RegionError::Busy(WATCHED_REGION_ERROR)),
+            false => Ok(()),
+        }
     }
 
     /// Returns the header for each replica, including learners and the leader.
@@ -81,7 +95,12 @@ impl IngestPlan {
     /// files: a replica without them cannot apply it.
     pub fn command(&self, files: IngestFiles, time_ms: u64) -> Bytes {
         let stamped = command::stamped(self.admitted.stamp(time_ms));
-        let command = Command { ingest: Some(Box::new(files)), term: self.term.0, ..stamped };
+        let command = Command {
+            ingest: Some(Box::new(files)),
+            term: self.term.0,
+            opens_gap: self.opens_gap,
+            ..stamped
+        };
         command::encode(command).expect("a few file names fit into a command")
     }
 }

@@ -392,7 +392,8 @@ impl TxnTask {
                 }
                 assert!(own.covers(&range), "the deleted range extends beyond the region");
                 let stamp = admission.admitted.stamp(time_ms);
-                (command::delete_versions(stamp, admission.term, range), response)
+                let version = runtime.directory.version();
+                (command::delete_versions(stamp, admission.term, range, version), response)
             }
         };
         match command {
