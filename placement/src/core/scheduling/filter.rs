@@ -119,10 +119,10 @@ impl fmt::Display for FilterReason {
                 write!(f, "has {} of {} MiB free", mib(available), mib(capacity))
             }
             FilterReason::AddLimit { per_minute } => {
-                write!(f, "has reached its add limit of {per_minute} full regions a minute")
+                write!(f, "has reached store_limit.additions ({per_minute} full-size regions/min)")
             }
             FilterReason::RemoveLimit { per_minute } => {
-                write!(f, "has reached its remove limit of {per_minute} full regions a minute")
+                write!(f, "has reached store_limit.removals ({per_minute} full-size regions/min)")
             }
             FilterReason::Snapshots(count) => write!(f, "is busy with {count} snapshots"),
             FilterReason::TooManyIncoming(count) => write!(f, "has {count} incoming replicas"),

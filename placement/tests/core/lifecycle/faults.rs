@@ -168,7 +168,7 @@ fn zombies_are_removed_unless_they_return_in_time() {
     world.member(2).alive = true;
     world.seconds(3);
     assert_eq!((world.role(4), world.role(5)), (None, Some(Role::Learner)));
-    assert!(world.has_event("r7 s4 is a zombie"));
+    assert!(world.has_event("r7 s4 has been unreachable for too long and will be removed"));
     assert!(world.has_event("r7 s5 is back before removal"));
 }
 
@@ -183,7 +183,7 @@ fn inactivity_before_joining_does_not_mark_a_zombie() {
     world.seconds(3);
     assert_eq!(world.state(4), MemberState::Syncing);
     world.seconds(world.limits.stall_ms / 1_000 + 5);
-    assert!(world.has_event("r7 s4 is a zombie"), "the learner has now been silent for too long");
+    assert!(world.has_event("r7 s4 has been unreachable for too long and will be removed"));
 }
 
 #[test]

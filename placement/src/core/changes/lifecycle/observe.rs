@@ -118,7 +118,7 @@ impl LifecycleStep<'_> {
             | MemberState::Active
             | MemberState::Zombie => {
                 let why = match (record.state, record.intent) {
-                    (MemberState::Zombie, _) => "was a zombie",
+                    (MemberState::Zombie, _) => "was unreachable for too long",
                     (_, MemberIntent::Leave { replaced_by: Some(_) }) => "replaced",
                     (_, MemberIntent::Leave { replaced_by: None }) => "on request",
                     (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => "by an external change",
@@ -202,7 +202,8 @@ impl LifecycleStep<'_> {
                 if silent_ms >= self.limits.zombie_ms && !record.held {
                     let why = format!("no contact for {} s", silent_ms / 1_000);
                     record.enter(MemberState::Zombie, why, self.now_ms);
-                    self.emit(record.node, "member-zombie", Severity::Warning, "is a zombie");
+                    let what = "has been unreachable for too long and will be removed";
+                    self.emit(record.node, "member-zombie", Severity::Warning, what);
                     return;
                 }
                 self.update_readiness(record, member);

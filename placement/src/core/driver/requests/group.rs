@@ -73,7 +73,7 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         ctx: &mut LeaderContext<'_>,
     ) -> RequestResult<Self> {
         if let CommandOutcome::MemberJoined(id) = response {
-            tracing::info!(member = id.0, "asked to join the placement group");
+            tracing::info!(member = id.0, "accepted a request to join the placement group");
         }
         self.response(ctx)
     }

@@ -89,8 +89,8 @@ impl HotRegion {
         let bound: Vector = std::array::from_fn(|kind| min[kind].max(mean[kind] * settings.share));
         let mut active = [false; DIMENSIONS];
         let mut found = Vec::new();
-        // Skip regions with less work than this: they are below half the hot threshold in every
-        // dimension.
+        // Skip regions with less combined read and write load than this: they are below half the
+        // hot threshold in every dimension.
         let min_work = bound[0].min(bound[1] / READS_PER_WRITE).min(bound[2] / cores) * 0.5;
         for region in view.with_work(min_work) {
             let load = loads(&region.load);
@@ -219,8 +219,9 @@ fn leader_of(info: &RegionStatus) -> Option<StoreId> {
     info.leader.filter(|_| info.leader_reported).map(|leader| leader.store)
 }
 
-/// Returns the cores used per unit of work. It is one cluster-wide figure, because right after a
-/// move the CPU usage of the two stores does not yet reflect where the work is.
+/// Returns the cores used per unit of [`RegionLoad::work`] (combined read and write load). It is
+/// one cluster-wide figure, because right after a move the CPU usage of the two stores does not yet
+/// reflect where the load is.
 fn cores_per_work(view: &ClusterView) -> f64 {
     let cores: f64 = view.stores.values().map(|store| store.cores).sum();
     let work = view.total_load().work();
