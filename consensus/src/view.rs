@@ -105,7 +105,8 @@ pub struct ClosedTimestamp {
 }
 
 /// A peer's latest period of quiescence, in comparison rounds of the process's
-/// [`QuiescentGroups`](crate::quiescence::QuiescentGroups).
+/// [`QuiescentGroups`](crate::quiescence::QuiescentGroups). A round begins each time the process
+/// reads its digests of quiescent groups for a liveness heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct QuiescentPeriod {
     /// The leader's node during the period.

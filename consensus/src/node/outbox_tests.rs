@@ -68,7 +68,7 @@ fn the_newest_messages_are_dropped_and_counted() {
 }
 
 #[test]
-fn bytes_are_bounded_and_frames_are_smaller() {
+fn queued_bytes_and_frame_sizes_are_bounded() {
     let outbox = Arc::new(Outbox::default());
     outbox.set_link_up(true);
     let size = 1024 * 1024;
