@@ -317,7 +317,7 @@ pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<SegmentList, 
     };
     if !shared.verified().lock().contains(name) {
         if !list.is_intact(dir, name).map_err(reading)? {
-            return Err(bad("a segment is missing or damaged"));
+            return Err(bad("one of its SST files is missing or damaged"));
         }
         shared.verified().lock().insert(name.to_owned());
     }
