@@ -30,7 +30,7 @@ const MAX_COUNTED: usize = 10_000;
 pub(super) struct DeleteRangeArgs {
     #[command(flatten)]
     range: RangeArgs,
-    /// Delete all keys of this kind, including those of keyspaces
+    /// Delete all raw keys (with --txn: all transactional keys), including those of keyspaces
     #[arg(long, conflicts_with_all = ["start", "end", "prefix"])]
     all: bool,
     /// Allow an empty START (from the first key) or an empty END (to the last key)
