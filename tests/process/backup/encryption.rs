@@ -5,6 +5,7 @@ use std::fs;
 use super::pruning::{files, name};
 use super::*;
 
+/// The file that marks a repository as encrypted. Older releases read it as a too-new manifest.
 const MARKER: &str = "backups/99991231T235959.999Z";
 
 /// Starts a cluster with one key-value pair, and writes the key files `key` and `other`.
@@ -101,7 +102,8 @@ async fn tampering_is_detected_and_a_killed_backup_resumes() {
 async fn a_release_that_does_not_know_the_marker_writes_nothing() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, _) = start_with_keys(&repository).await;
-    // A repository with a `pending` directory gets the same guard as a bucket.
+    // A repository with a `pending` directory blocks older releases as a bucket does: with a
+    // checkpoint that they cannot resume.
     fs::create_dir_all(repository.path().join("b/pending")).unwrap();
     for (place, error) in [("repo/a", "Not a directory"), ("repo/b", "ahead of placement")] {
         backup(&cluster, &format!("create {place} --key-file key")).with_code(0);
