@@ -38,4 +38,4 @@ set_up
 lint
 read -ra targets <<<"${core_tests[*]}"
 cargo test --locked --workspace --no-fail-fast --lib "${targets[@]}" --test tidy -- "${skip[@]}"
-QUORATE_SEEDS="${QUORATE_SEEDS:-4}" cargo test --locked --workspace --test sim seeds_keep_all_promises
+QUORATE_SEEDS="${QUORATE_SEEDS:-4}" cargo test --locked --workspace --test sim seeds_violate_no_invariant

@@ -192,7 +192,7 @@ fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
 }
 
 #[test]
-fn seeds_keep_all_promises() {
+fn seeds_violate_no_invariant() {
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(50);
     let only_transactions = from_environment("QUORATE_TRANSACTIONS").is_some();

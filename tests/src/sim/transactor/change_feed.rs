@@ -2,7 +2,7 @@
 //! sometimes crashes and resumes from its last complete timestamp.
 
 use futures::future::join_all;
-use quorate_client::change_feed::{FeedMerger, FeedOptions, NextRound};
+use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};
 use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::{KeyRange, StoreId, Tso};
 
@@ -65,6 +65,8 @@ impl TxnClient {
                         merger.add_page(store, page);
                     }
                     Some(ReadResult::SafePoint(at)) if at > log.position => return FeedEnd::TooOld,
+                    // Keep asking a silent store, which may be a paused leader that is deposed.
+                    None if !self.sim.once_in(6) => {}
                     Some(ReadResult::Retry(_)) | None => {
                         routes.drain(..).for_each(|route| self.routes.forget(&route.region));
                     }
@@ -79,13 +81,13 @@ impl TxnClient {
                 }
             }
             for event in merger.take_events() {
-                log.record(event).unwrap_or_else(|violation| self.fail(violation));
-                if self.sim.once_in(60) {
+                if self.sim.once_in(if matches!(event, FeedEvent::Commit(_)) { 12 } else { 150 }) {
                     if mutant == Some(Mutant::FeedResumesAfterUnreadEvents) {
                         log.position = merger.resolved_ts().0;
                     }
                     return FeedEnd::Crashed;
                 }
+                log.record(event).unwrap_or_else(|violation| self.fail(violation));
             }
             if self.sim.0.borrow().stopped {
                 last_ts = last_ts.min(to_ts);
