@@ -38,7 +38,11 @@ use crate::{
 const OPERATION: &str = "change_feed";
 /// Minimum time between two rounds without a backlog. It trades latency for CPU.
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
-/// Added to [`ROUND_INTERVAL`] for each region, because a round checks them all.
+/// Slow rounds indicate busy stores. The interval then grows to this multiple of a round's average
+/// duration, up to [`BUSY_INTERVAL`], which leaves more CPU to writers.
+const INTERVAL_IN_ROUNDS: u32 = 6;
+const BUSY_INTERVAL: Duration = Duration::from_millis(35);
+/// Added to the interval for each region, because a round checks them all.
 const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
 /// Time between two rounds while nothing changes, or while the feed is blocked.
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
@@ -59,6 +63,8 @@ pub(super) struct FeedDriver {
     first_keys: BTreeMap<u64, Bytes>,
     /// Timeout of one read. It grows while reads are slow.
     read_timeout: Duration,
+    /// A moving average of the time that the reads of a round take.
+    round_time: Duration,
     /// The running long polls. They are never cancelled, which would reset many HTTP/2 streams.
     long_polls: JoinSet<StoreId>,
     polled_stores: BTreeSet<StoreId>,
@@ -116,6 +122,7 @@ impl FeedDriver {
             range,
             first_keys: BTreeMap::new(),
             read_timeout: client.inner.options.read_attempt.min(MAX_TIMEOUT),
+            round_time: Duration::ZERO,
             long_polls: JoinSet::new(),
             polled_stores: BTreeSet::new(),
         }
@@ -175,8 +182,7 @@ impl FeedDriver {
                     if next == NextRound::OnChange && !has_commits {
                         self.wait_for_changes().await;
                     }
-                    let regions = self.first_keys.len() as u32;
-                    sleep_until(started_at + ROUND_INTERVAL + INTERVAL_PER_REGION * regions).await;
+                    sleep_until(started_at + self.interval()).await;
                 }
                 (RoundOutcome::Blocked(_), _) => {
                     sleep((stalled / 8).clamp(ROUND_INTERVAL, IDLE_INTERVAL)).await;
@@ -189,6 +195,11 @@ impl FeedDriver {
         }
     }
 
+    fn interval(&self) -> Duration {
+        (self.round_time * INTERVAL_IN_ROUNDS).clamp(ROUND_INTERVAL, BUSY_INTERVAL)
+            + INTERVAL_PER_REGION * self.first_keys.len() as u32
+    }
+
     /// Reads one page from each store. With `checks_locks`, also resolves the locks in the way.
     async fn round(&mut self, checks_locks: bool) -> Result<RoundOutcome, FeedError> {
         if self.first_keys.is_empty() {
@@ -198,6 +209,7 @@ impl FeedDriver {
         let requests = self.merger.start_round(to_ts, checks_locks);
         let started_at = Instant::now();
         let responses = join_all(requests.into_iter().map(|request| self.read(request))).await;
+        self.round_time = (self.round_time * 7 + started_at.elapsed()) / 8;
         let shortest = self.client.inner.options.read_attempt;
         self.read_timeout = (started_at.elapsed() * 2).max(shortest).min(MAX_TIMEOUT);
         let (mut locks, mut stale, mut obstacle) = (Vec::new(), Vec::new(), None);
