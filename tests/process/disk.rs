@@ -20,8 +20,8 @@ use crate::retried;
 const DISK_MIB: u64 = 320;
 const RESERVE_MIB: u64 = DISK_MIB / 4;
 const VALUE: usize = 256 << 10;
-/// Enough data that deleting it ends the full condition, but small enough to compact in the
-/// reserve.
+/// Enough data that deleting it ends the disk-full condition, but small enough to compact in the
+/// disk space that the store reserves (`RESERVE_MIB`).
 const WRITES: usize = 160;
 /// Number of values that are not deleted.
 const KEPT: usize = 8;

@@ -134,7 +134,8 @@ async fn imports_leave_no_locks(cluster: &Cluster, client: &Client) {
     assert_eq!(document(cluster, "import bad.tsv --txn --resume", 2)["records"], 2);
     assert_eq!(client.txn_locks("", "", 10).await.unwrap(), []);
 
-    // The repeated key completes a batch, which must commit although the input stays open.
+    // The import ends a batch when a key (`a`) repeats. That batch must commit although the input
+    // stays open.
     let mut import = InteractiveCommand::piped(cluster, "$Q kv import - --txn");
     import.send("a\t3\nz\t3\na\t4\n");
     until("the first batch is committed", RECOVERY_TIMEOUT, || {

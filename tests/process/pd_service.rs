@@ -41,7 +41,7 @@ async fn leader_and_follower(cluster: &Cluster) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_respond_at_start_and_forward_to_the_leader() {
+async fn followers_serve_client_startup_requests_and_forward_to_the_leader() {
     let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
     cluster.wait_healthy().await;
     let placement = cluster.placement().await;
@@ -74,7 +74,7 @@ async fn followers_respond_at_start_and_forward_to_the_leader() {
     again.metadata_mut().insert("quorate-forwarded", "1".parse().unwrap());
     assert_eq!(raw.get_region(again).await.unwrap_err().code(), Code::Unavailable);
 
-    // The address in the metadata is never dialed.
+    // The follower never dials the forwarding address in the request's gRPC metadata.
     let non_member = TcpListener::bind("127.0.0.1:0").unwrap();
     non_member.set_nonblocking(true).unwrap();
     let named = non_member.local_addr().unwrap().to_string();
@@ -100,11 +100,12 @@ async fn followers_respond_at_start_and_forward_to_the_leader() {
     assert_eq!(stores[0].version, "6.1.0");
     let stores = cluster.placement().await.get_all_stores().await.unwrap();
     assert_ne!(stores[0].version, "6.1.0", "the SDK sees Quorate's own version");
-    // The leader's status reaches the client.
+    // The leader's gRPC error reaches the client through the follower.
     let refused = txn.scatter_region(forwarded(&leader, Default::default())).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 
-    // Closed connections free their slots: more than 256 are served in sequence.
+    // A closed connection no longer counts towards the follower's limit of 256 forwarded
+    // connections.
     for _ in 0..260 {
         let mut pd = PdClient::new(dial(&follower).await);
         pd.get_all_stores(forwarded(&leader, all())).await.unwrap();

@@ -68,7 +68,7 @@ fn flip_bit(dir: &Path, family: &str, value: &[u8]) -> usize {
     flipped
 }
 
-/// Restarts a store with a damaged block or blob at that pair.
+/// Restarts a store after damaging the block or blob that holds the value of `pairs()[pair]`.
 fn damage(store: &mut TestProcess, pair: usize) {
     let value = &pairs()[pair].1[100..132];
     stop(store);
@@ -158,7 +158,7 @@ async fn a_single_replica_reports_its_damage_and_serves_the_other_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_nothing() {
+async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_loses_no_data() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 3, ..ClusterShape::default() }).await;
     // The log is kept for a store that is down.

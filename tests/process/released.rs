@@ -160,7 +160,7 @@ fn version_6_cluster_gets_transactions_after_the_upgrade() {
 #[test]
 fn version_5_cluster_upgrades() {
     let up = open("f1725df");
-    // The old size limit applies until the cluster version is raised.
+    // The old value size limit of 1 MiB applies until the cluster version is raised.
     let large = up.home().join("large");
     std::fs::write(&large, vec![b'v'; 2 << 20]).unwrap();
     let put = ["kv", "put", "large", "--file", "large"];

@@ -194,8 +194,8 @@ async fn tls_is_switched_on_under_load() {
     assert!(early.contains("connect refused") && early.contains("does not speak TLS"), "{early}");
     cluster.quorate(&words("role grant admin=admin")).assert_fails(1, &["switch TLS on first"]);
 
-    // The clients switch to TLS between the rounds. Both workloads use the same keys, so each
-    // round starts by deleting them.
+    // The client uses plaintext in the first iteration and TLS in the second. Both use the same
+    // keys, so each starts by deleting them.
     let mut client = plain.clone();
     for modes in [&["allow", "prefer"][..], &["require"]] {
         client.delete_range("", "").await.unwrap();

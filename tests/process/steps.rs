@@ -1,10 +1,10 @@
 //! kill -9 of the placement leader and of the region leader at every step of a membership change,
 //! under a checked workload.
 //!
-//! Each step is prolonged so that the kill hits it reliably: snapshots are throttled, members are
-//! held, and a joint configuration is kept in force by pausing the voters needed to leave it. If a
-//! step ends before the kill, it is retried on another region, a bounded number of times. A step
-//! that is never hit fails the test.
+//! Each step is prolonged so that the kill hits it reliably: snapshots are throttled, learners are
+//! held back from promotion, and a joint configuration is kept in force by pausing the voters
+//! needed to leave it. If a step ends before the kill, it is retried on another region, a bounded
+//! number of times. A step that is never hit fails the test.
 //!
 //! After each kill the process is restarted and the change must complete. At the end no operator is
 //! running, no even voter count was observed, each promotion has exactly one event, and the
@@ -23,7 +23,7 @@ use self::progress::{ChangeGoal, ChangeProgress, Step};
 use self::scenario::{Change, KillScenario, Killed, Victim};
 use crate::membership::{CHANGE_TIMEOUT, change, region_of, settled, with_replacement};
 
-/// Maximum number of regions to grow. At least two are needed.
+/// Maximum number of regions to grow from three voters to five. At least two are needed.
 const MAX_GROWTHS: usize = 5;
 /// Maximum number of regions in which to move a replica. At least four are needed.
 const MAX_SWAPS: usize = 9;
@@ -131,7 +131,8 @@ async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
     region.id
 }
 
-/// Releases the held learner and kills at the joint configuration, or right after it was left.
+/// Releases the held learner and kills a leader during the joint configuration, or right after the
+/// region has left it.
 ///
 /// With the new voters and one old voter paused, the old majority can enter the joint configuration
 /// but the new majority cannot leave it. After it is left, placement persists the members' states

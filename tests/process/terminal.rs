@@ -72,7 +72,7 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
 
 fn top_puts_the_hot_range_first(cluster: &Cluster) {
     sh(cluster, r"$Q region split 'v\x1b]0;title\x07'").with_code(0);
-    until("the written region is the first", RECOVERY_TIMEOUT, || {
+    until("`top` lists the written region first", RECOVERY_TIMEOUT, || {
         sh(cluster, "seq -f 'w%g,1' 500 | $Q kv import - --no-header").with_code(0);
         let top: Value = serde_json::from_str(&sh(cluster, "$Q top -o json").stdout).unwrap();
         let first = top["regions"][0]["start"] == r"v\x1b]0;title\x07";

@@ -68,8 +68,8 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         let key = vec![all[machine], b'~'];
         cluster.split(&cluster.placement().await, vec![key.into()]).await;
     }
-    // Binaries that know version 8 have the current on-disk format, so a downgrade works until the
-    // cluster version is raised.
+    // Binaries that know cluster version 8 have the current on-disk format, so a downgrade works
+    // until the cluster version is raised.
     if version >= 8 {
         for next in [&older, &program()] {
             restart(&mut cluster.stores[0], next);

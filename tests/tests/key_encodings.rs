@@ -1,8 +1,9 @@
 //! Models of TiKV's clients against the real lookup and serving cores, with binary keys and
 //! boundaries.
 //!
-//! The property: an operation returns exactly the right result or fails, whatever placement
-//! guesses. On a connection of its own, it never fails. A failure prints its seed.
+//! The property: an operation returns exactly the right result or fails, whichever key encoding
+//! placement guesses for the client. It never fails if the client has its own connection to
+//! placement. A failing test prints its seed.
 #![allow(clippy::unwrap_used)]
 
 #[path = "key_encodings/client.rs"]
@@ -163,7 +164,7 @@ fn a_shared_connection_gives_no_wrong_result_and_fails_only_raw_clients_rarely()
 }
 
 #[test]
-fn no_sequence_of_guesses_gives_a_wrong_result() {
+fn no_sequence_of_key_encoding_guesses_gives_a_wrong_result() {
     for kind in KINDS {
         let tally = run(kind, Connection::Arbitrary, true);
         assert_eq!(tally.wrong.first(), None, "{kind:?}");

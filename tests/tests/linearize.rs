@@ -62,7 +62,7 @@ fn assert_agreement(seed: u64, history: &[KeyOperation]) -> bool {
 }
 
 #[test]
-fn accepts_an_atomic_key() {
+fn accepts_linearizable_histories() {
     for seed in 0..500 {
         let history = BUSY.run(&mut SmallRng::seed_from_u64(seed));
         let outcome = check(&KvModel::default(), &history);
@@ -71,7 +71,7 @@ fn accepts_an_atomic_key() {
 }
 
 #[test]
-fn accepts_an_atomic_key_with_unknown_outcomes() {
+fn accepts_linearizable_histories_with_unknown_outcomes() {
     let lossy = Simulated { unknown: 15, ..BUSY };
     for seed in 0..500 {
         let history = lossy.run(&mut SmallRng::seed_from_u64(seed));
@@ -151,7 +151,7 @@ fn a_long_history_of_one_key_takes_few_steps() {
 }
 
 #[test]
-fn thousands_of_lost_writes_do_not_hide_a_violation() {
+fn thousands_of_writes_with_unknown_outcomes_do_not_hide_a_violation() {
     let one_at_a_time = Simulated { clients: 1, operations: 1_000, ..BUSY };
     let mut history = one_at_a_time.run(&mut SmallRng::seed_from_u64(3));
     let lost = |i: usize| KeyOperation {

@@ -3,14 +3,14 @@
 use quorate_client::PlacementClient;
 use quorate_proto::{Region, RegionId, Role, StoreId};
 
-/// The steps of a join, a promotion and a swap, in their order.
+/// The steps of a join, a promotion and a swap (a replica move), in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
     /// The learner is a member.
     Added,
     /// Its snapshot is in flight.
     Syncing,
-    /// It is ready and waits for a partner.
+    /// It has caught up and waits for a second learner, so that the voter count stays odd.
     Pairing,
     /// The joint configuration is in force.
     Joint,

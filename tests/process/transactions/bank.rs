@@ -2,7 +2,7 @@
 //! while stores are killed and regions split.
 //!
 //! This client gives up after 1.5 s without a leader, and reports a timed-out commit as failed.
-//! Errors are therefore tolerated. The test fails on a wrong total or a teller that stops
+//! Errors are therefore tolerated. The test fails on a wrong total or a client that stops
 //! progressing.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use super::{ACCOUNTS, account, boundary, start};
 
 /// The initial balance of each account.
 const INITIAL_BALANCE: i64 = 100;
-/// The commit mode of each teller.
+/// The commit mode of each teller (a task that transfers money between accounts).
 const COMMIT_MODES: [CommitMode; 4] =
     [CommitMode::TwoPhases, CommitMode::AsyncCommit, CommitMode::OnePhase, CommitMode::Pessimistic];
 /// Number of transfers per teller, and of audits, required between two faults.
@@ -153,7 +153,7 @@ async fn sum(client: &TransactionClient) -> Result<(), Error> {
     assert_eq!((values.len(), values.iter().sum()), expected, "at {at:?}: {values:?}");
     let batch_rows = txn.batch_get((0..ACCOUNTS).map(account)).await?;
     let batch_sum: i64 = batch_rows.map(|row| number(Some(row.value().clone()))).sum();
-    assert_eq!(batch_sum, expected.1, "at {at:?}, by keys");
+    assert_eq!(batch_sum, expected.1, "at {at:?}, read with a batch get");
     Ok(())
 }
 

@@ -114,7 +114,7 @@ impl Case {
         // The scenario is long, so the other phases are brief.
         (settings.slow_disks, settings.final_scenario, settings.fault_phase) =
             (true, false, settings.fault_phase / 4);
-        // Keep all stores.
+        // Disable the faults that lose or remove a store.
         (
             settings.fault_weights.replace,
             settings.fault_weights.leave,

@@ -30,7 +30,8 @@ pub(crate) struct SimToken(pub(crate) u64);
 pub(crate) enum SimEvent {
     /// Resumes a Raft worker thread, unless a message has already woken it.
     Turn { node: NodeId, run_number: u64, worker: usize, number: u64 },
-    /// Advances the running job in a lane of a Raft worker.
+    /// Advances a Raft worker's running disk job: a log write or a state machine call, as `lane`
+    /// says.
     DiskJob { node: NodeId, run_number: u64, worker: usize, lane: Lane },
     /// Sends the process's liveness heartbeats.
     SendHeartbeats { node: NodeId, run_number: u64 },

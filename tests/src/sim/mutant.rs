@@ -57,7 +57,8 @@ mutants! {
     LeaseBeforeApplied,
     /// The leader lease is longer than the time for which followers withhold their votes.
     LeaseOutlivesPromise,
-    /// A leader ignores support epochs, so support that was withdrawn revives its lease.
+    /// A leader ignores the epochs that number the periods of store support, so support that was
+    /// withdrawn revives its lease.
     SupportEpochIgnored,
     /// A leader serves lease reads after starting a leader transfer.
     LeaseThroughTransfer,
@@ -171,7 +172,8 @@ mutants! {
     /// Resolving a pessimistic lock rolls back its transaction in the whole region
     /// (client-rust #561).
     LockResolutionRollsBackRegion,
-    /// A consistency check takes its snapshot after the batch of entries that holds its marker.
+    /// A consistency check takes its snapshot at the end of the apply batch, not at the check's log
+    /// index.
     ChecksumAfterBatch,
     /// A consistency check compares raw data only.
     ChecksumOfRawOnly,
@@ -204,7 +206,7 @@ mutants! {
     ExcisedWithoutQuarantine,
     /// A restart ends a quarantine.
     QuarantineNotDurable,
-    /// A change feed passes a lock without pushing its transaction.
+    /// A change feed passes a lock without pushing its transaction's `min_commit_ts`.
     FeedPassesLocks,
     /// A change feed ignores 1PC and async-commit prewrites that are not applied yet.
     FeedPassesCommitsInFlight,

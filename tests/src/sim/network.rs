@@ -15,7 +15,8 @@ use super::settings::SimSettings;
 
 /// The delay of a packet that gets through a cut link.
 const LATE: Span = (200 * MS, 3_000 * MS);
-/// Maximum number of packets held per lane of a cut link. Further ones are dropped.
+/// Maximum number of packets held per lane (class of messages) of a cut link. Further ones are
+/// dropped.
 const MAX_HELD: usize = 64;
 
 /// Sender, receiver and lane.

@@ -47,7 +47,7 @@ pub(crate) enum Connection {
     Relayed,
     /// Raw and transactional clients have both used it.
     Mixed,
-    /// Every lookup gets random hints.
+    /// For every lookup, placement has random hints about the client's key encoding.
     Arbitrary,
 }
 

@@ -70,7 +70,8 @@ impl BenchResult {
     }
 }
 
-/// Runs all clients and returns the measurements. `rate` and `grace` go to [`Schedule::start`].
+/// Runs all clients and returns the measurements. `rate` (operations per second) selects an open
+/// loop, which gets `grace` to catch up at the end; see [`Schedule::start`].
 ///
 /// # Errors
 /// The histograms cannot be created.

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_are_summed_over_labels_and_not_confused() {
+    fn counters_are_summed_over_labels_and_matched_by_their_whole_name() {
         let page =
             "# HELP syncs x\nsyncs{plane=\"a b\"} 3\nsyncs{plane=\"c\"} 4.5\nsyncs_total 9\n";
         assert_eq!(counter(page, "syncs"), Some(7.5));

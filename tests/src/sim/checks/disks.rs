@@ -103,7 +103,9 @@ impl Checks {
                 let is_durable =
                     now > term || (now == term && (last == 0 || has_entry(disk, *group, last)));
                 (!is_durable).then(|| {
-                    format!("{node} lost acknowledged state of {group}: {last} in term {term}")
+                    format!(
+                        "{node} lost acknowledged state of {group}: index {last} in term {term}"
+                    )
                 })
             });
         let states = keys::region_states(disk).unwrap_or_default();

@@ -245,7 +245,7 @@ impl Process {
             E::Create(new) => new.group,
             E::Reconfigured(change) => change.group,
             E::Tick | E::LivenessHeartbeat { .. } | E::Unreachable { .. } => {
-                unreachable!("these go to every worker")
+                unreachable!("events without a group are posted to every worker")
             }
         };
         self.post(self.worker_of(group), WorkerMsg::Event(event), cx);

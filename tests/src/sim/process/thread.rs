@@ -205,7 +205,8 @@ impl Process {
         );
     }
 
-    /// Runs a lane's started job, or completes its fsync.
+    /// Runs the started disk job of `lane` (a log write or a state machine call), or completes its
+    /// fsync.
     pub(crate) fn advance_job(
         &mut self,
         index: usize,

@@ -41,11 +41,11 @@ pub(super) enum RequestPurpose {
     Report,
     Region(RegionId),
     SplitIds(RegionId),
-    /// A commit timestamp for this task.
+    /// A commit timestamp for the transaction task with this number.
     Timestamp(u64),
     /// The current time, for the read with this token.
     Time(u64),
-    /// Deadlock detection for this task.
+    /// Deadlock detection for the transaction task with this number.
     Deadlock(u64),
 }
 

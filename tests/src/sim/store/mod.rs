@@ -148,7 +148,7 @@ impl StoreRole {
             directory,
             waiting: BTreeMap::new(),
             jobs: BTreeMap::new(),
-            // Keeps numbers unique across incarnations.
+            // Keeps token, job and call numbers unique across incarnations.
             next: incarnation << 32,
             epochs,
             joint_entered: BTreeSet::new(),

@@ -64,9 +64,9 @@ pub(super) enum ServingJob {
     BarrierTimeout(u64),
     /// Starts a write that admission control has delayed.
     Admitted(Box<PendingWrite>),
-    /// The next step of a task.
+    /// The next step of a task (a transactional request in progress).
     Transaction(u64),
-    /// Serves one round of a region's watch polls.
+    /// Makes one pass over a region's waiting watch polls.
     WatchRound(RegionId),
     /// Executes an admitted read of a change feed.
     FeedRead(u64),

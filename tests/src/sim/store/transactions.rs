@@ -212,7 +212,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         if result.is_ok() && self.tasks.get(&number).is_some_and(|task| task.is_outdated) {
-            host.cx.checks.fail(|| "a command was applied in a later term".to_owned());
+            host.cx.checks.fail(|| "a command evaluated in an old term was applied".to_owned());
         }
         self.step(number, host, |transaction, all, woken| {
             transaction.on_proposal_done(all, result, woken)

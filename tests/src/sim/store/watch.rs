@@ -9,7 +9,8 @@ use super::serving::{ServingJob, SimCaller};
 use crate::sim::event_queue::MS;
 use crate::sim::process::role::Host;
 
-/// The interval between rounds, long enough for several polls to share one.
+/// The interval between passes over a region's waiting polls, long enough for several polls to
+/// share one.
 const ROUND: u64 = 60 * MS;
 
 impl StoreRole {

@@ -68,7 +68,7 @@ pub(crate) struct World {
     pub(crate) known: BTreeSet<NodeId>,
     /// Removed processes that have been restarted once.
     pub(crate) restarted_after_removal: BTreeSet<NodeId>,
-    /// Number of replicas that the mover has created.
+    /// Number of replicas that the simulator's own replica moves (`mover`) have created.
     pub(crate) created_replicas: u64,
     /// The merges that the simulator is driving.
     pub(crate) planned_merges: Vec<PlannedMerge>,

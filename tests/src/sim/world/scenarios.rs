@@ -32,8 +32,8 @@ enum Removed {
     /// A learner that has no data yet.
     Empty,
     Learner,
-    /// A learner that is only briefly isolated. Its store keeps a replica of the other half of the
-    /// split, so liveness heartbeats from the leader's process continue.
+    /// A learner that is only briefly isolated. Its store keeps a replica of a neighbouring region
+    /// that the scenario has split off, so liveness heartbeats from the leader's process continue.
     Quiescent,
 }
 
