@@ -29,8 +29,8 @@ const REPORT_EXPIRY: Duration = Duration::from_secs(2);
 /// How long a silent node is remembered as overloaded. A stalled node may miss heartbeats, and must
 /// not throttle a quorum anew whenever it returns.
 const OVERLOAD_EXPIRY: Duration = Duration::from_secs(60);
-/// The node id of the `Vouch` that carries the pressure, because the released `Beat` message cannot
-/// gain fields. No process has this id, so older releases ignore the entry.
+/// The node id of the heartbeat entry (`Vouch`) that carries the pressure, because the released
+/// `Beat` message cannot gain fields. No process has this id, so older releases ignore the entry.
 const PRESSURE_NODE_ID: u64 = u64::MAX - 64;
 
 /// An engine's debt in percent: 0 while flushes and compactions keep up, and 100 where the engine

@@ -107,7 +107,7 @@ impl<T> MultiRaft<T> {
         last_write <= self.written && !self.deleting.contains_key(&group)
     }
 
-    /// Creates the groups whose stored state has settled.
+    /// Creates the groups that were waiting for a queued write or deletion of their stored state.
     pub(super) fn create_waiting(&mut self, now: Instant) {
         for (new, last_write) in std::mem::take(&mut self.to_create) {
             if self.is_settled(new.group, last_write) {

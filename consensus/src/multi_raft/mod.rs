@@ -141,8 +141,8 @@ impl<T> MultiRaft<T> {
         self.shared.quiescent = quiescent;
     }
 
-    /// Shares the store support that the process's liveness heartbeats maintain. Call it before any
-    /// group is created.
+    /// Shares the process's [`StoreSupport`], through which liveness heartbeats renew leader
+    /// leases. Call it before any group is created.
     pub fn share_support(&mut self, support: Arc<StoreSupport>) {
         self.shared.support = support;
     }

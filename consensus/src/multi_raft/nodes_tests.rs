@@ -53,7 +53,7 @@ fn a_restart_is_detected_without_a_timeout() {
     assert_eq!(
         nodes.on_heartbeat(NODE, 9, at(2_200)),
         Some(LivenessChange::Restarted { node: NODE, last: at(1_500) }),
-        "a restart after a timeout is a restart"
+        "a new incarnation after a timeout is reported as a restart, not as a recovery"
     );
 }
 

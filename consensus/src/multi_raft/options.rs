@@ -230,7 +230,7 @@ mod tests {
         );
         assert!(
             ours.check_compatible(lease_timing(600, 900)).is_err(),
-            "we vote too soon for their lease"
+            "the local vote promise is too short for the caller's lease"
         );
     }
 }

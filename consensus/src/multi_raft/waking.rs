@@ -1,4 +1,6 @@
 //! Wakes quiescent groups when their leader's node goes down, or when a member's node comes back.
+//! Also handles a *digest mismatch*: two nodes' hashes of the quiescent groups that they share
+//! differ (see [`crate::quiescence`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +25,7 @@ pub(super) enum WakeReason {
     /// A member's node is back.
     NodeRecovered,
     /// The local leader has lost contact with a majority. It must step down, because its followers
-    /// may still receive its node's heartbeats and keep their pledges.
+    /// may still receive its node's heartbeats and so keep refusing to vote for another leader.
     QuorumLost,
 }
 

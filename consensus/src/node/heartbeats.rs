@@ -43,7 +43,8 @@ impl Heartbeats {
         self.liveness.lock().received(from, heartbeat, clock::now(), &self.quiescent);
     }
 
-    /// Returns the confirmed times for a quiescent group; see [`StoreLiveness::proof`].
+    /// Returns the times up to which liveness heartbeats confirm that a group stayed quiescent; see
+    /// [`StoreLiveness::proof`].
     pub(super) fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         self.liveness.lock().proof(quiesced)
     }
@@ -77,8 +78,8 @@ pub(super) async fn send_heartbeats(
         for worker_status in &worker_statuses {
             to.extend(worker_status.neighbours.lock().iter());
         }
-        // Read the clock before the digests, so that a group counted as quiescent has had no write
-        // since that time.
+        // Read the clock before the digests of the quiescent groups, so that a group counted as
+        // quiescent has had no write since that time.
         let time_ms = placement_ms(now);
         let disk_full = heartbeats.monitor.is_full();
         let pressure = heartbeats.monitor.own_pressure();

@@ -8,7 +8,8 @@
 //! history and sync number to every placement member, in an [`ObserveRequest`].
 //!
 //! The released peer messages cannot gain fields (`docs/adr/0057`). So the history is sent as
-//! request metadata, and the sync number as a `Vouch` for node 0, which older releases ignore.
+//! request metadata, and the sync number as a heartbeat's per-node entry (`Vouch`) for node 0,
+//! which older releases ignore.
 
 use std::fmt::Display;
 use std::ops::ControlFlow;
@@ -51,7 +52,8 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
     let accept = directory.join(ACCEPT_FILE);
     if accept.exists() {
         let (mut history, mut batch) = (load_history(engine)?, WriteBatch::new());
-        // The current time in milliseconds is above any generation that a peer has seen.
+        // The current time in milliseconds is above any run number (`generation`) that a peer has
+        // seen.
         history.forget_before(clock::wall_ms());
         batch.put(Cf::Meta, HISTORY, history.encode());
         batch.delete(Cf::Meta, STALE);

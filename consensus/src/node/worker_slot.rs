@@ -1,8 +1,9 @@
 //! Passes a Raft worker between its threads (the leader/followers pattern).
 //!
-//! The thread that holds the worker runs its turns. It puts the worker back into the slot before
-//! each disk job, and takes it again afterwards. On a fast disk one thread thus does everything,
-//! without a wake-up. If a job takes long, a standby thread takes the worker and continues.
+//! The thread that holds the worker processes its input. It puts the worker back into the slot
+//! before each disk job, and takes it again afterwards. On a fast disk one thread thus does
+//! everything, without a wake-up. If a job takes long, a standby thread takes the worker and
+//! continues.
 
 use std::time::Duration;
 
@@ -76,7 +77,8 @@ impl<W, O> WorkerSlot<W, O> {
     }
 }
 
-/// Predicts from the recent jobs of a lane whether the next one is slow.
+/// Predicts from the recent jobs of one kind (log fsyncs, or state machine calls) whether the next
+/// one is slow.
 #[derive(Debug, Default)]
 pub(super) struct JobSpeed {
     slow_streak: u32,

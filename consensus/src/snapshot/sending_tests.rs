@@ -56,8 +56,8 @@ impl Sender {
         Self { queue, snapshots: BTreeMap::new() }
     }
 
-    /// Executes the tasks due at `millis` and describes them. A snapshot's number shows whether it
-    /// was sent before.
+    /// Executes the tasks due at `millis` and describes them. `r1 #2` means that group 1 sends the
+    /// second snapshot that this sender took, so a repeated number means the same snapshot.
     fn work(&mut self, millis: u64) -> String {
         let mut done = Vec::new();
         while let Some(task) = self.queue.next(at(millis)) {

@@ -25,7 +25,7 @@ pub(super) struct DiskQueue<T> {
     /// The numbers of the last queued and the last durable write.
     last_write: u64,
     written: u64,
-    /// When the running job of each lane started.
+    /// When the running log write and the running state machine job started.
     log_busy_since: Option<Instant>,
     machine_busy_since: Option<Instant>,
     /// Bytes of log queued since the running job of the state machine started.

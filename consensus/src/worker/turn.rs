@@ -1,4 +1,5 @@
-//! The steps of a turn, none of which blocks, and the order of a turn's effects.
+//! The steps of a *turn*, in which a Raft worker processes all its queued input, and the order of a
+//! turn's effects. No step blocks.
 
 use std::collections::VecDeque;
 

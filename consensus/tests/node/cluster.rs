@@ -67,7 +67,7 @@ struct Running {
 pub(crate) struct Setup {
     pub(crate) raft: RaftOptions,
     pub(crate) snapshots: SnapshotOptions,
-    /// Extra bytes stored with each number.
+    /// Extra bytes stored with the number that each test command writes.
     pub(crate) padding: usize,
 }
 

@@ -15,7 +15,8 @@ use tonic::{Status, Streaming};
 
 use crate::cluster::{CLUSTER, Cluster, Setup, eventually};
 
-/// Extra bytes per number, so that a few hundred numbers fill many chunks.
+/// Extra bytes stored with the number that each test command writes, so that a few hundred commands
+/// fill many chunks.
 const PADDING: usize = 16 * 1024;
 const NUMBERS: u64 = 512;
 /// Approximate size of the snapshot: 8 MiB, or 32 chunks.

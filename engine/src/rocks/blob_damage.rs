@@ -151,7 +151,7 @@ fn find_references(
 ) -> io::Result<()> {
     let sst = SstFile::open(&file.path, file.size)?;
     for block in &sst.blocks {
-        // A damaged or blanked block has no usable references.
+        // A block that is damaged, or that a repair has emptied, has no usable references.
         let _ = sst.visit_entries(block.handle, &mut |key, value| {
             let reference = blob::reference(key, value);
             let inside = reference.filter(|(_, file, at)| *file == number && offsets.contains(at));

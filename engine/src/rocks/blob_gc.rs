@@ -32,8 +32,8 @@ const MIN_LEVEL_BASE_BYTES: u64 = 16 << 10;
 /// A family is divided into about this many SST files. More would make the blob files that
 /// collection writes too small.
 const FILES_PER_FAMILY: u64 = 32;
-/// The size of an SST file is within this factor of the first level below level 0. It then refers
-/// to between about 64 MiB and 1 GiB of blobs.
+/// The size of an SST file is within this factor of the size of the first level below level 0. It
+/// then refers to between about 64 MiB and 1 GiB of blobs.
 const MAX_FILE_RATIO: u64 = 4;
 /// Readahead of one compaction in bytes: for one blob file, and for all of them together.
 const READAHEAD_BYTES: u64 = 256 << 10;
@@ -101,7 +101,7 @@ pub(super) fn adjust(
     for (cf, current) in FAMILIES.into_iter().zip(current.iter_mut()) {
         let (total, garbage) = blob::usage(shared, cf);
         let mut next = scaled_options(shared, cf);
-        // Collection fails on a damaged value until that is excised.
+        // Collection fails on a damaged value until `Engine::excise` has deleted its key.
         if garbage >= EAGER.bytes && !has_failed && lost.iter().all(|range| range.cf != cf) {
             let free = free_bytes();
             let is_idle = u64::from(idle_calls) > (total / BYTES_PER_IDLE_CALL).min(MAX_IDLE_CALLS);
@@ -197,7 +197,7 @@ mod tests {
     fn a_round_frees_a_quarter_of_the_garbage_within_the_free_space() {
         assert_eq!(selected(&[60, 60, 50, 40, 30, 20], 1_000), Some(2));
         assert_eq!(selected(&[50], 1_000), Some(1));
-        assert_eq!(selected(&[0, 0, 90, 90], 1_000), Some(3), "cold files come first");
+        assert_eq!(selected(&[0, 0, 90, 90], 1_000), Some(3), "oldest first, garbage or not");
         assert_eq!(selected(&[0, 0, 90, 90], 150), Some(1));
         assert_eq!(selected(&[0, 0, 90, 90], 99), None);
     }

@@ -42,7 +42,8 @@ pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue
             Some(ignore),
         );
         ffi::rocksdb_options_add_eventlistener(options.as_raw_ptr(), listener);
-        // An excised file has fewer entries than its table properties record.
+        // A file whose damaged blocks were emptied has fewer entries than its table properties
+        // record.
         ffi::rocksdb_options_set_compaction_verify_record_count(options.as_raw_ptr(), 0);
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct OpenedDatabase {
     pub(super) suspects: std::sync::Arc<super::suspects::SuspectQueue>,
     pub(super) staged_options: Vec<StagedOptions>,
     pub(super) staged_dir: PathBuf,
-    /// The next unused segment number for staged files.
+    /// The next unused number for a segment (an SST file in `staged/`).
     pub(super) next_segment: u64,
     pub(super) synced: SyncedFile,
     pub(super) chain: SyncChain,

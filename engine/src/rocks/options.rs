@@ -51,7 +51,8 @@ const APPEND_MOSTLY_L0_TRIGGER: i32 = 8;
 const MAX_MEMTABLES: i32 = 5;
 /// The row cache grows more slowly beyond this size, because it holds only small records.
 const ROW_CACHE_BASE_BYTES: usize = 128 << 20;
-/// RocksDB's mandatory column family. It holds the sync chain and the MANIFEST's checksum.
+/// RocksDB's mandatory column family. It holds the keys that detect lost WAL syncs (module `chain`)
+/// and the MANIFEST's checksum.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
 /// Tunable RocksDB options. The defaults suit a small, shared machine.

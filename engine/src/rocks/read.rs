@@ -24,7 +24,8 @@ pub(super) struct RocksSnapshot {
     options: ReadOptions,
     snapshot: SnapshotWithThreadMode<'static, DB>,
     shared: Arc<RocksShared>,
-    /// The number of excised ranges when the snapshot was taken; see [`ReadView`].
+    /// The number of damaged ranges that `excise` had deleted when the snapshot was taken; see
+    /// [`ReadView`].
     excised: usize,
 }
 

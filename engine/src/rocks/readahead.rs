@@ -147,7 +147,8 @@ mod tests {
     fn the_newest_wal_is_prefetched_once_while_syncs_are_small() {
         let dir = tempfile::tempdir().unwrap();
         let (mut readahead, mut logged) = (LogReadahead::default(), 0);
-        // Writes one step to a file with `syncs` fsyncs. Returns the prefetched steps.
+        // Writes `STEP` bytes to a file with `syncs` fsyncs. Returns the prefetched offsets, in
+        // units of `STEP`.
         let mut write = |name: &str, syncs: u64| {
             let file = File::create(dir.path().join(name)).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(logged)).unwrap();

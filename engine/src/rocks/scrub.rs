@@ -85,7 +85,8 @@ fn advance(
     let stored = |block: &sst::DataBlock| block.handle.size + TRAILER_BYTES as u64;
     let Some((sst, next)) = open else {
         let sst = SstFile::open(&file.path, file.size)?;
-        // The rest of the file is metadata, or the padding of an excised file, which is not read.
+        // The rest of the file is metadata, or the padding of the empty replacement of a damaged
+        // file, which is not read.
         *bytes += file.size.saturating_sub(sst.blocks.iter().map(stored).sum()).min(budget);
         *open = Some((sst, 0));
         return Ok(false);

@@ -35,7 +35,7 @@ fn stored_bytes(count: u32, noisy: u32) -> u64 {
 }
 
 #[test]
-fn compression_depends_on_a_segments_first_entries() {
+fn compression_depends_on_the_first_entries_of_a_staged_sst_file() {
     // 60 values are fewer than the engine samples to decide on compression.
     for count in [60, 1_000] {
         let plain = u64::from(count) * VALUE_BYTES as u64;

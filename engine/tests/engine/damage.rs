@@ -145,7 +145,7 @@ fn a_damaged_block_loses_only_its_own_keys() {
 }
 
 #[test]
-fn simulated_damage_behaves_alike_and_survives_a_crash() {
+fn simulated_damage_behaves_like_a_damaged_block_and_survives_a_crash() {
     let engine = MemoryEngine::new();
     put(&engine, Cf::Data, 0..KEYS);
     engine.corrupt(Cf::Data, &key(500), &key(520));

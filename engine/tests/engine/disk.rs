@@ -185,7 +185,7 @@ fn recycled_logs_recover_to_their_end() {
     }
     let report = fs::read_to_string(dir.path().join("db/LOG")).unwrap();
     let hint = "memtable_insert_with_hint_prefix_extractor: rocksdb.FixedPrefix";
-    assert!(report.contains(hint), "RocksDB did not take the hint for the log");
+    assert!(report.contains(hint), "RocksDB ignored the Raft log's memtable insert hint");
     assert!(report.contains("from recycle list"), "the test is too short to recycle a log");
     let damaged = copy(dir.path());
     flip(&log_file(damaged.path()), 100);

@@ -124,7 +124,7 @@ fn a_scan_callback_may_write_to_the_engine() {
 
 proptest! {
     #[test]
-    fn state_after_a_crash_equals_a_replay(
+    fn state_after_a_crash_equals_a_replay_of_the_surviving_batches(
         synced in prop::collection::vec(changes(), 0..6),
         unsynced in prop::collection::vec(changes(), 0..6),
         kept in 0_usize..7,

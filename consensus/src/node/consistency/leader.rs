@@ -1,5 +1,6 @@
-//! The leader's part in a check: announce it, propose the marker, collect checksums, send the
-//! report.
+//! The leader's part in a consistency check: announce it, propose the *marker* (the no-op log entry
+//! at which every replica computes its checksum), collect the checksums, and send them to the
+//! replicas in a report.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::num::NonZeroU64;

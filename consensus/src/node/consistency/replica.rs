@@ -1,4 +1,6 @@
-//! A replica's part in a check: wait for the marker, send the checksum, act on the report.
+//! A replica's part in a consistency check: wait for the *marker* (the no-op log entry at which
+//! every replica computes its checksum), send the checksum, and act on the leader's report of all
+//! checksums.
 
 use std::num::NonZeroU64;
 use std::ops::ControlFlow;
@@ -25,7 +27,8 @@ use crate::node::SnapshotSource;
 type StepStream = BoxStream<'static, Result<CheckStep, Status>>;
 
 impl ConsistencyService {
-    /// Joins the check that the first step announces. The marker may be proposed once this returns.
+    /// Joins the check that the leader's first message announces. The marker may be proposed once
+    /// this returns.
     pub(super) async fn join(&self, mut steps: StepStream) -> Result<ChecksumStream, Status> {
         let invalid =
             || Status::invalid_argument("a check must begin with its region, peer and id");

@@ -1,5 +1,6 @@
-//! Reports conditions and incidents to placement. The caller supplies `send`, which fills in the
-//! reporter's role and returns whether placement's leader accepted the report.
+//! Reports *conditions* (lasting problems, such as a full disk) and *incidents* (one-time events)
+//! to placement. The caller supplies `send`, which fills in the reporter's role and returns whether
+//! placement's leader accepted the report.
 
 use std::fs;
 use std::io::Read as _;

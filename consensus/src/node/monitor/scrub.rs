@@ -1,8 +1,8 @@
 //! The background scrub: reads every SST file at a limited rate and verifies its checksums.
 //!
 //! The engine lists damage to region data in [`Engine::damage`], where the store finds it. Damage
-//! to the Raft log or to metadata cannot be repaired in place and becomes a condition of the
-//! process.
+//! to the Raft log or to metadata cannot be repaired in place and is reported to placement as a
+//! lasting problem of the process.
 
 use std::sync::{Arc, Weak};
 use std::thread::sleep;

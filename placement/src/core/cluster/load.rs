@@ -11,7 +11,8 @@
 //! keeps the rates, since the load moves with the region.
 //!
 //! A store reports the CPU time of its whole process. Each region's share is estimated from its
-//! work ([`RegionLoad::work`]); the work of followers is attributed to the leader.
+//! *work*, the combined read and write load ([`RegionLoad::work`]); the work of followers is
+//! attributed to the leader.
 //!
 //! The total load and a ranking of the regions are updated with each report, so that finding the
 //! hot regions needs no scan. A clone shares the regions' rates until either copy changes.

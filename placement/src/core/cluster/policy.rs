@@ -121,8 +121,8 @@ pub struct HotSettings {
     pub gap: f64,
     /// Assumed relative error of the measurements. A move must still be an improvement despite it.
     pub margin: f64,
-    /// Minimum [work](super::load::RegionLoad::work) of a region that is split by load, or 0 if
-    /// none is.
+    /// Minimum [combined read and write load](super::load::RegionLoad::work), in writes per second,
+    /// at which a region is split by load. 0 disables such splits.
     pub split_load: f64,
     /// How long a region must overload its store before it is split.
     pub split_after: Duration,

@@ -2,7 +2,8 @@
 //!
 //! The moving averages in [`load`](super::load) take minutes to follow a change, and start from
 //! zero on a new placement leader. These rates come from the traffic counts in every regular store
-//! report, so they are known within seconds. They include reads that followers serve.
+//! report, so they are known within seconds. They include reads that followers serve. *Work* is the
+//! combined read and write load, in writes per second.
 //!
 //! Each store's reports are summed over a window, and the last two complete windows are kept. A
 //! window runs from one report to another, so its rates do not depend on the phase of the reports.

@@ -145,7 +145,8 @@ pub struct StoreContact {
     /// The last report's sequence number and acknowledgement; see [`ReceivedReport`].
     sequence: u64,
     acked: Option<u64>,
-    /// Reports up to this sequence number (or this time, for older versions) are out of date.
+    /// Reports up to this sequence number (or this time, for stores on an older release) are out of
+    /// date.
     outdated: (u64, Instant),
     /// How long the leader was paused since `at`.
     paused: Duration,

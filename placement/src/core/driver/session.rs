@@ -51,7 +51,8 @@ pub(super) struct DriverWork {
     pub(super) last: u64,
     /// Whether the log is stalled: proposals are no longer being applied.
     pub(super) log_stalled: bool,
-    /// The end of the backoff after a proposal failed during takeover.
+    /// The end of the backoff after a proposal failed while this newly elected leader was preparing
+    /// to serve.
     pub(super) backoff_until: Instant,
     pub(super) sending: Vec<SnapshotProgress>,
     pub(super) effects: Vec<DriverEffect>,

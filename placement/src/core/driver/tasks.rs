@@ -1,6 +1,6 @@
-//! The leader's background tasks: taking over after an election, raising the timestamp ceiling,
-//! bootstrapping the first regions, scheduling, saving routes, changing the placement group's
-//! members, and advancing the GC safe points.
+//! The leader's background tasks: taking over after an election, raising the timestamp ceiling (the
+//! replicated upper bound of all issued timestamps), bootstrapping the first regions, scheduling,
+//! saving routes, changing the placement group's members, and advancing the GC safe points.
 //!
 //! To add a task, write a function and list it in [`TASKS`].
 

@@ -15,7 +15,7 @@ use quorate_proto::wire::placement::{Condition, ConditionReport, Incident};
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 
-/// The condition of a placement rule that the stores cannot satisfy.
+/// The kind of the condition that reports a placement rule that the stores cannot satisfy.
 pub const RULE_UNSATISFIABLE: &str = "rule-unsatisfiable";
 
 /// A condition expires if it is not repeated within this time; its process is assumed stopped.

@@ -25,8 +25,8 @@ const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);
 const BROKEN_LINK_AFTER: Duration = Duration::from_millis(900);
 /// Time without a Raft response after which a member of a group counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
-/// Time for which a replica must be pending before it counts as lagging. A burst of writes or a new
-/// leader makes replicas pending for one report.
+/// Time for which a replica must be *pending* (reported by its leader as behind) before it counts
+/// as lagging. A burst of writes or a new leader makes replicas pending for one report.
 const LAGGING_AFTER: Duration = Duration::from_millis(1_500);
 /// A region with uncommitted entries is stuck if its commit index does not advance for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(3);

@@ -24,7 +24,8 @@ use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::policy::SlowStoreSettings;
 use crate::core::cluster::slow_stores::{SlowStore, SlowStores};
 
-/// The condition of a slow store, and the event that reports its start.
+/// The kind of the status condition that marks a slow store, and of the event that reports that it
+/// became slow.
 pub const STORE_SLOW: &str = "store-slow";
 /// The event that reports that a store no longer counts as slow.
 pub const STORE_SLOW_ENDED: &str = "store-slow-ended";

@@ -215,7 +215,7 @@ impl LifecycleStep<'_> {
             (MemberState::StandbyLearner | MemberState::KeepAsLearner, Err(why)) => {
                 self.mark_if_stale(record, member, &why);
             }
-            // Handled by the caller.
+            // The caller handles these states, which do not depend on readiness.
             (
                 MemberState::Joining { .. }
                 | MemberState::Active

@@ -97,7 +97,8 @@ impl RunningOperator {
             Some((OperatorStep::TransferLeader { to }, _)) => {
                 info.leader.is_some_and(|leader| leader.store == *to)
             }
-            // Only membership steps are dropped here; other operators are driven elsewhere.
+            // Any other step applies at one epoch only. It is cleared below only for a membership
+            // change; transfers, splits and merges track their own completion.
             Some((_, epoch)) => info.region.epoch != *epoch,
             None => false,
         };

@@ -142,7 +142,8 @@ impl<'a> Inventory<'a> {
         let Survivor { region, survey, .. } = candidate;
         let would_vote = |peer: &&Peer| match self.replica(region.id, peer.store) {
             Some(voter) if voter.survey.peer_id != peer.id.0 => false,
-            // Stores are surveyed in sequence, so a follower may appear ahead of its leader.
+            // Stores are asked for their replicas one at a time, so a follower may appear ahead of
+            // its leader.
             Some(voter) => survey.leads || voter.survey.log_end() <= survey.log_end(),
             None => self.votes_without_data(region, peer),
         };

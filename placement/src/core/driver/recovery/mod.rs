@@ -53,8 +53,8 @@ pub enum RecoveryRefusal {
     Region(#[from] InvalidRegion),
 }
 
-/// Builds a recovery plan from placement's routes and the surveys of all surviving stores. New ids
-/// count up from `known.first_id`.
+/// Builds a recovery plan from placement's routes and each surviving store's *survey* (its report
+/// of the replicas that it holds). New ids count up from `known.first_id`.
 ///
 /// # Errors
 /// If no store is left, or a pending split or merge makes it unclear what is lost.
@@ -164,7 +164,8 @@ pub fn check(
     Ok(())
 }
 
-/// Adjacent segments without a quorum, and the replica with their newest data.
+/// Adjacent segments (key ranges between consecutive known region boundaries) without a quorum, and
+/// the replica with their newest data.
 type LostSpan = (Range<usize>, Option<usize>);
 
 fn lost_spans(inventory: &Inventory<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {

@@ -1,8 +1,9 @@
 //! Rebuilds the state of a new single-member placement group from the stores and, if available, a
 //! former member's data.
 //!
-//! A former member may have lagged, so the stores are always surveyed. Ids and timestamps resume
-//! above the highest value seen anywhere, plus a margin for those that no survivor has seen.
+//! A former member may have lagged, so the stores are always *surveyed*: asked for their replicas
+//! and their knowledge of the cluster. Ids and timestamps resume above the highest value seen
+//! anywhere, plus a margin for those that no survivor has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 

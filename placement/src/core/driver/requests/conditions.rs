@@ -1,4 +1,5 @@
-//! Handles reports of host conditions from stores and members, and of disk latency from stores.
+//! Handles reports of host problems (such as a full disk) from stores and members, and of disk
+//! latency from stores.
 
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};
@@ -39,7 +40,7 @@ impl LeaderRequest for wire::DiskLatencyReport {
             let message = format!("{store} is not known to this cluster; join first");
             return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         }
-        // The request may be evaluated again, but must yield only one sample.
+        // The request may be evaluated again, but must yield only one latency sample.
         if ctx.started_id.replace(0).is_none() {
             ctx.leader.report_disk_latency(self, ctx.at.now);
         }

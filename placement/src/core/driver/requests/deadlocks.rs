@@ -18,7 +18,8 @@ impl LeaderRequest for wire::DetectDeadlockRequest {
         Ok(RequestStep::Response(Self::Response { way: chain }))
     }
 
-    /// A deposed leader may miss some waits and thus some cycles, which is safe.
+    /// Needs no proof of leadership: a deposed leader may miss some lock waits and thus some
+    /// deadlocks, which is safe.
     fn needs_leader_check(&self) -> bool {
         false
     }

@@ -93,7 +93,8 @@ impl LeaderRequest for pdpb::GetOperatorRequest {
     }
 }
 
-/// Removes the tag that a client's region id may carry.
+/// Removes the route tag (the key encoding that placement guessed for the client) from the high
+/// bits of a region id.
 fn region_of(id: u64) -> RegionId {
     RouteTag::detach(id).0
 }
