@@ -72,7 +72,7 @@ impl TxnGuarantees {
                     response.locks.iter().find(|lock| lock.lock_version <= collected)
                 {
                     return Err(format!(
-                        "collected up to {collected}, and {} has a lock",
+                        "the GC safe point is {collected}, but transaction {} still has a lock",
                         lock.lock_version
                     ));
                 }
