@@ -10,9 +10,9 @@ use protox::file::{File, FileResolver};
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use tonic_prost_build::Builder;
 
-/// Returns false for a line (a field, an enum value or a method) that is marked as added to a
-/// released definition. `quorate-proto` omits such lines, because they would break users' struct
-/// literals, matches and service implementations.
+/// Returns false for a line (a field, an enum value or a method) that is marked `// [server]`,
+/// which means that it was added to a released definition. `quorate-proto` omits such lines,
+/// because they would break users' struct literals, matches and service implementations.
 pub(crate) fn is_public(line: &str) -> bool {
     !line.contains("// [server]")
 }

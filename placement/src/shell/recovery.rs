@@ -123,7 +123,7 @@ pub(super) fn check_not_superseded(engine: &dyn Engine, path: &Path) -> Result<(
     }
 }
 
-// The names of release 0.1.0.
+// Deprecated aliases for the method names of release 0.1.0.
 #[doc(hidden)]
 impl MemberDataDir {
     #[deprecated(since = "0.1.1", note = "use `open_former`")]

@@ -137,7 +137,8 @@ fn an_installation_that_a_crash_interrupted_is_finished_at_the_next_start() {
     let sender = Replica::bootstrapped();
     let mut receiver = Replica::open(MemoryEngine::new());
     let install = receiver.receive(&sender);
-    // Make the ingestion fail, so that only the marker and the Raft state are written.
+    // Make the ingestion fail, so that only the marker of an unfinished installation and the Raft
+    // state are written.
     let file = install.id.clone();
     receiver.engine.discard_staged(&file).unwrap();
     assert!(receiver.applied.install(&receiver.engine, install).is_err());

@@ -116,7 +116,7 @@ fn regions_that_are_gone_are_forgotten() {
 }
 
 #[test]
-fn the_total_and_the_ranking_match_the_rates_of_the_regions() {
+fn total_load_and_lookup_by_minimum_load_match_the_rates_of_the_regions() {
     let mut loads = Loads::default();
     for at in 0..300 {
         // Regions report at different intervals, change leaders, and fall idle one by one.

@@ -150,7 +150,7 @@ fn the_ceiling_is_raised_when_half_of_the_headroom_is_used() {
 }
 
 #[test]
-fn requests_are_bounded() {
+fn a_timestamp_count_out_of_range_is_refused() {
     let mut oracle = take_over(&mut TestState::default(), at(START_MS));
     for count in [0, LOGICAL_PER_MS, u64::from(u32::MAX)] {
         assert_eq!(oracle.allocate(count, at(START_MS)), Err(TimestampError::Count(count)));

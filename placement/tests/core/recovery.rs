@@ -62,7 +62,7 @@ fn survivors_rank_by_last_term_then_last_index_including_learners() {
 }
 
 #[test]
-fn a_quorum_needs_real_votes_in_both_halves() {
+fn a_quorum_needs_obtainable_votes_in_the_old_and_the_new_configuration() {
     let plan_for = |one: &str, other: &str, index| {
         let (one, other) = (region(1, ALL, 1, one), region(1, ALL, 1, other));
         describe_plan(&[store(1, &[(&one, (6, 9))]), store(2, &[(&other, (6, index))])])
@@ -101,7 +101,7 @@ fn a_logged_merge_takes_precedence_over_its_frozen_source() {
 }
 
 #[test]
-fn a_source_is_recovered_with_its_target_or_kept_for_a_live_one() {
+fn a_merge_source_is_recovered_with_its_target_or_kept_for_a_live_target() {
     let (source, target) = (region(2, ("", "m"), 70_000, "VLL"), region(1, ("m", ""), 2, "VVV"));
     let mut alone = store(1, &[(&source, (6, 12)), (&target, (6, 20))]);
     alone.replicas[0].merge_target = 1;

@@ -54,7 +54,7 @@ fn a_report_from_an_older_term_is_ignored() {
 }
 
 #[test]
-fn a_report_without_a_route_change_is_flagged() {
+fn an_insertion_reports_whether_a_route_changed() {
     let mut tree = tree_of([led(&region(1, "", "", 1), 1, 6)]);
     let mut again = led(&region(1, "", "", 1), 1, 6);
     again.stats.keys = 5;
@@ -103,7 +103,7 @@ fn lookups_at_the_edges() {
 }
 
 #[test]
-fn ten_thousand_regions_are_cheap() {
+fn ten_thousand_regions_are_looked_up_and_updated() {
     let key = |number: u64| if number == 0 { String::new() } else { format!("{number:08}") };
     let regions = 10_000u64;
     let end = |number| if number + 1 == regions { String::new() } else { key(number + 1) };

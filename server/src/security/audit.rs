@@ -14,7 +14,7 @@ use crate::EventSink;
 use crate::listen::Caller;
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of callers whose denials are logged in one window. The rest are only counted.
+/// Maximum number of callers whose denials are logged per minute. The rest are only counted.
 const MAX_LOGGED_CALLERS: usize = 100;
 
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl Security {
         }
     }
 
-    /// Records an authorized administrative call, at most once per window.
+    /// Records an authorized administrative call, at most once a minute.
     pub(super) fn record_call(&self, caller: &Caller, call: &str) {
         if self.audit.calls.lock().is_new(format!("{call} {caller}"), usize::MAX) {
             self.record(caller, call);

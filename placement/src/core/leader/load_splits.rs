@@ -20,7 +20,8 @@ impl Leader {
                 let text =
                     format!("{region} was split by load into {}: {reason}", names.join(", "));
                 for part in parts {
-                    // The averages would take minutes to show that the load has been divided.
+                    // Set each part's load directly: the moving averages would take minutes to show
+                    // that the load has been divided.
                     self.loads.set(part, load, now);
                     self.history.record(part, load_split::NAME, text.clone(), now_ms);
                 }

@@ -280,7 +280,8 @@ impl Leader {
         let mut due = std::mem::take(&mut self.touched);
         let is_round_due = now >= self.next_plan;
         if is_round_due {
-            // Records in a steady state are only revisited with the periodic event scan.
+            // Lifecycle records without a pending change are only revisited with the periodic event
+            // scan.
             let all = now >= self.next_scan;
             let groups = self.members.groups(|record| all || record.has_pending_change());
             due.extend(groups.filter(|group| *group != PLACEMENT_GROUP));

@@ -17,8 +17,8 @@ use crate::core::scheduling::view::{ClusterView, Sources};
 
 /// Regions checked per round. This covers ten thousand regions within two seconds.
 pub const REGIONS_PER_ROUND: usize = 2_000;
-/// A region that needs a repair is compared with every store. After this many comparisons, the
-/// patrol continues in the next round.
+/// Maximum number of (region, store) pairs evaluated per round: every store is a possible target
+/// for each region that needs a repair. At this limit, the patrol continues in the next round.
 const COMPARISONS_PER_ROUND: usize = 50_000;
 
 impl Leader {

@@ -210,7 +210,7 @@ impl Leader {
         let Some(candidate) = state.waiting().find(|candidate| candidate.id == id) else { return };
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
         let mut records = self.members.of(PLACEMENT_GROUP).to_vec();
-        // A join that a user cancelled stays held until a user releases it.
+        // A join that a user cancelled is not retried until `quorate member release` clears `held`.
         let rolled_back = records.iter().any(|record| {
             record.node == id && record.state == MemberState::Removed && !record.held
         });

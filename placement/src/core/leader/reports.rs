@@ -143,7 +143,8 @@ impl Leader {
         }
     }
 
-    /// Records a process's host conditions. Returns the number of the last event afterwards.
+    /// Records a process's host conditions. Returns the sequence number of this term's last event,
+    /// including any that the report caused.
     pub fn report_conditions(
         &mut self,
         process: &str,

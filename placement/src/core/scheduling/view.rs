@@ -327,7 +327,8 @@ impl ClusterView {
         self.tree.led_by(store).filter_map(|info| self.with_load(info))
     }
 
-    /// Iterates over the regions that [`Loads::with_work`] returns, in no particular order.
+    /// Iterates over the regions whose combined read and write load is at least about `work` (see
+    /// [`Loads::with_work`]), in no particular order.
     pub fn with_work(&self, work: f64) -> impl Iterator<Item = RegionView<'_>> {
         self.loads.with_work(work, self.now).filter_map(|id| self.region(id))
     }

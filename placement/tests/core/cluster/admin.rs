@@ -201,7 +201,7 @@ fn checkers_are_listed_and_a_paused_one_repairs_nothing() {
 }
 
 #[test]
-fn a_member_is_cancelled_only_by_its_own_name() {
+fn cancelling_a_member_is_refused_unless_the_operator_involves_it() {
     let mut cluster = Cluster::new(4, 1);
     let id = move_replica(&mut cluster, 2, 4);
     assert_eq!(

@@ -105,7 +105,7 @@ fn a_voter_that_is_cut_off_from_its_leader_does_not_count() {
 }
 
 #[test]
-fn a_pending_voter_lowers_tolerance_at_once_and_degrades_later() {
+fn a_lagging_voter_lowers_fault_tolerance_before_its_region_is_under_replicated() {
     let mut cluster = Cluster::settled(3, 1);
     let peer = cluster.regions[&FIRST].region.peer_on(StoreId(2)).unwrap().id;
     cluster.report_pending(&[peer]);
@@ -215,7 +215,7 @@ fn a_store_that_is_refused_as_an_older_copy_is_repaired_at_once() {
 }
 
 #[test]
-fn a_refused_copy_does_not_count_against_its_original() {
+fn a_refused_copy_of_a_data_directory_does_not_mark_the_running_store_down() {
     let mut cluster = Cluster::settled(4, 1);
     let copy = cluster.leader.stores().last(StoreId(3)).unwrap().incarnation + 1;
     report_older_copy(&mut cluster, false, 3, copy);

@@ -145,7 +145,7 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
 }
 
 #[test]
-fn the_parts_are_spread_among_many_idle_regions() {
+fn a_hot_range_is_split_and_spread_despite_many_idle_regions() {
     let mut cluster = cluster(30);
     cluster.load(&["k000007"], 0..60, 1_200);
     cluster.serve(30);

@@ -37,7 +37,7 @@ fn the_next_leader_knows_where_a_replica_has_moved() {
 }
 
 #[test]
-fn a_plan_is_kept_for_a_region_whose_route_was_never_saved() {
+fn an_operator_is_kept_for_a_region_whose_route_was_never_saved() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
     // Save only the route of the parent from which the region was split.

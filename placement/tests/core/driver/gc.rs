@@ -84,7 +84,7 @@ fn a_service_that_reads_older_versions_is_shown() {
     bench.advance(15_000);
     assert_eq!(gc_status(&mut bench).held_by, "", "its versions are younger than the retention");
     bench.advance(25_000);
-    // The safe point advances in whole steps.
+    // The safe point advances in steps of at least a tenth of the retention.
     let gc_ms = bench.state.safe_points().gc.physical_ms();
     assert!((START_MS - 2_000..=START_MS).contains(&gc_ms), "{gc_ms}");
     let status = gc_status(&mut bench);

@@ -169,7 +169,7 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
 }
 
 #[test]
-fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
+fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
     let misread = [encode(b"e"), b"x".to_vec()].concat();
     let mut bench = with_boundaries(&[b"a".to_vec(), encode(b"b"), encode(b"c"), misread]);
     let new = EncodingHints { connection: 5, tags: true, ..EncodingHints::default() };

@@ -28,7 +28,7 @@ use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, Pla
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role, Term};
 
-/// Milliseconds since the Unix epoch when a script begins.
+/// Milliseconds since the Unix epoch when a test begins.
 const START_MS: u64 = 1_700_000_000_000;
 
 fn member(id: u64) -> PlacementMember {

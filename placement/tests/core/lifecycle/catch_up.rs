@@ -121,7 +121,7 @@ fn failover_does_not_restart_the_promotion_window() {
     world.seconds(6);
     assert_eq!(world.state(4), MemberState::Ready { ready_ms });
     // Lagging for longer than the stall timeout does reset `ready_ms`, the start of the promotion
-    // window.
+    // window (how long a ready learner waits for promotion before it becomes a standby).
     world.writes = 5_000;
     world.rates.insert(4, 4_000);
     world.seconds(world.limits.stall_ms / 1_000 + 5);
@@ -170,7 +170,7 @@ fn a_learner_that_stops_applying_is_stale_though_its_log_grows() {
 }
 
 #[test]
-fn readiness_of_an_older_learner_depends_only_on_its_log() {
+fn readiness_depends_only_on_the_log_if_a_learner_reports_no_applied_index() {
     let mut world = World::new(3, 3);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.member(4).applied = None;

@@ -149,7 +149,7 @@ fn a_join_that_was_applied_just_in_time_is_kept() {
 }
 
 #[test]
-fn zombies_are_removed_unless_they_return_in_time() {
+fn unreachable_learners_are_removed_unless_they_return_in_time() {
     let mut world = World::new(3, 3);
     world.with_learner(4, MemberIntent::Learn, MemberState::KeepAsLearner);
     world.with_learner(5, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
@@ -173,7 +173,7 @@ fn zombies_are_removed_unless_they_return_in_time() {
 }
 
 #[test]
-fn inactivity_before_joining_does_not_mark_a_zombie() {
+fn silence_before_joining_does_not_mark_a_learner_for_removal() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.rates.insert(4, 0);

@@ -173,7 +173,7 @@ fn joins_are_one_at_a_time_first_in_first_out() {
 }
 
 #[test]
-fn two_legacy_voters_become_three() {
+fn a_group_that_starts_with_two_voters_grows_to_three() {
     let mut world = World::new(2, 3);
     world.add(3);
     for _ in 0..10 {

@@ -101,7 +101,7 @@ fn uneven_regions_are_balanced_by_count_and_nearly_by_bytes() {
 }
 
 #[test]
-fn large_regions_on_one_side_are_moved_for_their_size() {
+fn stores_with_equal_replica_counts_are_balanced_by_bytes() {
     let mut model = Model::plain(6);
     // Two sets of stores with 60 replicas each; one set's regions are ten times as large.
     let large = (0..60).map(|n: u64| (vec![n % 3 + 1, (n + 1) % 3 + 1, (n + 2) % 3 + 1], 90 * MIB));

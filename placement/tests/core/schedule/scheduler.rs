@@ -122,7 +122,7 @@ fn every_ineligible_store_has_a_reason() {
 }
 
 #[test]
-fn a_started_operator_counts_at_once() {
+fn a_started_operator_changes_the_expected_store_counts_at_once() {
     let mut model = Model::plain(5);
     model.fill(&even(12, 50 * MIB));
     model.observe(STEP);

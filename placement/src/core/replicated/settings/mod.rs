@@ -64,7 +64,7 @@ pub const RETENTION: &str = "gc.retention_ms";
 pub const CHECK_INTERVAL: &str = "consistency.interval_ms";
 /// The setting for the minimum load of a region that is split by load.
 pub const SPLIT_LOAD: &str = "hot.split_load";
-/// The setting for how long that load must last.
+/// The setting for how long a region must overload its store before it is split by load.
 pub const SPLIT_AFTER: &str = "hot.split_after_ms";
 /// The setting for the names of paused schedulers and checkers.
 pub const PAUSED: &str = "schedule.paused";

@@ -9,9 +9,9 @@
 //! and then the replica whose size best evens out the stores' bytes.
 //!
 //! **By size**, once no move by count is possible or running: a replica moves from a store with
-//! more bytes to one with fewer, if they differ by more than both the tolerance and a floor. The
-//! replica is at most four fifths of the difference. The counts must stay within their tolerance,
-//! or, if they cannot be brought within it, must not diverge further.
+//! more bytes to one with fewer, if they differ by more than both the tolerance and a fixed minimum
+//! (`bytes_floor`). The replica is at most four fifths of the difference. The counts must stay
+//! within their tolerance, or, if they cannot be brought within it, must not diverge further.
 //!
 //! Let *U* be 0 if all counts are within the tolerance, else the sum of their squares, and let *B*
 //! be the sum of the squared bytes. A move by count lowers *U*; a move by size lowers *B* and does

@@ -46,9 +46,11 @@ pub const MERGE_DIVISOR: f64 = 4.0;
 const MAX_PARTS: f64 = 8.0;
 /// The delay between a split and the first leader transfer, for followers to create the parts.
 const SPREAD_DELAY: Duration = Duration::from_secs(1);
-/// How long the parts may take to be reported and healthy. After that they are not spread here.
+/// How long the parts may take to be reported and healthy. After that this scheduler does not
+/// spread their leaders.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(20);
-/// The longest pause after a split and after a declined one, as multiples of the first pause.
+/// The longest pause before a range is split again, after a split and after a declined one. Both
+/// are multiples of the first pause, which is twice `hot.split_after_ms`.
 const MAX_SPLIT_PAUSE: u32 = 128;
 const MAX_DECLINED_PAUSE: u32 = 2;
 /// A range's attempts are forgotten this long after its pause has ended.

@@ -22,9 +22,10 @@
 //!
 //! In addition, the isolation of a region's voters never decreases. The schedulers therefore cannot
 //! undo each other's moves, and a cluster with constant load reaches a fixed point. Small changes
-//! in load are absorbed by the tolerances (counts and bytes), by the gap and the margin (hot load),
-//! and by the cooldown of hot regions. A split by load changes the set of regions, but only
-//! finitely often: each split divides the load, and a region below `hot.split_load` is not split.
+//! in load are absorbed by the tolerances (counts and bytes), by the minimum load difference and
+//! the error margin that a move of a hot region must exceed, and by the cooldown of hot regions. A
+//! split by load changes the set of regions, but only finitely often: each split divides the load,
+//! and a region below `hot.split_load` is not split.
 
 pub mod balance_leader;
 pub mod balance_region;
