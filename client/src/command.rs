@@ -113,7 +113,7 @@ impl StoreResponse {
             Self::Done => "write",
             Self::Pairs(_) => "scan or batch get",
             Self::Transactional(_) => "transactional request",
-            Self::Other(_) => "request of another kind",
+            Self::Other(_) => "other raw request",
             Self::Unsupported => "empty",
             Self::Refused(_) | Self::Failed(_) => "refusal",
         }

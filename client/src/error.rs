@@ -134,7 +134,8 @@ impl Error {
         }
     }
 
-    /// Returns true if the failed part applied nothing and the same call may succeed later.
+    /// Returns true if the operation (for a batch, the part that failed) applied nothing and the
+    /// same call may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Timeout { .. } | Self::Unavailable { .. } | Self::NoQuorum { .. } => true,

@@ -335,8 +335,9 @@ impl Inner {
     fn attempt_deadline(&self, attempt: &RetryState, bytes: usize) -> Instant {
         let timeout_factor = match attempt.kind {
             OperationKind::Write if attempt.operation_id.is_none() => return attempt.deadline,
-            // Retrying a write that is merely slow would slow it further, and with a fixed timeout
-            // no attempt would succeed while disks are slower than that.
+            // The timeout grows with each MiB and each earlier timeout. Retrying a write that is
+            // merely slow would slow it further, and with a fixed timeout no attempt would succeed
+            // while disks are slower than that.
             OperationKind::Write | OperationKind::Transactional => {
                 (1 + (bytes >> 20) as u32) << attempt.expired.min(8)
             }

@@ -82,7 +82,8 @@ impl Inner {
         mode: RequestMode,
         refusal: RegionError,
     ) -> Result<()> {
-        // The write is resent at once without its id, so that rejection never explains a timeout.
+        // Do not record `NoOperationIds` as the last error if the write will be resent at once
+        // without its id: that rejection is never the cause of a timeout.
         if !matches!(refusal, RegionError::NoOperationIds) || attempt.maybe_applied {
             attempt.last_error =
                 format!("{} on {}: {}", route.region.id, peer.store, refusal.reason());

@@ -85,7 +85,8 @@ impl StoreDirectory {
         }
     }
 
-    /// Creates a separate directory whose lanes request a background quota of `percent`.
+    /// Creates a separate directory whose lanes ask a store under foreground load to limit them to
+    /// `percent` of its CPU time.
     pub(crate) fn in_background(&self, percent: u8, routers: Arc<Routers>) -> Self {
         let (options, placement) = (self.options.clone(), self.placement.clone());
         let plain = Self::new(options, placement, routers, self.runtime.clone());

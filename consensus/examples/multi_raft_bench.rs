@@ -51,7 +51,8 @@ struct Bench {
 }
 
 impl Bench {
-    /// Runs one turn of a node. Returns false if it had no work.
+    /// Runs one turn of a node's worker: one pass over its queued input. Returns false if it had no
+    /// work.
     fn turn(&mut self, at: usize) -> Result<bool, EngineError> {
         let now = self.now;
         let process = &mut self.processes[at];

@@ -38,8 +38,8 @@ use crate::view::QuiescentPeriod;
 
 /// Interval between liveness heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Heartbeats stop if a worker begins no turn for this long. It or its disk is hung, so the groups
-/// that it leads must not appear alive.
+/// Heartbeats stop if a worker begins no turn (one pass over its queued input) for this long. It or
+/// its disk is hung, so the groups that it leads must not appear alive.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long heartbeats are sent to a node after it announced quiescent groups with a member here.
 const HEARTBEAT_REPLY_WINDOW: Duration = Duration::from_secs(2);
@@ -63,7 +63,9 @@ pub struct StoreLiveness {
     incarnation: u64,
     sequence: u64,
     support: Arc<StoreSupport>,
-    /// Sent heartbeats, as (sequence, placement's time just before sending, comparison round).
+    /// Sent heartbeats, as (sequence, placement's time just before sending, comparison round). A
+    /// *comparison round* numbers one read of the local digests ([`QuiescentGroups::round`]), so
+    /// that a group can determine whether it was quiescent during that read.
     sent: VecDeque<(u64, u64, u64)>,
     /// Our latest heartbeat that each node has confirmed: placement's time, comparison round, and
     /// when the confirmation arrived.

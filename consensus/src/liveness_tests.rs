@@ -150,7 +150,7 @@ fn a_node_that_voted_for_another_leader_confirms_nothing() {
 }
 
 #[test]
-fn a_group_awake_on_its_leader_is_not_covered() {
+fn heartbeats_stop_advancing_the_closed_timestamp_once_the_leader_wakes() {
     let mut world = World::new();
     world.quiesce(&[0, 1, 2]);
     world.round(1_000, &[]);
@@ -182,7 +182,7 @@ fn heartbeats_from_before_quiescence_do_not_count() {
 }
 
 #[test]
-fn echo_from_an_earlier_incarnation_is_ignored() {
+fn closed_timestamps_stop_advancing_after_the_leaders_node_restarts() {
     let mut world = World::new();
     world.quiesce(&[0, 1, 2]);
     world.round(1_000, &[]);

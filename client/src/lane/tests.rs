@@ -80,7 +80,7 @@ fn cancelled_requests_are_not_sent() {
 }
 
 #[test]
-fn during_a_transfer_requests_wait_until_their_operation_ends() {
+fn requests_wait_until_the_operation_deadline_while_a_large_message_is_in_transit() {
     let mut script = Script::new();
     script.push("sent", 1, 5).unwrap();
     script.drain();

@@ -101,7 +101,7 @@ impl RecoveryLink {
         self.response(self.store().fence(request.clone())).await.map(drop)
     }
 
-    /// Instructs the store to execute a recovery order.
+    /// Instructs the store to execute its part of a recovery plan.
     ///
     /// # Errors
     /// Fails if the store does not respond or rejects the order.

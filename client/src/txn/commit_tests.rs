@@ -125,7 +125,7 @@ fn large_transaction_uses_2pc_and_retries_expired_commit_ts() {
 }
 
 #[test]
-fn foreign_locks_are_returned_without_an_outcome() {
+fn locks_of_other_transactions_are_returned_without_failing_the_commit() {
     let mut commit = committer(1, 1);
     let locked = KeyError { locked: Some(LockInfo::default()), ..KeyError::default() };
     assert_eq!(commit.on_prewrite_result(1, false, refusal(locked)).len(), 1);

@@ -129,7 +129,8 @@ impl Client {
     /// ([`TxnError::is_retryable`]), it runs `body` again in a new transaction, for up to three
     /// deadlines ([`ClientOptions::deadline`](crate::ClientOptions::deadline)). `body` should
     /// therefore have no side effects outside its transaction. The commit takes effect at some
-    /// point during this call, which saves a round trip to placement if `body` only writes.
+    /// point during this call: if `body` only writes, the commit timestamp may be one that was
+    /// reserved before `body` ran, which saves a round trip to placement.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {

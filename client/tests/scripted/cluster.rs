@@ -51,7 +51,7 @@ pub(crate) struct State {
     pub(crate) data: BTreeMap<Bytes, Bytes>,
     /// The pending faults of each store, one per request.
     pub(crate) faults: BTreeMap<StoreId, VecDeque<Fault>>,
-    /// Requests that each store has served as a replica.
+    /// Number of replica reads (reads by ReadIndex) that each store has served.
     pub(crate) replica_reads: BTreeMap<StoreId, usize>,
     /// The staleness of each store's follower replicas in milliseconds. Unlisted stores are up to
     /// date.

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsatisfiable_rule_degrades_but_is_not_waited_for() {
+    fn an_unsatisfiable_rule_degrades_health_but_the_cluster_counts_as_settled() {
         let mut status = status();
         let kind = RULE_UNSATISFIABLE.to_owned();
         status.conditions.push(Condition { kind, ..Condition::default() });

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_notice_names_the_partners() {
+    fn the_notice_names_the_other_members_that_a_change_affects() {
         let message = partner_notice(7, &MemberId::from_wire(7, 4), &[5]);
         assert!(message.starts_with("changing r7/s4 also changes r7/s5"), "{message}");
         let message = partner_notice(0, &MemberId::from_wire(0, 4), &[5]);

@@ -55,7 +55,8 @@ pub struct GrantArgs {
 }
 
 impl GrantArgs {
-    /// Returns the grants as they are stored. A keyspace grant becomes two, one for each prefix.
+    /// Returns the grants as they are stored. A keyspace grant becomes two: one for the keyspace's
+    /// raw prefix and one for its transactional prefix.
     fn expanded(&self, keyspaces: &[KeyspaceEntry], is_grant: bool) -> CliResult<Vec<RoleGrant>> {
         let Some(name) = &self.keyspace else { return Ok(self.grants.clone()) };
         let entry = super::keyspace::find(keyspaces, name)?;

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_invalid_keys_leave_a_listing() {
+    fn only_invalid_keys_are_removed_from_a_listing() {
         let listing = |keys: &[&str]| {
             let entries = keys.iter().map(|key| format!("<Contents><Key>{key}</Key></Contents>"));
             format!("<List><Name>b</Name>{}<Next>1</Next></List>", entries.collect::<String>())

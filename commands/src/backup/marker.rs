@@ -14,7 +14,8 @@ use super::repository::Repository;
 use crate::exit::CliResult;
 use crate::output;
 
-/// Older releases read the marker as the latest manifest, and report that its format is too new.
+/// The path of the *marker*, the file that declares the repository encrypted and identifies its
+/// key. Older releases read it as the latest manifest, and report that its format is too new.
 const MARKER_PATH: &str = "backups/99991231T235959.999Z";
 const ENCRYPTED_FORMAT: u32 = 3;
 

@@ -1,4 +1,5 @@
-//! Plans a restore: groups chunks into region-sized spans and picks the split keys between them.
+//! Plans a restore: groups the backup's chunks (files of sorted records) into region-sized spans
+//! and picks the split keys between them.
 
 use bytes::Bytes;
 use quorate_proto::limits::{MAX_KEY_BYTES, SENTINEL_START};
@@ -6,10 +7,11 @@ use quorate_proto::memcomparable;
 
 use super::manifest::{ChunkEntry, DataKind};
 
-/// Minimum size charged per key. Matches the ratio of the stores' default size and key limits.
+/// Minimum size charged per key. Matches the ratio of the stores' default limits on a region's
+/// bytes and keys.
 const KEY_BYTES: u64 = 100;
 
-/// Groups consecutive chunks of one kind into spans of about `region_bytes`.
+/// Groups consecutive chunks of one kind (raw or transactional) into spans of about `region_bytes`.
 pub(super) fn spans(chunks: &[ChunkEntry], region_bytes: u64) -> Vec<&[ChunkEntry]> {
     let (mut spans, mut first, mut bytes) = (Vec::new(), 0, 0_u64);
     for (at, chunk) in chunks.iter().enumerate() {

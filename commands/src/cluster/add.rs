@@ -19,7 +19,8 @@ const POLL: Duration = Duration::from_millis(100);
 /// Starts one more store process of the local cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AddArgs {
-    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
+    /// The data directory given to `quorate up` [default: the nearest data/dev, else the last one
+    /// started]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Seconds to wait for the store to join

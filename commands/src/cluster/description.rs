@@ -40,7 +40,8 @@ impl fmt::Display for ProcessRole {
     }
 }
 
-/// One process of the cluster.
+/// One process of the cluster. This module calls it a *member*, whether it is a store or a
+/// placement member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProcessDescription {
@@ -52,7 +53,7 @@ pub struct ProcessDescription {
     pub(crate) address: String,
     /// HOST:PORT of `/health`, `/ready` and `/metrics`.
     pub status_address: String,
-    /// The process that was started last.
+    /// The pid and start time of this member's latest run, which may have ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) process: Option<ProcessIdentity>,
 }

@@ -15,7 +15,8 @@ use crate::output;
 /// Stops the cluster that `quorate up` started; its data stays.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DownArgs {
-    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
+    /// The data directory given to `quorate up` [default: the nearest data/dev, else the last one
+    /// started]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Kill processes that do not exit in time

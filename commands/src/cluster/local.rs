@@ -23,7 +23,8 @@ use crate::admin::report::ClusterReport;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
-/// Timeout for getting the member list from external placement members.
+/// Timeout for getting the member list from *external* placement members: those that are not
+/// managed from this data directory.
 const EXTERNAL_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for polling whether a process is ready.
 const POLL: Duration = Duration::from_millis(50);

@@ -68,7 +68,7 @@ mod tests {
     use crate::cluster::description::ProcessDescription;
 
     #[test]
-    fn stores_share_what_placement_leaves_unless_their_file_sets_it() {
+    fn stores_share_the_memory_left_by_placement_unless_their_config_sets_memory_mib() {
         let roles = [ProcessRole::Placement, ProcessRole::Store, ProcessRole::Store];
         let members = roles.map(|role| ProcessDescription::at(role, 1, 2_000));
         let mut cluster = ClusterDescription::new(false, members.into());

@@ -27,7 +27,8 @@ const POLL: Duration = Duration::from_millis(200);
 /// Restarts every process, one at a time.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RestartArgs {
-    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
+    /// The data directory given to `quorate up` [default: the nearest data/dev, else the last one
+    /// started]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Restart only the stores, or only the placement members

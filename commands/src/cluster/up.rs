@@ -309,7 +309,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
     let line = |role: ProcessRole, what: &str| {
         let members: Vec<&ProcessDescription> = cluster.of(role).collect();
         let name = match members.as_slice() {
-            // All members are external.
+            // No process of this role is managed from this data directory.
             [] => role.to_string(),
             [only] => only.name(),
             [first, .., last] => format!("{}..{}", first.name(), last.number),

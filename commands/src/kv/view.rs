@@ -40,7 +40,7 @@ impl ViewArgs {
     }
 }
 
-/// Reads either kind of keys.
+/// Reads raw or transactional keys.
 pub(super) struct ReadView {
     pub(super) client: Client,
     /// `None` for raw keys.

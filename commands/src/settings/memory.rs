@@ -1,6 +1,7 @@
 //! The setting `memory_mib`, from which the defaults of other settings are derived.
 //!
-//! It is not a field of a process's configuration: it only changes the bottom layer.
+//! It is not a field of a process's configuration: it only changes the defaults, which the other
+//! *layers* (config file, environment, flags and `quorate config set`) override.
 
 use std::collections::BTreeMap;
 

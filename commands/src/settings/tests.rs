@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
-//! Tests of layer precedence, and of the errors for unknown keys and wrong types.
+//! Tests of the precedence of settings layers (defaults, file, environment, flags), and of the
+//! errors for unknown keys and wrong types.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -217,7 +218,7 @@ fn memory_determines_only_the_settings_that_no_layer_sets() {
 }
 
 #[test]
-fn no_extreme_number_panics_or_passes_its_range() {
+fn out_of_range_numbers_are_rejected_without_a_panic() {
     let extremes =
         ["-1", "0", "4294967296", "9223372036854775807", "18446744073709551615", "9999999TiB"];
     for range in StoreConfig::RANGES {

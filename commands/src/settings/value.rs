@@ -1,4 +1,5 @@
-//! Reads and checks single values, in the same way for every layer.
+//! Reads and checks the value of one setting, in the same way whether it comes from the config
+//! file, the environment or a flag.
 
 use quorate_placement::core::replicated::settings::SettingUnit;
 use toml::{Table, Value};

@@ -6,8 +6,8 @@
 //! node whose group was merged reports that (see [`UnknownPeer`](crate::multi_raft::UnknownPeer)).
 //! A group that has removed the learner does not respond; placement then removes the replica.
 //!
-//! A quiescent follower sends no probes, because its leader's liveness heartbeats cover it. If
-//! those disagree with the local set of quiescent groups (see
+//! A quiescent follower sends no probes, because the liveness heartbeats of its leader's node count
+//! as leader contact. If those disagree with the local set of quiescent groups (see
 //! [`QuiescentGroups`](crate::quiescence::QuiescentGroups)), it repeats its quiescence
 //! acknowledgement. A leader that still counts it as a member does not respond. Any other receiver
 //! responds with a wake-up, after which the follower probes as above.

@@ -139,7 +139,8 @@ pub(super) fn is_response(kind: u32) -> bool {
         || kind == MessageType::MsgHeartbeatResponse as u32
 }
 
-/// Returns true for the responses that carry a support epoch. The released envelope cannot gain
+/// Returns true for the responses that carry a *support epoch*, which identifies the period during
+/// which the sender has pledged not to vote (see `support.rs`). The released envelope cannot gain
 /// fields (`docs/adr/0057`), so they use `merged_into`, which older releases leave at 0.
 fn carries_support(kind: u32) -> bool {
     is_response(kind) || kind == HIBERNATE_ACK

@@ -114,7 +114,8 @@ pub(crate) struct GroupContext<'a> {
     pub(crate) time_ms: u64,
     /// The quiescent groups of this process.
     pub(crate) quiescent: &'a Arc<QuiescentGroups>,
-    /// The support between this process and the others.
+    /// The promises that this process and the others exchange in liveness heartbeats, which renew
+    /// leader leases.
     pub(crate) support: &'a StoreSupport,
 }
 
@@ -132,7 +133,8 @@ pub(crate) struct RaftGroup<T> {
     proposals: Proposals<T>,
     reads: ReadQueue<T>,
     lease: LeaderLease,
-    /// This peer's pledge to its leader, and the pledges that it has received as the leader.
+    /// This peer's pledge to its leader not to vote (see `support.rs`), and the pledges that it has
+    /// received as the leader.
     pledge: Option<Pledge>,
     pledges: Pledges,
     quiescence: Quiescence,
@@ -159,7 +161,8 @@ pub(crate) struct RaftGroup<T> {
     /// The highest read index returned to a follower. The response may overtake the entries, in
     /// which case the follower's reads wait for the next append.
     max_read_index_sent: u64,
-    /// Whether appends carry the exact commit index, in place of the heartbeat of the last tick.
+    /// Whether appends carry the exact commit index instead of one that is rounded down (see
+    /// `ready.rs`). Set if the last tick skipped the heartbeat that would have carried it.
     sends_exact_commit: bool,
     /// The index up to which every member has the log, as reported by the leader.
     safe_truncate: u64,

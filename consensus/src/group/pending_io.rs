@@ -21,7 +21,7 @@ use crate::time::Instant;
 
 /// A log write of the group that is not durable yet.
 pub(super) struct PendingWrite {
-    /// The number of the worker's write that includes it.
+    /// The sequence number of the Raft worker's write batch that includes it.
     pub(super) number: u64,
     /// The number of the last `Ready` that is durable with it.
     pub(super) ready: u64,

@@ -138,7 +138,8 @@ impl<T> RaftGroup<T> {
         let applied = self.node.store().applied_index();
         assert!(applied == last, "{}: quiescent at applied index {applied} of {last}", self.id);
         let mark = if self.is_leader() {
-            // Cover members only. A non-member that sent messages was not asked to quiesce.
+            // Record the group as quiescent only for the members' nodes. A non-member that sent
+            // messages was not asked to quiesce.
             let others = self.others().map(|member| member.node).collect();
             Some(QuiescentMark::led(self.id, term, last, others))
         } else {

@@ -132,8 +132,8 @@ impl<T> RaftGroup<T> {
             return;
         }
         progress.pending_request_snapshot = if progress.pending_request_snapshot > applied {
-            // The index that the snapshot waits for may not commit without this member, so resume
-            // replication until its next request.
+            // The requested snapshot must cover an index that is not applied yet and may not commit
+            // without this member, so resume replication until its next rebuild request.
             INVALID_INDEX
         } else {
             let sent = progress.matched.max(progress.next_idx.saturating_sub(1));

@@ -2,8 +2,9 @@
 //! [`crate::support`]), which also replace most of a group's own heartbeats.
 //!
 //! A follower *pledges* its vote to its leader under the current epoch of its node's support for
-//! the leader's node, and names that epoch in its responses. It then neither votes nor campaigns,
-//! except in a leadership transfer, until one of these happens:
+//! the leader's node, and names that epoch in its responses. (An *epoch* is an unbroken period in
+//! which a node receives another's liveness heartbeats.) The follower then neither votes nor
+//! campaigns, except in a leadership transfer, until one of these happens:
 //!
 //! * The epoch is withdrawn, or the process restarts and its initial vote promise ends.
 //! * It accepts a leader of a later term, whose election proves that the old lease is over.

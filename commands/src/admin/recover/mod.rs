@@ -132,8 +132,9 @@ async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
     }
 }
 
-/// Checks that `accepted` names exactly the plan's empty regions. Their ids are unique to this
-/// plan, so a confirmation for another plan does not match.
+/// Checks that `accepted` names exactly the regions that the plan recreates empty, because none of
+/// their replicas survived. Their ids are unique to this plan, so a confirmation for another plan
+/// does not match.
 fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
     let empty: BTreeSet<RegionId> = show::lost_ranges(plan).map(|hole| hole.region_id()).collect();
     if empty == accepted.iter().copied().collect() {

@@ -27,8 +27,8 @@ pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
         let (keys, survivor) = (range.keys(), range.survivor.as_ref());
         let routed = range.known.as_ref().and_then(|it| Some(RegionId(it.region.as_ref()?.id)));
         let region = survivor.map(|survivor| survivor.region_id()).or(routed);
-        // Show the leader's index only for the survivor's own region: log indexes of different
-        // regions are not comparable.
+        // Show the leader's last known log index only if the surviving replica belongs to the same
+        // region: log indexes of different regions are not comparable.
         let known = range.known.as_ref().filter(|known| routed == region && known.last_index > 0);
         let leader_index = known.map(|known| known.last_index);
         table.push(vec![

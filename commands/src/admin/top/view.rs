@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_sort_and_scroll_within_the_list() {
+    fn key_presses_sort_and_scroll_within_the_region_list() {
         let mut view = view();
         let mut ends = |key| {
             view.on_key(key);

@@ -35,7 +35,7 @@ pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
 }
 
 /// Runs `work` until `signal` completes. Polls `work` first, so that a `watch` command, which
-/// receives the same signal, can print its revision.
+/// receives the same signal, can print the revision from which to resume.
 async fn until<T>(
     signal: impl Future<Output = ()>,
     work: impl Future<Output = CliResult<T>>,
