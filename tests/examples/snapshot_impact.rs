@@ -204,7 +204,7 @@ async fn main() {
         shape = shape.store_flag(flag);
     }
     let mut cluster = Cluster::start(shape).await;
-    // The size of the regions is part of the measurement.
+    // Disable splits by load, because the result depends on the size of the regions.
     cluster.quorate(&["settings", "set", "hot.split_load=0"]).with_code(0);
     cluster.split_and_spread_leaders().await;
     let client = cluster.client().await;
@@ -255,7 +255,7 @@ async fn main() {
         println!("round {round}  before  {}", before.line());
         println!("         during  {}", during.line());
         println!(
-            "         {took:.1} s at {rate:.0} MiB/s; a sync of the others' logs took \
+            "         {took:.1} s at {rate:.0} MiB/s; a log fsync on the other stores took \
              {sync_before:.0} µs before, {sync_during:.0} µs during; p99 × {ratio:.2}"
         );
     }

@@ -41,7 +41,7 @@ fn writes_are_delayed_in_order_and_rejected_only_beyond_the_maximum_delay() {
     let delays = [0; 5].map(|at| delay_ms(admission, &STALLED, MIB, at));
     assert_eq!(delays, [Some(0), Some(400), Some(900), None, None]);
     assert_eq!(delay_ms(admission, &STALLED, MIB, 500), Some(900), "rejections reserve nothing");
-    assert_eq!(delay_ms(admission, &[], MIB, 500), Some(0), "another region has no such store");
+    assert_eq!(delay_ms(admission, &[], MIB, 500), Some(0), "no replica is under pressure");
 }
 
 #[test]

@@ -152,7 +152,8 @@ impl Applier {
         }
         let mut batch = WriteBatch::new();
         if only_replica.is_some() {
-            // Raise the format: an older binary would serve the part that stays damaged.
+            // Raise the data directory's format version: an older binary would serve the part that
+            // stays damaged.
             keys::require_version(self.engine.as_ref(), &mut batch, MARKER_SINCE)?;
         }
         for slot in &affected {

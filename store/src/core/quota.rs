@@ -28,7 +28,8 @@ pub(crate) struct BackgroundQuota {
 }
 
 impl BackgroundQuota {
-    /// Creates a quota of `percent` of `cores`. `foreground_work` is a counter of foreground work.
+    /// Creates a quota of `percent` of `cores`. `foreground_work` is a running count of the store's
+    /// other requests and applied log entries. Any increase marks the store as busy.
     pub(crate) fn new(percent: u8, cores: u32, foreground_work: u64) -> Self {
         let share = u32::from(percent).saturating_mul(cores).clamp(1, 100);
         Self {

@@ -1,5 +1,6 @@
-//! Reports this store's progress to the placement members, so that they can refuse an older copy of
-//! its data directory even if no other store that saw the lost writes is running.
+//! Reports this store's progress (its starts and its latest fsync) to the placement members, so
+//! that they can refuse an older copy of its data directory even if no other store that saw the
+//! lost writes is running.
 //!
 //! Every member is called directly and keeps its own records. A member that is down, or runs a
 //! release without this service, cannot check the directory, and the store proceeds without it.

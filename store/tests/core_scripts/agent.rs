@@ -322,7 +322,7 @@ fn oversized_region_is_split() {
     for number in 0..30 {
         script.world.put(1, &format!("a{number:02}"), "value");
     }
-    assert_eq!(actions(&script.run_connected(4)), ["ask to split r1 4"], "once");
+    assert_eq!(actions(&script.run_connected(4)), ["ask to split r1 4"], "ids are requested once");
     script.step(AgentEvent::SplitIds(RegionId(1), Err("placement is unavailable".to_owned())));
     assert_eq!(actions(&script.run_connected(2)), [""; 0], "the retry backs off");
     assert_eq!(actions(&script.run_connected(3)), ["ask to split r1 4"]);

@@ -153,7 +153,7 @@ fn message_creates_a_replica_only_without_conflicts() {
 
     let PeerAdmission::Create(group) = directory.admit_peer(&region(5, "m", "p"), PeerId(51))
     else {
-        panic!("nothing covers it");
+        panic!("expected a new replica, because no local region overlaps it");
     };
     assert_eq!((group.group, group.applied.0.0, group.members.len()), (RegionId(5), 0, 0));
     let again = directory.admit_peer(&region(5, "m", "p"), PeerId(51));

@@ -172,7 +172,9 @@ impl Store {
                     &mut self.woken,
                 ),
                 TxnStep::Respond(result) => return result,
-                TxnStep::Wait | TxnStep::ContinueBlocking => panic!("nothing else runs: {step:?}"),
+                TxnStep::Wait | TxnStep::ContinueBlocking => {
+                    panic!("the only running request must not wait: {step:?}")
+                }
             };
         }
     }
@@ -266,7 +268,7 @@ fn a_commit_after_a_jump_of_the_clock_is_accepted() {
 }
 
 #[test]
-fn locks_that_earlier_releases_accepted_can_be_ended() {
+fn locks_with_endless_ttls_or_future_timestamps_from_earlier_releases_can_be_resolved() {
     let mut store = Store::new();
     for start in [START, u64::MAX - 1] {
         let puts = super::transactions::puts(start, &[("a", "1")]);

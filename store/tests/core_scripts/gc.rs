@@ -186,7 +186,7 @@ fn unchanged_data_is_not_scanned_again() {
 }
 
 #[test]
-fn a_full_batch_of_locks_is_followed_at_once_unless_none_was_resolved() {
+fn the_next_lock_scan_starts_at_once_after_a_full_batch_unless_no_lock_was_resolved() {
     let mut store = Store::new();
     let mut request = Prewrite { mode: CommitMode::TwoPhase, ..puts(12, &[("a", "v")]) };
     let put = request.mutations[0].clone();
@@ -211,7 +211,7 @@ fn a_full_batch_of_locks_is_followed_at_once_unless_none_was_resolved() {
     store.deliver_safe_points(28, 0);
     assert_eq!(store.old_locks.len(), LOCK_BATCH, "a batch in flight is not started twice");
     assert_eq!(finish(&mut store, false), LOCK_BATCH);
-    assert_eq!(finish(&mut store, false), 0, "without progress, the region waits for its turn");
+    assert_eq!(finish(&mut store, false), 0, "without progress, the next scan is delayed");
     store.deliver_safe_points(28, 0);
     assert_eq!(finish(&mut store, true), 0);
     store.deliver_safe_points(28, 0);

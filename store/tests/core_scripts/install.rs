@@ -172,7 +172,7 @@ fn a_crash_at_any_step_leaves_the_old_region_or_leads_to_the_new_one() {
     }
     // A crash at step 0 or 1 can lose the first write. After the first sync, recovery rolls
     // forward.
-    assert!(old >= 3 && new >= 9, "{old} old, {new} new");
+    assert!(old >= 3 && new >= 9, "{old} crashes kept the old region, {new} led to the new one");
 }
 
 #[test]

@@ -185,7 +185,7 @@ fn max_ts_read_invalidates_offers_until_a_new_timestamp_is_fetched() {
 }
 
 #[test]
-fn min_commit_ts_of_other_clients_is_not_an_offer() {
+fn min_commit_ts_as_tikv_clients_set_it_is_not_an_offered_timestamp() {
     let changes: [fn(&mut PrewriteRequest); 3] = [
         |request| request.start_version = 49,
         |request| request.max_commit_ts = FRESH,
@@ -245,7 +245,7 @@ fn barrier(request: impl FnOnce(Option<TxnContext>) -> RequestCmd) -> RequestCmd
 }
 
 #[test]
-fn a_followers_barrier_raises_later_commits_and_waits_for_earlier_ones() {
+fn a_followers_read_barrier_raises_later_commit_timestamps_and_waits_for_commits_in_flight() {
     type Read = fn(Option<TxnContext>) -> RequestCmd;
     let reads: [Read; 3] = [
         |context| {

@@ -59,7 +59,8 @@ fn a_worker_applies_while_another_is_in_the_middle_of_a_batch() {
         is_paused.recv().unwrap();
         second.apply(vec![task(2, &log[..1], 0)]).unwrap();
         resumer.send(()).unwrap();
-        // A snapshot waits for the detached region, instead of reporting it as absent.
+        // A snapshot waits for the worker that is applying the region's entries, instead of
+        // reporting the region as absent.
         assert_eq!(second.snapshot(RegionId(1)).unwrap().unwrap().index, LogIndex(6));
     });
     assert_eq!(second.apply(vec![task(2, &log, 1)]).unwrap().created.len(), 1);

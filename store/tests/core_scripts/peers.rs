@@ -311,7 +311,7 @@ fn replica_removal_is_atomic_across_crashes() {
             assert_eq!(dump(&crashed.crash(|_| 0), Cf::Meta), before);
         }
     }
-    assert!(there > 0 && gone > 4, "there {there}, gone {gone}");
+    assert!(there > 0 && gone > 4, "the replica was kept in {there} crashes and removed in {gone}");
 }
 
 #[test]

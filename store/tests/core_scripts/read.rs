@@ -94,7 +94,7 @@ fn a_revoked_and_regranted_lease_voids_the_read() {
 }
 
 #[test]
-fn a_split_voids_reads_of_either_kind() {
+fn a_split_voids_lease_reads_and_read_index_reads() {
     let mut world = world();
     let reads = world.reads();
     let context = context(&world.region(1));
@@ -260,7 +260,7 @@ fn oversized_response_is_refused_and_never_truncated() {
 }
 
 #[test]
-fn the_largest_value_is_read_in_every_way_and_a_key_as_often_as_it_is_asked_for() {
+fn get_scan_and_batch_get_return_the_largest_value_and_batch_get_keeps_duplicate_keys() {
     let mut world = world();
     let value = vec![b'v'; MAX_VALUE_BYTES];
     let stamp = stamp(&world.region(1), 0);

@@ -267,7 +267,7 @@ fn requested_keys_are_sorted_and_must_be_inside_the_region() {
 }
 
 #[test]
-fn a_split_command_fits_the_region_it_was_planned_for() {
+fn a_split_command_requires_leadership_enough_ids_and_an_unchanged_epoch() {
     let mut world = World::new(vec![region(1, "", "")]);
     let admitted = world.admitted(1);
     let keys = vec![Bytes::from_static(b"f"), Bytes::from_static(b"p")];

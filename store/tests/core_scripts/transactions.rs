@@ -42,7 +42,7 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
     }
 }
 
-/// Returns the writes of that prewrite when it commits at [`NOW`] or later.
+/// Returns the writes of the prewrite from [`puts`] when it commits at [`NOW`] or later.
 fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
     let view = MvccReader { reader: &world.engine, safe_point: Tso::ZERO };
     match prewrite(&view, puts(start, pairs)).unwrap() {

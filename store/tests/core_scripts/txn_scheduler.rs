@@ -205,7 +205,7 @@ fn waiter_restarts_after_an_unknown_outcome() {
 }
 
 #[test]
-fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
+fn a_read_waits_for_an_in_flight_commit_that_may_be_below_its_timestamp() {
     let mut store = Store::new();
     let mut write = store.prewrite(10, true);
     assert!(matches!(store.open(&mut write, "write"), TxnStep::FetchTimestamp));

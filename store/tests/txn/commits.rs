@@ -40,7 +40,7 @@ fn commit_ts_must_be_above_start_ts() {
 }
 
 #[test]
-fn a_commit_only_removes_a_pessimistic_lock() {
+fn committing_a_pessimistic_lock_removes_it_and_writes_no_record() {
     let world = World::default();
     world.apply(pessimistic_lock(&world.view(), &request(10, "k", 10))).unwrap();
     assert_eq!(world.commit(10, "k", 20), Ok(20));

@@ -94,7 +94,7 @@ fn requests_below_the_safe_point_are_refused() {
         ),
         Err(TxnFailure::Txn(MvccError::TooOld { .. }))
     ));
-    assert!(world.prewrite(&Txn::put(50, "k", "late")).is_err(), "that rollback is still known");
+    assert!(world.prewrite(&Txn::put(50, "k", "late")).is_err(), "the rollback at 50 is kept");
     assert_eq!(world.prewrite(&Txn::put(51, "k", "new")), Ok(PrewriteOutcome::TwoPhase));
 }
 

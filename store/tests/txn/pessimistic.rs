@@ -156,7 +156,7 @@ fn a_late_request_locks_nothing_once_the_transaction_is_committed() {
 }
 
 #[test]
-fn a_pessimistic_rollback_leaves_no_trace_and_takes_no_other_lock() {
+fn a_pessimistic_rollback_allows_relocking_and_keeps_newer_prewritten_and_foreign_locks() {
     let world = World::default();
     lock(&world, &request(10, "old new", 20)).unwrap();
     lock(&world, &request(10, "new", 30)).unwrap();

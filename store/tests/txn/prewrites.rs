@@ -209,7 +209,7 @@ fn pessimistic_prewrite_supports_deferred_constraint_checks() {
 }
 
 #[test]
-fn an_optimistic_transaction_has_no_pessimistic_lock() {
+fn optimistic_prewrite_over_its_own_pessimistic_lock_is_rejected() {
     let world = World::default();
     world.apply(pessimistic_lock(&world.view(), &request(10, "k", 10))).unwrap();
     assert!(matches!(world.prewrite(&Txn::put(10, "k", "v")), Err(MvccError::Invalid(_))));

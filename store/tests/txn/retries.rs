@@ -14,7 +14,7 @@ fn a_late_prewrite_fails_after_a_rollback_however_long_ago() {
     let txn = Txn::put(10, "k", "v");
     world.prewrite(&txn).unwrap();
     world.rollback(10, "k").unwrap();
-    // Later rollbacks and commits must not hide it.
+    // Later rollbacks and commits must not hide the rollback record at 10.
     for start in [11, 12, 13] {
         world.rollback(start, "k").unwrap();
     }

@@ -178,7 +178,7 @@ proptest! {
 }
 
 #[test]
-fn a_sample_counts_returned_rows_and_keeps_locks() {
+fn a_scan_with_sample_step_counts_only_returned_rows_against_its_limit_and_skips_no_lock() {
     let world = World::default();
     for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         world.write(10, key, "v", 20);

@@ -169,7 +169,9 @@ fn check_secondary_locks_rolls_back_keys_that_are_not_prewritten() {
     world.apply(pessimistic_lock(&world.view(), &request(10, "b", 10))).unwrap();
     let check_secondaries =
         |at| world.apply(check_secondary_locks(&world.view(), ts(10), &keys(at))).unwrap();
-    let SecondaryLocks::Locked(locks) = check_secondaries("p a") else { panic!("both are locked") };
+    let SecondaryLocks::Locked(locks) = check_secondaries("p a") else {
+        panic!("expected both keys to be locked")
+    };
     assert_eq!(locks.len(), 2);
     assert_eq!(
         check_secondaries("a b"),

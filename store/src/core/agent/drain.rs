@@ -13,8 +13,8 @@ use crate::core::peers;
 
 /// Time allowed for a transfer before another peer is tried.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of transfer rounds. If all stores stop at once, they would otherwise pass
-/// leadership around until the deadline.
+/// Maximum number of rounds, each of which tries to transfer every remaining leadership. If all
+/// stores stop at once, they would otherwise pass leadership around until the deadline.
 const MAX_ROUNDS: usize = 3;
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -37,7 +37,7 @@ pub(super) struct GcState {
     txn: Tso,
     gc: Tso,
     led: BTreeMap<RegionId, RegionGcState>,
-    /// Regions still to be checked in the current round.
+    /// Regions still to be checked in the current pass over the store's regions.
     round: VecDeque<RegionId>,
     /// Running tasks by call id, each with its region and the region's version.
     in_flight: BTreeMap<u64, (RegionId, u64, MaintenanceTask)>,

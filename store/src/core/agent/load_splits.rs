@@ -82,7 +82,8 @@ impl Agent {
                 continue;
             }
             if self.splits.is_running(id) {
-                // Refuse before that split is reported, which placement would take for this one.
+                // Refuse the order before the running split is reported, or placement would mistake
+                // that split for the one that it ordered.
                 sampler.switch(false);
                 let why = "the region is already being split".to_owned();
                 self.reports.refuse(sampling.operator, id, why);

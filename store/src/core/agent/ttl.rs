@@ -32,7 +32,7 @@ const MIN_DELETES_TO_COMPACT: u32 = 4_096;
 #[derive(Debug, Default)]
 pub(super) struct TtlState {
     next_check: Instant,
-    /// Regions still to be checked in the current round.
+    /// Regions still to be checked in the current pass over the regions that this store leads.
     round: VecDeque<RegionId>,
     busy: BTreeSet<RegionId>,
     /// Sweeps that wait for their command to be applied.

@@ -58,7 +58,8 @@ pub(in crate::core) struct Operations {
 
 struct ClientSession {
     acked_below: u64,
-    /// Ordered by sequence. An operation that was applied in parts has several records.
+    /// Ordered by sequence. An operation has several records if its keys were written by several
+    /// commands, as when it is retried after a split or merge.
     records: VecDeque<StoredRecord>,
 }
 

@@ -55,7 +55,7 @@ impl RawRegionState {
         self.time_ms.load(Acquire)
     }
 
-    /// Returns the feed's last revision.
+    /// Returns the last revision of the region's feed of changes to watched keys.
     pub fn revision(&self) -> u64 {
         self.revision.load(Acquire)
     }

@@ -61,7 +61,8 @@ impl MemoryLocks {
         if let Some(locked) = self.by_id.get_mut(&id) {
             assert!(commit_ts >= locked.commit_ts, "commit_ts is below its lower bound");
             locked.commit_ts = commit_ts;
-            // Keep the lower one: a client may have pushed the previous timestamp far ahead.
+            // Prefer a lower `floor`: a client may have pushed the commit timestamp that set the
+            // current one far ahead.
             if self.floor().is_none_or(|floor| commit_ts < floor) {
                 self.floor = Some((id, commit_ts));
             }

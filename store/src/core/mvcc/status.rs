@@ -100,8 +100,8 @@ pub fn check_txn_status(
             let info = LockInfo { key: req.primary.clone(), lock: Box::new(lock) };
             return Err(MvccError::PrimaryMismatch(info).into());
         }
-        // The caller found a prewritten key, which fixes the primary. So this pessimistic lock is
-        // left over from before the primary was chosen.
+        // The caller found a prewritten key, so the transaction's primary can no longer change.
+        // This pessimistic lock is therefore left over from before the primary was chosen.
         let mut writes = WriteBatch::new();
         remove_lock(&mut writes, &key);
         return without_lock(view, req, &key, writes);

@@ -1,4 +1,5 @@
-//! Reads that scan much data for a small result: checksums and the status of an operation.
+//! Reads that scan much data for a small result: checksums and the status of a raw write, looked up
+//! by its operation id.
 
 use std::ops::ControlFlow;
 
@@ -55,7 +56,7 @@ impl ReadPath {
         }))
     }
 
-    /// Returns the status of an operation on this replica.
+    /// Returns this replica's status of the raw write with this operation id.
     pub(in crate::core) fn operation(
         &self,
         permit: &AdmittedRead,

@@ -159,7 +159,8 @@ impl ReadPath {
             TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.record_key(key, at.ts)),
             TxnRead::Scan(at, _) => reads.record_region(region, at.ts),
         }
-        // Check memory locks first: the opposite order would miss a commit applied in between.
+        // Check memory locks before reading the engine: the opposite order would miss a commit
+        // applied in between.
         if self.is_blocked_by_memory_lock(permit, read) {
             return Err(ReadError::CommitPending);
         }

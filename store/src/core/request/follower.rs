@@ -70,7 +70,7 @@ impl ReadRequest {
                 self.follower = FollowerRead::BarrierPassed;
                 Ok(())
             }
-            // For example, the timestamp is too old.
+            // The leader rejected the read itself, for example because its timestamp is too old.
             Some(ScanResponse { region_error: None, error: Some(error), .. }) => {
                 Err(RequestFailure::Invalid(error.abort.clone()))
             }

@@ -113,7 +113,8 @@ impl Applier {
             return Ok(RecoveredGroups::default());
         }
         if order.create.is_empty() {
-            // No new region uses their data, so the replicas may already be removed.
+            // No new region needs the data of the replicas to retire, so skip those that are
+            // already removed.
             order.retire.retain(|replica| directory.get(replica.region_id()).is_some());
         }
         let parsed = ParsedOrder::parse(&order, directory.store());

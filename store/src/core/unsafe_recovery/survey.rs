@@ -94,7 +94,7 @@ pub(super) fn replica(
         }
     }
     if quarantine::has_marker(reader, id)? {
-        // Its data is incomplete, so the plan must prefer any intact survivor.
+        // A quarantined replica's data is incomplete, so the plan must prefer any intact survivor.
         (replica.last_term, replica.last_index) = (0, 0);
     }
     Ok(Some(replica))

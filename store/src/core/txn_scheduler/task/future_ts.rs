@@ -37,7 +37,7 @@ impl TxnTask {
                 }
                 unverified.into_values().flatten().max().unwrap_or_default()
             }
-            // The check raises the lock's `min_commit_ts`.
+            // A status check pushes the lock's `min_commit_ts` above the caller's timestamp.
             TxnCommand::CheckStatus(req) if !req.caller_start_ts.is_max() => req.caller_start_ts,
             TxnCommand::CheckStatus(_)
             | TxnCommand::BatchRollback { .. }
