@@ -133,7 +133,7 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
     retried("a put", TIMEOUT, || client.put("key", "new")).await;
     until("placement witnesses the new run", TIMEOUT, || {
         let log = cluster.stores[1].log_text().split_off(logged);
-        if log.contains("placement has witnessed this run") { Ok(()) } else { Err(log) }
+        if log.contains("placement recorded this store start") { Ok(()) } else { Err(log) }
     });
     cluster.stores[0].kill();
     cluster.stores[1].kill();

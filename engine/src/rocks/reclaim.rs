@@ -7,8 +7,8 @@ use rocksdb::{FlushOptions, LiveFile};
 use super::RocksShared;
 use crate::{Cf, EngineError, RocksEngine};
 
-/// Maximum input of one step of a range compaction: 25 files, or the first two levels. RocksDB
-/// deletes the input files after each step.
+/// Maximum input of one step of a range compaction. RocksDB deletes the input files after each
+/// step, so this bounds the extra disk space.
 pub(super) const STEP_BYTES: u64 = 512 << 20;
 
 impl RocksEngine {

@@ -129,7 +129,7 @@ async fn report_to(
             Ok(()) => {
                 request.history.clear();
                 if has_joined && !is_recorded {
-                    tracing::info!(member = member.address, "placement has witnessed this run");
+                    tracing::info!(member = member.address, "placement recorded this store start");
                     is_recorded = true;
                 }
             }

@@ -185,7 +185,7 @@ fn a_member_promoted_while_down_needs_the_current_voters() {
 }
 
 #[test]
-fn a_voter_counts_before_it_applies_its_own_promotion() {
+fn a_voter_can_confirm_a_member_before_applying_its_own_promotion() {
     let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
     let learner = |id| PlacementMember { role: Role::Learner, ..member(id) };
     initialize(&mut bench, vec![member(1), learner(2), learner(3)]);

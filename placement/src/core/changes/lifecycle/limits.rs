@@ -27,9 +27,8 @@ pub struct LifecycleLimits {
 }
 
 impl Default for LifecycleLimits {
-    /// The join, pairing and promotion timeouts come from the membership specification.
     /// `catch_up_ms` is the minimum Raft election timeout. Stores report every second, so a
-    /// `stable_ms` of two seconds covers two reports. The other values are our own choice.
+    /// `stable_ms` of two seconds covers two reports.
     fn default() -> Self {
         Self {
             join_ms: 30_000,
