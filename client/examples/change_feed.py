@@ -1,7 +1,7 @@
 """Prints the commits of transactional keys as they happen, and resumes on another store after a failure.
 
 pip install grpcio-tools
-PYTHONPATH=proto/proto python client/examples/change_feed.py 127.0.0.1:20160 127.0.0.1:20161
+PYTHONPATH=proto/proto python client/examples/change_feed.py 127.0.0.1:20160 127.0.0.1:20170
 """
 
 import argparse

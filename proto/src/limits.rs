@@ -9,7 +9,7 @@ use thiserror::Error;
 
 /// The newest `cluster_version` (format of commands and records) that this release supports.
 /// Placement enables a version only after every member and store supports it.
-pub const KNOWN_VERSION: u32 = 11;
+pub const KNOWN_VERSION: u32 = 12;
 /// The first cluster version in which a region records changes only for watched keys. Older stores
 /// would also record the keys between watched ranges, so replicas would assign different revisions.
 pub const SPARSE_FEEDS_SINCE: u32 = 10;
@@ -24,7 +24,7 @@ pub const SLOW_STORES_SINCE: u32 = 11;
 /// The first cluster version with `RawCASRequest.delete`: older stores would write an empty value.
 pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
 /// The cluster version that introduced the change feed of transactional keys.
-pub const CHANGE_FEED_SINCE: u32 = 11;
+pub const CHANGE_FEED_SINCE: u32 = 12;
 /// The first cluster version with roles, restore and unsafe recovery. Older stores would not check
 /// permissions, and older placement members would drop the rules.
 pub const OPERATIONS_SINCE: u32 = 9;

@@ -63,6 +63,29 @@ fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &UpCluster) {
     printed(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
+/// This archive also has a transactional key, and an encrypted backup (format 3) with its key.
+#[test]
+fn version_11_cluster_upgrades_and_then_has_a_change_feed() {
+    let up = open("e8b9ba6");
+    let run = |line: &str| up.run(&Vec::from_iter(line.split(' ')));
+    run("kv watch --txn --limit 0").assert_fails(1, &["cluster_version=12"]);
+    run("settings set cluster_version=12").with_code(0);
+    let ended = until("the stores have the new version", RECOVERY_TIMEOUT, || {
+        let ran = run("kv watch --txn --limit 0");
+        if ran.code == 0 { Ok(ran.stderr) } else { Err(ran.stderr) }
+    });
+    run("kv put --txn account after").with_code(0);
+    let after = ended.split_whitespace().last().unwrap();
+    let commit = run(&format!("kv watch --txn --previous --limit 1 --after {after}")).stdout;
+    assert!(commit.starts_with("put\taccount\tafter\tbefore\n"), "{commit}");
+
+    let [vault, key] = ["vault", "test-only.key"].map(|it| up.data.join(it).display().to_string());
+    up.run(&["backup", "restore", &vault, "latest", "--key-file", &key, "--into-prefix", "old/"])
+        .with_code(0);
+    assert_eq!(run("kv get --txn old/account").stdout, "before\n");
+    assert_eq!(run("kv get old/key/0599").stdout, "value 599\n");
+}
+
 /// In this archive `watched/a` and `watched/z` were watched, but `watched/m` between them was not.
 /// `revisions` holds the positions at which the two watches ended.
 #[test]
