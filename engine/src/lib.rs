@@ -286,6 +286,11 @@ pub trait Engine: Reader + Send + Sync + 'static {
         WriteDebt::default()
     }
 
+    /// Returns true while the engine delays or stops writes because of its [`WriteDebt`].
+    fn is_write_stalled(&self) -> bool {
+        false
+    }
+
     /// Returns the sync sequence numbers of the data directory, without blocking. They are zero for
     /// an engine without a data directory.
     fn sync_numbers(&self) -> SyncNumbers {

@@ -4,6 +4,7 @@ use quorate_proto::tls::Dialer;
 use quorate_proto::wire::peer::{Envelope, Whereabouts};
 use quorate_proto::{NodeId, RegionId};
 
+use super::RecentSyncs;
 use crate::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
 use crate::time::Instant;
 
@@ -12,6 +13,10 @@ use crate::time::Instant;
 pub trait RaftCallbacks<T>: Send + Sync + 'static {
     /// Completes the request identified by `token`.
     fn reply(&self, token: T, reply: Reply);
+    /// Reports that a worker has taken the token's command from its mailbox.
+    fn proposing(&self, _token: &mut T, _now: Instant) {}
+    /// Reports that the entry with these tokens is committed and about to be applied.
+    fn applying(&self, _tokens: &mut [T], _syncs: &RecentSyncs, _now: Instant) {}
     /// Reports a change of a group's leader or term.
     fn leader_changed(&self, change: LeaderChange);
     /// Reports an applied membership change, or another change that the state machine flagged.

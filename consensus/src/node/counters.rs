@@ -1,6 +1,6 @@
-//! A node's monotonic counters, exported as metrics.
+//! A node's counters and histograms, exported as metrics.
 
-use quorate_server::metrics::Counter;
+use quorate_server::metrics::{Counter, LatencyHistogram};
 
 quorate_server::metrics! {
     /// A node's counters since its start.
@@ -14,7 +14,11 @@ quorate_server::metrics! {
         log_syncs: Counter = "quorate_raft_log_syncs_total",
             "Raft log write batches that were fsynced.";
         log_nanoseconds: Counter = "quorate_raft_log_nanoseconds_total",
-            "Nanoseconds spent writing the Raft log.";
+            "Deprecated: use quorate_raft_log_write_seconds_total.";
+        fsync: LatencyHistogram = "quorate_raft_fsync_seconds",
+            "Time to write and fsync one batch of the Raft log.";
+        apply: LatencyHistogram = "quorate_raft_apply_seconds",
+            "Time to apply one batch of committed entries.";
         applied_entries: Counter = "quorate_raft_applied_entries_total",
             "Entries applied.";
         messages_sent: Counter = "quorate_raft_messages_sent_total",

@@ -13,6 +13,7 @@ mod logger;
 mod mailbox;
 mod monitor;
 mod outbox;
+mod recent_syncs;
 mod service;
 mod snapshot_attempt;
 mod snapshot_receiver;
@@ -40,6 +41,7 @@ pub use api::{AddressResolver, RaftCallbacks};
 pub use counters::NodeCounters;
 pub use logger::raft_logger;
 pub use monitor::Monitor;
+pub use recent_syncs::RecentSyncs;
 pub use service::PeerService;
 pub use witness::{Witness, mark_stale, next_history, refuse_stale};
 

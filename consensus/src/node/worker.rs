@@ -18,7 +18,7 @@ use super::links::Links;
 use super::mailbox::{Mailbox, Mailboxes};
 use super::snapshot_sender::SnapshotSender;
 use super::worker_slot::{JobSpeed, WorkerSlot};
-use super::{NodeCounters, RaftCallbacks, StateMachine, clock};
+use super::{NodeCounters, RaftCallbacks, RecentSyncs, StateMachine, clock};
 use crate::multi_raft::{
     LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer,
 };
@@ -68,11 +68,17 @@ pub(super) struct RunningWorker<T> {
     worker: Worker<T>,
     fsyncs: JobSpeed,
     machine_jobs: JobSpeed,
+    recent_syncs: RecentSyncs,
 }
 
 impl<T> RunningWorker<T> {
     pub(super) fn new(worker: Worker<T>) -> Box<Self> {
-        Box::new(Self { worker, fsyncs: JobSpeed::default(), machine_jobs: JobSpeed::default() })
+        Box::new(Self {
+            worker,
+            fsyncs: JobSpeed::default(),
+            machine_jobs: JobSpeed::default(),
+            recent_syncs: RecentSyncs::default(),
+        })
     }
 
     fn speed(&mut self, kind: JobKind) -> Option<&mut JobSpeed> {
@@ -96,6 +102,7 @@ enum JobKind {
 pub(super) struct FinishedJob {
     outcome: JobOutcome,
     kind: JobKind,
+    start: Instant,
     took: Duration,
 }
 
@@ -114,9 +121,15 @@ pub(super) fn run<M: StateMachine>(
     // A thread that takes over runs a turn first, because none may have run for a while.
     let mut has_taken_over = true;
     while slot.take_outcomes(&mut finished) {
-        for FinishedJob { outcome, kind, took } in finished.drain(..) {
+        for FinishedJob { outcome, kind, start, took } in finished.drain(..) {
             if let Some(speed) = running.speed(kind) {
                 speed.record(took);
+            }
+            if matches!(kind, JobKind::SyncedWrite) {
+                running.recent_syncs.record(start, start + took);
+            }
+            if matches!(outcome, JobOutcome::Applied(..)) {
+                node.counters.apply.record(took);
             }
             if matches!(outcome, JobOutcome::Installed(..)) {
                 node.counters.snapshots_installed.add(1);
@@ -128,7 +141,8 @@ pub(super) fn run<M: StateMachine>(
             std::thread::sleep(HUNG_POLL);
             continue;
         }
-        if !has_taken_over && let Some(job) = running.worker.take_job(now) {
+        if !has_taken_over && let Some(mut job) = running.worker.take_job(now) {
+            node.report_applying(&mut job, &running.recent_syncs, now);
             let kind = match &job {
                 DiskJob::Write(persist, _) if persist.sync => JobKind::SyncedWrite,
                 DiskJob::Write(..) => JobKind::UnsyncedWrite,
@@ -138,7 +152,12 @@ pub(super) fn run<M: StateMachine>(
             slot.put(running, is_slow);
             node.counters.count_job(&job);
             let outcome = job.run(&mut node)?;
-            let resumed = slot.finish(FinishedJob { outcome, kind, took: clock::now().since(now) });
+            let resumed = slot.finish(FinishedJob {
+                outcome,
+                kind,
+                start: now,
+                took: clock::now().since(now),
+            });
             has_taken_over = resumed.is_none();
             if has_taken_over {
                 mailbox.interrupt();
@@ -154,7 +173,9 @@ pub(super) fn run<M: StateMachine>(
         let wait = worker.sleeps_until().filter(|_| !has_taken_over).map(|until| until.since(now));
         has_taken_over = false;
         mailbox.take(&mut msgs, wait);
-        node.worker_status.record_turn(clock::now(), worker.writing_since());
+        let now = clock::now();
+        node.worker_status.record_turn(now, worker.writing_since());
+        node.report_proposing(&mut msgs, now);
         node.counters.count_msgs(&msgs);
         if worker.begin(&mut msgs, &mut node) {
             node.worker_status.update(worker);
@@ -167,6 +188,26 @@ pub(super) fn run<M: StateMachine>(
         }
     }
     Ok(())
+}
+
+impl<M: StateMachine> WorkerContext<M> {
+    fn report_proposing(&self, msgs: &mut [WorkerMsg<M::Token>], now: Instant) {
+        for msg in msgs {
+            if let WorkerMsg::Event(
+                RaftEvent::Propose { token, .. } | RaftEvent::ChangeMembers { token, .. },
+            ) = msg
+            {
+                self.replies.proposing(token, now);
+            }
+        }
+    }
+
+    fn report_applying(&self, job: &mut DiskJob<M::Token>, syncs: &RecentSyncs, now: Instant) {
+        let DiskJob::Apply(tasks) = job else { return };
+        for entry in tasks.iter_mut().flat_map(|task| &mut task.entries) {
+            self.replies.applying(&mut entry.tokens, syncs, now);
+        }
+    }
 }
 
 impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
@@ -236,7 +277,11 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
         } else {
             self.engine.write(batch)?;
         }
-        self.counters.log_nanoseconds.add(clock::now().since(started_at).as_nanos() as u64);
+        let took = clock::now().since(started_at);
+        self.counters.log_nanoseconds.add(took.as_nanos() as u64);
+        if sync {
+            self.counters.fsync.record(took);
+        }
         Ok(())
     }
 

@@ -72,3 +72,10 @@ pub(super) fn measure(shared: &RocksShared) -> WriteDebt {
     }
     debt
 }
+
+/// Returns true while RocksDB's write controller, which all families share, delays or stops writes.
+pub(super) fn is_stalled(shared: &RocksShared) -> bool {
+    [properties::ACTUAL_DELAYED_WRITE_RATE, properties::IS_WRITE_STOPPED]
+        .into_iter()
+        .any(|name| matches!(shared.database().property_int_value(name), Ok(Some(1..))))
+}

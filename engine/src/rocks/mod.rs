@@ -406,6 +406,10 @@ impl Engine for RocksEngine {
         debt::measure(&self.shared)
     }
 
+    fn is_write_stalled(&self) -> bool {
+        debt::is_stalled(&self.shared)
+    }
+
     fn sync_numbers(&self) -> SyncNumbers {
         let durable = self.shared.durable_sync.load(Ordering::Acquire);
         SyncNumbers { recovered: self.shared.recovered_sync, durable }

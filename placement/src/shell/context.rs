@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_consensus::multi_raft::RaftRefusal;
-use quorate_consensus::node::{Monitor, Node, clock};
+use quorate_consensus::node::{Monitor, Node, NodeCounters, clock};
 use quorate_proto::{LogIndex, Term};
 use quorate_server::security::Security;
 use quorate_server::status::ProcessHealth;
@@ -114,6 +114,11 @@ impl ServiceContext {
     /// Returns the host monitor, which exists once the Raft node is attached.
     pub(crate) fn monitor(&self) -> Option<&Arc<Monitor>> {
         self.raft.get().map(|raft| raft.monitor())
+    }
+
+    /// Returns the Raft node's counters, once it is attached.
+    pub(crate) fn raft_counters(&self) -> Option<&NodeCounters> {
+        self.raft.get().map(|raft| raft.counters())
     }
 
     /// Calls `act` on the driver and executes the resulting effects.

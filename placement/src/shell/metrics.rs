@@ -86,6 +86,12 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
     if let Some(monitor) = cluster.monitor() {
         monitor.write(page);
     }
+    if let Some(raft) = cluster.raft_counters() {
+        let help = "time to write and fsync one batch of the Raft log";
+        page.histogram("quorate_placement_fsync_seconds", help, &raft.fsync);
+        let help = "time to apply one batch of committed entries";
+        page.histogram("quorate_placement_apply_seconds", help, &raft.apply);
+    }
     let view = &cluster.local.view;
     let (metrics, engine) = (&cluster.metrics, engine.stats());
     let leads = cluster.leader_term() != Term(0);
@@ -149,12 +155,15 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
             ("last_event", "sequence number of the last event", state.events().last()),
             (
                 "gc_safe_point_ms",
-                "GC safe point in Unix milliseconds; older MVCC versions may be removed",
+                "Deprecated: use quorate_placement_gc_safe_point_timestamp_seconds.",
                 state.safe_points().gc.physical_ms(),
             ),
         ] {
             page.gauge(&format!("quorate_placement_{name}"), help, value);
         }
+        let help = "GC safe point as a Unix time; older MVCC versions may be removed";
+        let seconds = state.safe_points().gc.physical_ms() as f64 / 1e3;
+        page.gauge("quorate_placement_gc_safe_point_timestamp_seconds", help, seconds);
 
         let states = leader.into_iter().flat_map(|leader| {
             state.stores().values().map(|store| (leader.state_name(store, at.now), 1))

@@ -33,6 +33,14 @@ impl Exposition {
         Family(self.add_family(name, help, MetricType::GAUGE))
     }
 
+    /// Adds a histogram in seconds without labels. It has samples even while it is empty, so that
+    /// the first observation shows as an increase.
+    pub fn histogram(&mut self, name: &str, help: &str, histogram: &LatencyHistogram) {
+        let mut metric = labeled(&[]);
+        metric.set_histogram(read_histogram(histogram));
+        self.add_family(name, help, MetricType::HISTOGRAM).mut_metric().push(metric);
+    }
+
     /// Adds a histogram in seconds, with a series for each value of `label`. Empty series are
     /// omitted.
     pub fn labeled_histogram<'a>(

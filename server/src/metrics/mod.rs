@@ -125,3 +125,9 @@ impl LatencyHistogram {
         self.sum_ns.add(nanos);
     }
 }
+
+impl Metric for LatencyHistogram {
+    fn write(&self, page: &mut Exposition, name: &str, help: &str) {
+        page.histogram(name, help, self);
+    }
+}

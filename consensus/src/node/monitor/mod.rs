@@ -38,6 +38,7 @@ pub struct Monitor {
     any_pressure: AtomicBool,
     stalled: AtomicBool,
     scrub: metrics::ScrubMetrics,
+    write_stalls: pressure::StallMetrics,
 }
 
 impl Monitor {
@@ -53,6 +54,7 @@ impl Monitor {
             any_pressure: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
             scrub: metrics::ScrubMetrics::default(),
+            write_stalls: pressure::StallMetrics::default(),
         }
     }
 

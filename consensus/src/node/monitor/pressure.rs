@@ -7,11 +7,35 @@ use std::sync::atomic::Ordering;
 use parking_lot::MutexGuard;
 use quorate_engine::Engine;
 use quorate_proto::NodeId;
-use quorate_server::metrics::Exposition;
+use quorate_server::metrics::{Exposition, Gauge, LatencyHistogram};
 
 use super::Monitor;
 use crate::node::clock;
 use crate::pressure::{NodePressures, Pressure, SAMPLE_INTERVAL, WriteLoad};
+use crate::time::Instant;
+
+quorate_server::metrics! {
+    /// The engine's write stalls.
+    pub(super) struct StallMetrics {
+        active: Gauge = "quorate_engine_write_stalled",
+            "1 while RocksDB delays or stops writes.";
+        durations: LatencyHistogram = "quorate_engine_write_stall_seconds",
+            "Duration of each RocksDB write stall that has ended, sampled every 100 ms.";
+    }
+}
+
+impl StallMetrics {
+    /// Records a sample. `since` holds the start of the current stall between samples.
+    fn record(&self, is_stalled: bool, since: &mut Option<Instant>) {
+        if is_stalled && since.is_none() {
+            *since = Some(clock::now());
+            self.active.increment();
+        } else if !is_stalled && let Some(start) = since.take() {
+            self.durations.record(clock::now().since(start));
+            self.active.decrement();
+        }
+    }
+}
 
 impl Monitor {
     /// Samples the engine's pressure until the engine is dropped. This takes a thread, because the
@@ -22,7 +46,11 @@ impl Monitor {
     pub fn watch_pressure(self: &Arc<Self>, engine: &Arc<dyn Engine>) -> io::Result<()> {
         let (monitor, engine) = (Arc::clone(self), Arc::downgrade(engine));
         let sample = move || {
-            while let Some(debt) = engine.upgrade().map(|engine| engine.write_debt()) {
+            let mut stalled_since = None;
+            while let Some((debt, is_stalled)) =
+                engine.upgrade().map(|engine| (engine.write_debt(), engine.is_write_stalled()))
+            {
+                monitor.write_stalls.record(is_stalled, &mut stalled_since);
                 monitor.pressures.lock().forget_silent(clock::now());
                 monitor.record_pressure(monitor.identity.node, debt.into());
                 std::thread::sleep(SAMPLE_INTERVAL);
@@ -71,5 +99,6 @@ impl Monitor {
         page.gauge("quorate_store_peer_write_pressure_percent", help, highest.percent());
         let help = "Other stores whose writes have stalled for so long that they no longer throttle this one.";
         page.gauge("quorate_store_peers_overloaded", help, overloaded);
+        self.write_stalls.write(page);
     }
 }
