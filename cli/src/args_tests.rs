@@ -44,8 +44,13 @@ fn docs_name_only_existing_commands_flags_and_settings() {
     command.build();
     let mut program = named(&command);
     let own_flags = program.flags.clone();
-    let help =
-        [StoreConfig::HELP, PlacementConfig::HELP, settings::LOG_HELP, settings::MEMORY_HELP];
+    let help = [
+        StoreConfig::HELP,
+        PlacementConfig::HELP,
+        settings::LOG_HELP,
+        settings::MEMORY_HELP,
+        settings::SLOW_REQUEST_HELP,
+    ];
     let settings = help.into_iter().flatten().map(|(name, _)| *name);
     let known: BTreeSet<&str> =
         settings.chain(DEFINITIONS.iter().map(|known| known.name)).collect();

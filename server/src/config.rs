@@ -36,6 +36,12 @@ pub trait ConfigSource<C>: Send + Sync {
         request: &ChangeConfigRequest,
         apply: &dyn Fn(&C, &str),
     ) -> Result<Vec<ConfigEntry>, String>;
+
+    /// Returns the current value of `log.slow_request_ms`, which is not a field of `C`, or `None`
+    /// for the default. It may be called from the `apply` callback of [`Self::change`].
+    fn slow_request_ms(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// A running process to which changed settings are applied.

@@ -28,6 +28,10 @@ pub use help::HELP;
 pub use ranges::RANGES;
 pub use sizing::{DERIVED, MIN_MEMORY_MIB};
 
+/// The default of `log.slow_request_ms`. Like the other log settings, it is not a field of
+/// [`StoreConfig`]; the source that is passed to [`run_with`](crate::run_with) provides it.
+pub const DEFAULT_SLOW_REQUEST_MS: u64 = 500;
+
 /// Settings of a store node. Unknown keys are rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

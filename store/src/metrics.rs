@@ -33,7 +33,7 @@ impl RequestOutcome {
         RequestOutcome::Undetermined,
     ];
 
-    const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             RequestOutcome::Ok => "ok",
             RequestOutcome::Rerouted => "rerouted",
@@ -66,7 +66,21 @@ quorate_server::metrics! {
         disk_probes: Counter = "quorate_store_disk_probes_total",
             "Completed fsyncs of the disk probe.";
         disk_probe_nanoseconds: Counter = "quorate_store_disk_probe_nanoseconds_total",
-            "Nanoseconds that the disk took for the fsyncs of the disk probe.";
+            "Deprecated: use quorate_store_disk_probe_seconds.";
+        disk_probe: LatencyHistogram = "quorate_store_disk_probe_seconds",
+            "Time that the disk took for one fsync of the disk probe.";
+        replication: LatencyHistogram = "quorate_raft_replication_seconds",
+            "Time from proposing an entry until the leader starts to apply it, including fsyncs.";
+        latch_wait: LatencyHistogram = "quorate_store_latch_wait_seconds",
+            "Time that a transactional command waited for latches, if it had to wait.";
+        lock_wait: LatencyHistogram = "quorate_store_lock_wait_seconds",
+            "Time that a transactional command waited for other transactions, if it had to wait.";
+        timestamp_wait: LatencyHistogram = "quorate_store_timestamp_wait_seconds",
+            "Time to get a timestamp from placement for a request.";
+        admission_wait: LatencyHistogram = "quorate_store_admission_wait_seconds",
+            "Delay of each write that admission control delayed.";
+        slow_requests: Counter = "quorate_store_slow_requests_total",
+            "Requests that took at least log.slow_request_ms, whether logged or not.";
         background_pauses: Counter = "quorate_store_background_pauses_total",
             "Pauses of background clients, such as a backup, in favor of foreground requests.";
         writes_delayed: Counter = "quorate_store_writes_delayed_total",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_consensus::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
-use quorate_consensus::node::RaftCallbacks;
+use quorate_consensus::node::{RaftCallbacks, RecentSyncs};
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_proto::wire::peer::Envelope;
@@ -15,7 +15,8 @@ use tokio::sync::{Notify, mpsc};
 use crate::core::RegionDirectory;
 use crate::core::agent::placement_time::PlacementTime;
 use crate::core::agent::{admit_snapshot, merged_response};
-use crate::service::RequestToken;
+use crate::metrics::StoreMetrics;
+use crate::service::{RequestToken, Stage};
 
 /// Maximum number of unknown peers queued for a lookup in placement. Further ones are dropped; the
 /// next message to such a peer queues it again.
@@ -54,11 +55,28 @@ pub(crate) struct StoreCallbacks {
     pub(crate) unknown_peers: mpsc::Sender<UnknownPeer>,
     pub(crate) directory: Arc<RegionDirectory>,
     pub(crate) time: Arc<PlacementTime>,
+    pub(crate) metrics: Arc<StoreMetrics>,
 }
 
 impl RaftCallbacks<RequestToken> for StoreCallbacks {
     fn reply(&self, token: RequestToken, reply: Reply) {
         token.reply(reply);
+    }
+
+    fn proposing(&self, token: &mut RequestToken, now: Instant) {
+        token.timeline.enter(Stage::Quorum, now);
+    }
+
+    fn applying(&self, tokens: &mut [RequestToken], syncs: &RecentSyncs, now: Instant) {
+        // The entry was proposed together with its last command.
+        let Some(proposed) = tokens.last().map(|token| token.timeline.since()) else { return };
+        self.metrics.replication.record(now.since(proposed));
+        let durable = syncs.durable_at(proposed).unwrap_or(proposed);
+        for token in tokens {
+            token.timeline.relabel(Stage::Fsync);
+            token.timeline.enter(Stage::Quorum, durable);
+            token.timeline.enter(Stage::Apply, now);
+        }
     }
 
     fn leader_changed(&self, change: LeaderChange) {

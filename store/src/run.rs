@@ -351,6 +351,7 @@ impl Store {
                 unknown_peers: unknown_peer_sender,
                 directory: Arc::clone(&directory),
                 time: Arc::clone(&time),
+                metrics: Arc::clone(&self.metrics),
             }),
             Arc::clone(&self.joiner.addresses) as Arc<dyn AddressResolver>,
             groups,
@@ -397,7 +398,8 @@ impl Store {
             concurrent_splits: split.concurrent,
             ..AgentOptions::default()
         };
-        let (dynamic_settings, split) = DynamicSettings::new(&driver, &self.rocks, &self.config);
+        let (dynamic_settings, split) =
+            DynamicSettings::new(&driver, &self.rocks, &self.config, self.source.clone());
         let (drain_sender, drain_requests) = mpsc::channel(1);
         let agent = Agent::new(directory, time, options);
         self.fatal.spawn(

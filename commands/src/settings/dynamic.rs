@@ -13,7 +13,7 @@ use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigChange, ConfigEn
 use quorate_server::config::ConfigSource;
 use toml::Value;
 
-use super::{Layered, Layers, Setting, Settings};
+use super::{Layered, Layers, SLOW_REQUEST, Setting, Settings};
 use super::{assign, defaults, file, flag, format_flag_value, get, help, variable};
 use crate::exit::{CliFailure, CliResult};
 use crate::logging::{self, LogFilter};
@@ -27,7 +27,8 @@ const CACHE: &str = "engine.block_cache_mib";
 
 /// Returns the keys that can be changed at runtime for this kind of process.
 pub(super) fn keys<S: Settings>() -> impl Iterator<Item = &'static str> {
-    [LEVEL].into_iter().chain(S::DYNAMIC.iter().copied())
+    let slow_request = S::SLOW_REQUEST_MS.map(|_| SLOW_REQUEST);
+    [LEVEL].into_iter().chain(slow_request).chain(S::DYNAMIC.iter().copied())
 }
 
 fn is_dynamic<S: Settings>(key: &str) -> bool {
@@ -87,13 +88,16 @@ pub struct RunningSettings {
     /// The size to which this process's block cache can grow.
     max_cache_mib: i64,
     log: LogFilter,
+    /// Kept apart from `layers`, because the store reads it while a change holds that lock.
+    slow_request_ms: Mutex<Option<u64>>,
 }
 
 impl RunningSettings {
     /// Creates the runtime settings from the startup layers and the settings that they produced.
     pub fn new(layers: Layers, settings: &[Setting], log: LogFilter) -> Self {
         let max_cache_mib = cache_mib(settings).saturating_mul(RocksEngine::CACHE_GROWTH as i64);
-        Self { layers: Mutex::new(layers), max_cache_mib, log }
+        let slow_request_ms = Mutex::new(integer(settings, SLOW_REQUEST).map(i64::unsigned_abs));
+        Self { layers: Mutex::new(layers), max_cache_mib, log, slow_request_ms }
     }
 
     fn try_change<S: Settings>(
@@ -121,6 +125,7 @@ impl RunningSettings {
             save(node.dir(), &next.overrides)?;
             *layers = next;
             self.log.set(filter);
+            *self.slow_request_ms.lock() = log.slow_request_ms;
             apply(&node, &difference(&before, &settings));
         }
         let named: Vec<String> = request.changes.iter().map(|change| change.key.clone()).collect();
@@ -141,6 +146,10 @@ impl<S: Settings> ConfigSource<S> for RunningSettings {
         apply: &dyn Fn(&S, &str),
     ) -> Result<Vec<ConfigEntry>, String> {
         self.try_change(request, apply).map_err(|failure| failure.message)
+    }
+
+    fn slow_request_ms(&self) -> Option<u64> {
+        *self.slow_request_ms.lock()
     }
 }
 
@@ -198,6 +207,9 @@ fn difference(before: &[Setting], after: &[Setting]) -> String {
 }
 
 fn cache_mib(settings: &[Setting]) -> i64 {
-    let cache = settings.iter().find(|setting| setting.key == CACHE);
-    cache.and_then(|cache| cache.value.as_integer()).unwrap_or_default()
+    integer(settings, CACHE).unwrap_or_default()
+}
+
+fn integer(settings: &[Setting], key: &str) -> Option<i64> {
+    settings.iter().find(|setting| setting.key == key)?.value.as_integer()
 }

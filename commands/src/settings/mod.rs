@@ -49,6 +49,8 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     /// The keys whose defaults [`Settings::for_memory`] derives. If there are any, the process has
     /// the setting `memory_mib`.
     const DERIVED: &'static [&'static str] = &[];
+    /// The default of `log.slow_request_ms`, if this kind of process has that setting.
+    const SLOW_REQUEST_MS: Option<u64> = None;
     /// Returns the defaults of a process with that much memory.
     fn for_memory(_memory_mib: u64, _machine: &Machine) -> Self {
         Self::default()
@@ -64,6 +66,7 @@ impl Settings for StoreConfig {
     const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_store::config::RANGES;
     const DERIVED: &'static [&'static str] = quorate_store::config::DERIVED;
+    const SLOW_REQUEST_MS: Option<u64> = Some(quorate_store::config::DEFAULT_SLOW_REQUEST_MS);
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
         StoreConfig::for_memory(memory_mib, machine)
     }
@@ -97,11 +100,18 @@ pub struct LogSettings {
     pub(crate) file: String,
     /// `text` or `json`.
     pub(crate) format: String,
+    /// The threshold of the slow-request log. Only stores have one.
+    pub(crate) slow_request_ms: Option<u64>,
 }
 
 impl Default for LogSettings {
     fn default() -> Self {
-        Self { level: "info".to_owned(), file: String::new(), format: "text".to_owned() }
+        Self {
+            level: "info".to_owned(),
+            file: String::new(),
+            format: "text".to_owned(),
+            slow_request_ms: None,
+        }
     }
 }
 
@@ -112,10 +122,19 @@ pub const LOG_HELP: &[(&str, &str)] = &[
     ("log.format", "text or json"),
 ];
 
+const SLOW_REQUEST: &str = "log.slow_request_ms";
+
+/// The description of the key that only a store's `log` section has.
+pub const SLOW_REQUEST_HELP: &[(&str, &str)] = &[(
+    SLOW_REQUEST,
+    "requests that take at least this many milliseconds are logged with the time of each stage (0: none)",
+)];
+
 /// Returns every setting of this kind of process with its description.
 fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     let memory = if memory::applies::<S>() { MEMORY_HELP } else { &[] };
-    memory.iter().chain(S::HELP).chain(LOG_HELP)
+    let slow_request = if S::SLOW_REQUEST_MS.is_some() { SLOW_REQUEST_HELP } else { &[] };
+    memory.iter().chain(S::HELP).chain(LOG_HELP).chain(slow_request)
 }
 
 /// The layer that a value came from.
@@ -315,7 +334,8 @@ fn variable(key: &str) -> String {
 /// Returns the defaults as a table, which also defines the keys that exist.
 pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
     let mut table = to_table(S::default())?;
-    table.insert("log".to_owned(), Value::Table(to_table(LogSettings::default())?));
+    let log = LogSettings { slow_request_ms: S::SLOW_REQUEST_MS, ..LogSettings::default() };
+    table.insert("log".to_owned(), Value::Table(to_table(log)?));
     if memory::applies::<S>() {
         table.insert(memory::KEY.to_owned(), Value::Integer(0));
     }

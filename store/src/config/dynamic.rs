@@ -6,10 +6,10 @@ use quorate_consensus::node::Node;
 use quorate_engine::RocksEngine;
 use quorate_proto::wire::placement::ProcessId;
 use quorate_server::EventSink;
-use quorate_server::config::ConfigTarget;
+use quorate_server::config::{ConfigSource, ConfigTarget};
 use tokio::sync::watch;
 
-use super::{SplitConfig, StoreConfig};
+use super::{DEFAULT_SLOW_REQUEST_MS, SplitConfig, StoreConfig};
 use crate::placement::AgentDriver;
 use crate::service::{RequestHandler, RequestToken};
 
@@ -37,6 +37,7 @@ pub(crate) struct DynamicSettings {
     node: Arc<Node<RequestToken>>,
     handler: Arc<RequestHandler>,
     split: watch::Sender<SplitConfig>,
+    source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
 }
 
 impl DynamicSettings {
@@ -46,12 +47,20 @@ impl DynamicSettings {
         driver: &AgentDriver,
         engine: &RocksEngine,
         config: &StoreConfig,
+        source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
     ) -> (Arc<Self>, watch::Receiver<SplitConfig>) {
         let (cluster_id, node_id) = (driver.identity.cluster_id, driver.identity.store.0);
         let id = ProcessId { cluster_id, node_id, placement: false };
         let (node, handler) = (Arc::clone(&driver.node), Arc::clone(&driver.handler));
         let (split, changes) = watch::channel(config.split.clone());
-        (Arc::new(Self { id, engine: engine.clone(), node, handler, split }), changes)
+        let settings = Self { id, engine: engine.clone(), node, handler, split, source };
+        settings.apply_slow_request_threshold();
+        (Arc::new(settings), changes)
+    }
+
+    fn apply_slow_request_threshold(&self) {
+        let millis = self.source.as_ref().and_then(|source| source.slow_request_ms());
+        self.handler.slow_log.set_threshold_ms(millis.unwrap_or(DEFAULT_SLOW_REQUEST_MS));
     }
 }
 
@@ -63,6 +72,7 @@ impl ConfigTarget<StoreConfig> for DynamicSettings {
     fn apply(&self, config: &StoreConfig) {
         self.engine.resize_cache(config.engine.options().block_cache_bytes);
         self.handler.limits.set(&config.limits);
+        self.apply_slow_request_threshold();
         self.node.limit_snapshots(&config.snapshot);
         self.split.send_replace(config.split.clone());
     }

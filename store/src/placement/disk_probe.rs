@@ -102,6 +102,7 @@ fn probe_loop(path: &Path, shared: &Weak<Mutex<Measurements>>, metrics: &StoreMe
         measurements.running_since = None;
         if let Ok(latency) = result {
             metrics.disk_probes.add(1);
+            metrics.disk_probe.record(latency);
             metrics.disk_probe_nanoseconds.add(latency.as_nanos() as u64);
             if measurements.completed.len() == MAX_MEASUREMENTS {
                 measurements.completed.remove(0);

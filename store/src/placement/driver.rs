@@ -29,7 +29,7 @@ use crate::fatal::FatalErrors;
 use crate::identity::StoreIdentity;
 use crate::metrics::StoreMetrics;
 use crate::raft_callbacks::ChangedRegions;
-use crate::service::{ClusterServices, RequestHandler, RequestToken, WaitOutcome};
+use crate::service::{ClusterServices, RequestHandler, RequestToken, Timeline, WaitOutcome};
 
 /// Maximum number of reports queued for the network. If it is exceeded, the stream counts as stuck.
 const MAX_QUEUED_REPORTS: usize = 64;
@@ -269,9 +269,10 @@ impl AgentDriver {
 
     /// Returns a token for a proposal of `bytes` bytes, whose result comes back as an event.
     fn token(&self, call: u64, bytes: usize, work: &mut DriverTasks) -> RequestToken {
-        let (token, response) = RequestToken::for_call(self.handler.budget().take(bytes));
+        let (token, response) =
+            RequestToken::for_call(self.handler.budget().take(bytes), Timeline::new(clock::now()));
         work.tasks.spawn(async move {
-            let result = match response.await {
+            let result = match response.await.map(|(outcome, _)| outcome) {
                 Ok(WaitOutcome::Done) => Ok(()),
                 Ok(WaitOutcome::Refused(refusal)) => Err(refusal.to_string()),
                 Ok(WaitOutcome::Rejected(error)) => Err(error.to_string()),

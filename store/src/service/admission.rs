@@ -10,6 +10,7 @@ use quorate_consensus::node::clock;
 use quorate_proto::RegionId;
 
 use super::RequestHandler;
+use super::timeline::Stage;
 use super::token::{RequestToken, WaitOutcome};
 use crate::budget::ResponseQuota;
 use crate::core::RegionError;
@@ -23,7 +24,7 @@ impl RequestHandler {
         self: &Arc<Self>,
         region: RegionId,
         op: PendingOp,
-        token: RequestToken,
+        mut token: RequestToken,
         quota: Option<&ResponseQuota>,
     ) {
         match self.admission_delay(region, &op) {
@@ -31,9 +32,12 @@ impl RequestHandler {
             Ok(delay) => {
                 self.metrics.writes_delayed.add(1);
                 self.metrics.write_delay.add(delay);
+                self.metrics.admission_wait.record(delay);
+                token.timeline.enter(Stage::Admission, clock::now());
                 let (handler, quota) = (Arc::clone(self), quota.cloned());
                 self.runtime.spawn(async move {
                     tokio::time::sleep(delay).await;
+                    token.timeline.enter(Stage::Queue, clock::now());
                     handler.start_op(region, op, token, quota.as_ref());
                 });
             }

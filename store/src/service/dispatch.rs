@@ -12,6 +12,7 @@ use quorate_server::listen::LivePermissions;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::RequestHandler;
+use super::timeline::{Stage, Timeline};
 use super::token::{RequestToken, WaitOutcome};
 use crate::budget::ResponseQuota;
 use crate::core::ReadMode;
@@ -77,9 +78,10 @@ impl RequestHandler {
         self: &Arc<Self>,
         region: RegionId,
         op: PendingOp,
-        token: RequestToken,
+        mut token: RequestToken,
         quota: Option<&ResponseQuota>,
     ) {
+        enter_stage(&mut token.timeline, &op);
         match op {
             PendingOp::Propose(command) => {
                 self.raft.propose(region, command, token.with_quota(quota), false)
@@ -108,10 +110,13 @@ impl RequestHandler {
         kind: RequestKind,
         region: RegionId,
         outcome: WaitOutcome,
+        timeline: &mut Timeline,
     ) -> RequestProgress {
         let result = match outcome {
             WaitOutcome::ReadReady(read) => {
-                return self.read(*read, clock::now(), ReadMode::NonBlocking);
+                let now = clock::now();
+                timeline.enter(Stage::Execute, now);
+                return self.read(*read, now, ReadMode::NonBlocking);
             }
             WaitOutcome::Completed(result) => *result,
             WaitOutcome::Streamed(response) => return RequestProgress::Streamed(response),
@@ -124,4 +129,20 @@ impl RequestHandler {
         };
         RequestProgress::Done(result, Some(clock::now()))
     }
+}
+
+/// Begins the stage in which a request waits for `op`.
+fn enter_stage(timeline: &mut Timeline, op: &PendingOp) {
+    let stage = match op {
+        // These requests have only been parsed so far, which is not worth a clock reading.
+        PendingOp::Propose(_) | PendingOp::Transaction(_) | PendingOp::Watch(_) => {
+            return timeline.relabel(Stage::Queue);
+        }
+        PendingOp::Tick(..) => Stage::Queue,
+        PendingOp::ReadIndex(_) | PendingOp::ReadBarrier(..) => Stage::ReadIndex,
+        PendingOp::BlockingRead(_) => Stage::DiskRead,
+        PendingOp::InFlightCommit(_) => Stage::Lock,
+        PendingOp::TimestampCheck(_) => Stage::Timestamp,
+    };
+    timeline.enter(stage, clock::now());
 }

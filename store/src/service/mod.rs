@@ -17,6 +17,7 @@
 //! * [`cluster`]: the interface to placement and other stores; [`placement_calls`]: splits and
 //!   reports that requests cause.
 //! * [`response_accounting`]: classifies responses for metrics, and accounts for their memory.
+//! * [`timeline`]: a request's time by stage; [`slow_log`] and [`logged_key`]: the slow-request log.
 //!
 //! Every request gets a response: from the state machine, from Raft, from its timeout, or, if its
 //! group is destroyed, from dropping its [`RequestToken`]. The response states one of three
@@ -31,13 +32,16 @@ mod disk_latency;
 mod dispatch;
 mod forward;
 mod limits;
+mod logged_key;
 mod placement_calls;
 mod read;
 mod response_accounting;
+mod slow_log;
 mod stream;
 mod streamed;
 mod throttle;
 mod tikv;
+mod timeline;
 mod token;
 mod txn_runner;
 mod watchers;
@@ -75,12 +79,15 @@ pub(crate) use self::forward::Forwarding;
 #[cfg(test)]
 pub(crate) use self::stream::BatchStream;
 pub(crate) use self::tikv::TikvService;
+pub(crate) use self::timeline::{Stage, Timeline};
 pub(crate) use self::token::{ApplyNotifier, RequestToken, WaitOutcome};
 
 use self::disk_latency::DiskLatency;
 use self::dispatch::RequestProgress;
 use self::limits::RequestLimits;
+use self::logged_key::LoggedKey;
 use self::placement_calls::PlacementCalls;
+use self::slow_log::{RequestSummary, SlowLog};
 use self::token::Inbox;
 use self::txn_runner::TxnWaker;
 use self::watchers::Watchers;
@@ -99,6 +106,7 @@ pub(crate) struct RequestHandler {
     time: Arc<PlacementTime>,
     fatal: FatalErrors,
     pub(crate) limits: RequestLimits,
+    pub(crate) slow_log: SlowLog,
     runtime: Handle,
     watchers: Watchers,
     pub(crate) feeds: ChangeFeeds,
@@ -178,6 +186,7 @@ impl RequestHandler {
             measurements: Arc::new(Semaphore::new(limits.concurrent_scans)),
             disk_reads: Arc::new(Semaphore::new(limits.concurrent_disk_reads)),
             limits: RequestLimits::new(&limits),
+            slow_log: SlowLog::disabled(),
             runtime,
             shutdown_mode: AtomicU8::new(StreamShutdown::Never as u8),
             inboxes: Mutex::new(Vec::new()),
@@ -239,6 +248,7 @@ impl RequestHandler {
         let start = clock::now();
         let revocations = permissions.as_mut().map_or(0, |permissions| permissions.revocations());
         let is_raw_v2 = route::is_raw_v2(&request);
+        let (key, mut timeline) = (LoggedKey::of(&request), Timeline::new(start));
         let Some((kind, mut progress)) = self.begin(request, permissions.as_deref_mut(), start)
         else {
             // Only batched streams carry empty or unsupported requests.
@@ -263,14 +273,15 @@ impl RequestHandler {
             }
             let until = tokio::time::Instant::now() + self.limits.timeout();
             let until = *deadline.get_or_insert(until);
-            let (token, outcome) = RequestToken::for_call(self.budget.take(op.bytes()));
+            let (token, receiver) = RequestToken::for_call(self.budget.take(op.bytes()), timeline);
             self.dispatch(region, op, token, Some(quota));
-            let outcome = match tokio::time::timeout_at(until, outcome).await {
-                Ok(Ok(outcome)) => outcome,
-                Ok(Err(_)) | Err(_) => WaitOutcome::Lost,
+            let outcome;
+            (outcome, timeline) = match tokio::time::timeout_at(until, receiver).await {
+                Ok(Ok(completion)) => completion,
+                Ok(Err(_)) | Err(_) => (WaitOutcome::Lost, Timeline::unknown(start)),
             };
             has_reservation = matches!(outcome, WaitOutcome::Completed(_));
-            progress = self.resume(kind, region, outcome);
+            progress = self.resume(kind, region, outcome, &mut timeline);
         };
         if permissions.is_some_and(|permissions| permissions.revocations() != revocations) {
             result = after_revocation(kind, result);
@@ -278,11 +289,8 @@ impl RequestHandler {
         if !has_reservation {
             self.budget.charge(&mut result, quota);
         }
-        self.metrics.record_request(
-            kind,
-            response_accounting::outcome(&result),
-            at.map(|at| at.since(start)),
-        );
+        let summary = RequestSummary { kind, region: last_region, key, arrival: start };
+        self.record_completion(&summary, &result, &timeline, at);
         if let Some(response) = streamed.filter(|_| result.is_ok()) {
             response.send(None);
             // The outbox drops this placeholder. It is an error, so it cannot be mistaken for the

@@ -207,6 +207,7 @@ impl RequestHandler {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
             let fresh = handler.cluster.timestamp().await;
+            handler.metrics.timestamp_wait.record(clock::now().since(token.timeline.since()));
             match read.check_time(fresh) {
                 Ok(()) => token.complete(WaitOutcome::ReadReady(read)),
                 Err(failure) => token.complete(WaitOutcome::Completed(Box::new(Err(failure)))),

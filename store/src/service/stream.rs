@@ -42,12 +42,15 @@ use slotmap::SlotMap;
 use tonic::Status;
 
 use super::dispatch::RequestProgress;
+use super::logged_key::LoggedKey;
+use super::slow_log::RequestSummary;
 use super::throttle::StreamThrottle;
-use super::token::{Inbox, RequestToken, SlotId, WaitOutcome};
+use super::timeline::Timeline;
+use super::token::{Completion, Inbox, RequestToken, SlotId, WaitOutcome};
 use super::{RequestHandler, StreamShutdown, response_accounting};
 use crate::budget::{RequestPermit, ResponseQuota};
 use crate::core::request::{
-    RequestKind, RequestOutput, access::after_revocation, refuse_unsupported, route, to_wire,
+    RequestOutput, access::after_revocation, refuse_unsupported, route, to_wire,
 };
 
 /// An outgoing message is sent as soon as it has this many bytes.
@@ -69,12 +72,7 @@ type Inbound = Pin<Box<dyn Stream<Item = Result<BatchCommandsRequest, Status>> +
 struct WaitingRequest {
     /// The id that the client assigned.
     request_id: u64,
-    /// The request's kind, which selects its response type and metric labels.
-    kind: RequestKind,
-    /// The request's region.
-    region: RegionId,
-    /// The time of arrival.
-    since: Instant,
+    summary: RequestSummary,
     /// The number of permission revocations before the request was authorized. If it has changed on
     /// completion, the caller may have lost its permission meanwhile.
     revocations: u64,
@@ -96,7 +94,7 @@ pub(crate) struct BatchStream {
     /// even if the slot has been reused.
     slots: SlotMap<SlotId, WaitingRequest>,
     inbox: Arc<Inbox>,
-    outcomes: VecDeque<(SlotId, WaitOutcome)>,
+    outcomes: VecDeque<(SlotId, Completion)>,
     /// The connection's response memory quota.
     quota: ResponseQuota,
     permissions: Option<LivePermissions>,
@@ -160,17 +158,28 @@ impl BatchStream {
             self.inbox.take(&mut self.outcomes, cx.waker());
         }
         while out.has_capacity() {
-            let Some((slot, outcome)) = self.outcomes.pop_front() else { return };
+            let Some((slot, completion)) = self.outcomes.pop_front() else { return };
             let Some(waiting) = self.slots.remove(slot) else { continue };
-            let progress = self.handler.resume(waiting.kind, waiting.region, outcome);
-            self.handle_progress(waiting, progress, out);
+            self.resume(&waiting, completion, out);
         }
+    }
+
+    fn resume(
+        &mut self,
+        waiting: &WaitingRequest,
+        (outcome, mut timeline): Completion,
+        out: &mut OutgoingBatch,
+    ) {
+        let RequestSummary { kind, region, .. } = waiting.summary;
+        let progress = self.handler.resume(kind, region, outcome, &mut timeline);
+        self.handle_progress(waiting, &timeline, progress, out);
     }
 
     /// Adds a completed request's response to `out`, or dispatches a request that has to wait.
     fn handle_progress(
         &mut self,
-        waiting: WaitingRequest,
+        waiting: &WaitingRequest,
+        timeline: &Timeline,
         progress: RequestProgress,
         out: &mut OutgoingBatch,
     ) {
@@ -181,20 +190,18 @@ impl BatchStream {
                     .as_mut()
                     .is_some_and(|it| it.revocations() != waiting.revocations)
                 {
-                    result = after_revocation(waiting.kind, result);
+                    result = after_revocation(waiting.summary.kind, result);
                 }
-                let took = at.map(|at| at.since(waiting.since));
-                self.handler.metrics.record_request(
-                    waiting.kind,
-                    response_accounting::outcome(&result),
-                    took,
-                );
-                let mut response = to_wire(waiting.kind, result);
+                self.handler.record_completion(&waiting.summary, &result, timeline, at);
+                let mut response = to_wire(waiting.summary.kind, result);
                 if waiting.is_raw_v2 {
                     route::round_raw_error(&mut response);
                 }
-                let response =
-                    response_accounting::within_limit(waiting.kind, waiting.region, response);
+                let response = response_accounting::within_limit(
+                    waiting.summary.kind,
+                    waiting.summary.region,
+                    response,
+                );
                 self.put(out, waiting.request_id, Some(response));
             }
             RequestProgress::Streamed(response) => {
@@ -204,27 +211,24 @@ impl BatchStream {
                     .as_mut()
                     .is_some_and(|it| it.revocations() != waiting.revocations)
                 {
-                    result = after_revocation(waiting.kind, result);
+                    result = after_revocation(waiting.summary.kind, result);
                 }
                 if result.is_err() {
                     return self.handle_progress(
                         waiting,
+                        timeline,
                         RequestProgress::Done(result, Some(now)),
                         out,
                     );
                 }
-                let took = Some(now.since(waiting.since));
-                self.handler.metrics.record_request(
-                    waiting.kind,
-                    response_accounting::outcome(&result),
-                    took,
-                );
+                self.handler.record_completion(&waiting.summary, &result, timeline, Some(now));
                 response.send(Some(waiting.request_id));
             }
             RequestProgress::Pending(region, op) => {
-                let slot = self.slots.insert(WaitingRequest { region, ..waiting });
+                let summary = RequestSummary { region, ..waiting.summary };
+                let slot = self.slots.insert(WaitingRequest { summary, ..*waiting });
                 let permit = self.handler.budget.take(op.bytes());
-                let token = RequestToken::for_stream(&self.inbox, slot, permit);
+                let token = RequestToken::for_stream(&self.inbox, slot, permit, *timeline);
                 self.handler.dispatch(region, op, token, Some(&self.quota));
             }
         }
@@ -285,13 +289,13 @@ impl BatchStream {
             None => None,
         };
         let revocations = self.permissions.as_mut().map_or(0, LivePermissions::revocations);
-        let is_raw_v2 = request.cmd.as_ref().is_some_and(route::is_raw_v2);
-        match request.cmd.and_then(|cmd| self.handler.begin(cmd, self.permissions.as_mut(), now)) {
+        let Some(cmd) = request.cmd else { return self.put(out, request_id, echo) };
+        let (is_raw_v2, key) = (route::is_raw_v2(&cmd), LoggedKey::of(&cmd));
+        match self.handler.begin(cmd, self.permissions.as_mut(), now) {
             Some((kind, progress)) => {
-                let region = RegionId(0);
-                let waiting =
-                    WaitingRequest { request_id, kind, region, since: now, revocations, is_raw_v2 };
-                self.handle_progress(waiting, progress, out);
+                let summary = RequestSummary { kind, region: RegionId(0), key, arrival: now };
+                let waiting = WaitingRequest { request_id, summary, revocations, is_raw_v2 };
+                self.handle_progress(&waiting, &Timeline::new(now), progress, out);
             }
             None => self.put(out, request_id, echo),
         }
@@ -367,13 +371,13 @@ impl BatchStream {
             self.armed = false;
             let (now, mut expired) = (clock::now(), Vec::new());
             self.slots.retain(|_, waiting| {
-                let is_expired = now.since(waiting.since) >= timeout;
+                let is_expired = now.since(waiting.summary.arrival) >= timeout;
                 expired.extend(is_expired.then_some(*waiting));
                 !is_expired
             });
             for waiting in expired {
-                let lost = self.handler.resume(waiting.kind, waiting.region, WaitOutcome::Lost);
-                self.handle_progress(waiting, lost, out);
+                let timeline = Timeline::unknown(waiting.summary.arrival);
+                self.resume(&waiting, (WaitOutcome::Lost, timeline), out);
             }
         }
     }

@@ -16,7 +16,9 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use quorate_consensus::multi_raft::{RaftRefusal, Reply};
+use quorate_consensus::node::clock;
 
+use super::timeline::{Stage, Timeline};
 use crate::budget::{RequestPermit, ResponseQuota};
 use crate::core::request::{self, ReadRequest};
 use crate::core::{AppliedRequest, ApplyListener, ApplyResponse, RegionError, WriteOutput};
@@ -42,6 +44,9 @@ pub(crate) enum WaitOutcome {
     Lost,
 }
 
+/// The outcome of a wait, and the request's timeline up to it.
+pub(crate) type Completion = (WaitOutcome, Timeline);
+
 slotmap::new_key_type! {
     /// Identifies a request in its stream's slot table.
     pub(crate) struct SlotId;
@@ -50,16 +55,16 @@ slotmap::new_key_type! {
 /// The results that a batched stream has not processed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    queue: Mutex<VecDeque<(SlotId, WaitOutcome)>>,
+    queue: Mutex<VecDeque<(SlotId, Completion)>>,
     waker: AtomicWaker,
 }
 
 impl Inbox {
     /// Queues a result. Returns true if the queue was empty, in which case the stream must be
     /// woken.
-    fn push(&self, slot: SlotId, outcome: WaitOutcome) -> bool {
+    fn push(&self, slot: SlotId, completion: Completion) -> bool {
         let mut queue = self.queue.lock();
-        queue.push_back((slot, outcome));
+        queue.push_back((slot, completion));
         queue.len() == 1
     }
 
@@ -69,7 +74,7 @@ impl Inbox {
     }
 
     /// Swaps the queued results into `empty`, and registers `waker` for the next result.
-    pub(crate) fn take(&self, empty: &mut VecDeque<(SlotId, WaitOutcome)>, waker: &Waker) {
+    pub(crate) fn take(&self, empty: &mut VecDeque<(SlotId, Completion)>, waker: &Waker) {
         self.waker.register(waker);
         std::mem::swap(&mut *self.queue.lock(), empty);
     }
@@ -78,7 +83,7 @@ impl Inbox {
 #[derive(Debug)]
 enum ReplyTarget {
     Stream(Arc<Inbox>, SlotId),
-    Call(oneshot::Sender<WaitOutcome>),
+    Call(oneshot::Sender<Completion>),
 }
 
 /// The completion handle of one request. Completed exactly once.
@@ -88,20 +93,35 @@ pub(crate) struct RequestToken {
     read: Option<Box<ReadRequest>>,
     quota: Option<ResponseQuota>,
     permit: RequestPermit,
+    pub(crate) timeline: Timeline,
 }
 
 impl RequestToken {
     /// Creates a token for a request on a batched stream.
-    pub(crate) fn for_stream(inbox: &Arc<Inbox>, slot: SlotId, permit: RequestPermit) -> Self {
+    pub(crate) fn for_stream(
+        inbox: &Arc<Inbox>,
+        slot: SlotId,
+        permit: RequestPermit,
+        timeline: Timeline,
+    ) -> Self {
         let target = Some(ReplyTarget::Stream(Arc::clone(inbox), slot));
-        Self { target, read: None, quota: None, permit }
+        Self { target, read: None, quota: None, permit, timeline }
     }
 
     /// Creates a token for a standalone request, and the receiver of its outcome.
-    pub(crate) fn for_call(permit: RequestPermit) -> (Self, oneshot::Receiver<WaitOutcome>) {
+    pub(crate) fn for_call(
+        permit: RequestPermit,
+        timeline: Timeline,
+    ) -> (Self, oneshot::Receiver<Completion>) {
         let (sender, receiver) = oneshot::channel();
         (
-            Self { target: Some(ReplyTarget::Call(sender)), read: None, quota: None, permit },
+            Self {
+                target: Some(ReplyTarget::Call(sender)),
+                read: None,
+                quota: None,
+                permit,
+                timeline,
+            },
             receiver,
         )
     }
@@ -132,6 +152,7 @@ impl RequestToken {
 
     /// Completes the request and wakes its stream.
     pub(crate) fn complete(mut self, outcome: WaitOutcome) {
+        self.timeline.enter(Stage::Resume, clock::now());
         if let Some(to_wake) = self.deliver(outcome) {
             to_wake.wake();
         }
@@ -160,11 +181,13 @@ impl RequestToken {
     }
 
     fn deliver(&mut self, outcome: WaitOutcome) -> Option<Arc<Inbox>> {
-        match self.target.take()? {
-            ReplyTarget::Stream(results, slot) => results.push(slot, outcome).then_some(results),
+        let target = self.target.take()?;
+        let completion = (outcome, self.timeline);
+        match target {
+            ReplyTarget::Stream(results, slot) => results.push(slot, completion).then_some(results),
             ReplyTarget::Call(sender) => {
                 // The caller may have disconnected or timed out.
-                let _ = sender.send(outcome);
+                let _ = sender.send(completion);
                 None
             }
         }
@@ -196,8 +219,9 @@ impl ApplyNotifier {
 
 impl ApplyListener<RequestToken> for ApplyNotifier {
     fn on_applied(&mut self, results: &mut Vec<AppliedRequest<RequestToken>>) {
-        let mut calls = Vec::new();
+        let (mut calls, now) = (Vec::new(), clock::now());
         for AppliedRequest { mut token, response } in results.drain(..) {
+            token.timeline.enter(Stage::Resume, now);
             let outcome = match response {
                 ApplyResponse::Done => {
                     token.read.take().map_or(WaitOutcome::Done, WaitOutcome::ReadReady)

@@ -12,6 +12,7 @@ use quorate_proto::RegionId;
 use tokio::sync::Notify;
 
 use super::RequestHandler;
+use super::timeline::{Stage, Timeline};
 use super::token::{RequestToken, WaitOutcome};
 use crate::core::mvcc::WaitFor;
 use crate::core::request::{self, RequestFailure, RequestResult};
@@ -26,7 +27,7 @@ impl RequestHandler {
     pub(super) fn spawn_txn_task(
         self: &Arc<Self>,
         mut transaction: Box<TxnTask>,
-        token: RequestToken,
+        mut token: RequestToken,
     ) {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -35,9 +36,16 @@ impl RequestHandler {
                 .limit_lock_scan(super::response_accounting::MIN_CHARGED_BYTES)
                 .map(Box::new);
             let deleted_from = transaction.is_range_deletion().then(|| transaction.region());
-            let result = handler.run_txn_task(transaction).await;
+            let result = handler.run_timed(transaction, &mut token.timeline).await;
             if let Some(region) = deleted_from {
+                token.timeline.relabel(Stage::Quorum);
                 Box::pin(handler.close_history_gaps(region)).await;
+            }
+            if let Some(wait) = token.timeline.spent(Stage::Latch) {
+                handler.metrics.latch_wait.record(wait);
+            }
+            if let Some(wait) = token.timeline.spent(Stage::Lock) {
+                handler.metrics.lock_wait.record(wait);
             }
             match (result, read_context) {
                 (Err(RequestFailure::Region(RegionError::ResponseTooLarge { .. })), Some(read)) => {
@@ -48,15 +56,22 @@ impl RequestHandler {
         });
     }
 
-    /// Executes all steps of a transactional request.
-    pub(crate) async fn run_txn_task(
+    /// Executes all steps of a task that the store itself has started.
+    pub(crate) async fn run_txn_task(self: &Arc<Self>, transaction: Box<TxnTask>) -> RequestResult {
+        self.run_timed(transaction, &mut Timeline::new(clock::now())).await
+    }
+
+    /// Executes all steps of a transactional request, and adds their times to `timeline`.
+    async fn run_timed(
         self: &Arc<Self>,
         mut transaction: Box<TxnTask>,
+        timeline: &mut Timeline,
     ) -> RequestResult {
         let waker = TxnWaker::default();
         let mut step = TxnStep::Continue;
         loop {
             let now = clock::now();
+            timeline.enter(stage_of(&step), now);
             let at = (now, self.time.at(now));
             let mut to_wake = Vec::new();
             step = match step {
@@ -99,7 +114,9 @@ impl RequestHandler {
                 },
                 TxnStep::FetchTimestamp => {
                     let timestamp = self.cluster.timestamp().await;
-                    let time_ms = self.time.at(clock::now());
+                    let received = clock::now();
+                    self.metrics.timestamp_wait.record(received.since(now));
+                    let time_ms = self.time.at(received);
                     transaction.on_timestamp(&self.transactions, timestamp, time_ms, &mut to_wake)
                 }
                 TxnStep::ConfirmLease(renew) => {
@@ -109,7 +126,7 @@ impl RequestHandler {
                     transaction.on_lease_checked(&self.transactions, at, &mut to_wake)
                 }
                 TxnStep::Propose(region, command) => {
-                    let result = self.replicate(region, command).await;
+                    let result = self.replicate_timed(region, command, timeline).await;
                     transaction.on_proposal_done(&self.transactions, result, &mut to_wake)
                 }
                 TxnStep::ResolveTxn(primary) => {
@@ -141,9 +158,20 @@ impl RequestHandler {
         region: RegionId,
         command: Bytes,
     ) -> Result<(), RequestFailure> {
-        let (token, outcome) = RequestToken::for_call(self.budget.take(command.len()));
+        self.replicate_timed(region, command, &mut Timeline::new(clock::now())).await
+    }
+
+    async fn replicate_timed(
+        &self,
+        region: RegionId,
+        command: Bytes,
+        timeline: &mut Timeline,
+    ) -> Result<(), RequestFailure> {
+        let (token, receiver) = RequestToken::for_call(self.budget.take(command.len()), *timeline);
         self.raft.propose(region, command, token, false);
-        match outcome.await.unwrap_or(WaitOutcome::Lost) {
+        let outcome;
+        (outcome, *timeline) = receiver.await.unwrap_or((WaitOutcome::Lost, *timeline));
+        match outcome {
             WaitOutcome::Done => Ok(()),
             WaitOutcome::Refused(refusal) => {
                 Err(request::proposal_refused(&self.directory, region, refusal))
@@ -154,5 +182,16 @@ impl RequestHandler {
             | WaitOutcome::Streamed(_)
             | WaitOutcome::Lost => Err(RequestFailure::Undetermined(region)),
         }
+    }
+}
+
+fn stage_of(step: &TxnStep) -> Stage {
+    match step {
+        TxnStep::Continue | TxnStep::ConfirmLease(_) | TxnStep::Respond(_) => Stage::Execute,
+        TxnStep::ContinueBlocking => Stage::DiskRead,
+        TxnStep::Wait => Stage::Latch,
+        TxnStep::WaitUntil(..) | TxnStep::ResolveTxn(_) => Stage::Lock,
+        TxnStep::FetchTimestamp => Stage::Timestamp,
+        TxnStep::Propose(..) => Stage::Queue,
     }
 }
