@@ -148,6 +148,34 @@ set_up_s3() {
     "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile 'moto[s3]==5.2.7' flask flask-cors
 }
 
+# The metrics and the dashboard are tested with Prometheus and promtool. Their packages are unpacked
+# into the cache, because installing them would start a service.
+set_up_prometheus() {
+    local dir="$QUORATE_CACHE/prometheus" download
+    export PATH="$PATH:$dir"
+    command -v prometheus >/dev/null && command -v promtool >/dev/null && return
+    command -v apt-get >/dev/null ||
+        fail "the tests of the metrics need prometheus and promtool on the PATH: install them"
+    say "fetching Prometheus"
+    mkdir -p "$dir"
+    download="$(mktemp -d "$dir/download.XXXXXX")"
+    unpack_package prometheus "$download"
+    # Newer distributions package promtool separately.
+    [ -x "$download/usr/bin/promtool" ] || unpack_package promtool "$download"
+    mv "$download"/usr/bin/{prometheus,promtool} "$dir"
+    rm -rf "$download"
+}
+
+# Downloads the Debian package $1 and unpacks it into the directory $2, without installing it.
+unpack_package() (
+    cd "$2" || exit
+    if ! apt-get download "$1" >&2; then
+        as_root apt-get update >&2
+        apt-get download "$1" >&2
+    fi
+    dpkg-deb --extract "$1"_*.deb .
+)
+
 # Cargo checks freshness only by file times, and checkouts share the build directory, so another
 # checkout's artifacts could pass for ours. Remove them when the checkout changes, but keep those of
 # third-party crates.

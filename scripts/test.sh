@@ -9,6 +9,7 @@ set -euo pipefail
 set_up
 set_up_browser
 set_up_s3
+set_up_prometheus
 set_up_packaging
 command -v openssl >/dev/null || install_packages "OpenSSL" openssl
 lint
