@@ -42,10 +42,6 @@ pub struct StoreStats {
     pub snapshots_sending: u32,
     /// Number of snapshots that it is receiving.
     pub snapshots_receiving: u32,
-    /// Number of Raft log truncations since its process started.
-    pub log_truncations: u64,
-    /// Number of entries removed by those truncations.
-    pub log_truncated_entries: u64,
     /// The size in bytes above which it splits a region that it leads; 0 if not reported.
     pub split_bytes: u64,
     /// The number of keys above which it splits a region.
@@ -150,8 +146,6 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             cpu_us: wire.cpu_us,
             snapshots_sending: wire.snapshots_sending,
             snapshots_receiving: wire.snapshots_receiving,
-            log_truncations: wire.log_truncations,
-            log_truncated_entries: wire.log_truncated_entries,
             split_bytes: wire.split_bytes,
             split_keys: wire.split_keys,
             known_version: wire.known_version,

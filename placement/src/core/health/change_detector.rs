@@ -2,8 +2,8 @@
 //! lose their leader or quorum, and placement members that stop responding.
 //!
 //! The detector compares each state with the previous one. A new placement leader takes the state
-//! it finds as the baseline and records no events for it. Changes that affect many regions at once
-//! (leader elections and log truncations) are summarized per store.
+//! it finds as the baseline and records no events for it. Leader elections can affect many regions
+//! at once, so they are summarized per store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,21 +13,8 @@ use quorate_proto::{NodeId, RegionId, StoreId, Term};
 use super::conditions::RULE_UNSATISFIABLE;
 use super::partition::format_list;
 use crate::core::cluster::events::{PendingEvent, Severity};
-use crate::core::cluster::report::StoreStats;
 use crate::core::cluster::stores::{PersistedStoreState, StoreState};
 use crate::core::replicated::state::ClusterState;
-
-/// Minimum time between two log compaction events of a store, in milliseconds.
-const COMPACTION_EVENT_INTERVAL_MS: u64 = 60_000;
-
-/// A store's log truncation counters as of its last event, and the time of that event.
-#[derive(Clone, Copy, Debug)]
-struct TruncationCounters {
-    incarnation: u64,
-    truncations: u64,
-    entries: u64,
-    at_ms: u64,
-}
 
 /// The last seen state of stores, members and regions, used to detect changes.
 #[derive(Debug, Default)]
@@ -35,7 +22,6 @@ pub struct ChangeDetector {
     /// Each store's last observed state; `None` if the store existed when this leader started and
     /// has not been observed yet.
     stores: BTreeMap<StoreId, Option<StoreState>>,
-    compacted: BTreeMap<StoreId, TruncationCounters>,
     /// Whether each placement member is unresponsive.
     members: BTreeMap<NodeId, bool>,
     /// Regions with a new leader since the last scan, by the leader's store.
@@ -102,35 +88,6 @@ impl ChangeDetector {
             StoreState::Left => (Severity::Info, "store-left", "has left"),
         };
         Some(PendingEvent::new(severity, kind, format!("{store} {what}"), at_ms).with_node(store))
-    }
-
-    /// Observes a store's log truncation counters. Returns an event at most once a minute.
-    pub fn compacted(
-        &mut self,
-        store: StoreId,
-        (incarnation, stats): (u64, StoreStats),
-        at_ms: u64,
-    ) -> Option<PendingEvent> {
-        let (truncations, entries) = (stats.log_truncations, stats.log_truncated_entries);
-        let current = TruncationCounters { incarnation, truncations, entries, at_ms };
-        let previous = *self.compacted.entry(store).or_insert(current);
-        if previous.incarnation != incarnation {
-            // The store restarted, which reset its counters.
-            self.compacted.insert(store, current);
-            return None;
-        }
-        let seconds = at_ms.saturating_sub(previous.at_ms) / 1_000;
-        let removed = entries.saturating_sub(previous.entries);
-        if removed == 0 || at_ms.saturating_sub(previous.at_ms) < COMPACTION_EVENT_INTERVAL_MS {
-            return None;
-        }
-        self.compacted.insert(store, current);
-        let times = truncations.saturating_sub(previous.truncations);
-        let text = format!(
-            "{store} compacted logs of its regions: {removed} entries in {times} steps within \
-             {seconds} s"
-        );
-        Some(PendingEvent::new(Severity::Info, "log-compacted", text, at_ms).with_node(store))
     }
 
     /// Observes whether the placement member `name` responds. Returns an event if that changed.

@@ -22,10 +22,6 @@ impl Leader {
         for store in state.stores().values() {
             let store_state = self.stores.state(store, now);
             events.extend(self.changes.store(store.id, store_state, now_ms));
-            if let Some(contact) = self.stores.last(store.id) {
-                let process = (contact.incarnation, contact.stats);
-                events.extend(self.changes.compacted(store.id, process, now_ms));
-            }
         }
         events.extend(self.changes.leaders(now_ms));
         let unmet = self.rule_conditions(state, now).into_iter();

@@ -3,8 +3,6 @@
 use quorate_placement::core::cluster::events::{
     EventBatch, MAX_BATCH, MAX_INFO_EVENTS, MAX_SEVERE_EVENTS, PendingEvent, Severity,
 };
-use quorate_placement::core::cluster::report::StoreStats;
-use quorate_placement::core::health::change_detector::ChangeDetector;
 use quorate_placement::core::replicated::command::{Command, Plan};
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
 
@@ -117,25 +115,4 @@ fn info_events_do_not_evict_warnings() {
     record(&mut cluster, Severity::Warning, 1 + many, more);
     assert_eq!(cluster.events().len(), MAX_INFO_EVENTS + MAX_SEVERE_EVENTS);
     assert_eq!(cluster.machine.state.events().replicated_in(Term(9)), 1 + many + more);
-}
-
-#[test]
-fn log_compaction_events_are_rate_limited() {
-    let mut detector = ChangeDetector::default();
-    let mut observe = |incarnation, entries, at_ms| {
-        let stats = StoreStats {
-            log_truncations: entries / 10,
-            log_truncated_entries: entries,
-            ..StoreStats::default()
-        };
-        detector.compacted(StoreId(2), (incarnation, stats), at_ms).map(|event| event.text)
-    };
-    assert_eq!(observe(1, 500, 0), None, "the first observation is the baseline");
-    assert_eq!(observe(1, 900, 30_000), None, "at most one event per minute");
-    let text = "s2 compacted logs of its regions: 600 entries in 60 steps within 61 s";
-    assert_eq!(observe(1, 1_100, 61_000).as_deref(), Some(text));
-    assert_eq!(observe(1, 1_100, 200_000), None, "no further entries were truncated");
-    assert_eq!(observe(2, 50, 300_000), None, "a restart resets the counters");
-    let text = "s2 compacted logs of its regions: 10 entries in 1 steps within 90 s";
-    assert_eq!(observe(2, 60, 390_000).as_deref(), Some(text));
 }
