@@ -19,4 +19,4 @@ pub mod status;
 mod usage;
 
 pub use events::EventSink;
-pub use usage::processor_time;
+pub use usage::{processor_time, resident_bytes};

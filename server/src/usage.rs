@@ -17,7 +17,7 @@ pub fn processor_time() -> Duration {
 }
 
 /// Returns the resident memory in bytes, or `None` on systems other than Linux.
-pub(super) fn resident_bytes() -> Option<u64> {
+pub fn resident_bytes() -> Option<u64> {
     let pages = std::fs::read_to_string("/proc/self/statm").ok()?;
     // SAFETY: sysconf has no memory effects.
     let page_bytes = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).ok()?;

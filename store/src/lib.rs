@@ -23,6 +23,7 @@
 //! * `service`: the gRPC service for clients, which is the hot path.
 //! * `placement`: joining the cluster, and the background work that [`core::agent`] decides on.
 //! * `status_pages`, `metrics`: the HTTP status pages and Prometheus metrics.
+//! * `performance`: the samples for the console's charts.
 //!
 //! The shell deliberately has no region state of its own, no per-region timers, and no connection
 //! to placement other than the SDK's client.
@@ -42,6 +43,7 @@ mod fatal;
 mod ingest;
 mod metrics;
 mod outbox;
+mod performance;
 mod placement;
 mod raft;
 mod raft_callbacks;

@@ -142,6 +142,12 @@ impl Metric for MicrosCounter {
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounts([[Counter; RequestOutcome::ALL.len()]; RequestKind::ALL.len()]);
 
+impl RequestCounts {
+    pub(crate) fn get(&self, kind: RequestKind, outcome: RequestOutcome) -> u64 {
+        self.0[kind as usize][outcome as usize].get()
+    }
+}
+
 impl Metric for RequestCounts {
     fn write(&self, page: &mut Exposition, name: &str, help: &str) {
         let mut family = page.labeled_counter(name, help);
@@ -158,6 +164,12 @@ impl Metric for RequestCounts {
 /// Request latencies, by kind.
 #[derive(Debug, Default)]
 pub(crate) struct RequestLatencies([LatencyHistogram; RequestKind::ALL.len()]);
+
+impl RequestLatencies {
+    pub(crate) fn get(&self, kind: RequestKind) -> &LatencyHistogram {
+        &self.0[kind as usize]
+    }
+}
 
 impl Metric for RequestLatencies {
     fn write(&self, page: &mut Exposition, name: &str, help: &str) {

@@ -17,6 +17,7 @@ use quorate_consensus::node::consistency::{CheckedMachine, ConsistencyService};
 use quorate_consensus::node::{AddressResolver, Node, NodeOptions, refuse_stale};
 use quorate_engine::{Engine, RocksEngine};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
+use quorate_proto::wire::placement::performance_server::PerformanceServer;
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::metrics::Exposition;
@@ -41,6 +42,7 @@ use crate::fatal::FatalErrors;
 use crate::identity::{self, StoreIdentity};
 use crate::ingest::IngestService;
 use crate::metrics::StoreMetrics;
+use crate::performance::PerformanceService;
 use crate::placement::{
     AgentDriver, ConditionReporter, DrainRequest, DriverInputs, Joiner, PlacementHandle,
     disk_probe, witness,
@@ -209,6 +211,7 @@ struct RunningStore {
     recovery: StoreRecoveryService,
     ingest: IngestServer<IngestService>,
     consistency: ConsistencyService,
+    performance: PerformanceServer<PerformanceService>,
 }
 
 impl Store {
@@ -390,6 +393,7 @@ impl Store {
         let recovery = StoreRecoveryService::new(&driver, applier, &time);
         let ingest = IngestService::start(&driver, &time);
         let consistency = crate::consistency::service(&driver, &time, checks, damage);
+        let performance = PerformanceService::server(&driver, self.pages.started);
         let split = &self.config.split;
         let options = AgentOptions {
             report_interval: Duration::from_millis(self.config.report_interval_ms),
@@ -416,6 +420,7 @@ impl Store {
             recovery,
             ingest,
             consistency,
+            performance,
         })
     }
 
@@ -450,6 +455,7 @@ impl Store {
             .add_service(health.server())
             .add_service(FeedSourceService::start(&service.handler))
             .add_service(FeedGateway::server(Arc::clone(&service.placement), &self.config.limits))
+            .add_service(service.performance.clone())
             .add_service(service.recovery.server())
             .add_service(service.ingest.clone())
             .add_service(service.consistency.server())

@@ -89,6 +89,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.placement.Founding", "Compare") => Node,
         ("quorate.placement.Conditions", "Report") => Node,
         ("quorate.placement.DiskLatency", "Report") => Node,
+        ("quorate.placement.Performance", "Sample") => Node,
         ("quorate.placement.Witness", "Observe") => Node,
         ("quorate.placement.Routes", "ReportRawClient") => Node,
         (

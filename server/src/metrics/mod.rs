@@ -116,6 +116,12 @@ pub struct LatencyHistogram {
 }
 
 impl LatencyHistogram {
+    /// Returns each bucket's upper bound in microseconds and its count. The last bound is
+    /// `u64::MAX`.
+    pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
+        BOUNDS_US.into_iter().chain([u64::MAX]).zip(self.buckets.iter().map(Counter::get))
+    }
+
     /// Records one duration.
     #[inline]
     pub fn record(&self, duration: Duration) {
