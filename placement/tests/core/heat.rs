@@ -1,8 +1,8 @@
 //! Tests of the heat map and of the paged region list.
 
 use quorate_placement::core::cluster::heat::{
-    COLUMNS, HOTTEST, HeatHistory, HeatMap, HeatPeriod, KEY_BYTES, KeyTraffic, MAX_ROWS,
-    TrafficMetric, TrafficWindows, WINDOW_MS,
+    COLUMNS, HOTTEST, HeatColumn, HeatHistory, HeatMap, HeatPeriod, KEY_BYTES, KeyTraffic,
+    MAX_ROWS, TrafficMetric, TrafficWindows, WINDOW_MS,
 };
 use quorate_placement::core::cluster::report::ReceivedReport;
 use quorate_placement::core::cluster::tree::{RegionStatus, RegionTree};
@@ -194,4 +194,22 @@ fn ten_thousand_regions_are_filtered_sorted_and_paged() {
     assert_eq!(list(|req| req.store_id = 3), (9_999, vec![100, 102, 103]));
     assert_eq!(list(|req| req.end_key = "00002".into()), (2, vec![100, 101]));
     assert_eq!(list(|req| req.limit = u32::MAX).1.len(), 200);
+}
+
+#[test]
+fn the_usual_peak_ignores_an_import_and_idle_time() {
+    // Each phase is a number of columns and the rate of their hottest row.
+    let usual_peak = |phases: &[(usize, u64)]| {
+        let rates = phases.iter().flat_map(|&(columns, rate)| vec![rate; columns]);
+        let columns = rates.map(|rate| HeatColumn {
+            start_ms: 0,
+            sampled_ms: 5_000,
+            counts: vec![rate, 5 * rate],
+            regions: vec![None; 2],
+        });
+        HeatMap { rows: vec!["".into(), "m".into()], columns: columns.collect() }.usual_peak()
+    };
+    assert_eq!(usual_peak(&[(20, 50), (80, 900_000), (20, 50)]), 50.0);
+    assert_eq!(usual_peak(&[(100, 0), (1, 2), (18, 50), (1, 900_000)]), 50.0);
+    assert_eq!(usual_peak(&[(5, 0)]), 0.0);
 }

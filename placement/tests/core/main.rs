@@ -15,6 +15,7 @@ mod limits;
 mod loads;
 mod operators;
 mod oracle;
+mod performance;
 mod placement_membership;
 mod recovery;
 mod rules;

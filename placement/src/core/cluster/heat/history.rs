@@ -48,6 +48,22 @@ pub struct HeatMap {
     pub columns: Vec<HeatColumn>,
 }
 
+impl HeatMap {
+    /// Returns the rate per second of the hottest row under ordinary load, or 0 without traffic.
+    ///
+    /// This is the lower quartile over the columns with traffic, so it ignores a burst, such as an
+    /// import, that covers less than three quarters of them.
+    pub fn usual_peak(&self) -> f64 {
+        let peak = |column: &HeatColumn| {
+            let count = column.counts.iter().max().filter(|count| **count > 0)?;
+            Some(*count as f64 * 1e3 / column.sampled_ms as f64)
+        };
+        let mut peaks: Vec<f64> = self.columns.iter().filter_map(peak).collect();
+        peaks.sort_by(f64::total_cmp);
+        peaks.get(peaks.len() / 4).copied().unwrap_or(0.0)
+    }
+}
+
 /// The traffic of all rows in one interval.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HeatColumn {
