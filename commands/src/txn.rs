@@ -141,12 +141,18 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
 }
 
 /// Fetches the current lock waits from placement, unless there are no locks.
-async fn waits(client: &Client, locks: &[TxnLock]) -> CliResult<Vec<LockWait>> {
-    if locks.is_empty() { Ok(Vec::new()) } else { Ok(client.placement().lock_waits().await?) }
+pub(crate) async fn waits(
+    client: &Client,
+    locks: &[TxnLock],
+) -> quorate_client::Result<Vec<LockWait>> {
+    if locks.is_empty() { Ok(Vec::new()) } else { client.placement().lock_waits().await }
 }
 
 /// Returns the start timestamps of the transactions that wait for `lock`.
-fn waiters<'a>(waits: &'a [LockWait], lock: &'a TxnLock) -> impl Iterator<Item = Timestamp> + 'a {
+pub(crate) fn waiters<'a>(
+    waits: &'a [LockWait],
+    lock: &'a TxnLock,
+) -> impl Iterator<Item = Timestamp> + 'a {
     let waits_for_lock =
         waits.iter().filter(|wait| wait.key == lock.key && wait.holder == lock.start.as_u64());
     waits_for_lock.map(|wait| Timestamp::from_u64(wait.waiter))

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::browser::Browser;
 use bytes::Bytes;
+use quorate_client::Transaction;
 use quorate_proto::key;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::wire::placement::SplitRegionRequest;
@@ -19,6 +20,7 @@ const MARKUP: &str = "<img src=x onerror=alert(1)>&amp;#";
 const TAB: &str = "\u{e004}";
 const ENTER: &str = "\u{e007}";
 const ESCAPE: &str = "\u{e00c}";
+const LEFT: &str = "\u{e012}";
 const UP: &str = "\u{e013}";
 
 /// Returns a key of maximum length that is not valid UTF-8.
@@ -51,15 +53,20 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     browser.open(&format!("http://{}", cluster.placements[follower].status_address)).await;
     browser.shows("#health", "Healthy").await;
     for store in &cluster.stores {
-        browser.shows("#stores", &store.address).await;
+        browser.shows("#store-list", &store.address).await;
     }
 
     is_read_only_and_rejects_invalid_input(&browser).await;
     keys_are_searchable_and_never_parsed_as_markup(&browser, &cluster).await;
     scheduling_is_explained(&browser, &cluster).await;
     the_heat_map_leads_to_the_hot_region(&browser, &cluster).await;
+    charts_show_the_load(&browser).await;
+    each_store_has_a_page(&browser, &cluster).await;
+    an_import_does_not_wash_out_the_heat_map(&browser, &cluster).await;
     load.abort();
+    let holder = locks_are_listed_with_their_waiters(&browser, &cluster).await;
     fits_a_narrow_dark_window(&browser, &cluster).await;
+    holder.rollback().unwrap();
     a_lost_store_is_explained(&browser, &mut cluster).await;
     agrees_with_the_command_line(&cluster, &cluster.placements[follower]);
     data_is_marked_stale_without_a_leader(&browser, &mut cluster, follower).await;
@@ -87,6 +94,8 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
         ("'api/heat?period=ever'", "`24h`"),
         ("'api/regions?order=luck'", "400 order by key"),
         ("'api/regions?key=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),
+        ("'api/charts?store=r1'", "400 a store is written as"),
+        ("'api/locks?prefix=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),
         ("'api/regions/s1'", "400 a region is written as"),
     ] {
         let req = format!("fetch({request}).then(async (it) => it.status + ' ' + await it.text())");
@@ -100,7 +109,7 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
 }
 
 async fn keys_are_searchable_and_never_parsed_as_markup(browser: &Browser, cluster: &Cluster) {
-    browser.press(&[TAB, TAB, TAB, ENTER].concat()).await;
+    browser.press(&(TAB.repeat(5) + ENTER)).await;
     browser.shows("#region-list", MARKUP).await;
     // Set the field directly, because typing 32,768 characters takes too long.
     let search = async |text: &str, css: &str, expected: &str| {
@@ -161,6 +170,80 @@ async fn the_heat_map_leads_to_the_hot_region(browser: &Browser, cluster: &Clust
     browser.shows("#region-list tbody tr:only-child", &region_of(cluster, MARKUP).await).await;
 }
 
+async fn charts_show_the_load(browser: &Browser) {
+    go_to(browser, "metrics").await;
+    for chart in ["throughput", "read-latency", "write-latency", "cpu", "memory"] {
+        let values = format!("[...document.querySelectorAll('#{chart} .values b')]");
+        let drawn = format!("$('#{chart} path.blue')?.getBBox().width > 0");
+        browser
+            .until(&format!("{drawn} && {values}.every((it) => parseFloat(it.innerText) > 0)"))
+            .await;
+    }
+    // All charts share the cursor.
+    browser.evaluate("$('#throughput .chart').focus()").await;
+    browser.press(LEFT).await;
+    browser.until("$('#errors .crosshair') && $('#errors .about').innerText.includes(':')").await;
+    browser.press(ESCAPE).await;
+    browser.until("!$('.crosshair')").await;
+}
+
+async fn each_store_has_a_page(browser: &Browser, cluster: &Cluster) {
+    let store = cluster.store_ids()[1];
+    browser.click(&format!("#by-store [data-key={store}] a")).await;
+    browser.shows("#store", &cluster.stores[1].address).await;
+    let regions = cluster.placement().await.status().await.unwrap().regions;
+    browser.until(&format!("$('#replicas .values b')?.innerText === '{regions}'")).await;
+    browser.shows("#store-regions", MARKUP).await;
+    browser.shows("#store-events", &format!("{store} has joined")).await;
+    browser.until("$('#store-events').innerText.match(/has joined/g).length === 1").await;
+    let unknown = format!("location.hash = 'stores?id=' + encodeURIComponent({})", json!(MARKUP));
+    browser.evaluate(&unknown).await;
+    browser.shows("#store", &format!("There is no store {MARKUP}")).await;
+}
+
+async fn an_import_does_not_wash_out_the_heat_map(browser: &Browser, cluster: &Cluster) {
+    // Several hundred times the bytes that the hot region gets in one column.
+    cluster.client().await.put("0/import", vec![0_u8; 500_000]).await.unwrap();
+    browser.evaluate("location.hash = 'heat?metric=written_bytes'").await;
+    browser.until(r"/\d\d\.\d KiB/.test($('figcaption')?.innerText)").await;
+    // Green falls from 246 at the start of the palette to 147 in its middle.
+    let green = "Math.min(...$('#plot canvas').getContext('2d').getImageData(0, 2, 120, 1).data
+        .filter((value, at) => at % 4 === 1 && value))";
+    let green = browser.evaluate(green).await;
+    assert!(green.as_u64().unwrap() < 160, "the hot row has faded to {green}");
+}
+
+/// Returns a transaction that still holds locks.
+async fn locks_are_listed_with_their_waiters(browser: &Browser, cluster: &Cluster) -> Transaction {
+    go_to(browser, "locks").await;
+    browser.shows("#lock-list", "No transaction holds a lock").await;
+    let client = cluster.client().await;
+    let (holder, waiter) = (client.begin().await.unwrap(), client.begin().await.unwrap());
+    holder.get_for_update(MARKUP).await.unwrap();
+    let many = (0..510).map(|number| holder.get_for_update(format!("many/{number:03}")));
+    futures::future::try_join_all(many).await.unwrap();
+    let waiter_id = waiter.start().as_u64().to_string();
+    let waiting = tokio::spawn(async move { waiter.get_for_update("many/300").await });
+    let row = format!("#lock-list [data-key='{}']", holder.start().as_u64());
+    eventually("a scan finds the waiter", RECOVERY_TIMEOUT, || async {
+        browser.click("form button").await;
+        browser.shows(&row, MARKUP).await;
+        let text = browser.evaluate("$('#lock-list').innerText").await.to_string();
+        if text.contains(&waiter_id) { Ok(()) } else { Err(text) }
+    })
+    .await;
+    waiting.abort();
+    browser.shows(&row, "many/300 update contended").await;
+    browser.shows("#lock-list", "Only the first 500 locks").await;
+    assert_eq!(browser.evaluate("$('main img')").await, Value::Null);
+
+    browser.click("#prefix").await;
+    browser.press(&format!("many/50{ENTER}")).await;
+    browser.shows("#lock-list", "10 locks").await;
+    browser.shows(&row, "many/500").await;
+    holder
+}
+
 async fn fits_a_narrow_dark_window(browser: &Browser, cluster: &Cluster) {
     let red = r"getComputedStyle(document.body).backgroundColor.match(/\d+/)[0]";
     browser.until(&format!("{red} > 200")).await;
@@ -170,9 +253,12 @@ async fn fits_a_narrow_dark_window(browser: &Browser, cluster: &Cluster) {
     for (view, last) in [
         ("heat", "#cell table"),
         (longest.as_str(), "#region table"),
+        ("metrics", "#by-store table"),
+        ("stores", "#store-regions table"),
+        ("locks", "#lock-list table"),
         ("scheduling", "#ended li"),
         ("events", "#event-log li"),
-        ("overview", "#stores table"),
+        ("overview", "#store-list table"),
     ] {
         browser.evaluate(&format!("location.hash = '{view}'")).await;
         browser.shows(last, "").await;
@@ -190,6 +276,7 @@ async fn a_lost_store_is_explained(browser: &Browser, cluster: &mut Cluster) {
     browser.shows("#health", &format!("Start {store} at {}", cluster.stores[2].address)).await;
     browser.shows("#health", &format!("{store} suspect")).await;
     browser.shows("#state", "Degraded").await;
+    browser.shows("#throughput", "1 store missing").await;
     browser.evaluate("location.hash = 'regions?unhealthy=true'").await;
     browser.shows("#region-list", "2 of 3 voters are alive").await;
 
@@ -227,7 +314,20 @@ async fn data_is_marked_stale_without_a_leader(
     browser.open(&format!("http://{}/console", cluster.placements[own].status_address)).await;
     browser.shows("#notice", "reaches no placement leader. This data is stale").await;
     browser.shows(".old #health", "Last known").await;
-    browser.shows(".old #stores", &cluster.stores[0].address).await;
+    browser.shows(".old #store-list", &cluster.stores[0].address).await;
+    // The charts keep the earlier load, and get new points without a leader.
+    let charts = || {
+        let page = cluster.placements[own].page("/console/api/charts").unwrap();
+        serde_json::from_str::<Value>(&page.body).unwrap()
+    };
+    let outage_ms = charts()["now_ms"].as_u64();
+    until("a point is added", RECOVERY_TIMEOUT, || {
+        let charts = charts();
+        let points = charts["points"].as_array().unwrap();
+        assert!(points.iter().any(|point| point["reads"].as_f64() > Some(0.0)));
+        let is_new = points.last().unwrap()["at_ms"].as_u64() > outage_ms;
+        if is_new { Ok(()) } else { Err(charts.to_string()) }
+    });
 
     cluster.placements[others[0]].start();
     browser.until("!$('#notice').innerText && !$('.old')").await;

@@ -99,6 +99,10 @@ async fn clients_can_do_only_what_is_granted() {
     run("admin", "role revoke admin=admin").assert_fails(1, &["last administrator"]);
     run("admin", "role revoke shop=write").assert_fails(1, &["there is no grant"]);
 
+    run("admin", "role grant shop=monitor");
+    the_console_hides_unreadable_keys(&admin, [&as_admin, &as_shop, &anonymous], &member).await;
+    run("admin", "role revoke shop=monitor");
+
     the_cli_is_confined_to_its_prefix(home, |line| run("shop", line));
     assert!(!run("shop", "kv get shop/1").with_code(0).stderr.contains("expires"));
     quorate(home, "cert client shop --renew --days 29").with_code(0);
@@ -116,6 +120,35 @@ async fn clients_can_do_only_what_is_granted() {
             run("admin", "events").stdout
         });
     }
+}
+
+async fn the_console_hides_unreadable_keys(
+    admin: &Client,
+    [as_admin, as_shop, as_monitor]: [&Dialer; 3],
+    member: &TestProcess,
+) {
+    let get = |caller, path| https(caller, &member.status_address, &format!("/console/api/{path}"));
+    // The first key becomes the primary, which the other lock names too.
+    let keys = ["bank/locked", "shop/locked"];
+    let holder = admin.begin().await.unwrap();
+    for key in keys {
+        holder.get_for_update(key).await.unwrap();
+    }
+    for (caller, path, visible) in [
+        (as_admin, "locks", [true, true]),
+        (as_shop, "locks", [false, true]),
+        (as_shop, "locks?prefix=shop/", [false, true]),
+        (as_monitor, "locks", [false, false]),
+    ] {
+        let page = get(caller, path);
+        assert!(page.contains(&holder.start().as_u64().to_string()), "{page}");
+        assert_eq!(keys.map(|key| page.contains(key)), visible, "{page}");
+    }
+    let denied = get(as_shop, "locks?prefix=bank/");
+    assert!(denied.contains("403 Forbidden") && denied.contains("lacks the role read"), "{denied}");
+    holder.rollback().unwrap();
+    // The member samples the store over TLS, without any open page.
+    await_text("cpu_cores", || get(as_monitor, "charts"));
 }
 
 fn the_cli_is_confined_to_its_prefix(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use axum::extract::{Path, Query, State};
+use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
@@ -11,12 +11,15 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use quorate_client::{Error, RegionInfo};
 use quorate_placement::core::cluster::heat::{COLUMNS, HeatPeriod, TrafficMetric};
+use quorate_proto::access::AccessRole;
 use quorate_proto::wire::placement::list_regions_request::Order;
 use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest, ListedRegion};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, key, limits};
-use serde::Deserialize;
+use quorate_server::listen::Caller;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::locks::{SCAN_TIMEOUT, ScannedLocks};
 use super::source::ConsoleSource;
 use crate::admin::{events, id, region};
 use crate::output;
@@ -34,6 +37,8 @@ pub(super) fn routes(source: Arc<ConsoleSource>) -> Router {
     Router::new()
         .route("/overview", get(overview))
         .route("/events", get(events_after))
+        .route("/charts", get(charts))
+        .route("/locks", get(locks))
         .route("/heat", get(heat))
         .route("/regions", get(regions))
         .route("/regions/{region}", get(explanation))
@@ -65,8 +70,7 @@ struct HeatQuery {
 }
 
 async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResult<Response> {
-    // Takes several milliseconds, so keep it off the thread that serves timestamps.
-    let response = tokio::task::spawn_blocking(move || {
+    json_off_thread(move || {
         let map = source.heat.lock().map(query.period, query.metric);
         let columns = map.columns.iter().map(|column| {
             let regions = column.regions.iter().map(|region| region.map_or(0, RegionId::get));
@@ -77,15 +81,73 @@ async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResul
                 "regions": regions.collect::<Value>(),
             })
         });
-        let document = json!({
+        json!({
             "column_ms": query.period.column_ms(),
             "max_columns": COLUMNS,
+            "usual_peak": map.usual_peak(),
             "rows": map.rows.iter().map(|row| key::display(row)).collect::<Value>(),
             "columns": columns.collect::<Value>(),
-        });
-        Json(document).into_response()
-    });
+        })
+    })
+    .await
+}
+
+/// Builds a large response. That can take milliseconds, so it must not run on the thread that
+/// serves timestamps.
+async fn json_off_thread<T: Serialize>(
+    build: impl FnOnce() -> T + Send + 'static,
+) -> ApiResult<Response> {
+    let response = tokio::task::spawn_blocking(move || Json(build()).into_response());
     response.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
+#[derive(Deserialize)]
+struct ChartsQuery {
+    store: Option<String>,
+}
+
+async fn charts(State(source): Source, Query(query): Query<ChartsQuery>) -> ApiResult<Response> {
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(invalid)?;
+    json_off_thread(move || source.sampler.charts(store)).await
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LocksQuery {
+    prefix: String,
+}
+
+async fn locks(
+    State(source): Source,
+    ConnectInfo(caller): ConnectInfo<Caller>,
+    Query(query): Query<LocksQuery>,
+) -> ApiResult<Response> {
+    let range = KeyRange::with_prefix(&bound(&query.prefix)?[..]);
+    if !range.start.is_empty() {
+        // Otherwise a caller could find a hidden key by trying prefixes.
+        let allowed = caller.permissions().check_range(AccessRole::Read, &range.start, &range.end);
+        allowed.map_err(|denial| (StatusCode::FORBIDDEN, denial.to_string()))?;
+    }
+    let placement = source.client().await.map_err(failed)?;
+    let scan = async {
+        let _running = source.lock_scan.lock().await;
+        ScannedLocks::scan(placement, range).await
+    };
+    let scanned = tokio::time::timeout(SCAN_TIMEOUT, scan).await;
+    // Roles may have changed during the scan.
+    let permissions = caller.permissions();
+    let reason = match scanned {
+        Ok(Ok(locks)) => return json_off_thread(move || locks.document(&permissions)).await,
+        // An error message may contain a key.
+        Ok(Err(error)) if permissions.has(AccessRole::Read) => error.to_string(),
+        Ok(Err(_)) => {
+            "the lock scan failed; the reason is shown to callers who may read all keys".to_owned()
+        }
+        Err(_) => "the lock scan timed out: a region is unavailable, or there are too many \
+                   regions; enter a longer prefix"
+            .to_owned(),
+    };
+    Err((StatusCode::SERVICE_UNAVAILABLE, reason))
 }
 
 #[derive(Default, Deserialize)]

@@ -6,6 +6,8 @@
 //! The files in `assets/` are served as they are, with no build step and no external resources.
 
 mod api;
+mod locks;
+mod sampler;
 mod source;
 
 use axum::Router;
@@ -21,7 +23,7 @@ use self::source::ConsoleSource;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The static files, as (path under `/console/`, media type, content).
-const ASSETS: [(&str, &str, &str); 10] = [
+const ASSETS: [(&str, &str, &str); 14] = [
     ("", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
@@ -29,6 +31,10 @@ const ASSETS: [(&str, &str, &str); 10] = [
     ("dom.js", SCRIPT, include_str!("assets/dom.js")),
     ("widgets.js", SCRIPT, include_str!("assets/widgets.js")),
     ("overview.js", SCRIPT, include_str!("assets/overview.js")),
+    ("chart.js", SCRIPT, include_str!("assets/chart.js")),
+    ("metrics.js", SCRIPT, include_str!("assets/metrics.js")),
+    ("store.js", SCRIPT, include_str!("assets/store.js")),
+    ("locks.js", SCRIPT, include_str!("assets/locks.js")),
     ("heat.js", SCRIPT, include_str!("assets/heat.js")),
     ("regions.js", SCRIPT, include_str!("assets/regions.js")),
     ("activity.js", SCRIPT, include_str!("assets/activity.js")),

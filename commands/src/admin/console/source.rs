@@ -7,9 +7,10 @@ use parking_lot::Mutex;
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
 use quorate_placement::core::cluster::heat::{HeatHistory, WINDOW_MS};
 use quorate_placement::core::replicated::command::PlacementMember;
-use quorate_proto::wire::placement::EventsRequest;
+use quorate_proto::wire::placement::{EventsRequest, StatusResponse};
 use serde_json::{Value, json};
 
+use super::sampler::StoreSampler;
 use crate::admin::report::ClusterReport;
 use crate::admin::{events, health, operator, scheduler, status};
 use crate::exit::{CliFailure, CliResult};
@@ -32,6 +33,9 @@ pub(super) struct ConsoleSource {
     /// Held during a fetch, so that all browsers share one request.
     overview: tokio::sync::Mutex<CachedOverview>,
     pub(super) heat: Mutex<HeatHistory>,
+    pub(super) sampler: Arc<StoreSampler>,
+    /// Held during a lock scan, so that only one runs at a time.
+    pub(super) lock_scan: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -47,8 +51,9 @@ struct CachedOverview {
 impl ConsoleSource {
     /// Creates the source, which samples in the background until it is dropped.
     pub(super) fn start(member: &PlacementMember, dialer: Dialer) -> Arc<Self> {
-        let (client, overview, heat) = Default::default();
-        let source = Arc::new(Self { member: member.clone(), dialer, client, overview, heat });
+        let (client, overview, heat, lock_scan) = Default::default();
+        let (member, sampler) = (member.clone(), StoreSampler::start(dialer.clone()));
+        let source = Arc::new(Self { member, dialer, client, overview, heat, sampler, lock_scan });
         tokio::spawn(keep_sampling(Arc::downgrade(&source)));
         source
     }
@@ -99,10 +104,12 @@ impl ConsoleSource {
             client.schedulers(),
             client.operators(0, true)
         )?;
+        self.sampler.set_stores(&report.status);
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
         let newest = events::retained(client, newest).await?;
         Ok(json!({
             "status": status::document(&report, &health::evaluate(&report)),
+            "store_details": store_details(&report.status),
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::to_json).collect::<Value>(),
             "events": newest.iter().map(events::to_json).collect::<Value>(),
@@ -118,6 +125,19 @@ impl ConsoleSource {
     }
 }
 
+/// Returns the labels and conditions of each store, by its name.
+fn store_details(status: &StatusResponse) -> Value {
+    let details = status.stores.iter().filter_map(|it| it.store.as_ref()).map(|store| {
+        let name = format!("s{}", store.id);
+        let labels: Value =
+            store.labels.iter().map(|it| format!("{}={}", it.key, it.value)).collect();
+        let conditions = status.conditions.iter().filter(|it| it.process == name);
+        let conditions: Value = conditions.map(|it| it.text.as_str()).collect();
+        (name, json!({ "labels": labels, "conditions": conditions }))
+    });
+    details.collect()
+}
+
 async fn keep_sampling(source: Weak<ConsoleSource>) {
     loop {
         tokio::time::sleep(SAMPLE_EVERY).await;
@@ -125,6 +145,9 @@ async fn keep_sampling(source: Weak<ConsoleSource>) {
         if let Err(error) = source.sample().await {
             tracing::debug!(%error, "failed to sample traffic for the heat map");
         }
-        drop(source.refreshed(IDLE_REFRESH_INTERVAL).await);
+        // The charts cannot start until an overview has listed the stores.
+        let max_age =
+            if source.sampler.has_stores() { IDLE_REFRESH_INTERVAL } else { SAMPLE_EVERY };
+        drop(source.refreshed(max_age).await);
     }
 }

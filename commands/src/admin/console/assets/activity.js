@@ -71,6 +71,10 @@ export function eventList(all) {
 const log = { cluster: null, events: [], filter: "", shown: SHOWN };
 const newest = () => log.events.at(-1)?.sequence ?? 0;
 
+/** Returns the events that `events.requests` has fetched and those of the overview. */
+export const knownEvents = (cluster) =>
+  log.events.concat(cluster.events.filter((one) => one.sequence > newest()));
+
 export const events = {
   title: "Events",
   requests({ responses, cluster }) {
@@ -86,7 +90,7 @@ export const events = {
     return { events: behind && `events?after=${newest()}` };
   },
   render({ params, cluster, update }) {
-    const all = log.events.concat(cluster.events.filter((one) => one.sequence > newest()));
+    const all = knownEvents(cluster);
     const found = all.filter(
       ({ severity, event, what, region }) =>
         (!params.severity || severity !== "info") &&

@@ -4,7 +4,9 @@
 /** Creates an element. `name` may have classes: `td.number`. Skips null and false children. */
 export function h(name, ...children) {
   const [tag, ...classes] = name.split(".");
-  const element = document.createElement(tag);
+  const element = SVG_TAGS.includes(tag)
+    ? document.createElementNS("http://www.w3.org/2000/svg", tag)
+    : document.createElement(tag);
   element.classList.add(...classes);
   const attributes = children[0]?.constructor === Object ? children.shift() : {};
   for (const [attribute, value] of Object.entries(attributes)) {
@@ -27,7 +29,8 @@ export function patch(parent, children) {
   }
 }
 
-const HANDLERS = ["onclick", "onkeydown", "onsubmit", "oninput"];
+const HANDLERS = ["onclick", "onkeydown", "onsubmit", "oninput", "onpointermove", "onpointerleave"];
+const SVG_TAGS = ["svg", "path"];
 const present = (value) => value != null && value !== false;
 const identity = (node) => `${node.nodeName} ${node.id || node.dataset?.key || ""}`;
 

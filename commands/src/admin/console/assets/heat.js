@@ -18,6 +18,7 @@ import {
   link,
   loaded,
   muted,
+  percent,
   regionLink,
 } from "./widgets.js";
 
@@ -45,7 +46,7 @@ class Grid {
     return response?.data?.columns.length ? (response.grid ??= new Grid(response)) : null;
   }
 
-  constructor({ url, data: { rows, columns, column_ms, max_columns } }) {
+  constructor({ url, data: { rows, columns, column_ms, max_columns, usual_peak } }) {
     const newest = columns.at(-1).start_ms;
     const known = (newest - columns[0].start_ms) / column_ms + 1;
     const length = Math.min(max_columns, Math.max(MIN_COLUMNS, known));
@@ -56,6 +57,15 @@ class Grid {
     this.first = newest - (length - 1) * column_ms;
     this.columns = Array.from({ length }, (_, x) => byTime.get(this.time(x)));
     this.peak = Math.max(...columns.map((one) => (1e3 * Math.max(...one.counts)) / one.sampled_ms));
+    // The rate at the middle of the palette. A burst cannot push ordinary load below it.
+    this.middle = Math.min(usual_peak, this.peak / 4);
+  }
+
+  /** Maps a rate to the palette, from 0 to 1: by square root up to the middle, then by logarithm. */
+  shade(rate) {
+    const ratio = rate / this.middle;
+    if (ratio <= 1) return Math.sqrt(ratio) / 2;
+    return (1 + Math.log(ratio) / Math.log(this.peak / this.middle)) / 2;
   }
 
   time(x) {
@@ -123,8 +133,6 @@ export const heat = {
   },
 };
 
-const percent = (share) => `${100 * share}%`;
-
 function figure(grid, update) {
   const [width, height] = [grid.columns.length, grid.rows.length];
   const label = (key, y) =>
@@ -132,7 +140,11 @@ function figure(grid, update) {
     h("div", { style: { top: percent(y / height) } }, keyText(key, "first key", 24));
   const time = (share) =>
     h("span", clock(grid.time(share * width)).slice(0, grid.step < 60e3 ? 8 : 5));
-  const scale = h("canvas", { id: "scale", width: 256, height: 1 });
+  const scale = h(
+    "span.scale",
+    h("canvas", { id: "scale", width: 256, height: 1 }),
+    grid.peak > 0 && h("span", grid.formatRate(grid.middle)),
+  );
   return h(
     "figure",
     h("div.keys", { "aria-hidden": true }, grid.rows.map(label)),
@@ -235,8 +247,8 @@ function paint(grid) {
   for (let at = 0; at < pixels.length; at++) {
     const rate = grid.rate(at % image.width, Math.floor(at / image.width));
     if (rate === undefined) continue;
-    // The root keeps light load visible beside a hot spot; the offset sets it apart from zero.
-    pixels[at] = palette[rate && 15 + Math.round(240 * Math.sqrt(rate / grid.peak))];
+    // The offset sets light load apart from zero.
+    pixels[at] = palette[rate && 15 + Math.round(240 * grid.shade(rate))];
   }
   document.querySelector("#plot canvas").getContext("2d").putImageData(image, 0, 0);
 }

@@ -3,12 +3,19 @@
 import { events, scheduling } from "./activity.js";
 import { h, patch } from "./dom.js";
 import { heat } from "./heat.js";
+import { locks } from "./locks.js";
+import { metrics } from "./metrics.js";
 import { overview, verdict } from "./overview.js";
 import { regions } from "./regions.js";
+import { stores } from "./store.js";
 import { badge, clock, empty, route } from "./widgets.js";
 
-const VIEWS = new Map(Object.entries({ overview, heat, regions, scheduling, events }));
+const VIEWS = new Map(
+  Object.entries({ overview, metrics, stores, heat, regions, locks, scheduling, events }),
+);
 const REFRESH_MS = 1000;
+/** Responses that are refreshed less often. A lock scan visits every region, so it never repeats. */
+const MAX_AGE_MS = { charts: 2500, storeCharts: 2500, locks: Infinity };
 const TIMEOUT_MS = 10000;
 
 /** Responses by name: `{ url, data, at, error }`. A failure keeps the same URL's earlier data. */
@@ -47,12 +54,14 @@ async function load(name, url) {
   update();
 }
 
-/** Renders, and fetches missing data; with `refresh`, fetches everything. */
+/** Renders, and fetches missing data; with `refresh`, also refreshes the rest. */
 function update(refresh = false) {
   const requests = { overview: "overview", ...currentView().requests?.(context()) };
   for (const [name, url] of Object.entries(requests)) {
+    const age = Math.abs(Date.now() - (responses[name]?.at ?? 0));
+    const due = refresh && age >= (MAX_AGE_MS[name] ?? 0);
     if (!url) delete responses[name];
-    else if (!inFlight.has(name) && (refresh || responses[name]?.url !== url)) load(name, url);
+    else if (!inFlight.has(name) && (due || responses[name]?.url !== url)) load(name, url);
   }
   draw();
 }
@@ -130,6 +139,7 @@ let shown = route();
 addEventListener("hashchange", () => {
   const before = shown;
   shown = route();
+  if (shown.view !== before.view) delete responses.locks;
   update(!paused);
   if (shown.view !== before.view) scrollTo(0, 0);
   // Move the focus to the opened view, so that it does not stay on a removed element.

@@ -2,8 +2,8 @@
 
 import { eventList } from "./activity.js";
 import { h } from "./dom.js";
+import { charts } from "./metrics.js";
 import {
-  address,
   badge,
   card,
   count,
@@ -12,6 +12,7 @@ import {
   facts,
   link,
   plural,
+  storeLink,
   table,
 } from "./widgets.js";
 
@@ -25,13 +26,17 @@ const TONES = { up: "good", down: "bad", away: "bad", left: "idle" };
 
 export const verdict = (status) => VERDICTS[status.health];
 export const processState = (state) => badge(TONES[state] ?? "warn", state);
-const build = ({ version, commit }) => (commit ? `${version} (${commit})` : version);
+export const heartbeat = ({ silent_ms }) =>
+  silent_ms < 3e3 ? "now" : `${duration(silent_ms)} ago`;
+export const build = ({ version, commit }) => (commit ? `${version} (${commit})` : version);
 
 export const overview = {
   title: "Overview",
-  render: ({ cluster: { status, events }, outage }) => [
+  requests: () => ({ charts: "charts" }),
+  render: ({ cluster: { status, events }, outage, responses, params, update }) => [
     health(status, outage),
-    card("stores", "Stores", null, stores(status.stores)),
+    charts(responses.charts, ["throughput", "latency", "error-summary"], { params, update }),
+    card("store-list", "Stores", null, stores(status.stores)),
     h(
       "div.pair",
       card("members", "Placement", null, members(status.placement)),
@@ -118,7 +123,7 @@ function stores(all) {
     return (one) => bar(exact(one[field]), (100 * one[field]) / most);
   };
   return table(all, (one) => one.store, [
-    ["Store", ({ store }) => link(address("#regions", { store }), store)],
+    ["Store", ({ store }) => storeLink(store)],
     ["State", (one) => processState(one.state)],
     ["Address", (one) => h("code", one.address)],
     ["Version", build],
@@ -126,11 +131,7 @@ function stores(all) {
     ["Leaders", beside("leaders")],
     ["Disk", (one) => bar(one.disk, parseInt(one.disk))],
     ["Data", (one) => one.data, "number"],
-    [
-      "Last heartbeat",
-      ({ silent_ms }) => (silent_ms < 3e3 ? "now" : `${duration(silent_ms)} ago`),
-      "number",
-    ],
+    ["Last heartbeat", heartbeat, "number"],
   ]);
 }
 

@@ -19,6 +19,7 @@ import {
   link,
   loaded,
   muted,
+  storeLink,
   table,
 } from "./widgets.js";
 
@@ -150,7 +151,7 @@ function explanation(region) {
     ]),
     table(region.replicas, (one) => one.replica, [
       ["Replica", (one) => one.replica],
-      ["Store", (one) => one.store],
+      ["Store", (one) => storeLink(one.store)],
       ["Store state", (one) => processState(one.store_state)],
       ["Role", (one) => one.leads || one.role],
       ["Entries behind", (one) => exact(one.behind), "number"],

@@ -21,6 +21,7 @@ export function changed(changes) {
 
 export const link = (href, text) => h("a", { href }, text);
 export const regionLink = (region) => link(address("#regions", { region }), region);
+export const storeLink = (id) => link(address("#stores", { id }), id);
 export const muted = (...text) => h("span.muted", text);
 export const empty = (text) => h("p.empty", text);
 /** A state label. Its tone (good, warn, bad, idle) only adds colour to the text. */
@@ -83,12 +84,18 @@ export function keyRange(start, end) {
 
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 export const count = (number) => compact.format(number).replace("K", "k");
+export const percent = (share) => `${100 * share}%`;
 export const exact = (number) => number?.toLocaleString("en");
 export const plural = (number, one) => `${exact(number)} ${one}${number === 1 ? "" : "s"}`;
 
 export function bytes(number) {
   const unit = Math.min(3, Math.floor(Math.log2(Math.max(1, number)) / 10));
   return `${(number / 1024 ** unit).toFixed(unit ? 1 : 0)} ${["B", "KiB", "MiB", "GiB"][unit]}`;
+}
+
+export function latency(us) {
+  if (us < 999.5) return `${count(us)} µs`;
+  return us < 999.5e3 ? `${count(us / 1e3)} ms` : `${count(us / 1e6)} s`;
 }
 
 export function duration(ms) {
