@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use quorate_proto::NodeId;
+use quorate_proto::access::{AccessRole, Requirement};
 use quorate_proto::wire::placement::{self as wire, placement_server};
+use quorate_server::listen::Caller;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -52,7 +54,18 @@ impl placement_server::Placement for PlacementService {
         &self,
         request: Request<wire::DetectDeadlockRequest>,
     ) -> GrpcResult<wire::DetectDeadlockResponse> {
-        self.0.handle(request).await
+        let caller = Caller::of(request.extensions())?;
+        let permissions = caller.permissions();
+        if request.get_ref().wait.is_some()
+            && let Err(denial) = permissions.check(Requirement::Node)
+        {
+            caller.security().denied(caller, &denial);
+            return Err(Status::permission_denied(denial.to_string()));
+        }
+        let mut response: Response<wire::DetectDeadlockResponse> = self.0.handle(request).await?;
+        let waits = &mut response.get_mut().way;
+        waits.retain(|wait| permissions.check_key(AccessRole::Read, &wait.key).is_ok());
+        Ok(response)
     }
 
     async fn status(&self, _: Request<wire::StatusRequest>) -> GrpcResult<wire::StatusResponse> {

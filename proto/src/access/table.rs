@@ -92,10 +92,11 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.placement.Performance", "Sample") => Node,
         ("quorate.placement.Witness", "Observe") => Node,
         ("quorate.placement.Routes", "ReportRawClient") => Node,
-        (
-            "quorate.placement.Placement",
-            "Join" | "JoinPlacement" | "Heartbeat" | "AskSplit" | "DetectDeadlock",
-        ) => Node,
+        ("quorate.placement.Placement", "Join" | "JoinPlacement" | "Heartbeat" | "AskSplit") => {
+            Node
+        }
+        // Only a node may report a lock wait. A client may list the waits for keys that it can read.
+        ("quorate.placement.Placement", "DetectDeadlock") => Reader,
         ("quorate.placement.Placement", "Status") => Monitor,
         ("quorate.placement.Resilience", "Measure" | "Build") => Monitor,
         (

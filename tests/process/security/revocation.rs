@@ -116,6 +116,29 @@ async fn a_change_feed_needs_its_role_at_all_times() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_waits_are_listed_only_for_readable_keys() {
+    let cluster = TlsCluster::start(1).await;
+    cluster.role("grant admin=admin shop=read:shop/");
+    let holder = cluster.admin.begin().await.unwrap();
+    for key in ["news/1", "shop/1"] {
+        holder.get_for_update(key).await.unwrap();
+        let waiter = cluster.admin.begin().await.unwrap();
+        tokio::spawn(async move { waiter.get_for_update(key).await });
+    }
+    let keys = async |client: &Client| {
+        Vec::from_iter(client.placement().lock_waits().await.unwrap().into_iter().map(|it| it.key))
+    };
+    quorate_tests::process::eventually("both waits are known", crate::RECOVERY_TIMEOUT, || async {
+        let (all, visible) = (keys(&cluster.admin).await, keys(&cluster.shop).await);
+        assert!(visible.iter().all(|key| key == "shop/1"), "{visible:?}");
+        if (all.len(), visible.len()) == (2, 1) { Ok(()) } else { Err(format!("{all:?}")) }
+    })
+    .await;
+    let reported = cluster.admin.placement().detect_deadlock(Default::default()).await;
+    assert!(reported.unwrap_err().is_permission_denied());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_upload_is_not_applied() {
     let cluster = TlsCluster::start(1).await;
     cluster.role("grant admin=admin shop=admin");
