@@ -211,5 +211,6 @@ fn the_usual_peak_ignores_an_import_and_idle_time() {
     };
     assert_eq!(usual_peak(&[(20, 50), (80, 900_000), (20, 50)]), 50.0);
     assert_eq!(usual_peak(&[(100, 0), (1, 2), (18, 50), (1, 900_000)]), 50.0);
+    assert_eq!(usual_peak(&[(100, 900_000), (3, 50)]), 50.0);
     assert_eq!(usual_peak(&[(5, 0)]), 0.0);
 }

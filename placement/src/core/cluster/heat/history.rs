@@ -51,16 +51,17 @@ pub struct HeatMap {
 impl HeatMap {
     /// Returns the rate per second of the hottest row under ordinary load, or 0 without traffic.
     ///
-    /// This is the lower quartile over the columns with traffic, so it ignores a burst, such as an
-    /// import, that covers less than three quarters of them.
+    /// This is the lower quartile over the columns with traffic, which ignores a short burst. It is
+    /// at most the peak of the newest three, which ignores a long import once that has ended.
     pub fn usual_peak(&self) -> f64 {
         let peak = |column: &HeatColumn| {
             let count = column.counts.iter().max().filter(|count| **count > 0)?;
             Some(*count as f64 * 1e3 / column.sampled_ms as f64)
         };
         let mut peaks: Vec<f64> = self.columns.iter().filter_map(peak).collect();
+        let recent = peaks.iter().rev().take(3).copied().fold(0.0, f64::max);
         peaks.sort_by(f64::total_cmp);
-        peaks.get(peaks.len() / 4).copied().unwrap_or(0.0)
+        peaks.get(peaks.len() / 4).map_or(0.0, |quartile| quartile.min(recent))
     }
 }
 
