@@ -373,6 +373,10 @@ impl Store {
             limits: self.config.limits.clone(),
             runtime: Handle::current(),
         });
+        handler
+            .slow_log
+            .start()
+            .map_err(|error| StoreError::System { what: "start the slow-request log", error })?;
         let driver = AgentDriver {
             placement: Arc::clone(&placement),
             joiner: self.joiner.clone(),

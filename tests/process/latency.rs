@@ -98,7 +98,7 @@ async fn slow_fsyncs(client: &Client, store: &TestProcess) {
     };
     let before = counts();
     client.put(&b"batched \n\xff"[..], SECRET).await.unwrap();
-    logged(store, "raw_put", r"batched\x20\x0a\xff", "fsync_ms", FSYNC_MS).unwrap();
+    wait_logged(store, "raw_put", r"batched\x20\x0a\xff", "fsync_ms", FSYNC_MS).await;
 
     let mut replica = Replica::find(client, &Dialer::default(), true).await;
     let (context, key, value) = (Some(replica.raw), "unary".into(), SECRET.into());
@@ -107,13 +107,13 @@ async fn slow_fsyncs(client: &Client, store: &TestProcess) {
         .raw_put(RawPutRequest { context, key, value, ..Default::default() })
         .await
         .unwrap();
-    logged(store, "raw_put", "unary", "fsync_ms", FSYNC_MS).unwrap();
-    logged(store, "raw_put", "unary", "apply_ms", 0.0).unwrap();
+    wait_logged(store, "raw_put", "unary", "fsync_ms", FSYNC_MS).await;
+    wait_logged(store, "raw_put", "unary", "apply_ms", 0.0).await;
 
     let transaction = client.begin().await.unwrap();
     transaction.put("transactional", SECRET).unwrap();
     transaction.commit().await.unwrap();
-    logged(store, "kv_prewrite", "transactional", "fsync_ms", FSYNC_MS).unwrap();
+    wait_logged(store, "kv_prewrite", "transactional", "fsync_ms", FSYNC_MS).await;
     let after = counts();
     assert!(before.iter().zip(&after).all(|(old, new)| old < new), "{before:?}, {after:?}");
 }
@@ -141,6 +141,9 @@ async fn contended_key(client: &Client, store: &TestProcess) {
     eventually("two requests contend", TIMEOUT, || async {
         let key = format!("hot/{}", now(client).await);
         tokio::join!(lock(&key), lock(&key));
+        // Lines are written in order, so this one follows those of both locks.
+        client.put(key.clone(), SECRET).await.unwrap();
+        wait_logged(store, "raw_put", &key, "total_ms", 0.0).await;
         logged(store, "kv_pessimistic_lock", &key, "latch_ms", FSYNC_MS / 2.0)?;
         logged(store, "kv_pessimistic_lock", &key, "lock_ms", FSYNC_MS / 2.0)
     })
@@ -163,7 +166,7 @@ async fn one_phase_commit(client: &Client, store: &TestProcess) {
         ..Default::default()
     };
     replica.store.kv_prewrite(request).await.unwrap();
-    logged(store, "kv_prewrite", "1pc", "timestamp_ms", 0.0).unwrap();
+    wait_logged(store, "kv_prewrite", "1pc", "timestamp_ms", 0.0).await;
     assert!(metric(store, "quorate_store_timestamp_wait_seconds_count") > before);
 }
 
@@ -229,6 +232,14 @@ fn over_100_ms(node: &TestProcess, histogram: &str) -> u64 {
         page.lines().find_map(|line| line.strip_prefix(&name)?.parse::<u64>().ok()).unwrap()
     });
     all - fast
+}
+
+/// Waits until [`logged`] succeeds. A store may write a line after it has sent the response.
+async fn wait_logged(store: &TestProcess, kind: &str, key: &str, stage: &str, min_ms: f64) {
+    eventually("the request is logged", TIMEOUT, || async {
+        logged(store, kind, key, stage, min_ms)
+    })
+    .await;
 }
 
 /// Finds a logged request that spent at least `min_ms` in `stage`, and checks that its stages add

@@ -1,9 +1,11 @@
 //! Records completed requests in the metrics, and logs the slow ones with their [`Timeline`].
 //!
 //! The `tracing` span of a request is created only once the request is known to be slow
-//! (`docs/adr/0072-slow-request-log.md`). Values are never logged.
+//! (`docs/adr/0072-slow-request-log.md`). Values are never logged. A dedicated thread writes the
+//! lines, so that a hung log disk or a full pipe does not block the network threads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -21,6 +23,8 @@ use crate::metrics::RequestOutcome;
 const TARGET: &str = "slow_request";
 /// The limit on log lines. Requests beyond it are only counted.
 const LINES: Rate = Rate { per_second: 2.0, burst: 20.0 };
+/// Maximum number of lines that wait for the logging thread. It exceeds the burst of [`LINES`].
+const MAX_QUEUED_LINES: usize = 32;
 
 /// Describes a request in metrics and logs.
 #[derive(Debug, Clone, Copy)]
@@ -32,10 +36,12 @@ pub(super) struct RequestSummary {
     pub(super) arrival: Instant,
 }
 
-/// The threshold and rate limit of the slow-request log.
+/// The threshold, rate limit and queue of the slow-request log.
 pub(crate) struct SlowLog {
     threshold_ns: AtomicU64,
     limiter: Mutex<LineLimiter>,
+    /// The queue of the logging thread, once that has started.
+    queue: Mutex<Option<SyncSender<Line>>>,
 }
 
 impl RequestHandler {
@@ -53,14 +59,28 @@ impl RequestHandler {
         let end = at.unwrap_or(timeline.since());
         if self.slow_log.is_slow(request.kind, end.0.saturating_sub(request.arrival.0)) {
             self.metrics.slow_requests.add(1);
-            self.slow_log.write(request, outcome, *timeline, end);
+            self.slow_log.enqueue(request, outcome, *timeline, end);
         }
     }
 }
 
 impl SlowLog {
     pub(super) fn disabled() -> Self {
-        Self { threshold_ns: AtomicU64::new(u64::MAX), limiter: Mutex::new(LineLimiter::NEW) }
+        Self {
+            threshold_ns: AtomicU64::new(u64::MAX),
+            limiter: Mutex::new(LineLimiter::NEW),
+            queue: Mutex::default(),
+        }
+    }
+
+    /// Starts the logging thread, which ends when the log is dropped.
+    pub(crate) fn start(&self) -> std::io::Result<()> {
+        let (queue, lines) = mpsc::sync_channel::<Line>(MAX_QUEUED_LINES);
+        std::thread::Builder::new()
+            .name("slow-log".to_owned())
+            .spawn(move || lines.into_iter().for_each(Line::write))?;
+        *self.queue.lock() = Some(queue);
+        Ok(())
     }
 
     /// Sets the latency from which requests are logged. 0 disables the log.
@@ -74,15 +94,37 @@ impl SlowLog {
         nanos >= self.threshold_ns.load(Ordering::Relaxed) && kind != RequestKind::Watch
     }
 
+    /// Passes a line to the logging thread without waiting, or counts it as suppressed.
     #[cold]
-    fn write(
+    fn enqueue(
         &self,
         request: &RequestSummary,
         outcome: RequestOutcome,
-        mut timeline: Timeline,
+        timeline: Timeline,
         end: Instant,
     ) {
-        let Some(suppressed) = self.limiter.lock().admit(end) else { return };
+        let mut limiter = self.limiter.lock();
+        let Some(suppressed) = limiter.admit(end) else { return };
+        let line = Line { request: *request, outcome, timeline, end, suppressed };
+        if self.queue.lock().as_ref().is_none_or(|queue| queue.try_send(line).is_err()) {
+            // The next line also reports the count that this one carried.
+            limiter.suppressed += suppressed + 1;
+        }
+    }
+}
+
+/// The contents of one log line.
+struct Line {
+    request: RequestSummary,
+    outcome: RequestOutcome,
+    timeline: Timeline,
+    end: Instant,
+    suppressed: u64,
+}
+
+impl Line {
+    fn write(self) {
+        let Self { request, outcome, mut timeline, end, suppressed } = self;
         timeline.enter(Stage::Execute, end);
         let millis = |duration: Duration| duration.as_micros() as f64 / 1e3;
         let spent = |stage| timeline.spent(stage).map(millis);
@@ -138,7 +180,23 @@ impl LineLimiter {
 
 #[cfg(test)]
 mod tests {
+    use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+
     use super::*;
+
+    #[test]
+    fn a_full_queue_drops_lines_and_counts_them_in_the_next_line() {
+        let (queue, lines) = mpsc::sync_channel(1);
+        let log = SlowLog { queue: Mutex::new(Some(queue)), ..SlowLog::disabled() };
+        let (key, arrival) = (LoggedKey::of(&RequestCmd::Get(Box::default())), Instant(0));
+        let request = RequestSummary { kind: RequestKind::Get, region: RegionId(1), key, arrival };
+        for (requests, suppressed) in [(4, 0), (1, 3), (1, 0)] {
+            for _ in 0..requests {
+                log.enqueue(&request, RequestOutcome::Ok, Timeline::new(arrival), arrival);
+            }
+            assert_eq!(lines.try_recv().map(|line| line.suppressed), Ok(suppressed));
+        }
+    }
 
     #[test]
     fn lines_beyond_the_limit_are_counted_in_the_next_line() {
