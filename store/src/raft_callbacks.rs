@@ -64,7 +64,9 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
     }
 
     fn proposing(&self, token: &mut RequestToken, now: Instant) {
-        token.timeline.enter(Stage::Quorum, now);
+        // Only `applying` can divide this wait between the local disk and the followers. A proposal
+        // that is refused or dropped before then may have waited for either.
+        token.timeline.enter(Stage::Unknown, now);
     }
 
     fn applying(&self, tokens: &mut [RequestToken], syncs: &RecentSyncs, now: Instant) {
@@ -104,5 +106,37 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
 
     fn admit_snapshot(&self, message: &Envelope) -> Result<(), String> {
         admit_snapshot(&self.directory, message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::StoreLimitsConfig;
+    use crate::service::Timeline;
+    use crate::testing::TestStore;
+
+    #[tokio::test]
+    async fn only_an_applied_proposal_counts_as_waiting_for_the_quorum() {
+        let store = TestStore::new(StoreLimitsConfig::default());
+        let callbacks = StoreCallbacks {
+            changed_regions: Arc::default(),
+            unknown_peers: mpsc::channel(1).0,
+            directory: Arc::clone(&store.directory),
+            time: Arc::default(),
+            metrics: Arc::default(),
+        };
+        let [start, end] = [1, 8].map(Instant::from_millis);
+        for (is_applied, expected) in [(true, [Some(7), None]), (false, [None, Some(7)])] {
+            let permit = store.handler.budget().take(0);
+            let (mut token, _receiver) = RequestToken::for_call(permit, Timeline::new(start));
+            callbacks.proposing(&mut token, start);
+            if is_applied {
+                callbacks.applying(std::slice::from_mut(&mut token), &RecentSyncs::default(), end);
+            }
+            token.timeline.enter(Stage::Resume, end);
+            let millis = |stage| token.timeline.spent(stage).map(|spent| spent.as_millis());
+            assert_eq!([Stage::Quorum, Stage::Unknown].map(millis), expected);
+        }
     }
 }

@@ -35,7 +35,7 @@ pub(crate) enum Stage {
     DiskRead,
     /// Waiting for a network thread to process the outcome of another stage.
     Resume,
-    /// Timed out while another thread had its timeline.
+    /// Timed out while another thread had its timeline, or proposed but not applied.
     Unknown,
 }
 
@@ -81,7 +81,7 @@ impl Timeline {
     }
 
     /// Returns the total of the finished periods in `stage`, or `None` if it is zero.
-    pub(super) fn spent(&self, stage: Stage) -> Option<Duration> {
+    pub(crate) fn spent(&self, stage: Stage) -> Option<Duration> {
         let micros = self.micros[stage as usize];
         (micros > 0).then(|| Duration::from_micros(micros.into()))
     }
