@@ -103,12 +103,12 @@ impl Metric for Gauge {
 }
 
 /// Upper bounds of the latency buckets, in microseconds.
-const BOUNDS_US: [u64; 16] = [
-    10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 500_000,
-    1_000_000, 5_000_000,
+const BOUNDS_US: [u64; 22] = [
+    10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 150_000,
+    250_000, 500_000, 1_000_000, 1_500_000, 2_500_000, 5_000_000, 10_000_000, 30_000_000,
 ];
 
-/// Counts durations in fixed buckets, from 10 µs to 5 s.
+/// Counts durations in fixed buckets, from 10 µs to 30 s.
 #[derive(Debug, Default)]
 pub struct LatencyHistogram {
     buckets: [Counter; BOUNDS_US.len() + 1],
@@ -135,5 +135,21 @@ impl LatencyHistogram {
 impl Metric for LatencyHistogram {
     fn write(&self, page: &mut Exposition, name: &str, help: &str) {
         page.histogram(name, help, self);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_durations_fall_into_separate_buckets() {
+        let histogram = LatencyHistogram::default();
+        let millis = [100, 150, 250, 500, 1_000, 1_500, 2_500, 5_000, 10_000, 30_000, 30_001];
+        for duration in millis.map(Duration::from_millis) {
+            histogram.record(duration);
+        }
+        let used = histogram.buckets.iter().filter(|bucket| bucket.get() > 0).count();
+        assert_eq!(used, millis.len());
     }
 }
