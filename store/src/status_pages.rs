@@ -200,7 +200,8 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
     let connections = running.connections.load(Ordering::Relaxed);
     let all = running.handler.directory().all();
     let merging = all.iter().filter(|local| local.merging().is_some()).count();
-    let gauges: [(&str, &str, u64); 8] = [
+    let feeds = &running.handler.feeds;
+    let gauges: [(&str, &str, u64); 10] = [
         ("quorate_store_regions", "Regions with data on this store.", regions),
         ("quorate_store_leaders", "Regions that this store leads.", leaders),
         ("quorate_store_regions_asleep", "Regions whose Raft group is quiescent.", quiescent),
@@ -212,6 +213,16 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
             "quorate_store_answer_bytes_waiting",
             "Bytes of large responses that clients have not read yet.",
             budget.response_bytes(),
+        ),
+        (
+            "quorate_store_change_feeds",
+            "Change feeds that have read from this store recently.",
+            feeds.count() as u64,
+        ),
+        (
+            "quorate_store_change_feed_index_bytes",
+            "Memory used by the indexes of change feeds.",
+            feeds.index_bytes() as u64,
         ),
     ];
     for (name, help, value) in gauges {
