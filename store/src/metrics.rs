@@ -74,7 +74,7 @@ quorate_server::metrics! {
         latch_wait: LatencyHistogram = "quorate_store_latch_wait_seconds",
             "Time that a transactional command waited for latches, if it had to wait.";
         lock_wait: LatencyHistogram = "quorate_store_lock_wait_seconds",
-            "Time that a transactional command waited for other transactions, if it had to wait.";
+            "Time that a read or command waited for other transactions, if it had to wait.";
         timestamp_wait: LatencyHistogram = "quorate_store_timestamp_wait_seconds",
             "Time to get a timestamp from placement for a request.";
         admission_wait: LatencyHistogram = "quorate_store_admission_wait_seconds",

@@ -174,6 +174,7 @@ impl RequestHandler {
                     }
                 }
             };
+            handler.metrics.lock_wait.record(clock::now().since(token.timeline.since()));
             token.complete(outcome);
         });
     }

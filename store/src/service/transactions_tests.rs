@@ -227,3 +227,24 @@ async fn delete_range_removes_all_versions() {
     assert!(call!(store, Get get("a", u64::MAX)).not_found);
     assert_eq!(call!(store, Get get("b", u64::MAX)).value, "1");
 }
+
+#[tokio::test]
+async fn a_read_behind_a_commit_in_flight_records_a_lock_wait() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    store.raft.hold();
+    let request = PrewriteRequest { try_one_pc: true, ..prewrite(10, vec![put("a", "1")]) };
+    let write = async { call!(store, Prewrite request) };
+    let read = async {
+        while store.raft.count() == 0 {
+            tokio::task::yield_now().await;
+        }
+        let mut read = Box::pin(async { call!(store, Get get("a", u64::MAX)) });
+        assert!(futures::FutureExt::now_or_never(&mut read).is_none());
+        store.raft.finish(store.raft.held().remove(0));
+        read.await
+    };
+    assert_eq!(tokio::join!(write, read).1.value, "1");
+    let mut page = quorate_server::metrics::Exposition::default();
+    store.metrics.write(&mut page);
+    assert!(page.finish().contains("quorate_store_lock_wait_seconds_count 1\n"));
+}
