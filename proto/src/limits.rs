@@ -25,6 +25,8 @@ pub const SLOW_STORES_SINCE: u32 = 11;
 pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
 /// The cluster version that introduced the change feed of transactional keys.
 pub const CHANGE_FEED_SINCE: u32 = 12;
+/// The first cluster version with timed watches: older stores would not record the times.
+pub const TIMED_WATCH_SINCE: u32 = 12;
 /// The first cluster version with roles, restore and unsafe recovery. Older stores would not check
 /// permissions, and older placement members would drop the rules.
 pub const OPERATIONS_SINCE: u32 = 9;
@@ -53,6 +55,8 @@ pub const MAX_SCAN_LIMIT: u32 = 10_240;
 /// bytes of milliseconds by placement's clock, or all ones for no expiry. Older stores reject an
 /// unknown column family, whereas they would silently ignore a new field.
 pub const EXPIRY_CF: &str = "default+expiry";
+/// The upper 32 bits of `WatchRequest.limit_bytes` in a timed watch: `TIME` in ASCII.
+pub const TIMED_WATCH_TAG: u64 = 0x5449_4d45 << 32;
 /// The gRPC metadata key that limits a `BatchCommands` stream to a percentage of a store's CPU
 /// while the store has other load. Older stores ignore it.
 pub const BACKGROUND_PERCENT: &str = "quorate-background-percent";

@@ -75,7 +75,7 @@ impl RequestHandler {
                 polls.push(poll, poller, now);
             }
             let round = self.runtime.spawn_blocking(move || {
-                let mut streams = Vec::new();
+                let (mut streams, now) = (Vec::new(), clock::now());
                 let next =
                     polls.round(&handler.reads, now, |(token, quota, _permit), mut result| {
                         if let Err(RequestFailure::Engine(error)) = &result {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::time::Instant;
 use quorate_engine::Cf;
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::limits::{KNOWN_VERSION, TIMED_WATCH_SINCE, TIMED_WATCH_TAG};
 use quorate_store::core::journal::{feed, operations};
 use quorate_store::core::read::FeedPolls;
 use quorate_store::core::request::{
@@ -14,7 +14,9 @@ use quorate_store::core::{ApplyResponse, ReadMode, RegionError, WriteOutput, com
 use quorate_wire::kvrpcpb::{
     Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
 };
-use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse};
+use quorate_wire::raw::{
+    Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse, WatchTimes,
+};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -236,18 +238,26 @@ fn key_expires_only_once_the_log_time_has_passed_its_ttl() {
 }
 
 fn watch(cursor: &Cursor) -> impl Fn(Option<Context>) -> RequestCmd {
-    |context| {
+    watch_with(cursor, 1)
+}
+
+fn watch_with(cursor: &Cursor, limit_bytes: u64) -> impl Fn(Option<Context>) -> RequestCmd {
+    move |context| {
         RequestCmd::Watch(Box::new(WatchRequest {
             context,
             cursor: Some(cursor.clone()),
-            limit_bytes: 1,
+            limit_bytes,
         }))
     }
 }
 
 fn poll(world: &World, revision: u64) -> WatchResponse {
+    poll_with(world, revision, 1)
+}
+
+fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
     let cursor = Cursor { revision, ..Cursor::default() };
-    let ClientRequest::Watch(poll) = parse(world, 1, watch(&cursor)) else {
+    let ClientRequest::Watch(poll) = parse(world, 1, watch_with(&cursor, limit_bytes)) else {
         panic!("expected a watch")
     };
     let (mut polls, mut polled) = (FeedPolls::default(), None);
@@ -257,6 +267,35 @@ fn poll(world: &World, revision: u64) -> WatchResponse {
     });
     let Some(ResponseCmd::Watch(result)) = polled else { panic!("the poll is waiting") };
     *result
+}
+
+#[test]
+fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
+    let timed = |world: &World, limit_bytes: u64| {
+        let trailer = poll_with(world, 1, TIMED_WATCH_TAG | limit_bytes).changes.pop().unwrap();
+        let WatchTimes { times, is_current } = prost::Message::decode(trailer.value).unwrap();
+        (Vec::from_iter(times.iter().map(|it| (it.time_ms, it.expires_ms))), is_current)
+    };
+    let (mut world, all) = (world(), Cursor::default());
+    let ClientRequest::Write(early) = parse(&world, 1, watch_with(&all, TIMED_WATCH_TAG)) else {
+        panic!("expected a write")
+    };
+    world.directory().set_cluster_version(TIMED_WATCH_SINCE - 1);
+    let refused = early.prepare_command(&world.directory(), NOW).unwrap_err();
+    assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=")));
+
+    write(&mut world, 1, NOW, watch(&all));
+    write(&mut world, 1, NOW, put("before the timed watch".into(), 5));
+    write(&mut world, 1, NOW, watch_with(&all, TIMED_WATCH_TAG));
+    write(&mut world, 1, NOW + 1, put("expires".into(), 5));
+    write(&mut world, 1, 0, put("by a leader without placement's time".into(), 0));
+    write(&mut world, 1, NOW + 2, put("stays".into(), 0));
+    let times = vec![(0, 0), (NOW + 1, NOW + 5_001), (0, 0), (NOW + 2, 0)];
+    assert_eq!(timed(&world, 1_000), (times.clone(), false));
+    world.local(1).view().grant(Instant(1), Instant(1));
+    assert_eq!(timed(&world, 1_000), (times, true));
+    assert_eq!(timed(&world, 1), (vec![(0, 0)], false));
+    assert_eq!(poll_with(&world, 1, u64::MAX).changes.len(), 4, "other watches get no times");
 }
 
 #[test]

@@ -112,7 +112,13 @@ impl<T> ApplyBatch<T> {
             }
             let response = applier.if_intact(slot, self, |slot, work| {
                 slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut work.batch)?;
-                DataWriter { work, slot, applier, written }.apply(command)
+                slot.journal.feed.begin_command(command.time_ms);
+                let records_times = command.records_times;
+                let response = DataWriter { work, slot, applier, written }.apply(command)?;
+                if records_times {
+                    slot.journal.feed.record_times();
+                }
+                Ok(response)
             })?;
             return Ok(response.unwrap_or(ApplyResponse::Undetermined));
         };

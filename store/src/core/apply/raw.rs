@@ -124,7 +124,7 @@ impl<T> DataWriter<'_, T> {
             }
             self.work.delete_range(engine, &range, transactional, self.written)?;
             if !transactional {
-                self.notify_watchers(|| (Kind::DeleteRange, range.start, range.end));
+                self.notify_watchers(|| (Kind::DeleteRange, range.start, range.end, NEVER));
             }
         }
         let response = self.response(raw, &record)?;
@@ -208,7 +208,7 @@ impl<T> DataWriter<'_, T> {
                 self.written.deletes += 1;
                 self.applier.directory.expired_keys.fetch_add(1, Ordering::Relaxed);
                 self.work.batch.delete(Cf::Data, key.clone());
-                self.notify_watchers(|| (Kind::Expire, key.clone(), Bytes::new()));
+                self.notify_watchers(|| (Kind::Expire, key.clone(), Bytes::new(), NEVER));
             }
         }
         Ok(())
@@ -223,7 +223,7 @@ impl<T> DataWriter<'_, T> {
         }
         if delete {
             if cf == Cf::Data {
-                self.notify_watchers(|| (Kind::Delete, key.clone(), Bytes::new()));
+                self.notify_watchers(|| (Kind::Delete, key.clone(), Bytes::new(), NEVER));
             }
             self.written.deletes += 1;
             self.work.batch.delete(cf, key);
@@ -232,7 +232,9 @@ impl<T> DataWriter<'_, T> {
         if cf == Cf::Data {
             let (plain, expires_ms) = value::parse(&value)?;
             self.slot.journal.record_expiry(expires_ms);
-            self.notify_watchers(|| (Kind::Put, key.clone(), value.slice(..plain.len())));
+            self.notify_watchers(|| {
+                (Kind::Put, key.clone(), value.slice(..plain.len()), expires_ms)
+            });
         }
         self.written.puts += 1;
         self.written.bytes += (key.len() + value.len()) as u64;
@@ -241,7 +243,7 @@ impl<T> DataWriter<'_, T> {
     }
 
     /// Records a change in the feed if the region has watchers.
-    fn notify_watchers(&mut self, change: impl FnOnce() -> (Kind, Bytes, Bytes)) {
+    fn notify_watchers(&mut self, change: impl FnOnce() -> (Kind, Bytes, Bytes, u64)) {
         if self.slot.journal.feed.is_watched() {
             self.slot.journal.feed.record(change(), self.slot.time_ms, &mut self.work.batch);
         }

@@ -5,6 +5,7 @@
 //! revisions therefore only increase, and a revision without a record means that changes were
 //! missed.
 
+use std::iter;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
 use quorate_wire::command::{FeedRecord, FeedState, feed_state::Segment};
-use quorate_wire::raw::{Change, Cursor, change::Kind};
+use quorate_wire::raw::{Change, ChangeTime, Cursor, change::Kind};
 
 use super::watched::WatchedKeys;
 use crate::core::keys::corrupt;
@@ -38,17 +39,29 @@ pub(in crate::core) struct Feed {
     watched: Option<WatchedKeys>,
     segments: Vec<Segment>,
     /// Changes made by the entry being applied.
-    changes: Vec<Change>,
+    changes: Vec<(Change, ChangeTime)>,
+    /// Whether the times of changes are stored too.
+    is_timed: bool,
+    /// Whether the proposer of the command being applied knew placement's time.
+    is_time_known: bool,
 }
 
 impl Feed {
     pub(super) fn new(region: KeyRange, state: Option<FeedState>) -> Self {
-        let FeedState { revision, until_ms, start, end, segments, ranges } =
+        let FeedState { revision, until_ms, start, end, segments, ranges, is_timed } =
             state.unwrap_or_default();
         let watched = (until_ms != 0).then(|| {
             WatchedKeys::new(region.start.clone(), KeyRange { start, end }, until_ms, ranges)
         });
-        Self { region, revision, watched, segments, changes: Vec::new() }
+        Self {
+            region,
+            revision,
+            watched,
+            segments,
+            changes: Vec::new(),
+            is_timed,
+            is_time_known: false,
+        }
     }
 
     pub(super) fn state(&self) -> Option<FeedState> {
@@ -64,6 +77,7 @@ impl Feed {
                 end,
                 segments: self.segments.clone(),
                 ranges,
+                is_timed: self.is_timed,
             }
         })
     }
@@ -91,6 +105,16 @@ impl Feed {
         let beyond = (!self.region.covers(keys))
             .then(|| unsubscribed(self.region.end.clone(), keys.end.clone()));
         local_cursor.into_iter().chain(beyond).collect()
+    }
+
+    /// Records the times of changes until the subscription ends.
+    pub(in crate::core) fn record_times(&mut self) {
+        self.is_timed = self.is_watched();
+    }
+
+    /// Prepares for the changes of a command with this time, which is 0 if unknown.
+    pub(in crate::core) fn begin_command(&mut self, time_ms: u64) {
+        self.is_time_known = time_ms != 0;
     }
 
     pub(in crate::core) fn renew(&mut self, time_ms: u64) {
@@ -124,7 +148,7 @@ impl Feed {
 
     pub(in crate::core) fn record(
         &mut self,
-        (kind, key, value): (Kind, Bytes, Bytes),
+        (kind, key, value, expires_ms): (Kind, Bytes, Bytes, u64),
         time_ms: u64,
         batch: &mut WriteBatch,
     ) {
@@ -133,7 +157,11 @@ impl Feed {
         let change = Change { kind: kind.into(), key, value, revision: self.revision + 1 };
         let Some(change) = clip_change(&change, &watched.covering_range) else { return };
         if self.check_subscription(time_ms, batch) {
-            self.changes.push(change);
+            let time = ChangeTime {
+                time_ms: if self.is_time_known { time_ms } else { 0 },
+                expires_ms: if expires_ms == NEVER { 0 } else { expires_ms },
+            };
+            self.changes.push((change, time));
             self.revision += 1;
         }
     }
@@ -147,6 +175,7 @@ impl Feed {
         if let Some(ended) = self.watched.take_if(|watched| time_ms > watched.until_ms) {
             ended.erase(batch);
             self.flush(time_ms, batch);
+            self.is_timed = false;
             // Skip a revision, so that a returning watcher detects the gap.
             self.revision += 1;
         }
@@ -156,8 +185,9 @@ impl Feed {
     /// Writes the changes of the entry being applied.
     pub(in crate::core) fn flush(&mut self, time_ms: u64, batch: &mut WriteBatch) {
         if !self.changes.is_empty() {
-            let changes = std::mem::take(&mut self.changes);
-            self.write(&FeedRecord { changes, successors: Vec::new() }, time_ms, batch);
+            let (changes, times) = std::mem::take(&mut self.changes).into_iter().unzip();
+            let times = if self.is_timed { times } else { Vec::new() };
+            self.write(&FeedRecord { changes, times, successors: Vec::new() }, time_ms, batch);
         }
     }
 
@@ -225,12 +255,13 @@ impl Feed {
                 for keys in watched.ranges() {
                     for part in &mut parts {
                         part.watch(keys, keeps_holes, watched.until_ms, batch);
+                        part.is_timed |= old.is_timed && part.is_watched();
                     }
                 }
                 let successors =
                     parts.iter().map(|part| part.cursor(KeyRange::default())).collect();
                 old.revision += 1;
-                old.write(&FeedRecord { changes: Vec::new(), successors }, time_ms, batch);
+                old.write(&FeedRecord { successors, ..FeedRecord::default() }, time_ms, batch);
             }
             for segment in old.segments.drain(..) {
                 let owner = parts.iter_mut().find(|part| part.region.contains(&segment.feed_start));
@@ -257,7 +288,7 @@ pub(in crate::core) fn clip_change(change: &Change, keys: &KeyRange) -> Option<C
 }
 
 /// Reads about `bytes` of consecutive changes from a cursor, as one record. The record is empty if
-/// the cursor's revision was not recorded.
+/// the cursor's revision was not recorded. Changes that were recorded without times get zeros.
 pub(in crate::core) fn read(
     reader: &dyn Reader,
     from: &Cursor,
@@ -276,9 +307,13 @@ pub(in crate::core) fn read(
                 Ok(record)
                     if record.changes.first().is_some_and(|first| first.revision <= next) =>
                 {
-                    all.changes.extend(
-                        record.changes.into_iter().filter(|change| change.revision >= next),
-                    );
+                    let times = record.times.into_iter().chain(iter::repeat(ChangeTime::default()));
+                    for (change, time) in record.changes.into_iter().zip(times) {
+                        if change.revision >= next {
+                            all.changes.push(change);
+                            all.times.push(time);
+                        }
+                    }
                     next = from.revision + all.changes.len() as u64;
                     if size < bytes {
                         return ControlFlow::Continue(());

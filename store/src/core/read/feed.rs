@@ -5,7 +5,8 @@
 //! watcher costs at most one pending request, and catches up from the journal when it returns.
 //!
 //! The feed contains only committed changes, so no lease is needed. Still, only leaders serve it,
-//! because a partitioned replica would keep its watchers waiting.
+//! because a partitioned replica would keep its watchers waiting. A timed poll also learns whether
+//! it has caught up, and that does need the lease.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use quorate_proto::RegionId;
 use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_wire::command::FeedRecord;
 use quorate_wire::kvrpcpb::Context;
-use quorate_wire::raw::{Change, Cursor, WatchResponse, change::Kind};
+use quorate_wire::raw::{Change, ChangeTime, Cursor, WatchResponse, WatchTimes, change::Kind};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{ReadError, ReadPath};
@@ -37,6 +38,11 @@ pub struct FeedPoll {
     pub(in crate::core) context: Context,
     cursor: Cursor,
     limit_bytes: usize,
+    is_timed: bool,
+    /// The times of the changes in the response to a timed poll.
+    times: Vec<ChangeTime>,
+    /// The feed's last revision, read under the lease after the poll arrived.
+    confirmed_revision: Option<u64>,
 }
 
 /// The waiting polls of one region, each with its response token and deadline.
@@ -76,7 +82,8 @@ impl<T> FeedPolls<T> {
         self.0.push((poll, token, now + LONG_POLL_TIMEOUT));
     }
 
-    /// Responds to the polls that have changes or have timed out. May block on the disk.
+    /// Responds to the polls that have changes or have timed out. May block on the disk. `now`
+    /// must be read after the polls arrived.
     pub fn round(
         &mut self,
         reads: &ReadPath,
@@ -87,10 +94,10 @@ impl<T> FeedPolls<T> {
         all.sort_by(|(one, ..), (other, ..)| one.position().cmp(&other.position()));
         let (mut page, mut pause_us) = (None, PAUSES_US.0);
         for (mut poll, token, deadline) in all {
-            let response = match poll.advance(reads, &mut page).transpose() {
+            let response = match poll.advance(reads, now, &mut page).transpose() {
                 Some(update) => update,
                 None if now >= deadline => {
-                    Ok(WatchResponse { next: vec![poll.cursor], ..Default::default() })
+                    Ok(WatchResponse { next: vec![poll.cursor.clone()], ..Default::default() })
                 }
                 None => {
                     pause_us += PAUSES_US.1;
@@ -101,7 +108,9 @@ impl<T> FeedPolls<T> {
             pause_us += PAUSES_US.2;
             respond(
                 token,
-                response.map(|it| ResponseCmd::Watch(Box::new(it)).into()).map_err(Into::into),
+                response
+                    .map(|it| ResponseCmd::Watch(Box::new(poll.finish(it))).into())
+                    .map_err(Into::into),
             );
         }
         // Keep the pause short if a watcher is a full page behind, so that it can catch up.
@@ -122,8 +131,14 @@ impl<T> FeedPolls<T> {
 }
 
 impl FeedPoll {
-    pub(in crate::core) fn new(context: Context, cursor: Cursor, limit_bytes: u64) -> Self {
-        Self { context, cursor, limit_bytes: limit_bytes.min(2 * PAGE_BYTES as u64) as usize }
+    pub(in crate::core) fn new(
+        context: Context,
+        cursor: Cursor,
+        limit_bytes: u64,
+        is_timed: bool,
+    ) -> Self {
+        let limit_bytes = limit_bytes.min(2 * PAGE_BYTES as u64) as usize;
+        Self { context, cursor, limit_bytes, is_timed, times: Vec::new(), confirmed_revision: None }
     }
 
     /// Returns the polled region.
@@ -140,12 +155,20 @@ impl FeedPoll {
     fn advance(
         &mut self,
         reads: &ReadPath,
+        now: Instant,
         last: &mut Option<FeedPage>,
     ) -> Result<Option<WatchResponse>, ReadError> {
         let admitted = reads.directory.admit(&self.context)?;
         admitted.check_leader()?;
         admitted.check_key(&self.cursor.feed_start)?;
         admitted.local.raw().record_poll();
+        let KeyRange { start, end } = &admitted.region.range;
+        if self.is_timed
+            && (start, end) == (&self.cursor.feed_start, &self.cursor.feed_end)
+            && admitted.local.view().holds_lease(now)
+        {
+            self.confirmed_revision.get_or_insert(admitted.local.raw().revision());
+        }
         if self.cursor.revision > admitted.local.raw().revision() {
             return Ok(None);
         }
@@ -163,6 +186,19 @@ impl FeedPoll {
         Ok(self.take(last.insert(page)))
     }
 
+    /// Appends the times to the response if the poll is timed.
+    fn finish(self, mut response: WatchResponse) -> WatchResponse {
+        if self.is_timed {
+            let is_current = self
+                .confirmed_revision
+                .is_some_and(|last| response.next.iter().all(|next| next.revision > last));
+            let times = WatchTimes { times: self.times, is_current };
+            let value = prost::Message::encode_to_vec(&times).into();
+            response.changes.push(Change { value, ..Change::default() });
+        }
+        response
+    }
+
     fn take(&mut self, page: &FeedPage) -> Option<WatchResponse> {
         let keys = KeyRange::new(self.cursor.start.clone(), self.cursor.end.clone());
         let (mut update, mut bytes) = (WatchResponse::default(), 0);
@@ -173,6 +209,9 @@ impl FeedPoll {
         for change in page.changes(&keys, self.cursor.revision) {
             bytes += change.key.len() + change.value.len() + PAIR_OVERHEAD;
             self.cursor.revision = change.revision + 1;
+            if self.is_timed {
+                self.times.push(page.record.times[(change.revision - page.from.revision) as usize]);
+            }
             update.changes.push(change);
             if bytes >= self.limit_bytes {
                 update.next.push(self.cursor.clone());

@@ -45,7 +45,7 @@ impl ClientRequest {
                 | RawWrite::CompareAndDelete(..)
                 | RawWrite::BatchDelete(_)
                 | RawWrite::DeleteRange(..)
-                | RawWrite::Subscribe(_) => None,
+                | RawWrite::Subscribe(..) => None,
             },
         }
     }

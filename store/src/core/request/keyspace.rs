@@ -95,7 +95,7 @@ pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
             RawWrite::CompareAndDelete(encoded(key), expected.clone())
         }
         RawWrite::Increment(key, by) => RawWrite::Increment(encoded(key), *by),
-        RawWrite::Subscribe(_) => unreachable!("watches are refused in API V2"),
+        RawWrite::Subscribe(..) => unreachable!("watches are refused in API V2"),
         RawWrite::Delete(key) => RawWrite::Delete(encoded(key)),
         RawWrite::BatchDelete(keys) => RawWrite::BatchDelete(keys.iter().map(encoded).collect()),
         RawWrite::DeleteRange(start, end) => {

@@ -205,14 +205,16 @@ fn watch(req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
     for bound in [&cursor.start, &cursor.end, &cursor.feed_start, &cursor.feed_end] {
         limits::check_bound(bound).map_err(CommandError::from)?;
     }
+    let is_timed = req.limit_bytes >> 32 == limits::TIMED_WATCH_TAG >> 32;
+    let limit_bytes = req.limit_bytes - if is_timed { limits::TIMED_WATCH_TAG } else { 0 };
     if context.api_version != 0 {
         invalid("watches are supported only in API V1")
     } else if !cursor.end.is_empty() && cursor.start >= cursor.end {
         invalid("the end of the range is not above its start: nothing to watch")
     } else if cursor.revision == 0 {
-        write(req.context, "", RawWrite::Subscribe(Box::new(cursor)))
+        write(req.context, "", RawWrite::Subscribe(Box::new(cursor), is_timed))
     } else {
-        Ok(ClientRequest::Watch(Box::new(FeedPoll::new(context, cursor, req.limit_bytes))))
+        Ok(ClientRequest::Watch(Box::new(FeedPoll::new(context, cursor, limit_bytes, is_timed))))
     }
 }
 

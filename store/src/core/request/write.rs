@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{
-    self, COMPARE_AND_DELETE_SINCE, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, WHOLE_RAW_SINCE,
+    self, COMPARE_AND_DELETE_SINCE, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, TIMED_WATCH_SINCE,
+    WHOLE_RAW_SINCE,
 };
 use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_wire::kvrpcpb::Context;
@@ -37,7 +38,8 @@ pub(super) enum RawWrite {
     /// The key and the expected value.
     CompareAndDelete(Bytes, Option<Bytes>),
     Increment(Bytes, i64),
-    Subscribe(Box<Cursor>),
+    /// The keys to watch, and whether the watch is timed.
+    Subscribe(Box<Cursor>, bool),
 }
 
 #[derive(Debug)]
@@ -64,8 +66,10 @@ impl WriteRequest {
         let is_v2 = self.context.api_version == keyspace::API_V2;
         let stored = is_v2.then(|| keyspace::stored(&self.change, &region.region.range));
         let change = stored.as_ref().unwrap_or(&self.change);
-        // A previous leader's clock may have been ahead, which must not shorten a TTL.
-        let stamp = region.stamp(time_ms.max(region.local.raw().time_ms()));
+        // A previous leader's clock may have been ahead, which must not shorten a TTL. An unknown
+        // time stays 0, so that a timed watch does not date the write too early.
+        let stamp =
+            region.stamp(if time_ms == 0 { 0 } else { time_ms.max(region.local.raw().time_ms()) });
         let command = change.encode(stamp, self.operation.as_ref(), directory.version())?;
         change.check_inside(&region)?;
         let size_check = command::check_bounds(&command, directory.size_limits());
@@ -89,6 +93,7 @@ impl WriteRequest {
         let is_version_too_low = version < WHOLE_RAW_SINCE;
         let since = match self.change {
             RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
+            RawWrite::Subscribe(_, true) => TIMED_WATCH_SINCE,
             _ => WHOLE_RAW_SINCE,
         };
         // Writes continue while placement is down, but an idle region's clock is then too far
@@ -127,7 +132,7 @@ impl RawWrite {
             Self::CompareAndSwap(..) => Some("compare-and-swap"),
             Self::CompareAndDelete(..) => Some("compare-and-delete"),
             Self::Increment(..) => Some("an increment"),
-            Self::Subscribe(_) => Some("a watch"),
+            Self::Subscribe(..) => Some("a watch"),
         }
     }
 
@@ -140,7 +145,7 @@ impl RawWrite {
             Self::BatchPut(pairs) => region.check_keys(pairs.iter().map(|pair| &*pair.key)),
             Self::BatchDelete(keys) => region.check_keys(keys.iter().map(Bytes::as_ref)),
             Self::DeleteRange(start, end) => region.check_range(start, end),
-            Self::Subscribe(cursor) => region.check_key(&cursor.start),
+            Self::Subscribe(cursor, _) => region.check_key(&cursor.start),
         }
     }
 
@@ -152,7 +157,7 @@ impl RawWrite {
             }
             Self::BatchPut(pairs) => sampler.write(pairs.iter().map(|pair| &pair.key)),
             Self::BatchDelete(keys) => sampler.write(keys),
-            Self::DeleteRange(..) | Self::Subscribe(_) => {}
+            Self::DeleteRange(..) | Self::Subscribe(..) => {}
         }
     }
 
@@ -202,11 +207,12 @@ impl RawWrite {
                 let raw = Some(Raw::Increment(Increment { key: key.clone(), by: *by }));
                 command::encode(Command { raw, ..empty() })
             }
-            Self::Subscribe(cursor) => {
+            Self::Subscribe(cursor, is_timed) => {
                 let raw = Some(Raw::Subscribe(cursor.clone()));
                 command::encode(Command {
                     raw,
                     keeps_holes: version >= SPARSE_FEEDS_SINCE,
+                    records_times: *is_timed,
                     ..empty()
                 })
             }
