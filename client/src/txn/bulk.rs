@@ -55,20 +55,43 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::transaction`]. Some of the keys may have been written.
-    pub async fn load_transactional(&self, mut records: &[BulkRecord]) -> TxnResult<()> {
+    pub async fn load_transactional(&self, records: &[BulkRecord]) -> TxnResult<()> {
+        self.write_transactional(records, |record| (&record.key, Some(&record.value))).await
+    }
+
+    /// Like [`Self::load_transactional`], but deletes the keys whose value is `None`.
+    ///
+    /// # Errors
+    /// As [`Self::load_transactional`].
+    pub async fn load_transactional_changes(
+        &self,
+        changes: &[(Bytes, Option<Bytes>)],
+    ) -> TxnResult<()> {
+        self.write_transactional(changes, |(key, value)| (key, value.as_ref())).await
+    }
+
+    async fn write_transactional<T>(
+        &self,
+        mut records: &[T],
+        pair: fn(&T) -> (&Bytes, Option<&Bytes>),
+    ) -> TxnResult<()> {
+        let size = move |record: &T| pair(record).0.len() + pair(record).1.map_or(0, Bytes::len);
         while !records.is_empty() {
             let mut bytes = 0;
             let fitting = records.iter().take(WRITE_ITEMS).take_while(|record| {
-                bytes += record.size() + OVERHEAD;
+                bytes += size(record) + OVERHEAD;
                 bytes <= PART_BYTES
             });
             // Other clients may store the empty key. Write it alone, so that it is not another
             // key's primary.
-            let count = if records[0].key.is_empty() { 1 } else { fitting.count().max(1) };
+            let count = if pair(&records[0]).0.is_empty() { 1 } else { fitting.count().max(1) };
             let (part, rest) = records.split_at(count);
             let put = |txn: Transaction| async move {
                 part.iter().try_for_each(|one| {
-                    txn.write(one.size(), |writes| writes.put(one.key.clone(), one.value.clone()))
+                    txn.write(size(one), |writes| match pair(one) {
+                        (key, Some(value)) => writes.put(key.clone(), value.clone()),
+                        (key, None) => writes.delete(key.clone()),
+                    })
                 })
             };
             self.transaction(put).await?;

@@ -39,6 +39,11 @@ impl Cursors {
         self.all.values()
     }
 
+    /// Returns the cursor that covers `key`, which must be in the range.
+    pub(super) fn covering(&self, key: &Bytes) -> Option<&Cursor> {
+        self.all.range::<Bytes, _>(..=key).next_back().map(|(_, cursor)| cursor)
+    }
+
     /// Returns the cursors to poll now, each at the region that contains its `feed_start`. A cursor
     /// is not returned again before its [`Self::handle_response`] call.
     pub fn due(&mut self) -> Vec<Cursor> {

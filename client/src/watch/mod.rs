@@ -5,6 +5,8 @@
 //! are consumed, which provides backpressure.
 
 mod cursors;
+mod progress;
+mod timed;
 
 use std::{
     fmt,
@@ -32,6 +34,7 @@ use quorate_proto::{
 use tokio::task::JoinSet;
 
 pub use self::cursors::Cursors;
+pub use self::timed::{TimedEvent, TimedWatcher};
 use crate::{
     Client, Error, IntoKeyRange, ReadOptions, Result, client::unexpected, scan::check_range,
 };
@@ -103,13 +106,17 @@ impl Client {
     /// # Errors
     /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 8.
     pub async fn watch(&self, range: impl IntoKeyRange) -> Result<Watcher> {
-        let keys = range.into_key_range();
+        Ok(Watcher::new(self, self.subscribe(range.into_key_range(), 0).await?))
+    }
+
+    /// Makes every region of `keys` record changes. `tag` is 0, or marks the watch as timed.
+    async fn subscribe(&self, keys: KeyRange, tag: u64) -> Result<Cursors> {
         check_range(&keys.start, &keys.end)?;
         let mut cursors = Cursors::new(keys);
         loop {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
-            let Some(rest) = rest else { return Ok(Watcher::new(self, cursors)) };
-            cursors.handle_response(&rest, self.changes(&rest, 0).await?);
+            let Some(rest) = rest else { return Ok(cursors) };
+            cursors.handle_response(&rest, self.changes(&rest, tag).await?);
             // Discard the initial `Missed` event: a new watch does not cover the past.
             cursors.next_event();
         }
@@ -120,6 +127,14 @@ impl Client {
     pub fn resume_watch(&self, revision: &Revision) -> Watcher {
         let watcher = Watcher::new(self, Cursors::resume(revision.0.cursors.clone()));
         Watcher { cluster_id: revision.0.cluster_id, ..watcher }
+    }
+
+    fn for_long_polls(&self) -> Self {
+        self.with(|inner| {
+            let options = &mut inner.options;
+            options.deadline = options.deadline.saturating_add(LONG_POLL_MARGIN);
+            options.read_attempt = options.read_attempt.saturating_add(LONG_POLL_MARGIN);
+        })
     }
 
     async fn changes(&self, cursor: &Cursor, limit_bytes: u64) -> Result<WatchResponse> {
@@ -143,11 +158,7 @@ impl Client {
 
 impl Watcher {
     fn new(client: &Client, cursors: Cursors) -> Self {
-        let client = client.with(|inner| {
-            let options = &mut inner.options;
-            options.deadline = options.deadline.saturating_add(LONG_POLL_MARGIN);
-            options.read_attempt = options.read_attempt.saturating_add(LONG_POLL_MARGIN);
-        });
+        let client = client.for_long_polls();
         Self {
             cluster_id: client.cluster_id(),
             client,
@@ -182,8 +193,7 @@ impl Stream for Watcher {
         while !self.has_failed {
             if self.cluster_id != self.client.cluster_id() {
                 self.has_failed = true;
-                let message = "the revision belongs to another cluster; start a new watch";
-                return Poll::Ready(Some(Err(Error::InvalidArgument(message.to_owned()))));
+                return Poll::Ready(Some(Err(foreign_revision())));
             }
             if let Some(event) = self.cursors.next_event() {
                 return Poll::Ready(Some(Ok(event)));
@@ -205,6 +215,10 @@ impl Stream for Watcher {
         }
         Poll::Ready(None)
     }
+}
+
+fn foreign_revision() -> Error {
+    Error::InvalidArgument("the revision belongs to another cluster; start a new watch".to_owned())
 }
 
 impl fmt::Display for Revision {

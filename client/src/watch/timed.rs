@@ -1,0 +1,184 @@
+//! Timed watches, on which continuous backup is built: raw changes with their time and expiry, and
+//! the time up to which all changes have been delivered.
+//!
+//! Each poll first gets a timestamp. If the poll then reaches the end of the region's feed, every
+//! write that was acknowledged before that timestamp has been delivered.
+
+use prost::Message as _;
+use quorate_proto::{
+    Tso,
+    limits::TIMED_WATCH_TAG,
+    wire::raw::{Bookmark, ChangeTime, Cursor, WatchResponse, WatchTimes},
+};
+use tokio::task::JoinSet;
+
+use super::{
+    BUFFER_BYTES, Cursors, Revision, WatchEvent, foreign_revision, progress::WatchProgress,
+};
+use crate::{Client, Error, IntoKeyRange, Result, Timestamp};
+
+/// A leader without a lease cannot confirm the end of its feed. After this many milliseconds
+/// without progress, a poll finds the end with a log entry instead.
+const CONFIRM_BY_LOG_MS: u64 = 10_000;
+
+/// A change with its times, in milliseconds since the Unix epoch by placement's clock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TimedEvent {
+    /// The change.
+    pub event: WatchEvent,
+    /// When the region's leader accepted the write. If the leader did not know placement's time,
+    /// this is a later time.
+    pub time_ms: u64,
+    /// When the value of a put expires.
+    pub expires_ms: Option<u64>,
+}
+
+/// Like a [`Watcher`](super::Watcher), but reports times and progress.
+pub struct TimedWatcher {
+    client: Client,
+    cursors: Cursors,
+    progress: WatchProgress,
+    polls: JoinSet<(Cursor, Result<TimedPage>)>,
+}
+
+/// The result of one poll.
+struct TimedPage {
+    response: WatchResponse,
+    times: Vec<ChangeTime>,
+    /// The time up to which the cursor's keys are complete after the whole response.
+    complete_until: Tso,
+}
+
+impl Client {
+    /// Like [`Client::watch`], with the time and expiry of each change.
+    ///
+    /// # Errors
+    /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 12.
+    pub async fn timed_watch(&self, range: impl IntoKeyRange) -> Result<TimedWatcher> {
+        Ok(TimedWatcher::new(self, self.subscribe(range.into_key_range(), TIMED_WATCH_TAG).await?))
+    }
+
+    /// Resumes a watch from a [`TimedWatcher::revision`].
+    ///
+    /// # Errors
+    /// [`Error::InvalidArgument`] if the revision belongs to another cluster.
+    pub fn resume_timed_watch(&self, revision: &Revision) -> Result<TimedWatcher> {
+        if revision.0.cluster_id != self.cluster_id() {
+            return Err(foreign_revision());
+        }
+        Ok(TimedWatcher::new(self, Cursors::resume(revision.0.cursors.clone())))
+    }
+
+    async fn timed_page(&self, cursor: &Cursor, progress: Tso, limit: u64) -> Result<TimedPage> {
+        if cursor.revision == 0 {
+            let response = self.changes(cursor, TIMED_WATCH_TAG).await?;
+            return Ok(TimedPage { response, times: Vec::new(), complete_until: Tso::ZERO });
+        }
+        let asked = Tso(self.placement().timestamp().await?.as_u64());
+        let is_overdue = asked.physical_ms() > progress.physical_ms() + CONFIRM_BY_LOG_MS;
+        let end = if is_overdue { self.next_revision(cursor).await } else { None };
+        let mut response = self.changes(cursor, TIMED_WATCH_TAG | limit).await?;
+        let trailer = response.changes.pop_if(|last| last.revision == 0);
+        let WatchTimes { mut times, is_current } = trailer
+            .and_then(|trailer| WatchTimes::decode(trailer.value).ok())
+            .filter(|trailer| trailer.times.len() == response.changes.len())
+            .ok_or_else(|| Error::Refused {
+                operation: "watch",
+                reason: "the store's response has no times: upgrade the store".to_owned(),
+            })?;
+        let has_reached = |end: u64| response.next.iter().all(|next| next.revision >= end);
+        let last_ms = times.last().map(|last| last.time_ms);
+        let complete_until = match is_current || end.is_some_and(has_reached) {
+            true => asked,
+            // The times in a feed never decrease.
+            false => Tso::of_ms(last_ms.unwrap_or(0)).prev().min(asked),
+        };
+        // Replace each unknown time with the next known one, so that no change is dated too early.
+        let mut later_ms = match last_ms {
+            Some(0) => self.placement().timestamp().await?.physical_ms,
+            Some(_) | None => 0,
+        };
+        for time in times.iter_mut().rev() {
+            match time.time_ms {
+                0 => time.time_ms = later_ms,
+                known_ms => later_ms = known_ms,
+            }
+        }
+        Ok(TimedPage { response, times, complete_until })
+    }
+
+    /// Subscribes to the cursor's keys again, and returns the revision of their next change.
+    /// Returns `None` if that fails or the keys span several regions.
+    async fn next_revision(&self, cursor: &Cursor) -> Option<u64> {
+        let again = Cursor { revision: 0, feed_start: cursor.start.clone(), ..cursor.clone() };
+        match &self.changes(&again, TIMED_WATCH_TAG).await.ok()?.next[..] {
+            [only] => Some(only.revision),
+            _ => None,
+        }
+    }
+}
+
+impl TimedWatcher {
+    fn new(client: &Client, cursors: Cursors) -> Self {
+        let progress = WatchProgress::new(cursors.positions());
+        Self { client: client.for_long_polls(), cursors, progress, polls: JoinSet::new() }
+    }
+
+    /// Returns the position just after the last returned event.
+    pub fn revision(&self) -> Revision {
+        let cursors = self.cursors.positions().cloned().collect();
+        Revision(Bookmark { cluster_id: self.client.cluster_id(), cursors })
+    }
+
+    /// Returns a time such that every write acknowledged before it has been returned or reported as
+    /// missed. It starts at zero, also after resuming, and trails an idle range by up to 2 s.
+    pub fn complete_until(&self) -> Timestamp {
+        Timestamp::from_u64(self.progress.overall().0)
+    }
+
+    /// Returns the next changes of one region, or none if only the progress may have changed.
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// As [`Client::get`]. The next call continues without loss.
+    pub async fn next_events(&mut self) -> Result<Vec<TimedEvent>> {
+        self.cursors.due().into_iter().for_each(|cursor| self.spawn_poll(cursor));
+        let Some(Ok((polled, page))) = self.polls.join_next().await else {
+            let reason = "the client's runtime has shut down".to_owned();
+            return Err(Error::Refused { operation: "watch", reason });
+        };
+        if self.cursors.covering(&polled.start) != Some(&polled) {
+            return Ok(Vec::new());
+        }
+        let TimedPage { response, times, complete_until } =
+            page.inspect_err(|_| self.spawn_poll(polled.clone()))?;
+        let count = response.changes.len();
+        self.cursors.handle_response(&polled, response);
+        let (mut times, mut events) = (times.into_iter(), Vec::with_capacity(count));
+        while let Some(event) = self.cursors.next_event() {
+            let ChangeTime { time_ms, expires_ms } = times.next().unwrap_or_default();
+            events.push(TimedEvent {
+                event,
+                time_ms,
+                expires_ms: (expires_ms != 0).then_some(expires_ms),
+            });
+        }
+        // After a region merge, the cursors may leave the last changes for a later poll.
+        if events.len() == count {
+            self.progress.advance(&polled, complete_until);
+        }
+        Ok(events)
+    }
+
+    fn spawn_poll(&mut self, cursor: Cursor) {
+        let (client, limit) = (self.client.clone(), BUFFER_BYTES / self.cursors.positions().len());
+        let progress = self.progress.of(&cursor.start);
+        let poll = async move {
+            let _permit = client.inner.poll_permits.acquire().await;
+            let page = client.timed_page(&cursor, progress, limit as u64).await;
+            (cursor, page)
+        };
+        self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());
+    }
+}
