@@ -5,8 +5,10 @@
 #       static_configs: [{ targets: ["10.0.0.1:2380", "10.0.0.2:2380", "10.0.0.3:2380"] }]
 #     - job_name: quorate-store
 #       static_configs: [{ targets: ["10.0.0.4:20180", "10.0.0.5:20180", "10.0.0.6:20180"] }]
+#     - job_name: quorate-backup   # only with a continuous backup
+#       static_configs: [{ targets: ["10.0.0.7:20190"] }]
 #
-# The rules need these two job names. Leader-only metrics are multiplied by
+# The rules need these job names. Leader-only metrics are multiplied by
 # quorate_placement_leading, which is 0 on followers. For each alert's runbook, see docs/operations.md.
 groups:
   - name: quorate
@@ -252,3 +254,33 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanize1024 }}B of memory"
+
+      - alert: QuorateBackupStreamIsDown
+        expr: up{job="quorate-backup"} == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The backup stream on {{ $labels.instance }} is not running"
+          description: Restart it before the cluster drops the changes. See docs/backup.md.
+
+      - alert: QuorateBackupLags
+        # The range keeps the alert active for a stream that restarts repeatedly.
+        expr: max_over_time(quorate_backup_lag_seconds[2m]) > 300
+        labels: { severity: warning }
+        annotations:
+          summary: "The changes of the last {{ $value | humanizeDuration }} are not backed up"
+          description: The stream prints the errors that it retries.
+
+      - alert: QuorateBackupHasNoBase
+        # Set the duration above the time that a full backup takes.
+        expr: quorate_backup_has_base == 0
+        for: 6h
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup stream on {{ $labels.instance }} has no full backup to build on"
+
+      - alert: QuorateBackupHasGap
+        expr: time() - quorate_backup_last_gap_timestamp_seconds < 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup stream on {{ $labels.instance }} lost changes and started a new window"

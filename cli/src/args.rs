@@ -35,7 +35,7 @@ enum ClientCommand {
         after_help = "To read and write transactional keys, use the kv commands with --txn."
     )]
     Txn(txn::Txn),
-    /// Create, list, verify, restore and prune backups in a directory or an S3 bucket
+    /// Create, stream, list, verify, restore and prune backups in a directory or an S3 bucket
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Show cluster health and all processes; exit code 0 healthy, 2 degraded or unknown, 3

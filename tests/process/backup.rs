@@ -1,6 +1,7 @@
 //! Backups that are interrupted, corrupted and restored elsewhere, in a directory and in S3.
 
 mod encryption;
+mod point_in_time;
 mod pruning;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,10 @@ const SLOW_BACKUP: &str = "create repo --chunk-kib 16 --mib-per-sec 1";
 fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = Command::new(program());
     // Do not inherit the user's credentials or proxy.
-    command.env_clear().arg("backup").args(line.split(' ')).args(["-o", "json"]);
+    command.env_clear().arg("backup").args(line.split(' '));
+    if !line.starts_with("stream") {
+        command.args(["-o", "json"]);
+    }
     let mut command = isolated(command, cluster.home());
     command.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
     command

@@ -74,7 +74,10 @@ fn alerts_are_about_metrics_that_exist(cluster: &Cluster) {
     let rules = include_str!("../../docs/prometheus-rules.yml");
     let mut checked = 0;
     let part_of_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    for word in rules.split(|c: char| !part_of_name(c)) {
+    // The backup tests check the metrics of `backup stream`.
+    for word in
+        rules.split(|c: char| !part_of_name(c)).filter(|it| !it.starts_with("quorate_backup_"))
+    {
         if word.starts_with("quorate_") || word.starts_with("process_") {
             assert!(names.contains(word), "no process has the metric {word}");
             checked += 1;

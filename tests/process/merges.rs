@@ -127,7 +127,12 @@ async fn emptied_regions_are_merged_automatically() {
 /// Requests a merge, retrying until placement considers the replicas of both regions healthy. A
 /// process that was just killed may still be catching up.
 #[track_caller]
-fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> CommandOutput {
+pub(crate) fn merge(
+    cluster: &Cluster,
+    source: RegionId,
+    into: RegionId,
+    more: &[&str],
+) -> CommandOutput {
     let (source, into) = (source.to_string(), into.to_string());
     let request = [&["region", "merge", &source, "--into", &into], more].concat();
     until("the merge is accepted", RECOVERY_TIMEOUT, || {

@@ -135,7 +135,7 @@ pub(super) fn decode(entry: &ChunkEntry, file: &Bytes) -> Result<Vec<BulkRecord>
     Ok(body.records.into_iter().map(record).collect())
 }
 
-fn decompress(file: &Bytes) -> Option<Bytes> {
+pub(super) fn decompress(file: &Bytes) -> Option<Bytes> {
     if file.starts_with(&UNCOMPRESSED) {
         return Some(file.slice(UNCOMPRESSED.len()..));
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::bulk::{BulkRecord, BulkScan};
 use quorate_client::{Client, Error};
+use quorate_proto::Tso;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
 use quorate_proto::limits::{TRANSACTIONS_SINCE, WHOLE_RAW_SINCE};
 use quorate_server::background;
@@ -40,8 +41,20 @@ const MAX_SCANS: usize = 5;
 #[derive(Debug, clap::Args)]
 pub struct BackupCreateArgs {
     #[command(flatten)]
+    source: BackupSourceArgs,
+    /// Start over, verify the existing chunks, and rewrite damaged ones
+    #[arg(long)]
+    repair: bool,
+    #[command(flatten)]
+    shape: OutputArgs,
+}
+
+/// The arguments that `backup create` and `backup stream` share.
+#[derive(Debug, clap::Args)]
+pub(super) struct BackupSourceArgs {
+    #[command(flatten)]
     to: RepositoryArgs,
-    /// Maximum read rate in MiB of keys and values per second; 0 for no limit
+    /// Maximum read rate of a full backup in MiB of keys and values per second; 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     mib_per_sec: u32,
     /// Maximum share of a store's CPU while it serves other requests [default: 3, or 100 with
@@ -51,61 +64,35 @@ pub struct BackupCreateArgs {
     /// Average chunk size; only backups with the same value share chunks
     #[arg(long, value_name = "KIB", default_value_t = 4096, value_parser = clap::value_parser!(u64).range(16..=16_384))]
     chunk_kib: u64,
-    /// Start over, verify the existing chunks, and rewrite damaged ones
-    #[arg(long)]
-    repair: bool,
     #[command(flatten)]
-    shape: OutputArgs,
-    #[command(flatten)]
-    connection: ConnectArgs,
+    pub(super) connection: ConnectArgs,
 }
 
 /// A chunk upload in flight. Yields the manifest entry and the number of bytes written.
 type ChunkUpload = JoinHandle<CliResult<(ChunkEntry, u64)>>;
 
-struct BackupJob<'a> {
-    args: &'a BackupCreateArgs,
+/// Takes full backups of one cluster into one repository.
+pub(super) struct BackupJob<'a> {
+    args: &'a BackupSourceArgs,
+    repair: bool,
     client: Client,
-    repository: Repository,
+    cluster_version: u32,
+    pub(super) repository: Repository,
+}
+
+/// The result of [`BackupJob::run`].
+pub(super) struct CreatedBackup {
+    manifest: BackupManifest,
+    written: u64,
+    resumed_keys: u64,
 }
 
 pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     // This process may share its CPUs with a store.
     background::lower_priority();
-    let deadline = Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR);
-    let percent = args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
-    let key = args.to.key()?;
-    let root = args.to.create_root()?;
-    let job = BackupJob {
-        args,
-        repository: marker::unlock(&root, key.as_ref()).await?,
-        client: args.connection.client().await?.with_deadline(deadline).in_background(percent),
-    };
-    let cluster_version = require_version(&job.client, TRANSACTIONS_SINCE).await?;
-    if job.client.get(CHECKPOINT_KEY).await?.is_some() {
-        return Err(CliFailure::error(format!(
-            "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
-            quorate_proto::key::display(CHECKPOINT_KEY)
-        )));
-    }
-    if let Some(key) = &key {
-        marker::mark(&root, key, job.client.cluster_id()).await?;
-    }
-    let (started, initial) = (Instant::now(), job.begin().await?);
-    let (manifest, written) = tokio::select! {
-        done = job.complete(initial.clone(), cluster_version) => done?,
-        failure = job.renew_hold_loop(&initial) => return Err(failure),
-    };
+    let (job, started) = (BackupJob::open(&args.source, args.repair).await?, Instant::now());
+    let CreatedBackup { manifest, written, resumed_keys } = job.run(Tso::ZERO).await?;
     let name = manifest.name();
-    let released = job.hold(&manifest, Duration::ZERO).await;
-    let cleaned_up =
-        job.repository.remove(&[&job.pending()]).await.and(job.repository.sweep(HOLD_TTL).await);
-    if let Err(failure) = released.and(cleaned_up) {
-        output::note(&format!(
-            "the backup is complete, but its cleanup failed: {}",
-            failure.message
-        ));
-    }
     let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
     let sentence = format!(
         "backup {name}: {}, {}; {} written in {}",
@@ -119,15 +106,59 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         ("keys", json!(keys)),
         ("bytes", json!(bytes)),
         ("written_bytes", json!(written)),
-        ("resumed_keys", json!(initial.sum(|chunk| chunk.keys))),
+        ("resumed_keys", json!(resumed_keys)),
         ("seconds", json!(started.elapsed().as_secs_f64())),
     ];
     report(args.shape, &sentence, fields)
 }
 
-impl BackupJob<'_> {
+impl<'a> BackupJob<'a> {
+    /// Opens or creates the repository, and checks that the cluster can be backed up.
+    pub(super) async fn open(args: &'a BackupSourceArgs, repair: bool) -> CliResult<Self> {
+        let deadline = Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR);
+        let percent =
+            args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
+        let key = args.to.key()?;
+        let root = args.to.create_root()?;
+        let repository = marker::unlock(&root, key.as_ref()).await?;
+        let client = args.connection.client().await?.with_deadline(deadline).in_background(percent);
+        let cluster_version = require_version(&client, TRANSACTIONS_SINCE).await?;
+        if client.get(CHECKPOINT_KEY).await?.is_some() {
+            return Err(CliFailure::error(format!(
+                "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
+                quorate_proto::key::display(CHECKPOINT_KEY)
+            )));
+        }
+        if let Some(key) = &key {
+            marker::mark(&root, key, client.cluster_id()).await?;
+        }
+        Ok(Self { args, repair, client, cluster_version, repository })
+    }
+
+    /// Takes a backup. Resumes an unfinished one only if its timestamp is at least `not_before`.
+    pub(super) async fn run(&self, not_before: Tso) -> CliResult<CreatedBackup> {
+        let initial = self.begin(not_before).await?;
+        let (manifest, written) = tokio::select! {
+            done = self.complete(initial.clone()) => done?,
+            failure = self.renew_hold_loop(&initial) => return Err(failure),
+        };
+        let released = self.hold(&manifest, Duration::ZERO).await;
+        let cleaned_up = self
+            .repository
+            .remove(&[&self.pending()])
+            .await
+            .and(self.repository.sweep(HOLD_TTL).await);
+        if let Err(failure) = released.and(cleaned_up) {
+            output::note(&format!(
+                "the backup is complete, but its cleanup failed: {}",
+                failure.message
+            ));
+        }
+        Ok(CreatedBackup { manifest, written, resumed_keys: initial.sum(|chunk| chunk.keys) })
+    }
+
     /// Resumes the unfinished backup if possible, or starts a new one. Holds its GC safe point.
-    async fn begin(&self) -> CliResult<BackupManifest> {
+    async fn begin(&self, not_before: Tso) -> CliResult<BackupManifest> {
         let file = self.repository.decrypted(&self.pending()).await?;
         match file.map(|file| BackupManifest::decode(&file?)) {
             None => {}
@@ -136,7 +167,7 @@ impl BackupJob<'_> {
                 let name = earlier.name();
                 let is_complete = self.repository.size(&format!("backups/{name}")).await?.is_some();
                 let now = self.client.placement().timestamp().await?;
-                if is_complete || self.args.repair {
+                if is_complete || self.repair || earlier.at().as_u64() < not_before.0 {
                     self.hold(&earlier, Duration::ZERO).await?;
                 } else if earlier.idle_for(now) > HOLD_TTL {
                     // A scheduled run must not present an earlier run's data as current.
@@ -171,11 +202,7 @@ impl BackupJob<'_> {
     }
 
     /// Stores the rest of the backup and publishes it. Also returns the bytes written.
-    async fn complete(
-        &self,
-        mut manifest: BackupManifest,
-        cluster_version: u32,
-    ) -> CliResult<(BackupManifest, u64)> {
+    async fn complete(&self, mut manifest: BackupManifest) -> CliResult<(BackupManifest, u64)> {
         let (name, mut written) = (manifest.name(), 0);
         for _ in 0..MAX_SCANS {
             let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
@@ -184,8 +211,11 @@ impl BackupJob<'_> {
                 self.record(manifest.clone(), uploading),
             );
             let ((), (scanned, bytes)) =
-                scan.await.map_err(|failure| with_hint(failure, cluster_version))?;
+                scan.await.map_err(|failure| with_hint(failure, self.cluster_version))?;
             (manifest, written) = (scanned, written + bytes);
+            // If placement is unavailable, the backup is still valid, but cannot serve as a base.
+            manifest.finished =
+                self.client.placement().timestamp().await.ok().map(|at| at.as_u64());
             let outcome = protocol::publish(&self.repository, &manifest, rand::random()).await;
             match outcome.map_err(with_resume_hint)? {
                 Publication::Published => return Ok((manifest, written)),
@@ -241,8 +271,7 @@ impl BackupJob<'_> {
                     && let Ok(permit) = uploads.reserve().await
                 {
                     let (to, condemned) = (self.repository.clone(), Arc::clone(&condemned));
-                    let upload =
-                        upload(to, condemned, initial.format, kind, records, self.args.repair);
+                    let upload = upload(to, condemned, initial.format, kind, records, self.repair);
                     permit.send(tokio::spawn(upload));
                 }
             };

@@ -6,9 +6,11 @@ use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
 use super::MAX_TRANSFERS;
+use super::change_log::{self, ChangeLogs, describe_window, show_end, show_time};
 use super::manifest::BackupManifest;
 use super::protocol::Inventory;
 use super::repository::{Repository, RepositoryArgs};
+use super::timeline::Window;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::kv::progress::FileProgress;
 use crate::output::{self, Format, OutputArgs, Table};
@@ -18,6 +20,9 @@ use crate::output::{self, Format, OutputArgs, Table};
 pub struct BackupListArgs {
     #[command(flatten)]
     from: RepositoryArgs,
+    /// List only the periods that `backup restore --at` can restore
+    #[arg(long)]
+    windows: bool,
     #[command(flatten)]
     shape: OutputArgs,
 }
@@ -27,7 +32,7 @@ pub struct BackupListArgs {
 pub struct BackupVerifyArgs {
     #[command(flatten)]
     from: RepositoryArgs,
-    /// Backup name from `backup list`, or `latest` [default: all]
+    /// Backup name from `backup list`, or `latest` [default: all, and the change log]
     name: Option<String>,
     #[command(flatten)]
     shape: OutputArgs,
@@ -40,6 +45,11 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
     let mut table =
         Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
     let mut outcome = Ok(());
+    let logs = ChangeLogs::read(&repository, &[]).await?;
+    for message in logs.missing(&repository) {
+        output::note(&message);
+        outcome = Err(CliFailure::quiet(Code::Degraded));
+    }
     for dir in ["backups", "pending"] {
         for stray in repository.listing(dir).await?.1 {
             let stray = quorate_proto::key::display(stray.as_bytes());
@@ -72,7 +82,27 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
             }
         });
     }
-    outcome.and(output::emit(&table.render(format)))
+    if args.windows {
+        return outcome.and(output::emit(&window_table(&logs).render(format)));
+    }
+    let shown = output::emit(&table.render(format));
+    logs.windows().for_each(|window| output::note(&describe_window(window)));
+    outcome.and(shown)
+}
+
+fn window_table(logs: &ChangeLogs) -> Table {
+    let mut table = Table::new(&["cluster", "from", "until", "from_timestamp", "until_timestamp"]);
+    for (cluster_id, Window { from, until }) in logs.windows() {
+        let row = [
+            cluster_id.to_string(),
+            show_time(from),
+            show_end(until),
+            from.to_string(),
+            until.to_string(),
+        ];
+        table.push(row.map(Value::from).into());
+    }
+    table
 }
 
 pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
@@ -106,7 +136,14 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
             table.push(vec![name.clone(), json!("failed"), json!(problem)]);
         }
     }
+    let is_log_intact = args.name.is_some() || verify_log(&repository, &mut table).await?;
     let shown = output::emit(&table.render(args.shape.format()));
+    if failed == 0 && !is_log_intact {
+        return Err(CliFailure::error(
+            "the change log is damaged: replace the files from a copy, or run \
+             `quorate backup create` so that later times can be restored",
+        ));
+    }
     if failed == 0 {
         return shown;
     }
@@ -114,6 +151,31 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
         "{} cannot be restored: replace the damaged files from a copy, or run `quorate backup create --repair`",
         output::plural(failed, "backup")
     )))
+}
+
+/// Reads every log segment, and adds the results to `table`. Returns whether all are intact.
+async fn verify_log(repository: &Repository, table: &mut Table) -> CliResult<bool> {
+    let logs = ChangeLogs::read(repository, &[]).await?;
+    let mut problems = logs.missing(repository);
+    let names = logs.timelines.values().flat_map(|timeline| timeline.segments.values());
+    let reads =
+        names.map(|name| async move { (name, change_log::read_segment(repository, name).await) });
+    let mut reads = stream::iter(reads).buffered(MAX_TRANSFERS);
+    while let Some((name, read)) = reads.next().await {
+        let Err(failure) = read? else { continue };
+        // A concurrent prune may have deleted the segment.
+        let floors = change_log::floors(repository).await?;
+        if !floors.iter().any(|(id, floor)| *id == name.cluster_id && name.sealed <= *floor) {
+            problems.push(failure.message);
+        }
+    }
+    if problems.is_empty() && !logs.timelines.is_empty() {
+        table.push(vec![json!("log"), json!("intact"), Value::Null]);
+    }
+    for problem in &problems {
+        table.push(vec![json!("log"), json!("failed"), json!(problem)]);
+    }
+    Ok(problems.is_empty())
 }
 
 /// Returns the problems of a backup's chunks. Shared chunks already in `checked` are not reread.

@@ -1,9 +1,10 @@
 //! Backs up and restores keyspace names and ids. A keyspace's keys are in the ordinary chunks.
 
 use quorate_client::Client;
+use quorate_proto::Tso;
 use quorate_proto::limits::KEYSPACES_SINCE;
-use quorate_proto::wire::placement::KeyspaceChange;
 use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
 use serde::{Deserialize, Serialize};
 
 use super::require_version;
@@ -21,6 +22,28 @@ pub(super) async fn read(client: &Client) -> CliResult<Vec<SavedKeyspace>> {
     let all = client.placement().keyspaces().await?.into_iter();
     let named = all.filter(|entry| entry.id != 0 && entry.state() == State::Enabled);
     Ok(named.map(|entry| SavedKeyspace { id: entry.id, name: entry.name }).collect())
+}
+
+/// Returns the keyspaces that a log segment records: the named ones that existed after `since`.
+pub(super) async fn read_since(client: &Client, since: Tso) -> CliResult<Vec<KeyspaceEntry>> {
+    let mut all = client.placement().keyspaces().await?;
+    all.retain(|entry| entry.id != 0 && !is_removed_by(entry, since));
+    Ok(all)
+}
+
+/// Returns those of a segment's keyspaces that existed at the time `at`.
+pub(super) fn existing_at(logged: Vec<KeyspaceEntry>, at: Tso) -> Vec<SavedKeyspace> {
+    let exists =
+        |entry: &KeyspaceEntry| entry.created_ms <= at.physical_ms() && !is_removed_by(entry, at);
+    logged
+        .into_iter()
+        .filter(exists)
+        .map(|entry| SavedKeyspace { id: entry.id, name: entry.name })
+        .collect()
+}
+
+fn is_removed_by(entry: &KeyspaceEntry, at: Tso) -> bool {
+    entry.state() != State::Enabled && entry.state_changed_ms <= at.physical_ms()
 }
 
 /// Fails if the name or id of a saved keyspace conflicts with a keyspace of the target cluster.

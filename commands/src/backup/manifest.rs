@@ -85,6 +85,10 @@ pub(super) struct BackupManifest {
     /// Time of the last checkpoint, by placement's clock.
     #[serde(default)]
     pub(super) checkpoint_ms: u64,
+    /// A timestamp taken after the last read. Only a backup that has one can be the base of a
+    /// point-in-time restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) finished: Option<u64>,
     /// The named keyspaces at the start of the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) keyspaces: Vec<SavedKeyspace>,
@@ -132,6 +136,7 @@ impl BackupManifest {
             cluster_id,
             timestamp,
             checkpoint_ms,
+            finished: None,
             keyspaces: Vec::new(),
             chunks: Vec::new(),
         }

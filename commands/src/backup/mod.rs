@@ -4,10 +4,15 @@
 //! `manifest` that lists `chunk`s. Those two modules, the restore `plan`, `retention` and the
 //! `protocol` between backups and prunes do no IO.
 //!
+//! For point-in-time restore, a `stream` appends `segment`s to a `change_log`, and a restore
+//! `replay`s them over a backup. The `timeline` decides, without IO, which of them are needed.
+//!
 //! Invariants: a manifest lists only durable chunks. A chunk is verified in full before any of its
 //! records is used. Progress is recorded after the work, and all work is idempotent.
 
 mod bucket;
+mod capture;
+mod change_log;
 mod chunk;
 mod create;
 mod encryption;
@@ -19,11 +24,16 @@ mod marker;
 mod plan;
 mod protocol;
 mod prune;
+mod replay;
 mod repository;
 mod restore;
 mod retention;
+mod segment;
+mod stream;
+mod stream_metrics;
 #[cfg(test)]
 mod tests;
+mod timeline;
 
 use std::time::Duration;
 
@@ -48,11 +58,13 @@ const MAX_TRANSFERS: usize = 4;
 pub enum BackupCommand {
     /// Back up a running cluster; stores only new chunks, and resumes after an interruption
     Create(create::BackupCreateArgs),
-    /// List the backups, oldest first
+    /// Back up every change until stopped, for restores to any time; takes a full backup if needed
+    Stream(stream::BackupStreamArgs),
+    /// List the backups, oldest first, and the restorable windows
     List(inspect::BackupListArgs),
-    /// Read backups in full and report every damaged or missing file
+    /// Read backups and the change log in full, and report every damaged or missing file
     Verify(inspect::BackupVerifyArgs),
-    /// Restore a backup into an empty cluster of any size; resumes after an interruption
+    /// Restore a backup or a past time into an empty cluster; resumes after an interruption
     Restore(restore::BackupRestoreArgs),
     /// Delete backups by name, and the chunks that no other backup needs
     Delete(prune::BackupDeleteArgs),
@@ -68,6 +80,7 @@ pub enum BackupCommand {
 pub async fn run(command: BackupCommand) -> CliResult {
     match command {
         BackupCommand::Create(args) => create::create(&args).await,
+        BackupCommand::Stream(args) => stream::stream(&args).await,
         BackupCommand::List(args) => inspect::list(&args).await,
         BackupCommand::Verify(args) => inspect::verify(&args).await,
         BackupCommand::Restore(args) => restore::restore(&args).await,

@@ -147,7 +147,7 @@ pub(super) async fn condemned_chunks(files: &impl SharedFiles) -> CliResult<Chun
 }
 
 /// Writes a file with a unique name, and returns once other processes can see it.
-async fn announce(files: &impl SharedFiles, path: &str, file: Bytes) -> CliResult {
+pub(super) async fn announce(files: &impl SharedFiles, path: &str, file: Bytes) -> CliResult {
     // A retried write can conflict with its own first attempt.
     match files.create(path, file).await? || files.load(path).await?.is_some() {
         true => Ok(()),
@@ -176,6 +176,7 @@ pub(super) struct BackupSummary {
     pub(super) cluster_id: u64,
     pub(super) at: quorate_client::Timestamp,
     pub(super) checkpoint_ms: u64,
+    pub(super) finished: Option<u64>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
     pub(super) stored_bytes: u64,
@@ -255,6 +256,7 @@ fn summarize(file: ListedFile, manifest: CliResult<BackupManifest>) -> StoredBac
         cluster_id: manifest.cluster_id,
         at: manifest.at(),
         checkpoint_ms: manifest.checkpoint_ms,
+        finished: manifest.finished,
         keys: manifest.sum(|chunk| chunk.keys),
         bytes: manifest.sum(|chunk| chunk.bytes),
         stored_bytes: manifest.sum(|chunk| chunk.stored_bytes),

@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "change_log_tests.rs"]
+mod change_log_tests;
+
 use std::cell::{Cell, RefCell};
 use std::task::{Context, Waker};
 
@@ -62,7 +65,7 @@ impl SharedFiles for Model {
             || (path.starts_with("claims") && self.mutant == Some(Mutant::EmptyClaims));
         Ok(self.files.borrow().get(path).map(|(_, file)| match (is_empty, is_unreadable) {
             (true, _) => Ok(new_manifest(0, 0).encode().into()),
-            (false, true) => Ok(file.slice(1..)),
+            (false, true) => Ok(file.slice(file.len().min(1)..)),
             (false, false) => Ok(file.clone()),
         }))
     }

@@ -1,16 +1,18 @@
 //! `backup delete` and `backup prune`, which need no cluster. Both delete manifests first, and then
-//! all chunks that no remaining backup references.
+//! all log segments and chunks that no remaining backup needs.
 
 use std::collections::BTreeSet;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_proto::access::BACKUP_HOLD;
+use quorate_proto::{Tso, access::BACKUP_HOLD};
 use serde_json::json;
 
+use super::change_log::{self, ChangeLogs};
 use super::protocol::{self, Collection, Inventory, StoredBackup};
 use super::report;
 use super::repository::{Repository, RepositoryArgs};
-use super::retention::Retention;
+use super::retention::{Retention, parse_age};
+use super::timeline::LogTrim;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, OutputArgs};
 use crate::terminal;
@@ -34,6 +36,10 @@ pub struct BackupPruneArgs {
     from: RepositoryArgs,
     #[command(flatten)]
     retention: Retention,
+    /// Keep only the change log that restores this much recent time, such as 7d [default: all of it
+    /// since the oldest kept backup]
+    #[arg(long, value_name = "DURATION", value_parser = parse_age)]
+    keep_log: Option<Duration>,
     #[command(flatten)]
     deletion: DeletionArgs,
 }
@@ -60,7 +66,7 @@ pub(super) async fn delete(args: &BackupDeleteArgs) -> CliResult {
              names, and `quorate backup prune` finishes an interrupted deletion"
         )));
     }
-    args.deletion.run(&repository, backups, &args.names.iter().cloned().collect()).await
+    args.deletion.run(&repository, backups, &args.names.iter().cloned().collect(), None).await
 }
 
 pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
@@ -73,10 +79,9 @@ pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
         let summary = backup.summary.as_ref().ok().filter(|_| backup.is_published())?;
         Some((summary.cluster_id, summary.at.physical_ms))
     };
-    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    let expired = args.retention.expired(&backups.iter().filter_map(id).collect(), now_ms);
+    let expired = args.retention.expired(&backups.iter().filter_map(id).collect(), now_ms());
     let expired = names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
-    args.deletion.run(&repository, backups, &expired).await
+    args.deletion.run(&repository, backups, &expired, args.keep_log).await
 }
 
 impl DeletionArgs {
@@ -86,15 +91,25 @@ impl DeletionArgs {
         repository: &Repository,
         backups: Vec<StoredBackup>,
         selected: &BTreeSet<String>,
+        keep_log: Option<Duration>,
     ) -> CliResult {
         let (deleted, kept): (Vec<_>, Vec<_>) =
             backups.into_iter().partition(|backup| selected.contains(&backup.name));
         let kept = names(kept.iter().filter(|backup| backup.is_published()));
         let freed_bytes = |it: &Collection| it.chunks.iter().map(|(_, size)| size).sum::<u64>();
-        let describe = |verb: &str, collection: &Collection| {
+        let trims = async || -> CliResult<Vec<(u64, LogTrim)>> {
+            Ok(ChangeLogs::read(repository, &deleted).await?.trims(keep_log, Tso::of_ms(now_ms())))
+        };
+        let count =
+            |trims: &[(u64, LogTrim)]| trims.iter().map(|(_, it)| it.segments.len()).sum::<usize>();
+        let describe = |verb: &str, collection: &Collection, segments: usize| {
+            let log = match segments {
+                0 => String::new(),
+                _ => format!(", {}", output::plural(segments, "log segment")),
+            };
             let listed = Vec::from_iter(selected.iter().cloned()).join(", ");
             format!(
-                "{verb} {}{} and {} ({}), leaving {}",
+                "{verb} {}{}{log} and {} ({}), leaving {}",
                 output::plural(selected.len(), "backup"),
                 if listed.is_empty() { listed } else { format!(" ({listed})") },
                 output::plural(collection.chunks.len(), "unused chunk"),
@@ -106,19 +121,27 @@ impl DeletionArgs {
             let rest = Inventory::read(repository, &deleted).await?;
             Ok(Collection { chunks: rest.garbage(repository).await?, blockers: rest.blockers() })
         };
-        let (verb, collection) = if self.dry_run {
-            ("would delete", preview().await?)
+        let (verb, collection, segments) = if self.dry_run {
+            ("would delete", preview().await?, count(&trims().await?))
         } else {
             if !self.yes {
-                confirm(&describe("permanently deletes", &preview().await?)).await?;
+                confirm(&describe(
+                    "permanently deletes",
+                    &preview().await?,
+                    count(&trims().await?),
+                ))
+                .await?;
             }
             protocol::delete_backups(repository, &deleted).await?;
+            let trims = trims().await?;
+            change_log::delete_segments(repository, &trims).await?;
             repository.sweep(BACKUP_HOLD).await?;
             let collected = protocol::collect_garbage(repository, rand::random).await;
             let hint = "after fixing that, `quorate backup prune` deletes the remaining chunks";
             (
                 "deleted",
                 collected.map_err(|it| CliFailure::error(format!("{}; {hint}", it.message)))?,
+                count(&trims),
             )
         };
         for blocker in &collection.blockers {
@@ -131,13 +154,18 @@ impl DeletionArgs {
             ("deleted_chunks", json!(collection.chunks.len())),
             ("freed_bytes", json!(freed_bytes(&collection))),
             ("blocked_by", json!(names(&collection.blockers))),
+            ("deleted_segments", json!(segments)),
         ];
-        let shown = report(self.shape, &describe(verb, &collection), fields);
+        let shown = report(self.shape, &describe(verb, &collection, segments), fields);
         match collection.blockers.iter().all(is_active) {
             true => shown,
             false => Err(CliFailure::quiet(Code::Degraded)),
         }
     }
+}
+
+fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 /// Fails unless the user agrees on the terminal.

@@ -5,8 +5,11 @@
 //! chunks/AB/DIGEST   a chunk, shared by all backups that contain it
 //! claims/NAME-ID     a manifest that is about to be published
 //! deleting/ID        a list of chunks that a prune is about to delete
+//! floors/CLUSTER-TS  an empty file: that cluster's change log has been pruned up to this timestamp
+//! log/CLUSTER-…      a segment of that cluster's change log
 //! pending/CLUSTER    the partial manifest of that cluster's unfinished backup
-//! pending/.chunk-ID  a chunk that is being written (directories only)
+//! pending/.chunk-ID  a chunk or segment that is being written (directories only)
+//! streams/CLUSTER    the id of that cluster's most recently started stream
 //! ```
 //!
 //! Files are created atomically and durably. Files with other names are ignored. An encrypted
@@ -32,6 +35,7 @@ use super::bucket::BucketArgs;
 use super::encryption::{self, RepositoryKey};
 use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, chunk_path, is_hex};
 use super::protocol::{ListedFile, SharedFiles};
+use super::segment::{SegmentName, parse_numbers};
 use super::{chunk, http, join_task, marker};
 use crate::exit::{CliFailure, CliResult};
 
@@ -124,6 +128,8 @@ fn is_valid_name(dir: &str, name: &str) -> bool {
             name.split_once('-').is_some_and(|(name, id)| is_backup_name(name) && is_hex(id, 16))
         }
         "deleting" => is_hex(name, 16),
+        "floors" => parse_numbers::<2>(name).is_some(),
+        "log" => SegmentName::parse(name).is_some(),
         _ => is_backup_name(name),
     }
 }
@@ -339,6 +345,7 @@ impl Repository {
         let name = format!("pending/{PARTIAL_PREFIX}{:016x}", rand::random::<u64>());
         let (partial, target) = (dir.join(&name), dir.join(&name));
         let write = tokio::task::spawn_blocking(move || {
+            target.parent().map_or(Ok(()), fs::create_dir_all)?;
             writeback::write_in_pieces(&fs::File::create_new(target)?, &file)
         });
         let put = match join_task(write).await? {
@@ -413,7 +420,10 @@ impl SharedFiles for Repository {
     async fn remove(&self, paths: &[&str]) -> CliResult {
         let locations: Vec<_> = paths.iter().map(|path| Ok((*path).into())).collect();
         let mut results = self.store.delete_stream(stream::iter(locations).boxed());
-        let subject = if let [path] = paths { *path } else { "chunks" };
+        let subject = match paths {
+            [path] => *path,
+            _ => paths.first().and_then(|path| path.split('/').next()).unwrap_or_default(),
+        };
         while let Some(result) = results.next().await {
             self.if_found(subject, "removed", result)?;
         }

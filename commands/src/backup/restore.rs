@@ -1,5 +1,5 @@
 //! `backup restore`: checks the target, pre-splits it, then fills each region by ingesting SST
-//! files if possible, or else by ordinary writes.
+//! files if possible, or else by ordinary writes. With `--at`, it then replays the change log.
 //!
 //! Progress is stored in the target cluster, under a raw key that is deleted at the end. So the
 //! repository is only read, any machine can resume, and the checkpoint cannot outlive its cluster.
@@ -10,20 +10,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::bulk::{BulkRecord, Ingestion};
-use quorate_client::{Client, ClientOptions, KeyRange, Swap};
+use quorate_client::{Client, ClientOptions, KeyRange, Swap, Timestamp};
 use quorate_proto::limits::{MAX_KEY_BYTES, OPERATIONS_SINCE};
-use quorate_proto::{key, wire::placement::SplitRegionRequest};
+use quorate_proto::{Tso, key, wire::placement::SplitRegionRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::change_log::{self, ChangeLogs, show_time};
 use super::manifest::{BackupManifest, ChunkEntry, DataKind, sha256};
+use super::replay::ReplayBatch;
 use super::repository::{Repository, RepositoryArgs};
+use super::timeline::ReplayPlan;
 use super::{
-    ByteThrottle, CHECKPOINT_EVERY, TIMEOUT_FACTOR, plan, report, require_version, with_resume_hint,
+    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, plan, report, require_version,
+    with_resume_hint,
 };
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
-use crate::kv::{self, progress::FileProgress};
+use crate::kv::{self, as_of::AsOf, progress::FileProgress};
 use crate::output::{self, OutputArgs};
 
 /// The key of the restore checkpoint, appended to the restore's prefix.
@@ -40,8 +44,12 @@ const INGEST_BACKOFF_MS: [u64; 5] = [20, 100, 400, 1_000, 3_000];
 pub struct BackupRestoreArgs {
     #[command(flatten)]
     from: RepositoryArgs,
-    /// Backup name from `backup list`, or `latest`
-    name: String,
+    /// Backup name from `backup list`, or `latest`; with --at, the backup to start from
+    #[arg(required_unless_present = "at")]
+    name: Option<String>,
+    /// Restore the data as of this time: a duration ago (5m), an RFC 3339 time, or a timestamp
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "overwrite")]
+    at: Option<AsOf>,
     /// Prepend this prefix to every key; only the range under the prefix must be empty
     #[arg(long, value_name = "PREFIX")]
     into_prefix: Option<String>,
@@ -76,6 +84,18 @@ struct RestoreCheckpoint {
     expired: usize,
     /// Whether the restore overwrites data. Stays set even if a resuming run omits `--overwrite`.
     overwrites: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replay: Option<ReplayCheckpoint>,
+}
+
+/// The target and progress of a restore with `--at`.
+#[derive(Serialize, Deserialize)]
+struct ReplayCheckpoint {
+    /// The value of `--at`, by which a repeated command with a relative time is recognized.
+    argument: String,
+    at: u64,
+    /// The `sealed` timestamp of the last replayed segment, or 0.
+    replayed: u64,
 }
 
 impl RestoreCheckpoint {
@@ -96,6 +116,9 @@ struct RestoreJob<'a> {
     is_falling_back: Cell<bool>,
     /// See [`RestoreCheckpoint::overwrites`].
     overwrites: Cell<bool>,
+    plan: Option<ReplayPlan>,
+    /// See [`ReplayCheckpoint::replayed`].
+    replayed: Cell<u64>,
 }
 
 pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
@@ -106,13 +129,27 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     require_version(&client, OPERATIONS_SINCE).await?;
     let client =
         client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR));
-    // Repeating the command resumes the same backup, even if `latest` has changed since.
-    let marker =
-        client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?.filter(|_| args.name == "latest");
+    let marker = client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?;
     let unfinished =
         marker.and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(&value).ok());
-    let name = unfinished.map_or_else(|| args.name.clone(), |earlier| earlier.backup);
-    let manifest = repository.backup(&name).await?;
+    let named = args.name.as_deref().filter(|name| *name != "latest");
+    let plan = match args.at {
+        Some(time) => {
+            Some(plan_replay(&client, &repository, time, named, unfinished.as_ref()).await?)
+        }
+        None => None,
+    };
+    // Repeating the command resumes the same backup, even if `latest` has changed since.
+    let name = plan.as_ref().map(|plan| plan.base.name.as_str()).or(named);
+    let name = name.or(unfinished.as_ref().map(|earlier| earlier.backup.as_str()));
+    let manifest = repository.backup(name.unwrap_or("latest")).await?;
+    let mut keyspaces = manifest.keyspaces.clone();
+    if let Some(plan) = &plan
+        && let Some(last) = plan.segments.last()
+    {
+        let logged = change_log::read_segment(&repository, last).await??.keyspaces;
+        keyspaces = super::keyspaces::existing_at(logged, plan.at);
+    }
     let longest = manifest
         .chunks
         .iter()
@@ -125,7 +162,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         )));
     }
     // Prefixed keys no longer belong to a keyspace.
-    let saved_keyspaces = if prefix.is_empty() { &manifest.keyspaces[..] } else { &[] };
+    let saved_keyspaces = if prefix.is_empty() { &keyspaces[..] } else { &[] };
     super::keyspaces::check(&client, saved_keyspaces).await?;
     let job = RestoreJob {
         args,
@@ -136,14 +173,18 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         ingested_bytes: Cell::new(0),
         is_falling_back: Cell::new(false),
         overwrites: Cell::new(args.overwrite),
+        plan,
+        replayed: Cell::new(0),
     };
 
     let started = std::time::Instant::now();
     let checkpoint = job.begin(&manifest).await?;
     super::keyspaces::create(&job.client, saved_keyspaces).await.map_err(with_resume_hint)?;
     let (resumed, done) = (checkpoint.chunks, Cell::new((checkpoint.chunks, checkpoint.expired)));
-    let expired = tokio::select! {
-        written = job.write_all(&manifest, &done) => written.map_err(with_resume_hint)?,
+    let write =
+        async { CliResult::Ok((job.write_all(&manifest, &done).await?, job.replay().await?)) };
+    let (expired, segments) = tokio::select! {
+        written = write => written.map_err(with_resume_hint)?,
         failure = job.checkpoint_loop(checkpoint, &done) => return Err(failure),
     };
     job.client
@@ -152,14 +193,14 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         .map_err(|error| with_resume_hint(error.into()))?;
 
     let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
-    let sentence = format!(
+    let mut sentence = format!(
         "restored {}: {} ({expired} expired since), {} in {}",
         manifest.name(),
         output::plural(keys, "key"),
         output::bytes(bytes),
         output::time(started.elapsed())
     );
-    let fields = vec![
+    let mut fields = vec![
         ("name", json!(manifest.name())),
         ("keys", json!(keys)),
         ("bytes", json!(bytes)),
@@ -168,13 +209,50 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         ("resumed_chunks", json!(resumed)),
         ("seconds", json!(started.elapsed().as_secs_f64())),
     ];
+    if let Some(ReplayPlan { at, .. }) = job.plan {
+        sentence += &format!(
+            ", and the changes up to {} from {}",
+            show_time(at),
+            output::plural(segments, "log segment")
+        );
+        fields.extend([
+            ("at", json!(show_time(at))),
+            ("timestamp", json!(at.to_string())),
+            ("replayed_segments", json!(segments)),
+        ]);
+    }
     report(args.shape, &sentence, fields)
+}
+
+/// Plans a restore of `time`. A repeated command keeps the timestamp and base of its first run.
+async fn plan_replay<'a>(
+    client: &Client,
+    repository: &Repository,
+    time: AsOf,
+    mut base: Option<&'a str>,
+    unfinished: Option<&'a RestoreCheckpoint>,
+) -> CliResult<ReplayPlan> {
+    let now = match time {
+        AsOf::Ago(_) => client.placement().timestamp().await?,
+        // The windows decide whether these are valid, not the clock of the target cluster.
+        AsOf::Time(_) | AsOf::Timestamp(_) => Timestamp::from_u64(u64::MAX),
+    };
+    let mut at = time.resolve(now).unwrap_or(now).as_u64();
+    if let Some(RestoreCheckpoint { backup, replay: Some(earlier), .. }) = unfinished
+        && (earlier.argument == time.to_string() || earlier.at == at)
+    {
+        (at, base) = (earlier.at, base.or(Some(backup.as_str())));
+    }
+    ChangeLogs::read(repository, &[]).await?.plan(repository, Tso(at), base)
 }
 
 impl RestoreJob<'_> {
     /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
     async fn begin(&self, manifest: &BackupManifest) -> CliResult<RestoreCheckpoint> {
-        let (backup, manifest_sha256) = (manifest.name(), sha256(&manifest.encode()));
+        // The hash includes the time, so that no release resumes this restore without its replay.
+        let mut target = manifest.encode();
+        target.extend(self.plan.iter().flat_map(|plan| plan.at.0.to_be_bytes()));
+        let (backup, manifest_sha256) = (manifest.name(), sha256(&target));
         let found = self.client.get(self.prefixed(CHECKPOINT_KEY)).await?;
         let earlier = found
             .as_ref()
@@ -183,20 +261,34 @@ impl RestoreJob<'_> {
             Some(earlier) if earlier.manifest_sha256 == manifest_sha256 => {
                 output::note(&format!("resuming the restore of {backup}"));
                 self.overwrites.set(self.args.overwrite || earlier.overwrites);
+                self.replayed.set(earlier.replay.map_or(0, |replay| replay.replayed));
                 (earlier.chunks.min(manifest.chunks.len()), earlier.expired)
             }
             Some(_) | None if self.args.overwrite => (0, 0),
+            Some(RestoreCheckpoint { replay: Some(ReplayCheckpoint { at, .. }), .. }) => {
+                return Err(CliFailure::error(format!(
+                    "a restore to {} is unfinished: resume it with --at {at}, or delete the keys \
+                     that it has written",
+                    show_time(Tso(at))
+                )));
+            }
             Some(other) => {
                 return Err(CliFailure::error(format!(
-                    "the restore of {} into this cluster is unfinished: resume that, or pass --overwrite",
-                    key::display(other.backup.as_bytes())
+                    "the restore of {} into this cluster is unfinished: resume that, or {}",
+                    key::display(other.backup.as_bytes()),
+                    if self.plan.is_some() { "delete its keys" } else { "pass --overwrite" }
                 )));
             }
             None => self.check_empty().await.map(|()| (0, 0))?,
         };
         let (run, overwrites) = (rand::random(), self.overwrites.get());
+        let replay = self.args.at.zip(self.plan.as_ref()).map(|(time, plan)| ReplayCheckpoint {
+            argument: time.to_string(),
+            at: plan.at.0,
+            replayed: self.replayed.get(),
+        });
         let checkpoint =
-            RestoreCheckpoint { backup, manifest_sha256, run, chunks, expired, overwrites };
+            RestoreCheckpoint { backup, manifest_sha256, run, chunks, expired, overwrites, replay };
         self.record(found, &checkpoint).await?;
         Ok(checkpoint)
     }
@@ -206,9 +298,12 @@ impl RestoreJob<'_> {
         let raw = self.client.scan(start.clone(), end.clone(), 1).await?;
         let transactional = self.client.begin().await?.scan(start, end, 1).await?;
         let Some((key, _)) = raw.first().or(transactional.first()) else { return Ok(()) };
+        let options = match self.plan {
+            Some(_) => "or pass an unused --into-prefix",
+            None => "pass an unused --into-prefix, or --overwrite",
+        };
         Err(CliFailure::error(format!(
-            "the target is not empty (it has the key `{}`): restore into a new cluster, \
-             pass an unused --into-prefix, or --overwrite",
+            "the target is not empty (it has the key `{}`): restore into a new cluster, {options}",
             key::display(&key[..key.len().min(64)])
         )))
     }
@@ -246,6 +341,31 @@ impl RestoreJob<'_> {
             }
         }
         Ok(expired)
+    }
+
+    /// Replays the remaining log segments in order, and returns their number.
+    async fn replay(&self) -> CliResult<usize> {
+        let Some(plan) = &self.plan else { return Ok(0) };
+        let done = plan.segments.iter().position(|name| name.sealed.0 == self.replayed.get());
+        let rest = &plan.segments[done.map_or(0, |index| index + 1)..];
+        let reads = rest.iter().map(async |name| {
+            (name.sealed, change_log::read_segment(&self.repository, name).await)
+        });
+        let mut reads = stream::iter(reads).buffered(MAX_TRANSFERS);
+        // A transaction that is still releasing its locks would delay the next segment.
+        let client = self.client.awaiting_lock_release();
+        let (mut progress, mut position) = (FileProgress::new("replay", None), 0);
+        while let Some((sealed, segment)) = reads.next().await {
+            let batch = ReplayBatch::new(segment??, plan, &self.prefix);
+            let (keys, bytes) = batch.size();
+            let admitted = self.throttle.borrow_mut().admit(bytes);
+            admitted.await;
+            batch.write(&client).await?;
+            self.replayed.set(sealed.0);
+            position += bytes;
+            progress.advance(keys, position);
+        }
+        Ok(rest.len())
     }
 
     /// Pre-splits the regions. This is only an optimization, since regions also split
@@ -338,6 +458,9 @@ impl RestoreJob<'_> {
             tokio::time::sleep(CHECKPOINT_EVERY).await;
             let before = checkpoint.encode();
             (checkpoint.chunks, checkpoint.expired) = done.get();
+            if let Some(replay) = &mut checkpoint.replay {
+                replay.replayed = self.replayed.get();
+            }
             if let Err(failure) = self.record(Some(before), &checkpoint).await {
                 return failure;
             }

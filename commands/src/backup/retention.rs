@@ -83,7 +83,7 @@ fn parse_count(text: &str) -> Result<NonZeroUsize, &'static str> {
     text.parse().map_err(|_| "expected a whole number of at least 1")
 }
 
-fn parse_age(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_age(text: &str) -> Result<Duration, String> {
     // Other backup tools read `6m` as months. Reading it as minutes would delete nearly everything.
     if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "m") {
         return Err("the unit `m` is ambiguous; write `min` or `months`".to_owned());

@@ -18,7 +18,7 @@ const FORMS: &str = "write a duration ago (90s, 5m, 1h30m), an RFC 3339 time wit
 
 /// The time as of which transactional keys are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AsOf {
+pub(crate) enum AsOf {
     Timestamp(Timestamp),
     /// Milliseconds since the Unix epoch.
     Time(u64),
@@ -31,7 +31,7 @@ impl AsOf {
     ///
     /// # Errors
     /// The time is after `now`.
-    pub(super) fn resolve(self, now: Timestamp) -> CliResult<Timestamp> {
+    pub(crate) fn resolve(self, now: Timestamp) -> CliResult<Timestamp> {
         let end_of = |physical_ms| Timestamp { physical_ms, ..LAST }.min(now);
         match self {
             Self::Timestamp(at) if at <= now => Ok(at),

@@ -3,7 +3,7 @@
 //! Keys and values use one syntax everywhere: UTF-8, with `\xNN` for every unprintable byte.
 //! Commands use raw keys, or transactional keys with `--txn`; `view` hides the difference for reads.
 
-mod as_of;
+pub(crate) mod as_of;
 mod batches;
 mod change_feed;
 mod checkpoint;

@@ -1,0 +1,188 @@
+//! Reads and prunes the change logs of a repository. Its only IO is the [`SharedFiles`] trait.
+//!
+//! A prune records a *floor* before it deletes the segments up to that time, and readers list the
+//! floors after the segments. A pruned segment is therefore never mistaken for a lost one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::Tso;
+
+use super::protocol::{self, Inventory, SharedFiles, StoredBackup};
+use super::segment::{Segment, SegmentName, parse_numbers};
+use super::timeline::{BaseBackup, LogTrim, ReplayPlan, Timeline, Window};
+use crate::exit::{CliFailure, CliResult};
+use crate::kv::as_of::AsOf;
+
+/// The timelines of all clusters that have a change log.
+#[derive(Debug, Default)]
+pub(super) struct ChangeLogs {
+    /// By cluster id.
+    pub(super) timelines: BTreeMap<u64, Timeline>,
+    has_unreadable_manifest: bool,
+}
+
+impl ChangeLogs {
+    /// Lists the logs, and reads all manifests except those in `ignored`.
+    pub(super) async fn read(
+        files: &impl SharedFiles,
+        ignored: &[StoredBackup],
+    ) -> CliResult<Self> {
+        let mut logs = Self::default();
+        for name in segment_names(files).await? {
+            logs.timelines.entry(name.cluster_id).or_default().segments.insert(name.sealed, name);
+        }
+        if logs.timelines.is_empty() {
+            return Ok(logs);
+        }
+        logs.read_floors(files).await?;
+        if !logs.missing(files).is_empty() {
+            // A listing can omit a segment that is written meanwhile, and yet include its child.
+            for name in segment_names(files).await? {
+                if let Some(Timeline { segments, .. }) = logs.timelines.get_mut(&name.cluster_id)
+                    && segments.range(name.sealed..).next().is_some()
+                {
+                    segments.insert(name.sealed, name);
+                }
+            }
+            logs.read_floors(files).await?;
+        }
+        for backup in Inventory::read(files, ignored).await?.backups {
+            logs.add(&backup);
+        }
+        Ok(logs)
+    }
+
+    async fn read_floors(&mut self, files: &impl SharedFiles) -> CliResult {
+        for (cluster_id, floor) in floors(files).await? {
+            self.timelines.entry(cluster_id).and_modify(|it| it.floor = it.floor.max(floor));
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, backup: &StoredBackup) {
+        self.has_unreadable_manifest |= backup.summary.is_err();
+        let Ok(summary) = &backup.summary else { return };
+        let Some(timeline) = self.timelines.get_mut(&summary.cluster_id) else { return };
+        let at = Tso(summary.at.as_u64());
+        if !backup.is_published() {
+            timeline.unfinished.push(at);
+        } else if let Some(finished) = summary.finished.map(Tso) {
+            timeline.bases.push(BaseBackup { name: backup.name.clone(), at, finished });
+        }
+    }
+
+    /// Returns the windows with their cluster ids.
+    pub(super) fn windows(&self) -> impl Iterator<Item = (u64, Window)> {
+        self.timelines
+            .iter()
+            .flat_map(|(id, it)| it.windows().into_iter().map(move |window| (*id, window)))
+    }
+
+    /// Returns a message for each lost segment.
+    pub(super) fn missing(&self, files: &impl SharedFiles) -> Vec<String> {
+        let mut messages = Vec::new();
+        for (cluster_id, timeline) in &self.timelines {
+            for sealed in timeline.missing() {
+                let what = format!("(written at {}) is missing", show_time(sealed));
+                messages
+                    .push(files.file_error(&format!("log/{cluster_id}-{sealed}-*"), what).message);
+            }
+        }
+        messages
+    }
+
+    /// Plans a restore of the time `at`, optionally from the backup called `base`.
+    pub(super) fn plan(
+        &self,
+        files: &impl SharedFiles,
+        at: Tso,
+        base: Option<&str>,
+    ) -> CliResult<ReplayPlan> {
+        let mut plans = self.timelines.values().filter_map(|timeline| timeline.plan(at, base));
+        let why = match (plans.next(), plans.next(), base) {
+            (Some(plan), None, _) => return Ok(plan),
+            (Some(one), Some(other), _) => format!(
+                "is in windows of several clusters: also name a backup, such as {} or {}",
+                one.base.name, other.base.name
+            ),
+            (None, ..) if self.timelines.is_empty() => {
+                "cannot be restored: the repository has no change log, which \
+                 `quorate backup stream` writes"
+                    .to_owned()
+            }
+            (None, _, Some(name)) => format!("cannot be restored from the backup {name:?}"),
+            (None, _, None) if self.windows().next().is_none() => {
+                "cannot be restored: the change log does not reach the end of any full backup"
+                    .to_owned()
+            }
+            (None, _, None) => "is outside every restorable window".to_owned(),
+        };
+        let mut lines = vec![format!("{} {why}", show_time(at))];
+        lines.extend(self.windows().map(describe_window).chain(self.missing(files)));
+        Err(CliFailure::error(lines.join("\n  ")))
+    }
+
+    /// Selects the segments to delete, by cluster id. Selects none if a manifest is unreadable.
+    pub(super) fn trims(&self, keep: Option<Duration>, now: Tso) -> Vec<(u64, LogTrim)> {
+        let trims = self.timelines.iter().filter_map(|(id, it)| Some((*id, it.trim(keep, now)?)));
+        trims
+            .filter(|(_, trim)| !trim.segments.is_empty() && !self.has_unreadable_manifest)
+            .collect()
+    }
+}
+
+/// Deletes the segments that [`ChangeLogs::trims`] selected.
+pub(super) async fn delete_segments(
+    files: &impl SharedFiles,
+    trims: &[(u64, LogTrim)],
+) -> CliResult {
+    for (cluster_id, LogTrim { floor, segments }) in trims {
+        let floor_path = |floor: Tso| format!("floors/{cluster_id}-{floor}");
+        protocol::announce(files, &floor_path(*floor), Bytes::new()).await?;
+        let lower =
+            floors(files).await?.into_iter().filter(|(id, at)| id == cluster_id && at < floor);
+        let mut paths: Vec<_> = segments.iter().map(SegmentName::path).collect();
+        paths.extend(lower.map(|(_, at)| floor_path(at)));
+        files.remove(&Vec::from_iter(paths.iter().map(String::as_str))).await?;
+    }
+    Ok(())
+}
+
+/// Returns the floors with their cluster ids. A cluster's highest floor applies.
+pub(super) async fn floors(files: &impl SharedFiles) -> CliResult<Vec<(u64, Tso)>> {
+    let names =
+        files.list("floors").await?.into_iter().filter_map(|file| parse_numbers(&file.name));
+    Ok(names.map(|[cluster_id, floor]| (cluster_id, Tso(floor))).collect())
+}
+
+/// Reads and verifies a segment. Separates repository errors (outer) from file errors (inner).
+pub(super) async fn read_segment(
+    files: &impl SharedFiles,
+    name: &SegmentName,
+) -> CliResult<CliResult<Segment>> {
+    let path = name.path();
+    let file =
+        files.load(&path).await?.unwrap_or_else(|| Err(files.file_error(&path, "is missing")));
+    Ok(file.and_then(|file| {
+        Segment::from_file(name, &file).map_err(|why| files.file_error(&path, why))
+    }))
+}
+
+async fn segment_names(files: &impl SharedFiles) -> CliResult<Vec<SegmentName>> {
+    Ok(files.list("log").await?.iter().filter_map(|file| SegmentName::parse(&file.name)).collect())
+}
+
+pub(super) fn show_time(at: Tso) -> String {
+    AsOf::Time(at.physical_ms()).to_string()
+}
+
+/// Formats the end of a window as its last whole millisecond, which `--at` accepts.
+pub(super) fn show_end(until: Tso) -> String {
+    show_time(Tso::of_ms(until.next().physical_ms()).prev())
+}
+
+pub(super) fn describe_window((cluster_id, Window { from, until }): (u64, Window)) -> String {
+    format!("restorable from {} to {} (cluster {cluster_id})", show_time(from), show_end(until))
+}

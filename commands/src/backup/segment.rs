@@ -1,0 +1,156 @@
+//! The name and the file format of a change log segment. Does no IO.
+//!
+//! A file has the BLAKE3 hash of its path and its remaining bytes, followed by a [`Segment`] as
+//! protobuf in one length-prefixed LZ4 block.
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_proto::{Tso, wire::placement::KeyspaceEntry};
+
+use super::chunk;
+
+/// The format version of segments.
+pub(super) const SEGMENT_FORMAT: u32 = 1;
+
+/// The name of a segment. Windows and retention are computed from names alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SegmentName {
+    pub(super) cluster_id: u64,
+    /// A timestamp taken after the segment's last change was received. It identifies the segment.
+    pub(super) sealed: Tso,
+    /// The `sealed` timestamp of the previous segment, or `origin` for the first one.
+    pub(super) parent: Tso,
+    /// When the log was started.
+    pub(super) origin: Tso,
+    /// This segment and its ancestors have all changes from `origin` up to this time.
+    pub(super) until: Tso,
+}
+
+impl SegmentName {
+    /// Returns the position of a new log. No file has this name.
+    pub(super) fn origin(cluster_id: u64, origin: Tso) -> Self {
+        Self { cluster_id, sealed: origin, parent: origin, origin, until: origin }
+    }
+
+    /// Returns the name of the segment that follows this one.
+    pub(super) fn next(self, sealed: Tso, until: Tso) -> Self {
+        Self { sealed, parent: self.sealed, until: until.max(self.until), ..self }
+    }
+
+    pub(super) fn path(&self) -> String {
+        let Self { cluster_id, sealed, parent, origin, until } = self;
+        format!("log/{cluster_id}-{sealed}-{parent}-{origin}-{until}")
+    }
+
+    /// Parses a file name in `log/`.
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let [cluster_id, times @ ..] = parse_numbers::<5>(name)?;
+        let [sealed, parent, origin, until] = times.map(Tso);
+        (parent < sealed).then_some(Self { cluster_id, sealed, parent, origin, until })
+    }
+}
+
+/// Parses a file name that consists of decimal numbers joined by hyphens.
+pub(super) fn parse_numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
+    let parse = |text: &str| text.parse().ok().filter(|number: &u64| number.to_string() == text);
+    name.split('-').map(parse).collect::<Option<Vec<_>>>()?.try_into().ok()
+}
+
+/// The contents of a segment.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Segment {
+    #[prost(uint32, tag = "1")]
+    pub(super) format: u32,
+    /// In commit order. A large transaction can span segments, and is repeated after a restart.
+    #[prost(message, repeated, tag = "2")]
+    pub(super) transactional: Vec<LoggedChange>,
+    /// The changes of each key are in order.
+    #[prost(message, repeated, tag = "3")]
+    pub(super) raw: Vec<LoggedChange>,
+    /// The timestamp after which the change feed resumes.
+    #[prost(uint64, tag = "4")]
+    pub(super) feed_position: u64,
+    /// The revision from which the watch resumes.
+    #[prost(string, tag = "5")]
+    pub(super) watch_revision: String,
+    /// The keyspaces that have existed since the parent's `until`.
+    #[prost(message, repeated, tag = "6")]
+    pub(super) keyspaces: Vec<KeyspaceEntry>,
+}
+
+/// A put, a deletion or a range deletion.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct LoggedChange {
+    /// The commit timestamp, or the last timestamp in the millisecond of a raw change.
+    #[prost(uint64, tag = "1")]
+    pub(super) at: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) key: Bytes,
+    /// `None` for a deletion.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub(super) value: Option<Bytes>,
+    #[prost(uint64, optional, tag = "4")]
+    pub(super) expires_ms: Option<u64>,
+    /// The end of a deleted range that starts at `key`. Empty means unbounded.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub(super) range_end: Option<Bytes>,
+}
+
+impl Segment {
+    pub(super) fn to_file(&self, name: &SegmentName) -> Bytes {
+        let block = lz4_flex::compress_prepend_size(&self.encode_to_vec());
+        [checksum(name, &block).as_bytes(), &block[..]].concat().into()
+    }
+
+    /// Verifies and parses a file. The error text is phrased to follow the file's name.
+    pub(super) fn from_file(name: &SegmentName, file: &Bytes) -> Result<Self, String> {
+        let (_, block) = file
+            .split_first_chunk::<{ blake3::OUT_LEN }>()
+            .filter(|(hash, block)| checksum(name, block) == **hash)
+            .ok_or("is damaged: its checksum does not match")?;
+        let segment =
+            chunk::decompress(&file.slice_ref(block)).and_then(|it| Self::decode(it).ok());
+        match segment.ok_or("is not a log segment")? {
+            segment @ Self { format: SEGMENT_FORMAT, .. } => Ok(segment),
+            Self { format, .. } => Err(format!("has log format {format}: use a newer release")),
+        }
+    }
+}
+
+fn checksum(name: &SegmentName, block: &[u8]) -> blake3::Hash {
+    blake3::Hasher::new().update(name.path().as_bytes()).update(block).finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_renamed_or_newer_segment_is_rejected() {
+        let name = SegmentName::origin(1, Tso(2)).next(Tso(4), Tso(3));
+        let raw = vec![LoggedChange { value: Some(Bytes::new()), ..LoggedChange::default() }];
+        let segment = Segment { format: SEGMENT_FORMAT, raw, ..Segment::default() };
+        let file = segment.to_file(&name);
+        assert_eq!(Segment::from_file(&name, &file).as_ref(), Ok(&segment));
+        assert!(Segment::from_file(&SegmentName { until: Tso(4), ..name }, &file).is_err());
+        for bit in 0..file.len() * 8 {
+            let mut flipped = file.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(Segment::from_file(&name, &flipped.into()).is_err());
+            assert!(Segment::from_file(&name, &file.slice(..bit / 8)).is_err());
+        }
+        let newer = Segment { format: 2, ..segment }.to_file(&name);
+        assert!(Segment::from_file(&name, &newer).is_err_and(|why| why.contains("newer release")));
+    }
+
+    #[test]
+    fn stray_files_are_not_segments() {
+        assert_eq!(
+            SegmentName::parse("1-4-2-2-3").map(|it| it.path()),
+            Some("log/1-4-2-2-3".into())
+        );
+        for name in ["1-4-2-2-3#1", "1-4-2-2-03", "1-4-2-2", "1-4-4-2-3", ""] {
+            assert_eq!(SegmentName::parse(name), None, "{name}");
+        }
+    }
+}

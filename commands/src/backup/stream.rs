@@ -1,0 +1,301 @@
+//! `backup stream`: appends all changes to the repository's change log, and takes a full backup
+//! whenever the log has no base.
+//!
+//! A segment holds its changes together with the positions after them, so the last segment is the
+//! stream's only checkpoint.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorate_client::{Client, Timestamp};
+use quorate_proto::{Tso, access::BACKUP_SERVICE, limits::TIMED_WATCH_SINCE};
+
+use super::capture::{ChangeCapture, StreamError};
+use super::change_log::{self, ChangeLogs, show_end};
+use super::create::{BackupJob, BackupSourceArgs};
+use super::repository::Repository;
+use super::segment::SegmentName;
+use super::stream_metrics::StreamMetrics;
+use super::timeline::{BaseBackup, Timeline};
+use super::{keyspaces, require_version};
+use crate::exit::{CliFailure, CliResult};
+use crate::{output, terminal};
+
+/// How long a stream that is ending waits for the remaining changes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a failed write or base backup.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The base is checked once in this many intervals.
+const BASE_CHECK_INTERVALS: u32 = 6;
+
+/// Arguments of `backup stream`.
+#[derive(Debug, clap::Args)]
+pub struct BackupStreamArgs {
+    /// Write the changes at least this often, from 100ms to 1min
+    #[arg(long, value_name = "DURATION", default_value = "10s",
+          value_parser = |text: &str| parse_between(text, "100ms", "1min"))]
+    interval: Duration,
+    /// How long a stopped or lagging stream holds back GC, from 2min to 7d
+    #[arg(long, value_name = "DURATION", default_value = "20min",
+          value_parser = |text: &str| parse_between(text, "2min", "7d"))]
+    gc_hold: Duration,
+    /// After a gap, start a new window with a new full backup instead of failing
+    #[arg(long)]
+    new_window: bool,
+    /// Serve Prometheus metrics over HTTP on this address
+    #[arg(long, value_name = "HOST:PORT")]
+    metrics_listen: Option<String>,
+    #[command(flatten)]
+    source: BackupSourceArgs,
+}
+
+struct StreamJob<'a> {
+    args: &'a BackupStreamArgs,
+    client: Client,
+    repository: Repository,
+    backups: BackupJob<'a>,
+    metrics: Arc<Mutex<StreamMetrics>>,
+    /// The random id that this process writes to [`Self::owner_path`].
+    run_id: String,
+    /// The last segment of the log that is being written.
+    last: Cell<SegmentName>,
+    is_stopping: Cell<bool>,
+}
+
+pub(super) async fn stream(args: &BackupStreamArgs) -> CliResult {
+    let metrics = StreamMetrics::serve(args.metrics_listen.as_deref()).await?;
+    let backups = BackupJob::open(&args.source, false).await?;
+    let client = args.source.connection.client().await?;
+    match require_version(&client, TIMED_WATCH_SINCE).await {
+        // The `read` role cannot see the version. The stores check it too.
+        Err(failure) if failure.cause.as_ref().is_some_and(|it| it.is_permission_denied()) => {}
+        checked => checked.map(drop)?,
+    }
+    let job = StreamJob {
+        args,
+        last: Cell::new(SegmentName::origin(client.cluster_id(), Tso::ZERO)),
+        client,
+        repository: backups.repository.clone(),
+        backups,
+        metrics,
+        run_id: format!("{:016x}", rand::random::<u64>()),
+        is_stopping: Cell::new(false),
+    };
+    let signal = terminal::exit_signal()?;
+    let stop_timeout = async {
+        signal.await;
+        job.is_stopping.set(true);
+        tokio::time::sleep(2 * DRAIN_TIMEOUT).await;
+    };
+    tokio::select! {
+        result = job.run() => result,
+        () = stop_timeout => Err(CliFailure::error("stopped before the last changes were stored")),
+    }
+}
+
+impl StreamJob<'_> {
+    async fn run(&self) -> CliResult {
+        let mut head = self.timeline().await?.head();
+        loop {
+            let result = self.write_log(head.take()).await;
+            let end = show_end(self.last.get().until);
+            let gap = match result {
+                Ok(()) => {
+                    output::note(&format!("stopped; the change log ends at {end}"));
+                    return Ok(());
+                }
+                Err(StreamError::Failed(failure)) => return Err(failure),
+                Err(StreamError::Gap(why)) => {
+                    format!("the change log has a gap after {end}: {why}")
+                }
+            };
+            if !self.args.new_window {
+                return Err(CliFailure::error(format!(
+                    "{gap}; run this command with --new-window to start a new window and keep the \
+                     existing ones"
+                )));
+            }
+            output::note(&format!("error: {gap}; starting a new window"));
+            let now = self.now().await?;
+            self.metrics.lock().last_gap_ms = now.physical_ms();
+            self.hold_gc(now, Duration::ZERO).await?;
+        }
+    }
+
+    /// Continues the log after `head`, or starts a new one. Returns `Ok` after a signal to stop.
+    async fn write_log(&self, head: Option<SegmentName>) -> Result<(), StreamError> {
+        let mut capture = if let Some(head) = head {
+            self.last.set(head);
+            let segment = change_log::read_segment(&self.repository, &head).await?;
+            let segment = segment.map_err(|failure| StreamError::Gap(failure.message))?;
+            output::note(&format!("resuming the change log from {}", show_end(head.until)));
+            ChangeCapture::resume(&self.client, &segment).await?
+        } else {
+            let capture = ChangeCapture::start(&self.client).await?;
+            self.last.set(SegmentName::origin(self.client.cluster_id(), capture.feed_position()));
+            output::note("starting a change log");
+            capture
+        };
+        let now = self.now().await?;
+        self.metrics.lock().set_lag(self.last.get().until, now, Instant::now());
+        self.renew_hold(&capture, now).await?;
+        self.repository.put(&self.owner_path(), self.run_id.clone()).await?;
+        if head.is_none() {
+            self.append(&mut capture).await?;
+        }
+        tokio::select! {
+            result = self.follow(&mut capture) => result,
+            never = self.maintain_base() => match never {},
+        }
+    }
+
+    /// Appends segments until the stream must end, and then stores the changes up to that time.
+    async fn follow(&self, capture: &mut ChangeCapture) -> Result<(), StreamError> {
+        let must_end = |it: &ChangeCapture| self.is_stopping.get() || it.feed_error.is_some();
+        while !must_end(capture) {
+            collect(capture, Instant::now() + self.args.interval, must_end).await?;
+            if !must_end(capture) {
+                self.append(capture).await?;
+            }
+        }
+        let (now, deadline) = (self.now().await?, Instant::now() + DRAIN_TIMEOUT);
+        let is_drained = |it: &ChangeCapture| {
+            it.complete_until() >= if it.feed_error.is_some() { it.feed_position() } else { now }
+        };
+        loop {
+            collect(capture, deadline, is_drained).await?;
+            // Repeated restarts at a gap must not add segments.
+            if capture.is_full() || capture.complete_until() > self.last.get().until {
+                self.append(capture).await?;
+            }
+            if is_drained(capture) || Instant::now() >= deadline {
+                return capture.feed_error.take().map_or(Ok(()), Err);
+            }
+        }
+    }
+
+    /// Stores the buffered changes. Waits out failures of placement and of the repository.
+    async fn append(&self, capture: &mut ChangeCapture) -> CliResult {
+        let (last, mut segment) = (self.last.get(), capture.take_segment());
+        segment.keyspaces =
+            retry(async || keyspaces::read_since(&self.client, last.until).await).await;
+        let (sealed, sealed_at) = (retry(async || self.now().await).await, Instant::now());
+        if sealed <= last.sealed {
+            return Err(self
+                .repository
+                .error("has a change log that is ahead of the cluster's clock"));
+        }
+        // This check only avoids duplicate work. A segment that races with it forks the chain.
+        let owner = retry(async || self.repository.decrypted(&self.owner_path()).await).await;
+        if owner.is_some_and(|id| id.is_ok_and(|id| id != self.run_id)) {
+            return Err(CliFailure::error(
+                "another stream of this cluster into this repository has taken over",
+            ));
+        }
+        let name = last.next(sealed, capture.complete_until());
+        let file = segment.to_file(&name);
+        retry(async || self.repository.put_chunk(&name.path(), file.clone()).await).await;
+        self.last.set(name);
+        self.metrics.lock().written_bytes += file.len() as u64;
+        self.metrics.lock().set_lag(name.until, sealed, sealed_at);
+        if let Err(failure) = self.renew_hold(capture, sealed).await {
+            output::note(&format!("cannot hold back GC: {}", failure.message));
+        }
+        Ok(())
+    }
+
+    /// Takes a full backup whenever the log has no base, as at first or after a deletion.
+    async fn maintain_base(&self) -> Infallible {
+        loop {
+            let base = retry(async || self.find_or_take_base().await).await;
+            output::note(&format!("the change log builds on backup {}", base.name));
+            self.metrics.lock().has_base = true;
+            while retry(async || self.is_usable(&base).await).await {
+                tokio::time::sleep(self.args.interval * BASE_CHECK_INTERVALS).await;
+            }
+        }
+    }
+
+    async fn find_or_take_base(&self) -> CliResult<BaseBackup> {
+        loop {
+            // Read the position first, so that the listing includes its segment.
+            let (last, timeline) = (self.last.get(), self.timeline().await?);
+            let start = timeline.chain_start(last.sealed);
+            if let Some(base) = timeline.bases_from(start).max_by_key(|base| base.at) {
+                return Ok(base.clone());
+            }
+            self.metrics.lock().has_base = false;
+            output::note("taking a full backup as the base of the change log");
+            self.backups.run(start).await?;
+        }
+    }
+
+    async fn is_usable(&self, base: &BaseBackup) -> CliResult<bool> {
+        let floors = change_log::floors(&self.repository).await?;
+        let is_pruned =
+            floors.iter().any(|(id, floor)| *id == self.client.cluster_id() && *floor > base.at);
+        Ok(!is_pruned && self.repository.size(&format!("backups/{}", base.name)).await?.is_some())
+    }
+
+    async fn timeline(&self) -> CliResult<Timeline> {
+        let mut logs = ChangeLogs::read(&self.repository, &[]).await?;
+        for message in logs.missing(&self.repository) {
+            output::note(&format!("warning: {message}"));
+        }
+        Ok(logs.timelines.remove(&self.client.cluster_id()).unwrap_or_default())
+    }
+
+    /// Holds GC at the feed's position, which must be stored, but at most `--gc-hold` before `now`.
+    async fn renew_hold(&self, capture: &ChangeCapture, now: Tso) -> CliResult {
+        let oldest_ms = now.physical_ms().saturating_sub(self.args.gc_hold.as_millis() as u64);
+        self.hold_gc(capture.feed_position().max(Tso::of_ms(oldest_ms)), self.args.gc_hold).await
+    }
+
+    async fn hold_gc(&self, at: Tso, ttl: Duration) -> CliResult {
+        let service = format!("{BACKUP_SERVICE}stream {}", self.last.get().origin);
+        self.client.placement().hold_safe_point(&service, Timestamp::from_u64(at.0), ttl).await?;
+        Ok(())
+    }
+
+    async fn now(&self) -> CliResult<Tso> {
+        Ok(Tso(self.client.placement().timestamp().await?.as_u64()))
+    }
+
+    /// Returns the file that identifies the most recently started stream of this cluster.
+    fn owner_path(&self) -> String {
+        format!("streams/{}", self.client.cluster_id())
+    }
+}
+
+/// Receives changes until the segment is full, the deadline passes or `is_done` returns true.
+async fn collect(
+    capture: &mut ChangeCapture,
+    deadline: Instant,
+    is_done: impl Fn(&ChangeCapture) -> bool,
+) -> Result<(), StreamError> {
+    while !capture.is_full() && !is_done(capture) && Instant::now() < deadline {
+        tokio::time::timeout_at(deadline.into(), capture.receive()).await.unwrap_or(Ok(()))?;
+    }
+    Ok(())
+}
+
+/// Repeats an operation until it succeeds, and prints each failure.
+async fn retry<T>(operation: impl AsyncFn() -> CliResult<T>) -> T {
+    loop {
+        match operation().await {
+            Ok(value) => return value,
+            Err(failure) => output::note(&format!("retrying: {}", failure.message)),
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+fn parse_between(text: &str, min: &str, max: &str) -> Result<Duration, String> {
+    let [value, lowest, highest] = [text, min, max].map(crate::duration::parse);
+    value
+        .filter(|_| (lowest..=highest).contains(&value))
+        .ok_or_else(|| format!("expected a duration from {min} to {max}"))
+}

@@ -1,0 +1,152 @@
+//! Decides, for one cluster, which times can be restored and which log segments can be deleted
+//! (`docs/adr/0071-continuous-backup.md`). Does no IO.
+//!
+//! Each segment names its parent, so segments form *chains*. Concurrent streams fork a chain, and
+//! each branch is valid by itself. A time can be restored from a full backup (a *base*) that had
+//! finished by then, and an unbroken chain from the start of that backup to that time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_proto::Tso;
+
+use super::segment::SegmentName;
+
+/// The full backups and log segments of one cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Timeline {
+    /// Segments sealed up to this time may have been pruned, and earlier backups are not bases.
+    pub(super) floor: Tso,
+    /// By their `sealed` timestamp.
+    pub(super) segments: BTreeMap<Tso, SegmentName>,
+    pub(super) bases: Vec<BaseBackup>,
+    /// The timestamps of unfinished backups.
+    pub(super) unfinished: Vec<Tso>,
+}
+
+/// A complete backup that records when it finished.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct BaseBackup {
+    pub(super) name: String,
+    pub(super) at: Tso,
+    /// The backup may contain raw changes up to this time.
+    pub(super) finished: Tso,
+}
+
+/// A period that can be restored, including both ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Window {
+    pub(super) from: Tso,
+    pub(super) until: Tso,
+}
+
+/// The files that restore the time `at`.
+#[derive(Clone, Debug)]
+pub(super) struct ReplayPlan {
+    pub(super) at: Tso,
+    pub(super) base: BaseBackup,
+    /// Oldest first.
+    pub(super) segments: Vec<SegmentName>,
+}
+
+/// The part of a log that a prune deletes.
+#[derive(Debug)]
+pub(super) struct LogTrim {
+    pub(super) floor: Tso,
+    pub(super) segments: Vec<SegmentName>,
+}
+
+impl Timeline {
+    /// Returns the segment from which a stream resumes.
+    pub(super) fn head(&self) -> Option<SegmentName> {
+        self.segments.values().max_by_key(|segment| (segment.until, segment.sealed)).copied()
+    }
+
+    /// Returns the earliest timestamp of a base for the chain that ends with the segment `sealed`.
+    pub(super) fn chain_start(&self, sealed: Tso) -> Tso {
+        self.ancestry(sealed).last().map_or(sealed, |first| first.parent).max(self.floor)
+    }
+
+    /// Returns the bases for a chain with this start.
+    pub(super) fn bases_from(&self, start: Tso) -> impl Iterator<Item = &BaseBackup> {
+        self.bases.iter().filter(move |base| base.at >= start)
+    }
+
+    /// Returns the restorable periods, which are disjoint and sorted.
+    pub(super) fn windows(&self) -> Vec<Window> {
+        let mut ends = BTreeMap::<Tso, Tso>::new();
+        for (start, segment) in self.with_chain_starts() {
+            let end = ends.entry(start).or_default();
+            *end = segment.until.max(*end);
+        }
+        let mut windows: Vec<Window> = Vec::new();
+        for (start, until) in ends {
+            let from = self.bases_from(start).map(|base| base.finished).min();
+            let Some(from) = from.filter(|from| *from <= until) else { continue };
+            match windows.last_mut() {
+                Some(last) if from <= last.until => last.until = last.until.max(until),
+                Some(_) | None => windows.push(Window { from, until }),
+            }
+        }
+        windows
+    }
+
+    /// Plans a restore from the base called `name`, or else from the newest suitable one.
+    pub(super) fn plan(&self, at: Tso, name: Option<&str>) -> Option<ReplayPlan> {
+        let is_suitable =
+            |base: &&BaseBackup| base.finished <= at && name.is_none_or(|name| name == base.name);
+        let base = self.bases.iter().filter(is_suitable).max_by_key(|base| base.at)?.clone();
+        let (_, last) =
+            self.with_chain_starts().find(|(start, last)| *start <= base.at && last.until >= at)?;
+        let needed = self.ancestry(last.sealed).take_while(|segment| segment.sealed > base.at);
+        let mut segments: Vec<_> = needed.copied().collect();
+        segments.reverse();
+        Some(ReplayPlan { at, base, segments })
+    }
+
+    /// Returns the `sealed` timestamps of parents that are absent although no prune deleted them.
+    pub(super) fn missing(&self) -> BTreeSet<Tso> {
+        let children = self.segments.values().filter(|it| it.parent > it.origin.max(self.floor));
+        children.map(|it| it.parent).filter(|parent| !self.segments.contains_key(parent)).collect()
+    }
+
+    /// Selects the segments that precede every base. With `keep`, only that much time before the
+    /// end of the log must stay restorable. The head always stays, so that a stream can resume.
+    pub(super) fn trim(&self, keep: Option<Duration>, now: Tso) -> Option<LogTrim> {
+        let head = self.head()?;
+        let mut log_ends: BTreeMap<_, _> =
+            self.segments.values().map(|it| (it.origin, it.sealed)).collect();
+        log_ends.insert(head.origin, Tso::MAX);
+        let is_logged =
+            |at: &Tso| *at >= self.floor && log_ends.range(..=*at).any(|(_, end)| at < end);
+        // With the earlier of the two times, one clock that is ahead expires nothing early.
+        let end = Duration::from_millis(head.until.min(now).physical_ms());
+        let cutoff =
+            keep.map_or(Tso::ZERO, |keep| Tso::of_ms(end.saturating_sub(keep).as_millis() as u64));
+        let bases = || self.bases.iter().filter(|base| is_logged(&base.at));
+        let at_cutoff = bases().filter(|base| base.finished <= cutoff).map(|base| base.at).max();
+        let oldest = bases()
+            .map(|base| base.at)
+            .chain(self.unfinished.iter().copied().filter(is_logged))
+            .min();
+        let floor = at_cutoff.or(oldest).unwrap_or(head.sealed).max(self.floor);
+        let old = self.segments.range(..=floor).map(|(_, segment)| *segment);
+        Some(LogTrim { floor, segments: old.filter(|segment| *segment != head).collect() })
+    }
+
+    /// Returns a segment and its ancestors, newest first, up to the first absent one.
+    fn ancestry(&self, sealed: Tso) -> impl Iterator<Item = &SegmentName> {
+        std::iter::successors(self.segments.get(&sealed), |child| self.segments.get(&child.parent))
+    }
+
+    /// Returns every segment with its [`Self::chain_start`], oldest first.
+    fn with_chain_starts(&self) -> impl Iterator<Item = (Tso, &SegmentName)> {
+        let mut starts = BTreeMap::new();
+        self.segments.values().map(move |segment| {
+            let start =
+                starts.get(&segment.parent).copied().unwrap_or(segment.parent.max(self.floor));
+            starts.insert(segment.sealed, start);
+            (start, segment)
+        })
+    }
+}
