@@ -139,6 +139,16 @@ fn bank() {
 }
 
 #[test]
+fn restore() {
+    let verdict = demo("restore", 4_000).with_code(0).stdout;
+    for part in
+        ["PASS: restore: ", "120 accounts deleted", "240 restored", "total 240000 of 240000"]
+    {
+        assert!(verdict.contains(part), "{part:?} is not in {verdict}");
+    }
+}
+
+#[test]
 fn a_demo_with_too_few_records_suggests_a_remedy() {
     let home = tempfile::tempdir().unwrap();
     let ran = run(home.path(), &["demo", "split", "--count", "10"]).with_code(1);

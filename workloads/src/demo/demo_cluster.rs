@@ -56,7 +56,8 @@ pub(super) struct DemoCluster {
     pub(super) records: Records,
     /// The time by which the demo must finish.
     pub(super) deadline: Instant,
-    client: Client,
+    /// A key-value client.
+    pub(super) client: Client,
     _dir: DemoDir,
 }
 

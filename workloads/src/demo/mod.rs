@@ -46,6 +46,8 @@ pub enum Demo {
     Analytics(DemoArgs),
     /// Transfer money between accounts in many regions while stores are killed; check the total
     Bank(DemoArgs),
+    /// Delete bank accounts by mistake; restore a continuous backup to one second earlier
+    Restore(DemoArgs),
     /// Compare write p99 before and during replica additions, removals, moves and a store join
     Impact(impact::ImpactArgs),
 }
@@ -179,6 +181,7 @@ pub async fn demo(demo: Demo) -> CliResult {
         Demo::Decommission(common) => ("decommission", common),
         Demo::Analytics(common) => ("analytics", common),
         Demo::Bank(common) => ("bank", common),
+        Demo::Restore(common) => ("restore", common),
         Demo::Impact(args) => ("impact", &args.common),
     };
     let limit = Duration::from_secs(common.limit);
@@ -192,6 +195,7 @@ pub async fn demo(demo: Demo) -> CliResult {
             Demo::Decommission(common) => decommission::run(&common).await,
             Demo::Analytics(common) => analytics::run(&common).await,
             Demo::Bank(common) => bank::run(&common).await,
+            Demo::Restore(common) => bank::restore::run(&common).await,
             Demo::Impact(args) => impact::run(&args).await,
         }
     };

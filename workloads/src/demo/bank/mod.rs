@@ -1,6 +1,7 @@
 //! Bank demo: transactions move money between accounts in many regions, while stores are killed and
 //! regions split. Every snapshot of all accounts must have the same total.
 
+pub(super) mod restore;
 mod workload;
 
 use std::time::Duration;

@@ -31,7 +31,7 @@ pub(super) const AUDITORS: u64 = 2;
 /// Maximum amount of one transfer.
 const MAX_AMOUNT: u64 = 100;
 /// Start and end of the accounts' key range.
-const ACCOUNTS: (&str, &str) = ("account/", "account0");
+pub(super) const ACCOUNTS: (&str, &str) = ("account/", "account0");
 
 /// The results of the bank workload.
 #[derive(Clone, Debug, Default)]
