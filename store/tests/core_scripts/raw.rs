@@ -272,7 +272,7 @@ fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
 #[test]
 fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
     let timed = |world: &World, limit_bytes: u64| {
-        let trailer = poll_with(world, 1, TIMED_WATCH_TAG | limit_bytes).changes.pop().unwrap();
+        let trailer = poll_with(world, 2, TIMED_WATCH_TAG | limit_bytes).changes.pop().unwrap();
         let WatchTimes { times, is_current } = prost::Message::decode(trailer.value).unwrap();
         (Vec::from_iter(times.iter().map(|it| (it.time_ms, it.expires_ms))), is_current)
     };
@@ -290,12 +290,15 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
     write(&mut world, 1, NOW + 1, put("expires".into(), 5));
     write(&mut world, 1, 0, put("by a leader without placement's time".into(), 0));
     write(&mut world, 1, NOW + 2, put("stays".into(), 0));
-    let times = vec![(0, 0), (NOW + 1, NOW + 5_001), (0, 0), (NOW + 2, 0)];
+    let untimed = poll_with(&world, 1, TIMED_WATCH_TAG | 0x400);
+    assert_eq!(untimed.next, [Cursor::default()], "a change without its expiry is a gap");
+    assert_eq!(poll(&world, 1).changes[0].revision, 1);
+    let times = vec![(NOW + 1, NOW + 5_001), (0, 0), (NOW + 2, 0)];
     assert_eq!(timed(&world, 1_000), (times.clone(), false));
     world.local(1).view().grant(Instant(1), Instant(1));
     assert_eq!(timed(&world, 1_000), (times, true));
-    assert_eq!(timed(&world, 1), (vec![(0, 0)], false));
-    assert_eq!(poll_with(&world, 1, u64::MAX).changes.len(), 4, "other watches get no times");
+    assert_eq!(timed(&world, 1), (vec![(NOW + 1, NOW + 5_001)], false));
+    assert_eq!(poll_with(&world, 2, u64::MAX).changes.len(), 3, "other watches get no times");
 }
 
 #[test]

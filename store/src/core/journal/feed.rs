@@ -5,7 +5,6 @@
 //! revisions therefore only increase, and a revision without a record means that changes were
 //! missed.
 
-use std::iter;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -288,7 +287,7 @@ pub(in crate::core) fn clip_change(change: &Change, keys: &KeyRange) -> Option<C
 }
 
 /// Reads about `bytes` of consecutive changes from a cursor, as one record. The record is empty if
-/// the cursor's revision was not recorded. Changes that were recorded without times get zeros.
+/// the cursor's revision was not recorded. Either all of its changes have times, or none has.
 pub(in crate::core) fn read(
     reader: &dyn Reader,
     from: &Cursor,
@@ -307,13 +306,12 @@ pub(in crate::core) fn read(
                 Ok(record)
                     if record.changes.first().is_some_and(|first| first.revision <= next) =>
                 {
-                    let times = record.times.into_iter().chain(iter::repeat(ChangeTime::default()));
-                    for (change, time) in record.changes.into_iter().zip(times) {
-                        if change.revision >= next {
-                            all.changes.push(change);
-                            all.times.push(time);
-                        }
+                    if !all.changes.is_empty() && all.times.is_empty() != record.times.is_empty() {
+                        return ControlFlow::Break(());
                     }
+                    let earlier = record.changes.partition_point(|change| change.revision < next);
+                    all.changes.extend(record.changes.into_iter().skip(earlier));
+                    all.times.extend(record.times.into_iter().skip(earlier));
                     next = from.revision + all.changes.len() as u64;
                     if size < bytes {
                         return ControlFlow::Continue(());

@@ -202,7 +202,10 @@ impl FeedPoll {
     fn take(&mut self, page: &FeedPage) -> Option<WatchResponse> {
         let keys = KeyRange::new(self.cursor.start.clone(), self.cursor.end.clone());
         let (mut update, mut bytes) = (WatchResponse::default(), 0);
-        if !page.has(&self.cursor) {
+        // Changes that were recorded without times are a gap for a timed watch: they lack TTLs.
+        let lacks_times =
+            self.is_timed && page.record.times.is_empty() && self.cursor.revision < page.end();
+        if lacks_times || !page.has(&self.cursor) {
             update.next.push(feed::unsubscribed(keys.start, keys.end));
             return Some(update);
         }
