@@ -4,13 +4,19 @@
 //! Each poll first gets a timestamp. If the poll then reaches the end of the region's feed, every
 //! write that was acknowledged before that timestamp has been delivered.
 
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::{
     Tso,
-    limits::TIMED_WATCH_TAG,
-    wire::raw::{Bookmark, ChangeTime, Cursor, WatchResponse, WatchTimes},
+    limits::{PAIR_OVERHEAD, TIMED_WATCH_TAG},
+    wire::raw::{Bookmark, Change, ChangeTime, Cursor, WatchResponse, WatchTimes},
 };
-use tokio::task::JoinSet;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinSet,
+};
 
 use super::{
     BUFFER_BYTES, Cursors, Revision, WatchEvent, foreign_revision, progress::WatchProgress,
@@ -20,6 +26,11 @@ use crate::{Client, Error, IntoKeyRange, Result, Timestamp};
 /// A leader without a lease cannot confirm the end of its feed. After this many milliseconds
 /// without progress, a poll finds the end with a log entry instead.
 const CONFIRM_BY_LOG_MS: u64 = 10_000;
+/// The page size for a cursor with a backlog. A store reads about this much for each poll.
+const BACKLOG_PAGE_BYTES: usize = 2 << 20;
+/// Maximum number of such pages that are requested or unconsumed. Other polls use at most half of a
+/// store's request limit per stream, which leaves room for these.
+const MAX_BACKLOG_POLLS: usize = BUFFER_BYTES / BACKLOG_PAGE_BYTES;
 
 /// A change with its times, in milliseconds since the Unix epoch by placement's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +50,12 @@ pub struct TimedWatcher {
     client: Client,
     cursors: Cursors,
     progress: WatchProgress,
-    polls: JoinSet<(Cursor, Result<TimedPage>)>,
+    /// A poll of a backlog keeps its permit until its page is consumed, which bounds memory.
+    polls: JoinSet<(Cursor, Result<TimedPage>, Option<OwnedSemaphorePermit>)>,
+    /// Start keys of the cursors whose last page was full.
+    backlogged: BTreeSet<Bytes>,
+    /// Separate from the client's permits, each of which an idle poll holds for a second.
+    backlog_permits: Arc<Semaphore>,
 }
 
 /// The result of one poll.
@@ -48,6 +64,8 @@ struct TimedPage {
     times: Vec<ChangeTime>,
     /// The time up to which the cursor's keys are complete after the whole response.
     complete_until: Tso,
+    /// Whether the response is known to reach the end of the feed.
+    is_current: bool,
 }
 
 impl Client {
@@ -70,13 +88,25 @@ impl Client {
         Ok(TimedWatcher::new(self, Cursors::resume(revision.0.cursors.clone())))
     }
 
-    async fn timed_page(&self, cursor: &Cursor, progress: Tso, limit: u64) -> Result<TimedPage> {
+    /// Polls once. `progress` is `None` if the poll is not expected to reach the end of the feed.
+    async fn timed_page(
+        &self,
+        cursor: &Cursor,
+        progress: Option<Tso>,
+        limit: u64,
+    ) -> Result<TimedPage> {
         if cursor.revision == 0 {
             let response = self.changes(cursor, TIMED_WATCH_TAG).await?;
-            return Ok(TimedPage { response, times: Vec::new(), complete_until: Tso::ZERO });
+            return Ok(TimedPage {
+                response,
+                times: Vec::new(),
+                complete_until: Tso::ZERO,
+                is_current: false,
+            });
         }
         let asked = Tso(self.placement().timestamp().await?.as_u64());
-        let is_overdue = asked.physical_ms() > progress.physical_ms() + CONFIRM_BY_LOG_MS;
+        let is_overdue =
+            progress.is_some_and(|at| asked.physical_ms() > at.physical_ms() + CONFIRM_BY_LOG_MS);
         let end = if is_overdue { self.next_revision(cursor).await } else { None };
         let mut response = self.changes(cursor, TIMED_WATCH_TAG | limit).await?;
         let trailer = response.changes.pop_if(|last| last.revision == 0);
@@ -89,7 +119,8 @@ impl Client {
             })?;
         let has_reached = |end: u64| response.next.iter().all(|next| next.revision >= end);
         let last_ms = times.last().map(|last| last.time_ms);
-        let complete_until = match is_current || end.is_some_and(has_reached) {
+        let is_current = is_current || end.is_some_and(has_reached);
+        let complete_until = match is_current {
             true => asked,
             // The times in a feed never decrease.
             false => Tso::of_ms(last_ms.unwrap_or(0)).prev().min(asked),
@@ -105,7 +136,7 @@ impl Client {
                 known_ms => later_ms = known_ms,
             }
         }
-        Ok(TimedPage { response, times, complete_until })
+        Ok(TimedPage { response, times, complete_until, is_current })
     }
 
     /// Subscribes to the cursor's keys again, and returns the revision of their next change.
@@ -122,7 +153,14 @@ impl Client {
 impl TimedWatcher {
     fn new(client: &Client, cursors: Cursors) -> Self {
         let progress = WatchProgress::new(cursors.positions());
-        Self { client: client.for_long_polls(), cursors, progress, polls: JoinSet::new() }
+        Self {
+            client: client.for_long_polls(),
+            cursors,
+            progress,
+            polls: JoinSet::new(),
+            backlogged: BTreeSet::new(),
+            backlog_permits: Arc::new(Semaphore::new(MAX_BACKLOG_POLLS)),
+        }
     }
 
     /// Returns the position just after the last returned event.
@@ -144,15 +182,18 @@ impl TimedWatcher {
     /// As [`Client::get`]. The next call continues without loss.
     pub async fn next_events(&mut self) -> Result<Vec<TimedEvent>> {
         self.cursors.due().into_iter().for_each(|cursor| self.spawn_poll(cursor));
-        let Some(Ok((polled, page))) = self.polls.join_next().await else {
+        let Some(Ok((polled, page, _permit))) = self.polls.join_next().await else {
             let reason = "the client's runtime has shut down".to_owned();
             return Err(Error::Refused { operation: "watch", reason });
         };
         if self.cursors.covering(&polled.start) != Some(&polled) {
             return Ok(Vec::new());
         }
-        let TimedPage { response, times, complete_until } =
+        let TimedPage { response, times, complete_until, is_current } =
             page.inspect_err(|_| self.spawn_poll(polled.clone()))?;
+        if !is_current && is_full(&response.changes, self.buffer_share()) {
+            self.backlogged.insert(polled.start.clone());
+        }
         let count = response.changes.len();
         self.cursors.handle_response(&polled, response);
         let (mut times, mut events) = (times.into_iter(), Vec::with_capacity(count));
@@ -171,14 +212,47 @@ impl TimedWatcher {
         Ok(events)
     }
 
+    /// Returns the page size for a cursor without a backlog.
+    fn buffer_share(&self) -> usize {
+        BUFFER_BYTES / self.cursors.positions().len()
+    }
+
     fn spawn_poll(&mut self, cursor: Cursor) {
-        let (client, limit) = (self.client.clone(), BUFFER_BYTES / self.cursors.positions().len());
+        let (client, limit) = (self.client.clone(), self.buffer_share());
         let progress = self.progress.of(&cursor.start);
+        let backlog_permits =
+            self.backlogged.remove(&cursor.start).then(|| Arc::clone(&self.backlog_permits));
         let poll = async move {
+            if let Some(permits) = backlog_permits {
+                let permit = permits.acquire_owned().await.ok();
+                let page =
+                    client.timed_page(&cursor, None, limit.max(BACKLOG_PAGE_BYTES) as u64).await;
+                return (cursor, page, permit);
+            }
             let _permit = client.inner.poll_permits.acquire().await;
-            let page = client.timed_page(&cursor, progress, limit as u64).await;
-            (cursor, page)
+            let page = client.timed_page(&cursor, Some(progress), limit as u64).await;
+            (cursor, page, None)
         };
         self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());
+    }
+}
+
+/// Returns whether `changes` fill a page of `limit` bytes. Half of a store's read counts as full,
+/// because the store measures its reads in stored bytes.
+fn is_full(changes: &[Change], limit: usize) -> bool {
+    let bytes: usize = changes.iter().map(|it| it.key.len() + it.value.len() + PAIR_OVERHEAD).sum();
+    bytes >= limit.min(BACKLOG_PAGE_BYTES / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_is_full_at_its_own_limit_or_at_that_of_the_store() {
+        let page = |bytes: usize| [Change { value: vec![0; bytes].into(), ..Change::default() }];
+        assert!(is_full(&page(4_096 - PAIR_OVERHEAD), 4_096));
+        assert!(!is_full(&page(4_095 - PAIR_OVERHEAD), 4_096));
+        assert!(is_full(&page(BACKLOG_PAGE_BYTES), BUFFER_BYTES));
     }
 }
