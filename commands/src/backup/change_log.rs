@@ -29,6 +29,17 @@ impl ChangeLogs {
         files: &impl SharedFiles,
         ignored: &[StoredBackup],
     ) -> CliResult<Self> {
+        let mut logs = Self::list(files).await?;
+        if !logs.timelines.is_empty() {
+            for backup in Inventory::read(files, ignored).await?.backups {
+                logs.add(&backup);
+            }
+        }
+        Ok(logs)
+    }
+
+    /// Lists the segments and floors. Reads no manifest, so the timelines have no bases.
+    pub(super) async fn list(files: &impl SharedFiles) -> CliResult<Self> {
         let mut logs = Self::default();
         for name in segment_names(files).await? {
             logs.timelines.entry(name.cluster_id).or_default().segments.insert(name.sealed, name);
@@ -47,9 +58,6 @@ impl ChangeLogs {
                 }
             }
             logs.read_floors(files).await?;
-        }
-        for backup in Inventory::read(files, ignored).await?.backups {
-            logs.add(&backup);
         }
         Ok(logs)
     }

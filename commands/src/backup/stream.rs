@@ -28,7 +28,7 @@ use crate::{output, terminal};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed write or base backup.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// The base is checked once in this many intervals.
+/// The base and the chain of segments are checked once in this many intervals.
 const BASE_CHECK_INTERVALS: u32 = 6;
 
 /// Arguments of `backup stream`.
@@ -233,11 +233,22 @@ impl StreamJob<'_> {
         }
     }
 
+    /// Returns whether `base` exists and the log is unbroken since then. Reports a lost segment.
     async fn is_usable(&self, base: &BaseBackup) -> CliResult<bool> {
-        let floors = change_log::floors(&self.repository).await?;
-        let is_pruned =
-            floors.iter().any(|(id, floor)| *id == self.client.cluster_id() && *floor > base.at);
-        Ok(!is_pruned && self.repository.size(&format!("backups/{}", base.name)).await?.is_some())
+        // Read the position first, so that the listing includes its segment.
+        let (last, mut logs) = (self.last.get(), ChangeLogs::list(&self.repository).await?);
+        let timeline = logs.timelines.remove(&last.cluster_id).unwrap_or_default();
+        let start = timeline.chain_start(last.sealed);
+        if start > base.at.max(timeline.floor) {
+            let now = self.now().await?;
+            self.metrics.lock().last_gap_ms = now.physical_ms();
+            output::note(&format!(
+                "error: the change log has a gap: the segment written at {} is missing",
+                change_log::show_time(start)
+            ));
+        }
+        Ok(start <= base.at
+            && self.repository.size(&format!("backups/{}", base.name)).await?.is_some())
     }
 
     async fn timeline(&self) -> CliResult<Timeline> {

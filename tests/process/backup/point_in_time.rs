@@ -33,6 +33,13 @@ impl Stream {
         assert!(fs::read_to_string(&self.log).unwrap().contains(message), "no {message:?}");
     }
 
+    fn wait_for(&self, message: &str) {
+        until("the stream prints a message", TIMEOUT, || {
+            let log = fs::read_to_string(&self.log).unwrap();
+            log.contains(message).then_some(()).ok_or(log)
+        });
+    }
+
     fn stop(self) {
         // SAFETY: the pid is that of a child process that has not been reaped yet.
         assert_eq!(unsafe { libc::kill(self.process.id().cast_signed(), libc::SIGTERM) }, 0);
@@ -326,4 +333,22 @@ async fn an_encrypted_log_in_s3_is_restored_beside_its_stream() {
     assert!(contents_under(&client, "p/").await == wanted, "the restored data differs");
     stream.stop();
     assert_eq!(json(run("verify repo"))[1]["state"], "intact");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_stream_reports_a_lost_segment_and_takes_a_new_base() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    let address = format!("127.0.0.1:{}", free_port());
+    let stream = Stream::start(&cluster, &format!("{STREAM} --metrics-listen {address}"));
+    stream.wait_for("builds on backup");
+    caught_up(&cluster, &client).await;
+    // The name of an unfinished upload has a suffix.
+    let is_stored = |path: &PathBuf| {
+        path.file_name().unwrap().to_str().unwrap().split('-').all(|it| it.parse::<u64>().is_ok())
+    };
+    fs::remove_file(segments(&repository).into_iter().rfind(is_stored).unwrap()).unwrap();
+    stream.wait_for("has a gap");
+    caught_up(&cluster, &client).await;
+    check_metrics(&address);
 }
