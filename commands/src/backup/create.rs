@@ -214,8 +214,14 @@ impl<'a> BackupJob<'a> {
                 scan.await.map_err(|failure| with_hint(failure, self.cluster_version))?;
             (manifest, written) = (scanned, written + bytes);
             // If placement is unavailable, the backup is still valid, but cannot serve as a base.
-            manifest.finished =
-                self.client.placement().timestamp().await.ok().map(|at| at.as_u64());
+            let finished = self.client.placement().timestamp().await;
+            if let Err(error) = &finished {
+                output::note(&format!(
+                    "warning: `restore --at` cannot use backup {name}, because placement did not \
+                     provide its end time: {error}"
+                ));
+            }
+            manifest.finished = finished.ok().map(|at| at.as_u64());
             let outcome = protocol::publish(&self.repository, &manifest, rand::random()).await;
             match outcome.map_err(with_resume_hint)? {
                 Publication::Published => return Ok((manifest, written)),

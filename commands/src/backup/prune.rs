@@ -12,7 +12,7 @@ use super::protocol::{self, Collection, Inventory, StoredBackup};
 use super::report;
 use super::repository::{Repository, RepositoryArgs};
 use super::retention::{Retention, parse_age};
-use super::timeline::LogTrim;
+use super::timeline::{LogTrim, Timeline};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, OutputArgs};
 use crate::terminal;
@@ -80,7 +80,14 @@ pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
         Some((summary.cluster_id, summary.at.physical_ms))
     };
     let expired = args.retention.expired(&backups.iter().filter_map(id).collect(), now_ms());
-    let expired = names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
+    let mut expired =
+        names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
+    let logs = ChangeLogs::read(&repository, &[]).await?;
+    for base in logs.timelines.values().flat_map(Timeline::newest_bases) {
+        if expired.remove(&base.name) {
+            output::note(&format!("keeping backup {}: the change log needs it", base.name));
+        }
+    }
     args.deletion.run(&repository, backups, &expired, args.keep_log).await
 }
 

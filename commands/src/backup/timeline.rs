@@ -104,6 +104,20 @@ impl Timeline {
         Some(ReplayPlan { at, base, segments })
     }
 
+    /// Returns the bases that retention must keep: the newest one inside a window, and the newest
+    /// one of the head's chain, which the log may not have reached yet. They are usually the same.
+    pub(super) fn newest_bases(&self) -> impl Iterator<Item = &BaseBackup> {
+        let mut bases = Vec::from_iter(&self.bases);
+        bases.sort_by_key(|base| base.at);
+        let restorable = bases
+            .into_iter()
+            .rfind(|base| self.plan(base.finished, Some(base.name.as_str())).is_some());
+        let current = self.head().and_then(|head| {
+            self.bases_from(self.chain_start(head.sealed)).max_by_key(|base| base.at)
+        });
+        restorable.into_iter().chain(current)
+    }
+
     /// Returns the `sealed` timestamps of parents that are absent although no prune deleted them.
     pub(super) fn missing(&self) -> BTreeSet<Tso> {
         let children = self.segments.values().filter(|it| it.parent > it.origin.max(self.floor));

@@ -352,3 +352,17 @@ async fn a_running_stream_reports_a_lost_segment_and_takes_a_new_base() {
     caught_up(&cluster, &client).await;
     check_metrics(&address);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_prune_keeps_the_newest_usable_base() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    let stream = Stream::start(&cluster, STREAM);
+    caught_up(&cluster, &client).await;
+    stream.stop();
+    let run = |line: &str| backup(&cluster, line);
+    let windows = windows_until(0, run);
+    run("create repo").with_code(0);
+    assert!(run("prune repo --keep-last 1 --yes").with_code(0).stderr.contains("keeping backup"));
+    assert_eq!(windows_until(0, run), windows);
+}
