@@ -167,8 +167,11 @@ impl<'a> BackupJob<'a> {
                 let name = earlier.name();
                 let is_complete = self.repository.size(&format!("backups/{name}")).await?.is_some();
                 let now = self.client.placement().timestamp().await?;
-                if is_complete || self.repair || earlier.at().as_u64() < not_before.0 {
+                if is_complete || self.repair {
                     self.hold(&earlier, Duration::ZERO).await?;
+                } else if earlier.at().as_u64() < not_before.0 {
+                    // That backup may still be running, so its hold must stay.
+                    output::note(&format!("not resuming backup {name}: it is too old for the log"));
                 } else if earlier.idle_for(now) > HOLD_TTL {
                     // A scheduled run must not present an earlier run's data as current.
                     output::note(&format!(

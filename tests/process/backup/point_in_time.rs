@@ -366,3 +366,16 @@ async fn a_prune_keeps_the_newest_usable_base() {
     assert!(run("prune repo --keep-last 1 --yes").with_code(0).stderr.contains("keeping backup"));
     assert_eq!(windows_until(0, run), windows);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_leaves_the_gc_hold_of_an_older_backup() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    commit(&client, &rows(3_000)).await;
+    commit(&client, &[("large".into(), vec![7; 8 << 20].into())]).await;
+    client.batch_put(rows(3_000)).await.unwrap();
+    let (_, at) = interrupted(&cluster);
+    let _stream = Stream::start(&cluster, STREAM);
+    caught_up(&cluster, &client).await;
+    assert_eq!(advance_safe_point(&cluster, at.as_u64()).await, at);
+}
