@@ -123,12 +123,6 @@ impl<'a> BackupJob<'a> {
         let repository = marker::unlock(&root, key.as_ref()).await?;
         let client = args.connection.client().await?.with_deadline(deadline).in_background(percent);
         let cluster_version = require_version(&client, TRANSACTIONS_SINCE).await?;
-        if client.get(CHECKPOINT_KEY).await?.is_some() {
-            return Err(CliFailure::error(format!(
-                "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
-                quorate_proto::key::display(CHECKPOINT_KEY)
-            )));
-        }
         if let Some(key) = &key {
             marker::mark(&root, key, client.cluster_id()).await?;
         }
@@ -137,6 +131,12 @@ impl<'a> BackupJob<'a> {
 
     /// Takes a backup. Resumes an unfinished one only if its timestamp is at least `not_before`.
     pub(super) async fn run(&self, not_before: Tso) -> CliResult<CreatedBackup> {
+        if self.client.get(CHECKPOINT_KEY).await?.is_some() {
+            return Err(CliFailure::error(format!(
+                "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
+                quorate_proto::key::display(CHECKPOINT_KEY)
+            )));
+        }
         let initial = self.begin(not_before).await?;
         let (manifest, written) = tokio::select! {
             done = self.complete(initial.clone()) => done?,

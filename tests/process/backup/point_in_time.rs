@@ -379,3 +379,14 @@ async fn a_stream_leaves_the_gc_hold_of_an_older_backup() {
     caught_up(&cluster, &client).await;
     assert_eq!(advance_safe_point(&cluster, at.as_u64()).await, at);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unfinished_restore_delays_only_the_base() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    client.put("\0quorate/unfinished-restore", "{}").await.unwrap();
+    let stream = Stream::start(&cluster, STREAM);
+    stream.wait_for("retrying: a restore into this cluster is unfinished");
+    client.delete("\0quorate/unfinished-restore").await.unwrap();
+    caught_up(&cluster, &client).await;
+}
