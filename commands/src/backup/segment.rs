@@ -11,6 +11,8 @@ use super::chunk;
 
 /// The format version of segments.
 pub(super) const SEGMENT_FORMAT: u32 = 1;
+/// The error of [`Segment::from_file`] for a damaged file.
+pub(super) const BAD_CHECKSUM: &str = "is damaged: its checksum does not match";
 
 /// The name of a segment. Windows and retention are computed from names alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,7 +109,7 @@ impl Segment {
         let (_, block) = file
             .split_first_chunk::<{ blake3::OUT_LEN }>()
             .filter(|(hash, block)| checksum(name, block) == **hash)
-            .ok_or("is damaged: its checksum does not match")?;
+            .ok_or(BAD_CHECKSUM)?;
         let segment =
             chunk::decompress(&file.slice_ref(block)).and_then(|it| Self::decode(it).ok());
         match segment.ok_or("is not a log segment")? {

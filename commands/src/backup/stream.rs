@@ -16,8 +16,9 @@ use quorate_proto::{Tso, access::BACKUP_SERVICE, limits::TIMED_WATCH_SINCE};
 use super::capture::{ChangeCapture, StreamError};
 use super::change_log::{self, ChangeLogs, show_end};
 use super::create::{BackupJob, BackupSourceArgs};
+use super::protocol::SharedFiles as _;
 use super::repository::Repository;
-use super::segment::SegmentName;
+use super::segment::{BAD_CHECKSUM, Segment, SegmentName};
 use super::stream_metrics::StreamMetrics;
 use super::timeline::{BaseBackup, Timeline};
 use super::{keyspaces, require_version};
@@ -129,8 +130,7 @@ impl StreamJob<'_> {
     async fn write_log(&self, head: Option<SegmentName>) -> Result<(), StreamError> {
         let mut capture = if let Some(head) = head {
             self.last.set(head);
-            let segment = change_log::read_segment(&self.repository, &head).await?;
-            let segment = segment.map_err(|failure| StreamError::Gap(failure.message))?;
+            let segment = self.read_head(&head).await?;
             output::note(&format!("resuming the change log from {}", show_end(head.until)));
             ChangeCapture::resume(&self.client, &segment).await?
         } else {
@@ -150,6 +150,18 @@ impl StreamJob<'_> {
             result = self.follow(&mut capture) => result,
             never = self.maintain_base() => match never {},
         }
+    }
+
+    /// Reads the segment to resume from. Only a failed checksum or authentication is a gap.
+    async fn read_head(&self, head: &SegmentName) -> Result<Segment, StreamError> {
+        let path = head.path();
+        let error = |why: &str| self.repository.file_error(&path, why);
+        let file = self.repository.decrypted(&path).await?.ok_or_else(|| error("is missing"))?;
+        let file = file.map_err(|why| StreamError::Gap(error(why).message))?;
+        Segment::from_file(head, &file).map_err(|why| match why.as_str() {
+            BAD_CHECKSUM => StreamError::Gap(error(BAD_CHECKSUM).message),
+            other => StreamError::Failed(error(other)),
+        })
     }
 
     /// Appends segments until the stream must end, and then stores the changes up to that time.

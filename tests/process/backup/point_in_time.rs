@@ -390,3 +390,19 @@ async fn an_unfinished_restore_delays_only_the_base() {
     client.delete("\0quorate/unfinished-restore").await.unwrap();
     caught_up(&cluster, &client).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_last_segment_is_a_gap_but_an_unreadable_one_is_not() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    let stream = Stream::start(&cluster, STREAM);
+    caught_up(&cluster, &client).await;
+    stream.stop();
+    let last = segments(&repository).pop().unwrap();
+    fs::write(&last, "damaged").unwrap();
+    backup(&cluster, STREAM).assert_fails(1, &["has a gap", "checksum"]);
+    fs::set_permissions(&last, std::os::unix::fs::PermissionsExt::from_mode(0o200)).unwrap();
+    // The superuser can still read the file.
+    let is_readable = fs::read(&last).is_ok();
+    assert_eq!(backup(&cluster, STREAM).with_code(1).stderr.contains("has a gap"), is_readable);
+}
