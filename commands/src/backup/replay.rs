@@ -11,7 +11,7 @@ use quorate_proto::limits::{MAX_BATCH_ITEMS, MAX_KEY_BYTES};
 use super::restore::CHECKPOINT_KEY;
 use super::segment::{LoggedChange, Segment};
 use super::timeline::ReplayPlan;
-use crate::exit::CliResult;
+use crate::exit::{CliFailure, CliResult};
 
 /// The net effect of one segment. A value of `None` deletes its key.
 #[derive(Debug, Default)]
@@ -66,6 +66,18 @@ impl ReplayBatch {
             KeyRange::new(quorate_client::only(spared).end, ""),
         ];
         self.deleted_ranges.extend(sides.iter().filter_map(|side| side.intersection(range)));
+    }
+
+    /// Fails if `prefix`, which the keys already have, makes one of them too long.
+    pub(super) fn check_key_lengths(&self, prefix: &[u8]) -> CliResult {
+        let longest = self.raw.keys().chain(self.transactional.keys()).map(Bytes::len).max();
+        let Some(longest) = longest.filter(|bytes| *bytes > MAX_KEY_BYTES) else { return Ok(()) };
+        Err(CliFailure::error(format!(
+            "a key in the change log leaves {} bytes for a prefix, so this restore cannot finish: \
+             delete the raw and transactional keys under the prefix, then restore with a shorter \
+             --into-prefix or into an empty cluster",
+            MAX_KEY_BYTES.saturating_sub(longest - prefix.len())
+        )))
     }
 
     /// Returns the number of keys and the size of the keys and values.

@@ -181,10 +181,14 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let checkpoint = job.begin(&manifest).await?;
     super::keyspaces::create(&job.client, saved_keyspaces).await.map_err(with_resume_hint)?;
     let (resumed, done) = (checkpoint.chunks, Cell::new((checkpoint.chunks, checkpoint.expired)));
-    let write =
-        async { CliResult::Ok((job.write_all(&manifest, &done).await?, job.replay().await?)) };
+    let write = async {
+        CliResult::Ok((
+            job.write_all(&manifest, &done).await.map_err(with_resume_hint)?,
+            job.replay().await?,
+        ))
+    };
     let (expired, segments) = tokio::select! {
-        written = write => written.map_err(with_resume_hint)?,
+        written = write => written?,
         failure = job.checkpoint_loop(checkpoint, &done) => return Err(failure),
     };
     job.client
@@ -356,11 +360,13 @@ impl RestoreJob<'_> {
         let client = self.client.awaiting_lock_release();
         let (mut progress, mut position) = (FileProgress::new("replay", None), 0);
         while let Some((sealed, segment)) = reads.next().await {
-            let batch = ReplayBatch::new(segment??, plan, &self.prefix);
+            let segment = segment.map_err(with_resume_hint)?.map_err(with_resume_hint)?;
+            let batch = ReplayBatch::new(segment, plan, &self.prefix);
+            batch.check_key_lengths(&self.prefix)?;
             let (keys, bytes) = batch.size();
             let admitted = self.throttle.borrow_mut().admit(bytes);
             admitted.await;
-            batch.write(&client).await?;
+            batch.write(&client).await.map_err(with_resume_hint)?;
             self.replayed.set(sealed.0);
             position += bytes;
             progress.advance(keys, position);

@@ -406,3 +406,17 @@ async fn a_damaged_last_segment_is_a_gap_but_an_unreadable_one_is_not() {
     let is_readable = fs::read(&last).is_ok();
     assert_eq!(backup(&cluster, STREAM).with_code(1).stderr.contains("has a gap"), is_readable);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_logged_key_that_is_too_long_for_the_prefix_is_explained() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    let stream = Stream::start(&cluster, STREAM);
+    caught_up(&cluster, &client).await;
+    client.put(vec![b'k'; (8 << 10) - 2], "").await.unwrap();
+    let at = quiet_time(&client).await;
+    stream.stop();
+    backup(&cluster, &format!("restore repo --at {at} --into-prefix old/"))
+        .assert_fails(1, &["leaves 2 bytes", "shorter --into-prefix"]);
+    backup(&cluster, &format!("restore repo --at {at} --into-prefix p/")).with_code(0);
+}
