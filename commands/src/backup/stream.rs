@@ -141,7 +141,7 @@ impl StreamJob<'_> {
         };
         let now = self.now().await?;
         self.metrics.lock().set_lag(self.last.get().until, now, Instant::now());
-        self.renew_hold(&capture, now).await?;
+        self.renew_hold(capture.feed_position(), now).await?;
         self.repository.put(&self.owner_path(), self.run_id.clone()).await?;
         if head.is_none() {
             self.append(&mut capture).await?;
@@ -179,19 +179,37 @@ impl StreamJob<'_> {
         };
         loop {
             collect(capture, deadline, is_drained).await?;
+            // Check this first, because `append` receives further changes without storing them.
+            let was_drained = is_drained(capture);
             // Repeated restarts at a gap must not add segments.
             if capture.is_full() || capture.complete_until() > self.last.get().until {
                 self.append(capture).await?;
             }
-            if is_drained(capture) || Instant::now() >= deadline {
+            if was_drained || Instant::now() >= deadline {
                 return capture.feed_error.take().map_or(Ok(()), Err);
             }
         }
     }
 
-    /// Stores the buffered changes. Waits out failures of placement and of the repository.
-    async fn append(&self, capture: &mut ChangeCapture) -> CliResult {
-        let (last, mut segment) = (self.last.get(), capture.take_segment());
+    /// Stores the buffered changes, and meanwhile receives up to one more segment of changes.
+    async fn append(&self, capture: &mut ChangeCapture) -> Result<(), StreamError> {
+        let (segment, until) = (capture.take_segment(), capture.complete_until());
+        let mut upload = std::pin::pin!(self.store(segment, until));
+        let mut received = Ok(());
+        while received.is_ok() && !capture.is_full() {
+            tokio::select! {
+                stored = &mut upload => return stored.map_err(StreamError::Failed),
+                result = capture.receive() => received = result,
+            }
+        }
+        upload.await?;
+        received
+    }
+
+    /// Stores a segment that completes the log up to `until`. Waits out failures of placement and
+    /// of the repository.
+    async fn store(&self, mut segment: Segment, until: Tso) -> CliResult {
+        let last = self.last.get();
         segment.keyspaces =
             retry(async || keyspaces::read_since(&self.client, last.until).await).await;
         let (sealed, sealed_at) = (retry(async || self.now().await).await, Instant::now());
@@ -207,13 +225,13 @@ impl StreamJob<'_> {
                 "another stream of this cluster into this repository has taken over",
             ));
         }
-        let name = last.next(sealed, capture.complete_until());
+        let name = last.next(sealed, until);
         let file = segment.to_file(&name);
         retry(async || self.repository.put_chunk(&name.path(), file.clone()).await).await;
         self.last.set(name);
         self.metrics.lock().written_bytes += file.len() as u64;
         self.metrics.lock().set_lag(name.until, sealed, sealed_at);
-        if let Err(failure) = self.renew_hold(capture, sealed).await {
+        if let Err(failure) = self.renew_hold(Tso(segment.feed_position), sealed).await {
             output::note(&format!("cannot hold back GC: {}", failure.message));
         }
         Ok(())
@@ -272,9 +290,9 @@ impl StreamJob<'_> {
     }
 
     /// Holds GC at the feed's position, which must be stored, but at most `--gc-hold` before `now`.
-    async fn renew_hold(&self, capture: &ChangeCapture, now: Tso) -> CliResult {
+    async fn renew_hold(&self, feed_position: Tso, now: Tso) -> CliResult {
         let oldest_ms = now.physical_ms().saturating_sub(self.args.gc_hold.as_millis() as u64);
-        self.hold_gc(capture.feed_position().max(Tso::of_ms(oldest_ms)), self.args.gc_hold).await
+        self.hold_gc(feed_position.max(Tso::of_ms(oldest_ms)), self.args.gc_hold).await
     }
 
     async fn hold_gc(&self, at: Tso, ttl: Duration) -> CliResult {
