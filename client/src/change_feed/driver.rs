@@ -145,7 +145,8 @@ impl FeedDriver {
         loop {
             // Waiting here is the backpressure of a slow consumer.
             let Ok(slot) = timeout(KEEPALIVE_INTERVAL, batches.reserve()).await else {
-                // A lasting error recurs in the first round after the consumer has returned.
+                // This round keeps the stores' indexes from expiring. Ignore its error: a lasting
+                // one recurs in the first round after the consumer reads again.
                 let _ = self.round(false).await;
                 continue;
             };

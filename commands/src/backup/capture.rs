@@ -111,7 +111,7 @@ impl ChangeCapture {
         self.buffered_bytes >= SEGMENT_BYTES
     }
 
-    /// Returns the buffered changes with the positions after them.
+    /// Returns the buffered changes, and the positions from which the feed and the watch resume.
     pub(super) fn take_segment(&mut self) -> Segment {
         self.buffered_bytes = 0;
         Segment {

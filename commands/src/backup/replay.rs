@@ -26,7 +26,7 @@ impl ReplayBatch {
     /// Selects the changes that `plan` needs, and prepends `prefix` to their keys. Does no IO.
     pub(super) fn new(segment: Segment, plan: &ReplayPlan, prefix: &[u8]) -> Self {
         let prefixed = |key: &[u8]| Bytes::from([prefix, key].concat());
-        // Further bytes of a bound make no difference to any valid key.
+        // A range bound that is truncated to `MAX_KEY_BYTES + 1` selects the same valid keys.
         let bound = |key: Bytes| key.slice(..key.len().min(MAX_KEY_BYTES + 1));
         let mut batch = Self::default();
         for LoggedChange { at, key, value, .. } in segment.transactional {

@@ -61,7 +61,8 @@ impl Retention {
         let month = |ms| output::utc_time(ms).chars().take("YYYY-MM".len()).collect::<String>();
         kept.extend(newest_per_period(times, self.monthly, month));
         if let Some(within) = self.within {
-            // With the earlier of the two times, one clock that is ahead expires nothing early.
+            // Measure ages from the newest backup or from now, whichever is earlier, so that no
+            // backup expires early if only one of those times came from a clock that is ahead.
             let end_ms = times[0].min(now_ms);
             let age = |ms: u64| Duration::from_millis(end_ms.saturating_sub(ms));
             kept.extend(times.iter().filter(|ms| age(**ms) <= within));

@@ -1,8 +1,8 @@
 //! `backup stream`: appends all changes to the repository's change log, and takes a full backup
-//! whenever the log has no base.
+//! whenever the log has none to be replayed over (a *base*).
 //!
-//! A segment holds its changes together with the positions after them, so the last segment is the
-//! stream's only checkpoint.
+//! Each file of the log (a *segment*) holds changes and the positions from which the change feed
+//! and the raw watch resume, so the last segment is the stream's only checkpoint.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -71,7 +71,7 @@ pub(super) async fn stream(args: &BackupStreamArgs) -> CliResult {
     let backups = BackupJob::open(&args.source, false).await?;
     let client = args.source.connection.client().await?;
     match require_version(&client, TIMED_WATCH_SINCE).await {
-        // The `read` role cannot see the version. The stores check it too.
+        // The `read` role cannot see `cluster_version`. Continue, because the stores check it too.
         Err(failure) if failure.cause.as_ref().is_some_and(|it| it.is_permission_denied()) => {}
         checked => checked.map(drop)?,
     }
@@ -251,7 +251,7 @@ impl StreamJob<'_> {
 
     async fn find_or_take_base(&self) -> CliResult<BaseBackup> {
         loop {
-            // Read the position first, so that the listing includes its segment.
+            // Read `self.last` first, so that the listing includes that segment.
             let (last, timeline) = (self.last.get(), self.timeline().await?);
             let start = timeline.chain_start(last.sealed);
             if let Some(base) = timeline.bases_from(start).max_by_key(|base| base.at) {
@@ -265,7 +265,7 @@ impl StreamJob<'_> {
 
     /// Returns whether `base` exists and the log is unbroken since then. Reports a lost segment.
     async fn is_usable(&self, base: &BaseBackup) -> CliResult<bool> {
-        // Read the position first, so that the listing includes its segment.
+        // Read `self.last` first, so that the listing includes that segment.
         let (last, mut logs) = (self.last.get(), ChangeLogs::list(&self.repository).await?);
         let timeline = logs.timelines.remove(&last.cluster_id).unwrap_or_default();
         let start = timeline.chain_start(last.sealed);

@@ -67,7 +67,7 @@ impl Timeline {
         self.ancestry(sealed).last().map_or(sealed, |first| first.parent).max(self.floor)
     }
 
-    /// Returns the bases for a chain with this start.
+    /// Returns the bases for a chain whose [`Self::chain_start`] is `start`.
     pub(super) fn bases_from(&self, start: Tso) -> impl Iterator<Item = &BaseBackup> {
         self.bases.iter().filter(move |base| base.at >= start)
     }
@@ -133,7 +133,8 @@ impl Timeline {
         log_ends.insert(head.origin, Tso::MAX);
         let is_logged =
             |at: &Tso| *at >= self.floor && log_ends.range(..=*at).any(|(_, end)| at < end);
-        // With the earlier of the two times, one clock that is ahead expires nothing early.
+        // Count `keep` back from the end of the log or from `now`, whichever is earlier, so that no
+        // segment expires early if only one of those times came from a clock that is ahead.
         let end = Duration::from_millis(head.until.min(now).physical_ms());
         let cutoff =
             keep.map_or(Tso::ZERO, |keep| Tso::of_ms(end.saturating_sub(keep).as_millis() as u64));

@@ -107,7 +107,7 @@ impl SlowLog {
         let Some(suppressed) = limiter.admit(end) else { return };
         let line = Line { request: *request, outcome, timeline, end, suppressed };
         if self.queue.lock().as_ref().is_none_or(|queue| queue.try_send(line).is_err()) {
-            // The next line also reports the count that this one carried.
+            // Count the dropped line, and the suppressed lines that it would have reported.
             limiter.suppressed += suppressed + 1;
         }
     }

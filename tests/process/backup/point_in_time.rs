@@ -225,7 +225,7 @@ async fn each_kind_of_gap_is_an_error_until_a_new_window_is_started() {
     let killed = now(&client).await;
     let held = advance_safe_point(&cluster, *windows[2].start()).await;
     assert!(held.as_u64() < killed, "GC has passed a killed stream");
-    // Release the hold, as its expiry would.
+    // Remove the killed stream's service safe point, as its expiry would.
     let last = segments(&repository).pop().unwrap();
     let service = format!("backup stream {}", last.to_str().unwrap().rsplit('-').nth(1).unwrap());
     client.placement().hold_safe_point(&service, held, Duration::ZERO).await.unwrap();
@@ -237,7 +237,8 @@ async fn each_kind_of_gap_is_an_error_until_a_new_window_is_started() {
     backup(&cluster, STREAM).assert_fails(1, &["has a gap", "GC"]);
 }
 
-/// Checks that the stream exports every metric of its page and alerts, each with a positive value.
+/// Checks that the stream exports a positive value for every backup metric that `docs/backup.md` or
+/// the alert rules name.
 fn check_metrics(address: &str) {
     let texts = [
         include_str!("../../../docs/prometheus-rules.yml"),

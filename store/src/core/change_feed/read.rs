@@ -244,7 +244,7 @@ fn read_page(read: &FeedRead, view: &MvccReader<'_>) -> Result<ReadResult, Engin
     let resolved = index.first_lock().map_or(&read_end, |lock| lock.min(&read_end)).max(from);
     let mut next = index.incomplete_from().map_or(resolved, |at| at.clamp(from, resolved)).clone();
     let mut has_more = next < *resolved;
-    // Take more positions than can fit, so that the first one left over is known.
+    // Take more positions than fit in the page: the first one left over starts the next page.
     let max_entries = read.limit_bytes() / size_of::<page::Entry>() + 2;
     let positions: Vec<Position> =
         index.commits(from).take_while(|at| **at < next).take(max_entries).cloned().collect();
