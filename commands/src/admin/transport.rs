@@ -18,7 +18,7 @@ pub(super) fn lines(all: &[TransportStatus], now_ms: u64) -> Vec<String> {
         });
         let advice = if days < RENEW_DAYS { ": renew it" } else { "" };
         lines.push(format!(
-            "TLS {} · first certificate ({}) {when}{advice}",
+            "TLS {} · earliest-expiring certificate ({}) {when}{advice}",
             modes(all),
             first.process
         ));
@@ -84,7 +84,8 @@ mod tests {
         assert_eq!(
             lines(&[at([0; 4]), expired], 9),
             [
-                "TLS mode allow (s2), mode off (s1) · first certificate (s2) has expired: renew it",
+                "TLS mode allow (s2), mode off (s1) · earliest-expiring certificate (s2) has \
+                 expired: renew it",
                 "warning: listening on a non-loopback address without TLS: s1; see `quorate cert --help`",
             ]
         );

@@ -269,6 +269,7 @@ impl StreamJob<'_> {
         let (last, mut logs) = (self.last.get(), ChangeLogs::list(&self.repository).await?);
         let timeline = logs.timelines.remove(&last.cluster_id).unwrap_or_default();
         let start = timeline.chain_start(last.sealed);
+        // Segments up to `floor` may have been pruned, so their absence is not a gap.
         if start > base.at.max(timeline.floor) {
             let now = self.now().await?;
             self.metrics.lock().last_gap_ms = now.physical_ms();
@@ -289,7 +290,8 @@ impl StreamJob<'_> {
         Ok(logs.timelines.remove(&self.client.cluster_id()).unwrap_or_default())
     }
 
-    /// Holds GC at the feed's position, which must be stored, but at most `--gc-hold` before `now`.
+    /// Holds GC at the feed's position, but at most `--gc-hold` before `now`. The changes up to
+    /// that position must already be in the repository.
     async fn renew_hold(&self, feed_position: Tso, now: Tso) -> CliResult {
         let oldest_ms = now.physical_ms().saturating_sub(self.args.gc_hold.as_millis() as u64);
         self.hold_gc(feed_position.max(Tso::of_ms(oldest_ms)), self.args.gc_hold).await

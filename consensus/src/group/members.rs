@@ -17,7 +17,7 @@ use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, EntryType,
 };
 
-use super::{GroupContext, RaftGroup, UNCOMMITTED, message};
+use super::{GroupContext, RaftGroup, TOO_MANY_UNCOMMITTED_BYTES, message};
 pub(super) use crate::multi_raft::MAX_BEHIND;
 use crate::multi_raft::members::{ConfigurationStep, replaces_only_voter, step_between};
 use crate::multi_raft::{Effects, GroupMember, MembersRefusal, RaftRefusal, Reply, Side, conf_of};
@@ -186,7 +186,7 @@ impl<T> RaftGroup<T> {
 
         let change = conf_change(&step);
         if self.node.propose_conf_change(command.to_vec(), change).is_err() {
-            return Err(UNCOMMITTED);
+            return Err(TOO_MANY_UNCOMMITTED_BYTES);
         }
         let log = &self.node.raft.raft_log;
         match log.unstable_entries().last() {

@@ -119,7 +119,7 @@ pub(crate) struct GroupContext<'a> {
     pub(crate) support: &'a StoreSupport,
 }
 
-const UNCOMMITTED: RaftRefusal =
+const TOO_MANY_UNCOMMITTED_BYTES: RaftRefusal =
     RaftRefusal::Busy { reason: "too many uncommitted bytes in this region" };
 
 pub(crate) struct RaftGroup<T> {
@@ -356,7 +356,7 @@ impl<T> RaftGroup<T> {
         } else if self.proposals.len() >= context.options.max_pending {
             RaftRefusal::Busy { reason: "too many pending writes in this region" }
         } else if uncommitted > 0 && (uncommitted + command.len()) as u64 > bound {
-            UNCOMMITTED
+            TOO_MANY_UNCOMMITTED_BYTES
         } else {
             self.wake();
             self.proposals.push(command, token, suspends_lease);

@@ -8,7 +8,7 @@ use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use raft::prelude::Ready;
 
 use super::pending_io::PendingWrite;
-use super::{GroupContext, GroupLog, RaftGroup, UNCOMMITTED, message};
+use super::{GroupContext, GroupLog, RaftGroup, TOO_MANY_UNCOMMITTED_BYTES, message};
 use crate::multi_raft::{CommittedEntry, Effects, OutgoingMessage, Plane, RaftRefusal, Reply};
 use crate::time::Instant;
 
@@ -100,7 +100,7 @@ impl<T> RaftGroup<T> {
             }
             Err(error) => {
                 let refusal = match error {
-                    Error::ProposalDropped if self.is_leader() => UNCOMMITTED,
+                    Error::ProposalDropped if self.is_leader() => TOO_MANY_UNCOMMITTED_BYTES,
                     _ => not_leader,
                 };
                 for token in batch.tokens.into_iter().flatten() {

@@ -198,6 +198,7 @@ fn estimate(
         // The span's size covers only consecutive deleted keys. For scattered deletions,
         // extrapolate from the sample.
         let is_recent = written.saturating_sub(key.written) < STALE_BYTES;
+        // `level` is the sampling level, not an LSM level: the key stands for `2^level` deletions.
         let scattered = if is_recent { entry_bytes(files, &start) << key.level } else { 0 };
         spans.push(DeletedSpan {
             gain: size(&start, &end).max(scattered) * weight(&start, &end),

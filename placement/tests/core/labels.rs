@@ -1,4 +1,4 @@
-//! Tests of isolation levels and store locations.
+//! Tests of failure domain levels and store locations.
 
 use std::collections::BTreeMap;
 

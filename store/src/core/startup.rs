@@ -23,7 +23,7 @@ pub enum BootstrapError {
     #[error("the bootstrap regions conflict with a region on this store: {0}")]
     Conflict(#[from] RegionConflict),
     /// This store is not a member of a region.
-    #[error("placement's first region {0} has no replica on this store, {1}")]
+    #[error("cannot bootstrap the initial region {0}: it has no replica on this store ({1})")]
     NotMember(RegionId, StoreId),
     /// The engine failed.
     #[error(transparent)]

@@ -29,17 +29,17 @@ impl Default for Levels {
     }
 }
 
-/// An error in a list of isolation levels.
+/// An error in a list of failure domain levels.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadLevels {
-    #[error("name at most {MAX_LEVELS} isolation levels, not {0}")]
+    #[error("name at most {MAX_LEVELS} failure domain levels, not {0}")]
     TooMany(usize),
     #[error(
         "{0:?} is not a valid label name: list levels from widest to narrowest, as zone,rack,host"
     )]
     Name(String),
-    #[error("the isolation level {0} is named twice")]
+    #[error("the failure domain level {0} is named twice")]
     Duplicate(String),
 }
 

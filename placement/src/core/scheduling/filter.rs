@@ -64,7 +64,7 @@ pub enum FilterReason {
     RuleMismatch,
     /// The replicas would be less isolated.
     Isolation {
-        /// The isolation level that would get worse.
+        /// The failure domain level that would get worse.
         level: String,
     },
 }

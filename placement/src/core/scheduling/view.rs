@@ -193,7 +193,7 @@ pub struct ClusterView {
     pub stores: BTreeMap<StoreId, StoreView>,
     /// Each store's expected counts.
     pub expected_counts: ExpectedStoreCounts,
-    /// The widest isolation level that separates any two stores.
+    /// The widest failure domain level that separates any two stores.
     pub widest_level: usize,
     tree: RegionTree,
     loads: Loads,

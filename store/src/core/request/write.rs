@@ -38,7 +38,7 @@ pub(super) enum RawWrite {
     /// The key and the expected value.
     CompareAndDelete(Bytes, Option<Bytes>),
     Increment(Bytes, i64),
-    /// The keys to watch, and whether the watch is timed.
+    /// The keys to watch, and whether to record each change's time and expiry (a *timed* watch).
     Subscribe(Box<Cursor>, bool),
 }
 
@@ -90,6 +90,7 @@ impl WriteRequest {
         region_ms: u64,
     ) -> Result<(), RequestFailure> {
         let is_named = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
+        // `WHOLE_RAW_SINCE` is the version that added operation ids, CAS, TTLs and watches.
         let is_version_too_low = version < WHOLE_RAW_SINCE;
         let since = match self.change {
             RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
@@ -211,6 +212,7 @@ impl RawWrite {
                 let raw = Some(Raw::Subscribe(cursor.clone()));
                 command::encode(Command {
                     raw,
+                    // If set, changes to keys between the watched ranges are not recorded.
                     keeps_holes: version >= SPARSE_FEEDS_SINCE,
                     records_times: *is_timed,
                     ..empty()

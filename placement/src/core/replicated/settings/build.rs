@@ -14,7 +14,7 @@ impl ClusterSettings {
     /// Builds the scheduling policy. Keys without a voter rule get `replicas` voters.
     ///
     /// # Errors
-    /// If the placement rules or isolation levels are invalid.
+    /// If the placement rules or failure domain levels are invalid.
     pub fn policy(&self, replicas: u32) -> Result<Policy, BadSetting> {
         let conflict = |message: String| BadSetting::Conflict(message);
         let fraction = |name| self.number(name) as f64 / 100.0;
