@@ -26,7 +26,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which another member is polled for the revision of its role bindings.
 const MEMBER_POLL: Duration = Duration::from_millis(20);
 
-/// The transport status that each store last reported to this member.
+/// The transport status (TLS state and revision of role bindings) that each store last reported to
+/// this member.
 pub(crate) type StoreTransports = BTreeMap<StoreId, TransportStatus>;
 
 /// Implements the `Access` gRPC service.

@@ -40,51 +40,55 @@ pub(crate) async fn check_address(
     mut start: StartState,
     dialer: &Dialer,
 ) -> Result<StartState, PlacementError> {
-    let known = start.me.address.clone();
+    let registered = start.me.address.clone();
     let advertised = Some(&config.advertise)
-        .filter(|advertised| !advertised.is_empty() && **advertised != known);
-    if advertised.is_none() && is_own_address(&known, bound) {
+        .filter(|advertised| !advertised.is_empty() && **advertised != registered);
+    if advertised.is_none() && is_own_address(&registered, bound) {
         return Ok(start);
     }
-    let connected = timeout(RPC_TIMEOUT, TcpStream::connect(&known)).await;
+    let connected = timeout(RPC_TIMEOUT, TcpStream::connect(&registered)).await;
     let probe = match connected {
         Ok(Ok(_))
-            if !is_own_address(&known, bound) && is_duplicate_running(&start, dialer).await =>
+            if !is_own_address(&registered, bound)
+                && is_duplicate_running(&start, dialer).await =>
         {
             AddressProbe::SameMember
         }
         Ok(Ok(_)) => AddressProbe::Other,
         Ok(Err(_)) | Err(_) => AddressProbe::NoListener,
     };
-    let is_plain = config.members.is_empty()
+    let may_use_listen_address = config.members.is_empty()
         && config.advertise.is_empty()
-        && known.parse::<SocketAddr>().is_ok();
+        && registered.parse::<SocketAddr>().is_ok();
     let check = AddressCheck {
         probe,
         has_joined: start.data_id != 0,
         is_alone: start.applied.members.len() <= 1,
         advertised: advertised.cloned(),
-        listen_address: listen::advertised("", bound).ok().filter(|_| is_plain),
+        listen_address: listen::advertised("", bound).ok().filter(|_| may_use_listen_address),
     };
     match check.decide() {
         AddressDecision::Keep => {}
         AddressDecision::Unreachable => {
-            tracing::warn!(address = %known, "this member's registered address is unreachable");
+            tracing::warn!(
+                address = %registered,
+                "this member's registered address is unreachable"
+            );
         }
         AddressDecision::UpdateLocally(address) => {
             move_sole_member(engine, &mut start, &address)?;
             tracing::info!(
-                from = known,
+                from = registered,
                 to = address,
                 "address changed; update stores and clients"
             );
         }
         AddressDecision::DuplicateRunning => {
             let (member, dir) = (start.me.id.0, config.data.display().to_string());
-            return Err(PlacementError::RunsElsewhere { member, address: known, folder: dir });
+            return Err(PlacementError::RunsElsewhere { member, address: registered, folder: dir });
         }
         AddressDecision::WrongAddress(now) => {
-            return Err(PlacementError::AddressMoved { joined: known, now });
+            return Err(PlacementError::AddressMoved { joined: registered, now });
         }
     }
     Ok(start)

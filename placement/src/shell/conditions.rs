@@ -57,14 +57,14 @@ pub(super) async fn report_failure(cluster: &ServiceContext, monitor: &Monitor, 
 }
 
 /// Sends to all members concurrently: a member with a stalled disk may not know the current leader.
-async fn send(cluster: &ServiceContext, report: ConditionReport, may_lead: bool) -> bool {
+async fn send(cluster: &ServiceContext, report: ConditionReport, include_self: bool) -> bool {
     let report = &ConditionReport { cluster_id: cluster.cluster_id(), placement: true, ..report };
     let members: Vec<_> = cluster.local.members(&cluster.state.read()).cloned().collect();
     let calls = FuturesUnordered::new();
     for member in members {
         calls.push(async move {
             match member.id == cluster.local.me.id {
-                true => may_lead && cluster.execute(report.clone()).await.is_ok(),
+                true => include_self && cluster.execute(report.clone()).await.is_ok(),
                 false => call(cluster, &member.address, report.clone()).await.is_some(),
             }
         });

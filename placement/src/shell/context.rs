@@ -41,6 +41,7 @@ pub(crate) struct ServiceContext {
     pub(crate) state: Arc<RwLock<ClusterState>>,
     pub(crate) metrics: PlacementMetrics,
     pub(crate) security: Arc<Security>,
+    /// The TLS status and the revision of role bindings that each store last reported.
     pub(crate) transports: watch::Sender<StoreTransports>,
     /// The heartbeat streams of the stores connected to this member.
     pub(crate) streams: Streams,
@@ -237,13 +238,13 @@ impl ServiceContext {
     }
 
     fn execute_effect(&self, effect: DriverEffect) {
-        let own = |number| ProposalToken::Driver(number, self.events.clone());
+        let driver_token = |number| ProposalToken::Driver(number, self.events.clone());
         match (effect, self.raft.get()) {
             (DriverEffect::Propose(number, command), Some(raft)) => {
-                raft.propose(GROUP, command, own(number), false);
+                raft.propose(GROUP, command, driver_token(number), false);
             }
             (DriverEffect::ChangeMembers(number, members, command), Some(raft)) => {
-                raft.change_members(GROUP, members, command, own(number));
+                raft.change_members(GROUP, members, command, driver_token(number));
             }
             (DriverEffect::RenewLease, Some(raft)) => raft.renew_lease(GROUP),
             (DriverEffect::TransferLeader(to), Some(raft)) => raft.transfer_leader(GROUP, to),
@@ -271,8 +272,8 @@ impl ServiceContext {
                 let (events, dialer) = (self.events.clone(), self.security.dialer());
                 tokio::spawn(async move {
                     let reply = match joining::call(&dialer, &address, &request).await {
-                        MemberResponse::Accepted(handle) => {
-                            MemberResponse::Accepted(LogIndex(handle.as_of))
+                        MemberResponse::Accepted(response) => {
+                            MemberResponse::Accepted(LogIndex(response.as_of))
                         }
                         MemberResponse::Refused(refusal) => MemberResponse::Refused(refusal),
                         MemberResponse::NoResponse(why) => MemberResponse::NoResponse(why),

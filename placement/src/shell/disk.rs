@@ -140,8 +140,8 @@ pub(crate) fn identity(
     let wire::Identity { member_id, initial_members, data_id, fingerprint, name, address, .. } =
         known;
     let joined = (data_id != 0).then_some(JoinedMember { data_id, fingerprint, name, address });
-    let first = members_from_wire(&dir_name, initial_members)?;
-    Ok(Some(Identity { member: NodeId(member_id), initial_members: first, joined }))
+    let initial_members = members_from_wire(&dir_name, initial_members)?;
+    Ok(Some(Identity { member: NodeId(member_id), initial_members, joined }))
 }
 
 /// Raises the directory's format to the cluster version, from [`OPERATIONS_SINCE`] on. An older

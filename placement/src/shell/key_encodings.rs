@@ -1,8 +1,8 @@
 //! Tracks the key encoding that each connection uses, and corrects it when a store reports that a
 //! connection belongs to a raw client.
 //!
-//! The state of a connection is one integer in its [`Caller`]: three flag bits, with the connection
-//! number in the higher bits. A connection gets a number when it first receives a route with
+//! The state of a connection is one integer, `note` in its [`Caller`]: three flag bits, with the
+//! connection number above them. A connection gets a number when it first receives a route with
 //! boundaries rounded to the memcomparable form. None of this is replicated, and losing it costs a
 //! client one retry. [`key_lookup`](crate::core::driver::requests::key_lookup) makes the decisions.
 
@@ -33,7 +33,7 @@ pub(super) fn is_sdk<R>(request: &Request<R>) -> bool {
 }
 
 /// Returns the key encoding for the response to a lookup of `keys`, and records what they reveal
-/// about the connection. Every call that returns regions to a client gets its form here.
+/// about the connection. Every call that returns regions to a client gets its encoding here.
 pub(super) fn key_encoding<'k, R>(
     cluster: &ServiceContext,
     request: &Request<R>,
@@ -43,8 +43,8 @@ pub(super) fn key_encoding<'k, R>(
         // The SDK rounds region boundaries itself.
         return KeyEncoding::Plain;
     }
-    let note = request.extensions().get::<Caller>().map(|caller| &caller.note);
-    let state = note.map_or(0, |note| note.load(Relaxed));
+    let encoding_state = request.extensions().get::<Caller>().map(|caller| &caller.note);
+    let state = encoding_state.map_or(0, |encoding_state| encoding_state.load(Relaxed));
     let hints = EncodingHints {
         raw: state & RAW != 0,
         memcomparable: state & MEMCOMPARABLE != 0,
@@ -53,17 +53,17 @@ pub(super) fn key_encoding<'k, R>(
         tags: cluster.state.read().cluster().is_some_and(|it| it.version >= TAGS_SINCE),
     };
     let mut form = keys.into_iter().fold(KeyEncoding::Guessed(hints), KeyEncoding::after);
-    let Some(note) = note else { return form };
+    let Some(encoding_state) = encoding_state else { return form };
     let flags = match &mut form {
         KeyEncoding::Plain => RAW,
         KeyEncoding::Guessed(hints) => {
             if hints.connection == 0 && hints.rounds() {
-                hints.connection = cluster.connections.number(note);
+                hints.connection = cluster.connections.number(encoding_state);
             }
             (u32::from(hints.raw) * RAW) | (u32::from(hints.memcomparable) * MEMCOMPARABLE)
         }
     };
-    note.fetch_or(flags, Relaxed);
+    encoding_state.fetch_or(flags, Relaxed);
     form
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct NumberedConnections(Mutex<ConnectionTable>);
 
 struct ConnectionTable {
     last: u32,
-    notes: HashMap<u32, Weak<AtomicU32>>,
+    states: HashMap<u32, Weak<AtomicU32>>,
 }
 
 impl Default for NumberedConnections {
@@ -86,27 +86,27 @@ impl Default for NumberedConnections {
         // Start at a random number, so that route tags from a former leader are unlikely to match
         // this leader's connections.
         let last = rand::random_range(0..MAX_CONNECTION);
-        Self(Mutex::new(ConnectionTable { last, notes: HashMap::new() }))
+        Self(Mutex::new(ConnectionTable { last, states: HashMap::new() }))
     }
 }
 
 impl NumberedConnections {
     /// Returns the number of a connection, assigning one if needed; 0 if none is free.
-    fn number(&self, note: &Arc<AtomicU32>) -> u32 {
-        let ConnectionTable { last, notes } = &mut *self.0.lock();
-        let known = note.load(Relaxed) >> FLAG_BITS;
+    fn number(&self, encoding_state: &Arc<AtomicU32>) -> u32 {
+        let ConnectionTable { last, states } = &mut *self.0.lock();
+        let known = encoding_state.load(Relaxed) >> FLAG_BITS;
         if known != 0 {
             return known;
         }
-        if notes.len() == notes.capacity() {
-            notes.retain(|_, note| note.strong_count() > 0);
+        if states.len() == states.capacity() {
+            states.retain(|_, encoding_state| encoding_state.strong_count() > 0);
         }
         let mut candidates = (*last + 1..=MAX_CONNECTION).chain(1..=*last);
-        let is_free = |number: &u32| notes.get(number).is_none_or(|it| it.strong_count() == 0);
+        let is_free = |number: &u32| states.get(number).is_none_or(|it| it.strong_count() == 0);
         let Some(number) = candidates.find(is_free) else { return 0 };
         *last = number;
-        notes.insert(number, Arc::downgrade(note));
-        note.fetch_or(number << FLAG_BITS, Relaxed);
+        states.insert(number, Arc::downgrade(encoding_state));
+        encoding_state.fetch_or(number << FLAG_BITS, Relaxed);
         number
     }
 }
@@ -122,8 +122,10 @@ impl Routes for RoutesService {
     ) -> GrpcResult<RawClientReportResponse> {
         self.0.check_leader()?;
         let table = self.0.connections.0.lock();
-        if let Some(note) = table.notes.get(&request.get_ref().connection).and_then(Weak::upgrade) {
-            note.fetch_or(RAW, Relaxed);
+        if let Some(encoding_state) =
+            table.states.get(&request.get_ref().connection).and_then(Weak::upgrade)
+        {
+            encoding_state.fetch_or(RAW, Relaxed);
         }
         Ok(Response::new(RawClientReportResponse {}))
     }

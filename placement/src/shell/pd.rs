@@ -125,12 +125,12 @@ impl Pd for PdService {
     ) -> GrpcResult<Self::QueryRegionStream> {
         self.0.check_leader()?;
         let (metadata, extensions, requests) = request.into_parts();
-        let opened = Request::from_parts(metadata, extensions, ());
+        let stream_head = Request::from_parts(metadata, extensions, ());
         // Driven by the response body, so a client that does not read gets backpressure.
-        let state = (Arc::clone(&self.0), opened, requests);
+        let state = (Arc::clone(&self.0), stream_head, requests);
         let responses = futures::stream::try_unfold(state, |mut state| async {
-            let (cluster, opened, requests) = &mut state;
-            let response = next_query(cluster, opened, requests).await?;
+            let (cluster, stream_head, requests) = &mut state;
+            let response = next_query(cluster, stream_head, requests).await?;
             Ok(response.map(|response| (response, state)))
         });
         Ok(Response::new(Box::pin(responses)))
@@ -249,7 +249,7 @@ fn lookup<R: ByKey>(cluster: &ServiceContext, request: Request<R>) -> Request<Lo
 /// Serves the next request of a `QueryRegion` stream. Returns `None` at the end of the stream.
 async fn next_query(
     cluster: &ServiceContext,
-    opened: &Request<()>,
+    stream_head: &Request<()>,
     requests: &mut Streaming<pdpb::QueryRegionRequest>,
 ) -> Result<Option<pdpb::QueryRegionResponse>, Status> {
     let query = tokio::select! {
@@ -258,7 +258,7 @@ async fn next_query(
     };
     let Some(query) = query else { return Ok(None) };
     // The caller's role may have been revoked since the stream was opened.
-    let caller = Caller::of(opened.extensions())?;
+    let caller = Caller::of(stream_head.extensions())?;
     caller.permissions().check(Requirement::AnyRole).map_err(|denial| {
         caller.security().denied(caller, &denial);
         Status::permission_denied(denial.to_string())
@@ -269,7 +269,7 @@ async fn next_query(
         .add((query.keys.len() + query.prev_keys.len() + query.ids.len()) as u64);
     // The response lists each region once, so one key encoding applies to the whole request.
     let keys = query.keys.iter().chain(&query.prev_keys);
-    let form = key_encoding(cluster, opened, keys.map(|key| &key[..]));
+    let form = key_encoding(cluster, stream_head, keys.map(|key| &key[..]));
     Ok(Some(cluster.execute(Lookup { request: query, form }).await?.into()))
 }
 

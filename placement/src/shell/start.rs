@@ -57,10 +57,10 @@ impl StartState {
     /// Returns the driver's description of this member.
     pub(crate) fn local(&self, config: &PlacementConfig) -> LocalMember {
         // The join response may list members that are not in the local state yet.
-        let first =
+        let initial_members =
             if self.join_members.is_empty() { &self.applied.members } else { &self.join_members };
         let data_id = self.data_id;
-        LocalMember { data_id, ..local(config, &self.me, first, self.fingerprint) }
+        LocalMember { data_id, ..local(config, &self.me, initial_members, self.fingerprint) }
     }
 }
 
@@ -68,7 +68,7 @@ impl StartState {
 pub(super) fn local(
     config: &PlacementConfig,
     me: &PlacementMember,
-    first: &[PlacementMember],
+    initial_members: &[PlacementMember],
     fingerprint: u64,
 ) -> LocalMember {
     let options = DriverOptions {
@@ -88,7 +88,7 @@ pub(super) fn local(
         data_id: 0,
         known_address: me.address.clone(),
         seeds: config.join.clone(),
-        initial_members: first.to_vec(),
+        initial_members: initial_members.to_vec(),
         view: GroupView::new(GROUP, PeerId(me.id.0)),
         options,
     }
@@ -117,7 +117,7 @@ pub(crate) async fn start(
     // 1 is the default, so treat it as unset.
     let id = (config.id != 1).then_some(NodeId(config.id));
     let path = dir_state.path(!config.join.is_empty(), id).map_err(|why| refused(config, why))?;
-    let (joined, first) =
+    let (joined, initial_members) =
         known.map(|known| (known.joined, known.initial_members)).unwrap_or_default();
     match path {
         StartPath::Bootstrap => {
@@ -145,7 +145,8 @@ pub(crate) async fn start(
             let joined = joined.expect("the identity of a joined member has join data");
             let address = listen::advertised(&config.advertise, bound)?;
             let origin = MemberOrigin::JoinedBefore;
-            let start = joined_member(config, engine, member, &joined, first, address, origin)?;
+            let start =
+                joined_member(config, engine, member, &joined, initial_members, address, origin)?;
             confirm_membership(config, engine, sockets, start, joined).await
         }
     }
@@ -296,17 +297,17 @@ fn initial_member(
 ) -> Result<StartState, PlacementError> {
     let id = NodeId(config.id);
     let group = group_of(config, engine.as_ref(), bound)?;
-    let OpenedDataDir { applied, state, initial_members: first } =
+    let OpenedDataDir { applied, state, initial_members } =
         disk::open(engine, &config.data, id, &group)?;
     let me = applied.members.iter().find(|member| member.id == id).cloned();
     let membership = applied.membership(id, MemberOrigin::Initial);
     let (me, membership) = me.zip(membership).ok_or_else(|| removed_error(config, id))?;
     let dir_ids = disk::dir_ids(engine.as_ref(), &config.data)?;
-    let mut fingerprint = disk::fingerprint(&first);
+    let mut fingerprint = disk::fingerprint(&initial_members);
     // Mix the directory id into a single-member group's fingerprint; joining members receive it in
     // the join response. They then reject the first member if it restarts with an empty directory.
-    if let ([_], Some(number)) = (first.as_slice(), dir_ids.get(&id)) {
-        fingerprint = (fingerprint ^ number).max(1);
+    if let ([_], Some(dir_id)) = (initial_members.as_slice(), dir_ids.get(&id)) {
+        fingerprint = (fingerprint ^ dir_id).max(1);
     }
     let (join_members, data_id) = (Vec::new(), 0);
     Ok(StartState { me, applied, state, fingerprint, join_members, data_id, dir_ids, membership })

@@ -1,5 +1,5 @@
-//! The `Witness` gRPC service: every member records the progress of the stores and refuses an older
-//! copy of a store's data directory. The records are local, so it needs no leader.
+//! The `Witness` gRPC service: every member records the stores' starts and fsyncs, and refuses an
+//! older copy of a store's data directory. The records are local, so it needs no leader.
 
 use std::sync::Arc;
 

@@ -26,23 +26,24 @@ const MAX_STEP_MS: u64 = 600_000;
 
 /// The periodic task that advances the safe points. Returns the time until its next run.
 pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
-    let now = ctx.state.safe_points();
+    let current = ctx.state.safe_points();
     // A cluster that has issued no timestamps has no transactions, so leave its regions quiescent.
-    let is_used = ctx.leader.issued_timestamps || !now.txn.is_zero();
+    let is_used = ctx.leader.issued_timestamps || !current.txn.is_zero();
     if !ctx.state.has_safe_points() || !is_used {
         return INTERVAL;
     }
-    if ctx.leader.resolved < now.gc
+    if ctx.leader.resolved < current.gc
         && let Some(resolved) = ctx.leader.tree().resolved_beyond(ctx.leader.resolved)
     {
         ctx.leader.resolved = resolved;
     }
     let (now_ms, retention_ms) = (ctx.clock_ms(), ctx.state.settings().number(RETENTION));
-    let due = Tso::of_ms(now_ms.saturating_sub(retention_ms));
-    let held = ctx.state.services().oldest(now_ms);
-    let to = held.map_or(due, |(_, service)| service.safe_point.min(due));
+    let retention_cutoff = Tso::of_ms(now_ms.saturating_sub(retention_ms));
+    let oldest_service = ctx.state.services().oldest(now_ms);
+    let to = oldest_service
+        .map_or(retention_cutoff, |(_, service)| service.safe_point.min(retention_cutoff));
     let step_ms = (retention_ms / STEPS_PER_RETENTION).min(MAX_STEP_MS);
-    if to.physical_ms() >= now.gc.physical_ms().saturating_add(step_ms) {
+    if to.physical_ms() >= current.gc.physical_ms().saturating_add(step_ms) {
         let to = SafePoints { txn: to, gc: to };
         let change = SafePointChange { now_ms, to, service: None };
         ctx.propose(LeaderProposal::SafePoints, &Command::ChangeSafePoints(change));
@@ -55,18 +56,18 @@ impl LeaderContext<'_> {
     pub(super) fn safe_points_for_stores(&mut self) -> Option<wire::SafePoints> {
         let SafePoints { txn, gc } = self.state.safe_points();
         // Older versions accepted any safe point, and one in the future would block all reads.
-        let is_known = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
-        is_known.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved).0 })
+        let may_send = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
+        may_send.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved).0 })
     }
 
     /// Returns the user-visible status of garbage collection.
     pub(super) fn gc_status(&mut self) -> wire::CollectionStatus {
         let (now_ms, retention_ms) = (self.clock_ms(), self.state.settings().number(RETENTION));
         let SafePoints { txn, gc } = self.state.safe_points();
-        let due = Tso::of_ms(now_ms.saturating_sub(retention_ms));
+        let retention_cutoff = Tso::of_ms(now_ms.saturating_sub(retention_ms));
         let oldest = self.state.services().oldest(now_ms);
-        let holds = oldest.filter(|(_, service)| service.safe_point < due);
-        let until_ms = holds.map_or(0, |(_, service)| service.until_ms);
+        let blocking_service = oldest.filter(|(_, service)| service.safe_point < retention_cutoff);
+        let until_ms = blocking_service.map_or(0, |(_, service)| service.until_ms);
         wire::CollectionStatus {
             now_ms,
             collected_ms: self.leader.tree().collected().physical_ms(),
@@ -74,7 +75,7 @@ impl LeaderContext<'_> {
             txn_safe_point_ms: txn.physical_ms(),
             gc_safe_point_ms: gc.physical_ms(),
             resolved_ms: gc.min(self.leader.resolved).physical_ms(),
-            held_by: holds.map(|(name, _)| name.to_owned()).unwrap_or_default(),
+            held_by: blocking_service.map(|(name, _)| name.to_owned()).unwrap_or_default(),
             held_until_ms: if until_ms == u64::MAX { 0 } else { until_ms },
         }
     }

@@ -208,6 +208,7 @@ pub(super) struct MembershipCheck {
     pub(super) membership: MembershipStatus,
     /// The current round, with the number and start time of its request in flight.
     search: Option<(LeaderSearch, u64, Instant)>,
+    /// The earliest time at which the next round may start.
     next: Instant,
     logged_error: String,
 }

@@ -254,10 +254,10 @@ impl PlacementDriver {
                 session.leader.disconnected(store);
             }
         }
-        let is_leader = (!is_stalled).then_some(term);
+        let serving_term = (!is_stalled).then_some(term);
         self.work
             .effects
-            .extend([DriverEffect::LeadershipChanged(is_leader), DriverEffect::WakeCalls]);
+            .extend([DriverEffect::LeadershipChanged(serving_term), DriverEffect::WakeCalls]);
     }
 
     fn disconnected(&mut self, store: StoreId, number: u64) {

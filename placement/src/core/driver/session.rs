@@ -48,12 +48,14 @@ pub(super) struct DriverWork {
     pub(super) term: Option<Term>,
     /// The background proposals in flight, by number.
     pub(super) pending: BTreeMap<u64, PendingProposal>,
+    /// The last number assigned to a proposal or to a membership check request.
     pub(super) last: u64,
     /// Whether the log is stalled: proposals are no longer being applied.
     pub(super) log_stalled: bool,
     /// The end of the backoff after a proposal failed while this newly elected leader was preparing
     /// to serve.
     pub(super) backoff_until: Instant,
+    /// The progress of snapshot transfers, as of the last tick.
     pub(super) sending: Vec<SnapshotProgress>,
     pub(super) effects: Vec<DriverEffect>,
 }
@@ -79,6 +81,8 @@ pub struct LeaderContext<'a> {
     pub(super) stalls: &'a mut StallDetector,
     pub(super) stalled: &'a mut BTreeSet<NodeId>,
     pub(super) transferring: &'a mut Option<String>,
+    /// Set once the request has started its side effect, so that evaluating it again does not
+    /// repeat that. Holds the operator id or event number, if there is one.
     pub(super) started_id: &'a mut Option<u64>,
     pub(super) work: &'a mut DriverWork,
     /// The index of the running background task, if any.

@@ -72,7 +72,9 @@ pub(super) enum LeaderProposal {
     Ceiling,
     FirstRegions,
     Routes(Vec<SavedRegion>),
+    /// Saves operators, lifecycle records and events, or completes the removal of a store.
     Plans,
+    /// Marks a store as active after its first report.
     Active(StoreId),
     /// Raises the safe points.
     SafePoints,
@@ -290,6 +292,7 @@ fn bootstrap_regions(ctx: &mut LeaderContext<'_>) -> Duration {
     SCHEDULE_INTERVAL
 }
 
+/// Advances scheduling, and sends the resulting orders to the connected stores.
 fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
     ctx.leader.record_running(ctx.at.now);
     for store in ctx.leader.tick(ctx.state, ctx.at.now) {

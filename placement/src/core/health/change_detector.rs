@@ -26,6 +26,7 @@ pub struct ChangeDetector {
     members: BTreeMap<NodeId, bool>,
     /// Regions with a new leader since the last scan, by the leader's store.
     elected: BTreeMap<StoreId, BTreeMap<RegionId, Term>>,
+    /// The store and term of each region's last reported leader.
     led: BTreeMap<RegionId, (StoreId, Term)>,
     leaderless: BTreeSet<RegionId>,
     no_quorum: BTreeSet<RegionId>,
@@ -249,8 +250,11 @@ impl ChangeDetector {
 
     /// Returns the number of regions frozen for longer than [`FROZEN_TOO_LONG`].
     pub fn long_frozen_count(&self, now_ms: u64) -> usize {
-        let long = u64::try_from(FROZEN_TOO_LONG.as_millis()).unwrap_or(u64::MAX);
-        self.frozen.values().filter(|since_ms| now_ms.saturating_sub(**since_ms) >= long).count()
+        let threshold_ms = u64::try_from(FROZEN_TOO_LONG.as_millis()).unwrap_or(u64::MAX);
+        self.frozen
+            .values()
+            .filter(|since_ms| now_ms.saturating_sub(**since_ms) >= threshold_ms)
+            .count()
     }
 
     /// Returns when a region was last seen without a leader or a live majority, in placement time.

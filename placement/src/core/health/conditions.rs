@@ -27,7 +27,8 @@ const MAX_KIND_CHARS: usize = 64;
 /// Maximum length of a message, in characters.
 const MAX_TEXT_CHARS: usize = 1_024;
 
-/// The latest reported conditions, with at most one entry per process in the cluster.
+/// The latest reported conditions of each process, keyed by whether it is a placement member and by
+/// its id.
 #[derive(Debug, Default)]
 pub struct ClusterConditions(BTreeMap<(bool, u64), ProcessConditions>);
 

@@ -67,12 +67,12 @@ impl FailureDetector {
 
     /// Records that the leader is running. Call it many times a second.
     pub fn tick(&mut self, now: Instant) {
-        self.tick = (now, self.running(now));
+        self.tick = (now, self.running_time(now));
     }
 
     /// Records a store's report, with the peers that it cannot reach.
     pub fn store_reported(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
-        let at = self.running(now);
+        let at = self.running_time(now);
         let before = self.stores.remove(&store).filter(|last| last.connected);
         let since = |other| before.as_ref().and_then(|last| last.unreachable.get(other)).copied();
         let unreachable =
@@ -105,7 +105,7 @@ impl FailureDetector {
         let commit = info.stats.commit;
         let unchanged = self.uncommitted.remove(&info.region.id).filter(|it| it.0 == commit);
         if commit < info.last_index {
-            let since = unchanged.map_or(self.running(now), |(_, since)| since);
+            let since = unchanged.map_or(self.running_time(now), |(_, since)| since);
             self.uncommitted.insert(info.region.id, (commit, since));
         }
     }
@@ -119,7 +119,7 @@ impl FailureDetector {
     /// Returns the time since a store's last report, or since this leader began.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
         let at = self.stores.get(&store).map_or(Duration::ZERO, |last| last.at);
-        self.running(now).saturating_sub(at)
+        self.running_time(now).saturating_sub(at)
     }
 
     /// Returns whether a store has stopped responding. A store that has not yet reported to this
@@ -127,9 +127,11 @@ impl FailureDetector {
     pub fn is_silent(&self, store: StoreId, now: Instant) -> bool {
         let is_confirmed = || {
             let mut others = self.stores.iter();
-            others.any(|(id, last)| last.unreachable.contains_key(&store) && self.reports(*id, now))
+            others.any(|(id, last)| {
+                last.unreachable.contains_key(&store) && self.is_reporting(*id, now)
+            })
         };
-        (self.stores.contains_key(&store) && !self.reports(store, now))
+        (self.stores.contains_key(&store) && !self.is_reporting(store, now))
             || (self.silence(store, now) >= CONFIRMED_SILENT_AFTER && is_confirmed())
     }
 
@@ -160,17 +162,17 @@ impl FailureDetector {
     /// leader with such entries reports whenever its commit index changes.
     pub fn is_commit_stuck(&self, region: RegionId, now: Instant) -> bool {
         let uncommitted = self.uncommitted.get(&region);
-        uncommitted.is_some_and(|(_, since)| self.running(now) >= *since + STUCK_AFTER)
+        uncommitted.is_some_and(|(_, since)| self.running_time(now) >= *since + STUCK_AFTER)
     }
 
-    fn reports(&self, store: StoreId, now: Instant) -> bool {
+    fn is_reporting(&self, store: StoreId, now: Instant) -> bool {
         self.stores.get(&store).is_some_and(|last| last.connected)
             && self.silence(store, now) < SILENT_AFTER
     }
 
-    fn running(&self, now: Instant) -> Duration {
-        let (at, running) = self.tick;
-        running + now.since(at).min(MAX_TICK)
+    fn running_time(&self, now: Instant) -> Duration {
+        let (at, running_time) = self.tick;
+        running_time + now.since(at).min(MAX_TICK)
     }
 }
 

@@ -76,7 +76,8 @@ impl Leader {
         }
         let limits = state.settings().limits();
         if records.iter().any(|record| record.seen > group.conf_ver) {
-            // The report is stale: it shows neither the next step nor the operator's outcome.
+            // A lifecycle record has seen a newer `conf_ver`, so the report is stale: it shows
+            // neither the next step nor the operator's outcome.
             if self.operators.of(region).is_some_and(|operator| operator.goal.changes_members()) {
                 let wait_reason =
                     "the region's newest configuration is not reported yet".to_owned();
@@ -252,14 +253,14 @@ impl Leader {
     /// Returns whether the operator has timed out: none of its own learners has made progress for
     /// the whole timeout. There is no timeout in a joint configuration, which must be completed.
     fn has_timed_out(&mut self, group: &Group, operator: &Operator, now_ms: u64) -> bool {
-        let time = operator.goal.timeout_ms();
+        let timeout_ms = operator.goal.timeout_ms();
         let records = self.members.of(operator.region).iter();
         let syncing = records.filter(|record| {
             record.operator == operator.id && record.state == MemberState::Syncing
         });
         let progressed = syncing.map(|record| record.catch_up.progressed_ms()).max().unwrap_or(0);
         // Extend the deadline rarely, since each extension is replicated.
-        if progressed + time / 2 > operator.deadline_ms
+        if progressed + timeout_ms / 2 > operator.deadline_ms
             && self.operators.extend(operator.region, now_ms)
         {
             return false;

@@ -112,8 +112,8 @@ impl Leader {
         stores: &LiveStores,
         limit: usize,
     ) -> Option<Vec<&RegionStatus>> {
-        let enough = (self.policy.rules.uniform_voters()? as usize).max(3);
-        if self.tree.steady_by_voters().keys().any(|voters| *voters < enough) {
+        let min_voters = (self.policy.rules.uniform_voters()? as usize).max(3);
+        if self.tree.steady_by_voters().keys().any(|voters| *voters < min_voters) {
             return None;
         }
         let is_healthy = |store: StoreId| {
@@ -265,13 +265,13 @@ impl Leader {
         if state.initial_regions().is_none() {
             return Vec::new();
         }
-        let stay = state.stores().values().filter(|store| {
+        let remaining_stores = state.stores().values().filter(|store| {
             matches!(
                 store.persisted_state,
                 PersistedStoreState::Joining | PersistedStoreState::Active
             ) && !self.stores.is_lost(store, now)
         });
-        let labels = stay.map(|store| (store.id, store.labels.clone())).collect();
+        let labels = remaining_stores.map(|store| (store.id, store.labels.clone())).collect();
         let unmet = unmet_rules(&self.policy.rules, &labels).into_iter();
         let condition = |(rule, missing)| Condition {
             kind: RULE_UNSATISFIABLE.to_owned(),

@@ -43,7 +43,7 @@ pub struct HealthScan {
     /// The stores that were live at the last step.
     live: BTreeSet<StoreId>,
     counts: StatusCounts,
-    /// The fewest caught-up voters beyond a majority in any region.
+    /// The minimum, over the regions examined, of the caught-up voters beyond a majority.
     spare_voters: Option<usize>,
     /// The number of unreachable and of lagging voters on each live store.
     unhealthy_voters: BTreeMap<(StoreId, ReplicaHealth), u64>,

@@ -2,7 +2,7 @@
 //!
 //! The history is local to the leader. A new leader rebuilds it from replicated state: each
 //! region's events, the running operators with their reasons, and the outcomes of recently ended
-//! ones. Entries that explain a blocked repair are not replicated; the next patrol recreates them.
+//! ones. Entries that explain a blocked repair are not replicated; the checkers recreate them.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -264,16 +264,16 @@ impl Leader {
             return Ok(target);
         }
         let (right, left) = merge::neighbours(&self.tree, source);
-        let mut first = None;
+        let mut first_error = None;
         let mut eligible: Vec<&RegionStatus> = Vec::new();
         for target in [right, left].into_iter().flatten().filter(|info| !info.never_merges()) {
             match check(target) {
                 Ok(()) => eligible.push(target),
-                Err(why) => first = first.or(Some(why)),
+                Err(why) => first_error = first_error.or(Some(why)),
             }
         }
         let best = eligible.into_iter().min_by_key(|target| checker::preference(source, target));
-        match (best, first) {
+        match (best, first_error) {
             (Some(best), _) => Ok(best.region.id),
             (None, Some(why)) => Err(why),
             (None, None) if source.is_sentinel() => Err(MergeError::Sentinel(id).into()),

@@ -138,6 +138,7 @@ pub struct Leader {
     policy: Arc<Policy>,
     /// The settings and replica count from which `policy` and `limits` were built.
     applied_settings: Option<(ClusterSettings, u32)>,
+    /// Regions whose changed routes have yet to be proposed.
     unsaved: BTreeSet<RegionId>,
     /// Regions to advance on the next tick.
     touched: BTreeSet<RegionId>,
@@ -159,7 +160,9 @@ pub struct Leader {
     patrol_cursor: RegionId,
     /// The event scan's cursor: the last region scanned.
     scan_cursor: RegionId,
+    /// When the next scheduling round is due.
     next_plan: Instant,
+    /// When the next event scan is due.
     next_scan: Instant,
 }
 
@@ -309,11 +312,11 @@ impl Leader {
     pub(super) fn apply_settings(&mut self, state: &ClusterState) {
         let replicas = state.cluster().map_or(3, |cluster| cluster.replicas);
         let settings = state.settings();
-        let is_known = self
+        let is_unchanged = self
             .applied_settings
             .as_ref()
             .is_some_and(|(known, number)| known == settings && *number == replicas);
-        if is_known {
+        if is_unchanged {
             return;
         }
         let millis = |name| Duration::from_millis(settings.number(name));

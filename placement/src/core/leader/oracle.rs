@@ -107,7 +107,7 @@ impl TimestampOracle {
         if count == 0 || count >= LOGICAL_PER_MS {
             return Err(TimestampError::Count(count));
         }
-        let unused = (self.physical_ms, self.logical);
+        let first_unissued = (self.physical_ms, self.logical);
         self.advance(at);
         if self.logical + count > LOGICAL_PER_MS {
             self.physical_ms += 1;
@@ -116,7 +116,10 @@ impl TimestampOracle {
         if self.physical_ms >= self.ceiling_ms {
             return Err(TimestampError::Ceiling);
         }
-        assert!((self.physical_ms, self.logical) >= unused, "a timestamp would be issued twice");
+        assert!(
+            (self.physical_ms, self.logical) >= first_unissued,
+            "a timestamp would be issued twice"
+        );
         self.logical += count;
         assert!(self.logical <= LOGICAL_PER_MS, "timestamps run into the next millisecond");
         Ok(GrantedTimestamp { physical_ms: self.physical_ms, logical: self.logical - 1 })

@@ -81,16 +81,16 @@ impl Leader {
                 records.push(joining(candidate, &limits, now_ms));
             }
         }
-        let seen = group(state, raft_progress, &records, &limits);
-        if let Some(replaced) = self.replace_lost(state, &seen, &records, &limits, now_ms) {
+        let group_view = group(state, raft_progress, &records, &limits);
+        if let Some(replaced) = self.replace_lost(state, &group_view, &records, &limits, now_ms) {
             records = replaced;
         }
-        let seen = group(state, raft_progress, &records, &limits);
-        if records.is_empty() && !seen.is_joint() {
+        let group_view = group(state, raft_progress, &records, &limits);
+        if records.is_empty() && !group_view.is_joint() {
             self.placement_wait_reason.clear();
             return None;
         }
-        let stepped = lifecycle::step(&seen, &records, &limits, now_ms);
+        let stepped = lifecycle::step(&group_view, &records, &limits, now_ms);
         self.emit_lifecycle_events(stepped.events);
         self.members.put(PLACEMENT_GROUP, stepped.records);
         if !self.members.is_durable(PLACEMENT_GROUP, state) {
@@ -107,13 +107,13 @@ impl Leader {
             ConfStep::TransferLeader { to, why } => Some(PlacementGroupStep::Transfer { to, why }),
             ConfStep::Change(change) => {
                 let members = members_after(state, &change);
-                check_voters(&seen, &change, &members);
+                check_voters(&group_view, &change, &members);
                 let version = state.counters().members_version;
                 let command = Command::ChangeMembers { version, members: members.clone() };
                 Some(PlacementGroupStep::Change {
                     members,
                     command,
-                    what: describe_change(&seen, &change),
+                    what: describe_change(&group_view, &change),
                 })
             }
         }
@@ -121,13 +121,13 @@ impl Leader {
 
     /// Records events for members that stop responding or recover.
     fn watch_members(&mut self, state: &ClusterState, raft_progress: &RaftProgress, now_ms: u64) {
-        let seen = self.placement_group(state, raft_progress);
-        for member in &seen.members {
-            let name = seen.name(member.node);
+        let group_view = self.placement_group(state, raft_progress);
+        for member in &group_view.members {
+            let name = group_view.name(member.node);
             let event = self.changes.member((member.node, &name), !member.alive, now_ms);
             event.into_iter().for_each(|event| self.batcher.emit(event));
         }
-        self.changes.retain_members(|member| seen.on(member).is_some());
+        self.changes.retain_members(|member| group_view.on(member).is_some());
     }
 
     /// Records that a step was refused.
@@ -148,11 +148,11 @@ impl Leader {
         now_ms: u64,
     ) -> Option<Vec<MemberRecord>> {
         let timeout = state.settings().number("store.down_ms");
-        let busy = |record: &&MemberRecord| {
+        let is_leaving = |record: &&MemberRecord| {
             matches!(record.intent, MemberIntent::Leave { .. })
                 && record.state != MemberState::Removed
         };
-        if group.is_joint() || records.iter().any(|record| busy(&record)) {
+        if group.is_joint() || records.iter().any(|record| is_leaving(&record)) {
             return None;
         }
         let lost = group.voters().find(|member| member.silent_ms >= timeout)?;
@@ -238,32 +238,35 @@ impl Leader {
             return Err(OperatorError::MemberChangesUnsupported);
         }
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
-        let seen = self.placement_group(state, raft_progress);
+        let group_view = self.placement_group(state, raft_progress);
         let records = self.members.of(PLACEMENT_GROUP).to_vec();
-        if seen.on(node).is_none() && records.iter().all(|record| record.node != node) {
+        if group_view.on(node).is_none() && records.iter().all(|record| record.node != node) {
             return Err(OperatorError::NoMember(node));
         }
         let change = match action {
             MemberAction::Hold => return self.hold(PLACEMENT_GROUP, node, true, now),
             MemberAction::Release => return self.hold(PLACEMENT_GROUP, node, false, now),
             MemberAction::Cancel => {
-                return self.cancel_placement_change(&seen, records, node, now_ms);
+                return self.cancel_placement_change(&group_view, records, node, now_ms);
             }
             MemberAction::Change(change) => change,
         };
         let mut others = change.nodes().into_iter().filter(|other| *other != node);
-        if let Some(unknown) = others.find(|other| seen.on(*other).is_none()) {
+        if let Some(unknown) = others.find(|other| group_view.on(*other).is_none()) {
             return Err(OperatorError::NoMember(unknown));
         }
         let id = self.operators.allocate_id();
-        let mut what = change.describe(|node| seen.name(node));
-        if let Ok(partners) = lifecycle::partners(&seen, &records, &change, force, &limits, now_ms)
+        let mut what = change.describe(|node| group_view.name(node));
+        if let Ok(partners) =
+            lifecycle::partners(&group_view, &records, &change, force, &limits, now_ms)
             && !partners.is_empty()
         {
-            what =
-                format!("{what}, together with {}: voters change in pairs", seen.names(partners));
+            what = format!(
+                "{what}, together with {}: voters change in pairs",
+                group_view.names(partners)
+            );
         }
-        match lifecycle::begin(&seen, &records, &change, force, id, &limits, now_ms) {
+        match lifecycle::begin(&group_view, &records, &change, force, id, &limits, now_ms) {
             Ok(records) => {
                 self.history.record(PLACEMENT_GROUP, BY_REQUEST, what, now_ms);
                 self.members.put(PLACEMENT_GROUP, records);
@@ -297,10 +300,10 @@ impl Leader {
         force: bool,
         now: Instant,
     ) -> Result<Vec<NodeId>, OperatorError> {
-        let (seen, limits) =
+        let (group_view, limits) =
             (self.placement_group(state, raft_progress), state.settings().limits());
         let (records, now_ms) = (self.members.of(PLACEMENT_GROUP), self.time_ms(now));
-        Ok(lifecycle::partners(&seen, records, change, force, &limits, now_ms)?)
+        Ok(lifecycle::partners(&group_view, records, change, force, &limits, now_ms)?)
     }
 
     /// Cancels a member's pending change, including that of its partners (the members that change
@@ -413,13 +416,13 @@ fn group(
         leader: Some(PeerId(raft_progress.me.0)),
         last_index: raft_progress.last,
         committed: raft_progress.committed,
-        target: target(&members, records),
+        target: target_voters(&members, records),
         members,
     }
 }
 
 /// Returns the smallest odd number that includes all intended voters, at most `MAX_VOTERS`.
-fn target(members: &[lifecycle::MemberStatus], records: &[MemberRecord]) -> usize {
+fn target_voters(members: &[lifecycle::MemberStatus], records: &[MemberRecord]) -> usize {
     let intent = |node: NodeId| {
         let record = records.iter().find(|record| record.node == node);
         record.map(|record| (record.intent, record.state))

@@ -89,8 +89,8 @@ impl Leader {
         for info in regions {
             let id = info.region.id;
             match self.tree.insert(info) {
-                Ok(offered) => {
-                    for evicted in offered.evicted {
+                Ok(insertion) => {
+                    for evicted in insertion.evicted {
                         self.changes.forget(evicted);
                         self.loads.mark_departed(evicted);
                         self.history.forget(evicted);
@@ -98,7 +98,7 @@ impl Leader {
                         self.responsiveness.forget(evicted);
                         self.touched.insert(evicted);
                     }
-                    if offered.routes {
+                    if insertion.routes {
                         reported.routes = true;
                         self.unsaved.insert(id);
                     }

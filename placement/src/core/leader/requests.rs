@@ -270,6 +270,7 @@ impl Leader {
         Ok(id)
     }
 
+    /// Pauses a member's lifecycle if `held` is set, and resumes it otherwise.
     pub(super) fn hold(
         &mut self,
         region: RegionId,

@@ -308,22 +308,22 @@ impl Leader {
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
         let records = self.members.of(info.region.id);
-        let is_learner = |peer: &Peer| {
+        let is_permanent_learner = |peer: &Peer| {
             let node = NodeId::from(peer.store);
             records.iter().any(|record| record.node == node && record.intent == MemberIntent::Learn)
         };
         // A learner that will be promoted or removed does not block a store.
-        let mut after_removal = info.clone();
-        after_removal.region.peers.retain(|peer| match peer.role {
+        let mut after_changes = info.clone();
+        after_changes.region.peers.retain(|peer| match peer.role {
             Role::Voter | Role::IncomingVoter => true,
-            Role::Learner => is_learner(peer),
+            Role::Learner => is_permanent_learner(peer),
             Role::DemotingVoter => false,
         });
         let role = RuleRole::Voters;
         let mut filtered = Vec::new();
         for store in others {
             let Some(store_view) = view.stores.get(store) else { continue };
-            match filter_store(view, &after_removal, store_view, role, Some(from))
+            match filter_store(view, &after_changes, store_view, role, Some(from))
                 .filter(FilterReason::is_permanent)
             {
                 None => return Ok(()),
@@ -451,6 +451,8 @@ impl Leader {
         record: &MemberRecord,
         now: Instant,
     ) -> bool {
+        // The addition has applied already (a configuration listed the replica), or it was never
+        // ordered (the replica has no peer id).
         if record.seen != 0 || record.peer.0 == 0 {
             return false;
         }

@@ -73,8 +73,9 @@ impl Leader {
             let millis = |duration: std::time::Duration| {
                 u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
             };
-            let unreported = millis(self.stores.silence(peer.store, now));
-            let silent_ms = progress.map_or(0, |progress| millis(progress.silent)).max(unreported);
+            let store_silent_ms = millis(self.stores.silence(peer.store, now));
+            let silent_ms =
+                progress.map_or(0, |progress| millis(progress.silent)).max(store_silent_ms);
             let state = store.map(|store| self.stores.state(store, now));
             let leaves = state == Some(StoreState::Leaving);
             let up = leaves || state == Some(StoreState::Up);

@@ -37,8 +37,10 @@ use crate::core::cluster::tree::SavedRegion;
 pub(crate) enum StoredRecord {
     Cluster(ClusterInfo),
     Counters(ClusterCounters),
+    /// The regions that were created at bootstrap.
     Initial(Vec<Region>),
     Member(PlacementMember),
+    /// A process that asked to join the placement group, or a former member.
     Candidate(MemberCandidate),
     Store(StoreInfo),
     Region(SavedRegion),

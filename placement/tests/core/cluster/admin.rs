@@ -153,7 +153,7 @@ fn settings_are_checked_before_they_are_changed() {
 }
 
 #[test]
-fn a_forced_removal_names_its_partner_in_preview_and_reason() {
+fn a_forced_removal_names_the_second_removed_voter_in_preview_and_reason() {
     let mut cluster = Cluster::settled(3, 1);
     let (state, now) = (&cluster.machine.state, cluster.now);
     let partners =

@@ -27,6 +27,7 @@ impl Cluster {
         all.iter().map(|it| format!("{} {}", it.process, it.kind)).collect()
     }
 
+    /// Returns the stores without which some region has no majority of caught-up voters.
     fn needed(&self) -> Vec<u64> {
         let needed = health(&self.leader, &self.machine.state, self.now).needed_stores;
         needed.iter().map(|it| it.store_id).collect()
@@ -44,6 +45,7 @@ impl Cluster {
         }
     }
 
+    /// Reports the first region with these peers as lagging behind its leader.
     fn report_pending(&mut self, pending: &[PeerId]) {
         let region = led(&self.regions[&FIRST].region, 1, 6);
         let region = RegionStatus { pending: pending.to_vec(), ..region };

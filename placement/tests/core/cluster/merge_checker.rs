@@ -29,7 +29,7 @@ fn cluster(stores: u64, sizes: &[u64]) -> Cluster {
     cluster
 }
 
-fn advice(cluster: &Cluster, region: RegionId) -> Option<String> {
+fn merge_finding(cluster: &Cluster, region: RegionId) -> Option<String> {
     cluster.leader.describe_merge_check(&cluster.machine.state, region, cluster.now)
 }
 
@@ -95,8 +95,8 @@ fn random_clusters_finish_merging_and_end_up_balanced() {
                 one.bytes
             );
             assert_eq!(one.region.peers.len(), 3);
-            let due = advice(&cluster, one.region.id).unwrap_or_default();
-            assert!(!due.contains("is due"), "seed {seed}: {due}");
+            let finding = merge_finding(&cluster, one.region.id).unwrap_or_default();
+            assert!(!finding.contains("is due"), "seed {seed}: {finding}");
         }
         let replicas: Vec<usize> = cluster
             .stores
@@ -147,7 +147,7 @@ fn skipped_merges_are_explained() {
     cluster.set("merge.at_once", "0");
     cluster.seconds(MINUTE / 2);
     let assert_explains = |cluster: &Cluster, region: u64, message: &str| {
-        let text = advice(cluster, RegionId(region)).unwrap_or_default();
+        let text = merge_finding(cluster, RegionId(region)).unwrap_or_default();
         assert!(text.contains(message), "{text}");
     };
     assert_explains(
@@ -160,13 +160,13 @@ fn skipped_merges_are_explained() {
         101,
         "it is small, but merging with r102 would exceed the size limit",
     );
-    assert_eq!(advice(&cluster, RegionId(102)), None);
+    assert_eq!(merge_finding(&cluster, RegionId(102)), None);
     cluster.seconds(MINUTE);
     assert_explains(&cluster, 100, "0 merges are already running");
     cluster.set("merge.at_once", "8");
     cluster.set("merge.enabled", "off");
     cluster.seconds(MINUTE);
-    assert_eq!(advice(&cluster, FIRST), None);
+    assert_eq!(merge_finding(&cluster, FIRST), None);
     assert!(cluster.done.is_empty());
     let rules = "3 voters from \"k000001\" to \"k000002\"";
     cluster.set("placement.rules", rules);
@@ -195,7 +195,7 @@ fn a_manual_split_is_not_merged_for_an_hour() {
     let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 9);
     cluster.regions.insert(child.region.id, child);
     cluster.seconds(50 * MINUTE);
-    let text = advice(&cluster, RegionId(500)).unwrap();
+    let text = merge_finding(&cluster, RegionId(500)).unwrap();
     assert_eq!(text, "it is small, but the region was recently split from r100 on request");
     assert!(cluster.done.is_empty());
     cluster.seconds(20 * MINUTE);
@@ -207,7 +207,10 @@ fn a_region_with_load_is_left_alone() {
     let mut cluster = cluster(3, &[MIB, 2 * MIB, 90 * MIB]);
     cluster.regions.get_mut(&FIRST).unwrap().written = 100;
     cluster.seconds(5 * MINUTE);
-    assert_eq!(advice(&cluster, FIRST).unwrap(), "it is small, but the region has too much load");
+    assert_eq!(
+        merge_finding(&cluster, FIRST).unwrap(),
+        "it is small, but the region has too much load"
+    );
     assert!(cluster.regions.contains_key(&FIRST));
     cluster.regions.get_mut(&FIRST).unwrap().written = 0;
     cluster.seconds(5 * MINUTE);

@@ -49,9 +49,9 @@ fn a_region_freezes_and_its_neighbour_absorbs_it() {
         let one = cluster.leader.tree().find(b"k000001").unwrap();
         assert_eq!(one.region.id, FIRST);
         let events = cluster.events();
-        let context = |message: &str| events.iter().any(|event| event == message);
-        assert!(context("r101 will merge into r100: on request"), "{events:?}");
-        assert!(context("r100 absorbed r101"), "{events:?}");
+        let has_event = |message: &str| events.iter().any(|event| event == message);
+        assert!(has_event("r101 will merge into r100: on request"), "{events:?}");
+        assert!(has_event("r100 absorbed r101"), "{events:?}");
         // Merge into the right neighbour, too.
         let id = request_merge(&mut cluster, FIRST, None).unwrap();
         cluster.seconds(5);
@@ -245,16 +245,16 @@ fn a_stale_target_epoch_does_not_allow_a_rollback() {
 #[test]
 fn store_refusal_ends_the_merge_and_names_the_rule() {
     let mut cluster = Cluster::new(3, 3);
-    let slow = "its replica on s3 is behind";
-    cluster.stores.get_mut(&2).unwrap().refuses = Some(slow.to_owned());
+    let refusal = "its replica on s3 is behind";
+    cluster.stores.get_mut(&2).unwrap().refuses = Some(refusal.to_owned());
     let id = merge(&mut cluster);
     cluster.seconds(5);
     // `PrepareMerge` may be in the log despite the refusal, so `RefuseMerge` invalidates it.
     assert_eq!(cluster.done, ["r101 refuses"]);
     let (operator, _) = ended(&cluster, id).unwrap();
-    assert_eq!(operator.reason, format!("on request; refused: {slow}"));
+    assert_eq!(operator.reason, format!("on request; refused: {refusal}"));
     let why = cluster.decisions(SECOND);
-    assert!(why.iter().any(|why| why.contains(slow)), "{why:?}");
+    assert!(why.iter().any(|why| why.contains(refusal)), "{why:?}");
     assert_idle(&cluster);
 }
 

@@ -42,6 +42,7 @@ pub struct ModelRegion {
     pub region: Region,
     pub leader: StoreId,
     pub term: u64,
+    /// The last index in the leader's log.
     pub last: u64,
     pub matched: BTreeMap<PeerId, u64>,
     /// Set while the region is frozen for a merge.
@@ -111,6 +112,7 @@ pub struct ModelStore {
 }
 
 pub struct Cluster {
+    /// Placement's replicated state machine.
     pub machine: TestState,
     pub leader: Leader,
     pub now: Instant,
@@ -130,6 +132,7 @@ pub struct Cluster {
     ticks: u64,
 }
 
+/// The first region in key order.
 pub const FIRST: RegionId = RegionId(100);
 
 impl Cluster {

@@ -21,12 +21,14 @@ use super::RecoveryRefusal;
 pub(super) struct Survivor<'a> {
     pub(super) store: StoreId,
     pub(super) region: Region,
+    /// The store's report on this replica, including its log position and pending merges.
     pub(super) survey: &'a ReplicaSurvey,
 }
 
 /// A replica's claim to hold the keys of a segment.
 #[derive(Clone, Copy)]
 struct SegmentClaim {
+    /// An index into `Inventory::replicas`.
     replica: usize,
     /// The region version of the claim. Only applied versions count: a log entry may never commit.
     version: u64,
@@ -163,12 +165,12 @@ impl<'a> Inventory<'a> {
         if let Some(hosted) = self.uninitialized.get(&replica_key) {
             return *hosted == peer.id;
         }
-        let (is_named, range) = match self.routes.get(&region.id) {
+        let (is_in_route, range) = match self.routes.get(&region.id) {
             Some((known, _)) => (known.peer(peer.id).is_some(), &known.range),
             // Placement learns the region from its replicas if it has no route for those keys.
             None => (self.span(&region.range).all(|at| self.routed[at].is_none()), &region.range),
         };
-        is_named
+        is_in_route
             && self.stores.contains(&peer.store)
             && self.tombstones.get(&replica_key) < Some(&peer.id)
             && self.holders(self.span(range)).all(|it| self.replicas[it].store != peer.store)

@@ -107,6 +107,7 @@ pub fn plan(
         orders.of(round, replica.store).retire.push(replica.survey.clone());
         ended.insert(replica.region.id);
     }
+    // `bar` lists the replicas that have no data and must never be initialized.
     for ((store, region), peer) in inventory.without_data(&ended) {
         let replica = ReplicaId { region_id: region.0, peer_id: peer.0 };
         orders.of(RecoveryRound::Create, store).bar.push(replica);
@@ -140,12 +141,13 @@ pub fn check(
         {
             return Err(RecoveryRefusal::Changed(id, store));
         }
-        let is_due = order.create.iter().any(|new| !inventory.has_or_had(RegionId(new.id), store));
+        let is_creation_pending =
+            order.create.iter().any(|new| !inventory.has_or_had(RegionId(new.id), store));
         for planned in &order.retire {
             let id = planned.region_id();
             let is_same = match inventory.replica(id, store) {
                 Some(now) => now.survey.is_same(planned) && !inventory.is_live(id),
-                None => !is_due,
+                None => !is_creation_pending,
             };
             if !is_same {
                 return Err(RecoveryRefusal::Changed(id, store));
@@ -195,6 +197,7 @@ fn is_needed_for_merge(
     holders.any(|it| inventory.replicas[it].store == source.store && replaced.contains(&it))
 }
 
+/// The two phases of a plan: create the new regions, then remove the remaining old replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecoveryRound {
     Create,

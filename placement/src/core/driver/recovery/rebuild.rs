@@ -92,8 +92,9 @@ impl SurvivingState {
             let peer_stores =
                 peer_stores.into_iter().map(|id| metapb::Store { id, ..Default::default() });
             for reported in survey.stores.iter().cloned().chain(peer_stores) {
-                let store =
-                    stores.entry(StoreId(reported.id)).or_insert_with(|| unknown(&reported));
+                let store = stores
+                    .entry(StoreId(reported.id))
+                    .or_insert_with(|| store_from_report(&reported));
                 if reported.state() == metapb::StoreState::Tombstone {
                     store.persisted_state = PersistedStoreState::Left;
                 }
@@ -203,7 +204,7 @@ fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> 
 }
 
 /// Builds a store's record from other stores' reports. The store fills in the rest when it rejoins.
-fn unknown(reported: &metapb::Store) -> StoreInfo {
+fn store_from_report(reported: &metapb::Store) -> StoreInfo {
     StoreInfo {
         id: StoreId(reported.id),
         address: String::new(),

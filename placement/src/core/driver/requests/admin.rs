@@ -162,6 +162,7 @@ impl LeaderRequest for wire::RemoveStoreRequest {
             with => ctx.leader.replace_store(ctx.state, store, with, now)?,
         };
         tracing::info!(%store, cancel, dead, with = with.0, replicas, "store removal or its cancellation requested");
+        // The number of voters that cannot move to the replacement store.
         let not_to_it = elsewhere.len() as u64;
         let why = elsewhere.iter().take(MAX_REASONS);
         let why = why.map(|(region, why)| format!("{region}: {with} {why}")).collect();

@@ -23,9 +23,9 @@ impl LeaderRequest for wire::ConditionReport {
             return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         };
         let record = || ctx.leader.report_conditions(&process, self, ctx.at.now);
-        let last = *ctx.started_id.get_or_insert_with(record);
+        let last_event = *ctx.started_id.get_or_insert_with(record);
         let is_durable = self.incidents.is_empty()
-            || ctx.state.events().replicated_in(ctx.leader.term()) >= last;
+            || ctx.state.events().replicated_in(ctx.leader.term()) >= last_event;
         Ok(ctx.when_durable(is_durable).map(|()| wire::ConditionReportResponse {}))
     }
 }

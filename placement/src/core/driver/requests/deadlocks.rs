@@ -11,6 +11,8 @@ impl LeaderRequest for wire::DetectDeadlockRequest {
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
         let (now, detector) = (ctx.at.now, &mut ctx.leader.deadlocks);
+        // With a lock wait, return the rest of the cycle that it would close, if any. Without one,
+        // list all waits.
         let chain = match &self.wait {
             Some(wait) => detector.wait(wait, now),
             None => detector.waits(now),

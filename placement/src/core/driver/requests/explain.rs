@@ -178,11 +178,11 @@ pub(super) fn members(
     let info = leader.tree().get(region).ok_or(OperatorError::UnknownRegion(region))?;
     let group = leader.group(state, info, now);
     let last_index = last_entry(leader, state, info, now);
-    let known = |member: &MemberStatus| {
+    let progress_of = |member: &MemberStatus| {
         let reason = group.apply_lag(member, MAX_LAG).unwrap_or_default();
         (member.matched.map_or(0, |index| index.0).min(last_index), reason)
     };
-    Ok(lifecycles(leader, state, &group, last_index, known))
+    Ok(lifecycles(leader, state, &group, last_index, progress_of))
 }
 
 /// Lists the members of the placement group, including those waiting to join.
@@ -193,32 +193,32 @@ pub(super) fn placement_members(
 ) -> Vec<wire::MemberLifecycle> {
     let group = leader.placement_group(state, raft_progress);
     let last_index = group.last_index.0;
-    let known = |member: &MemberStatus| {
+    let progress_of = |member: &MemberStatus| {
         let reason = match member.alive {
             true => group.apply_lag(member, MAX_LAG).unwrap_or_default(),
             false => format!("no contact for {} s", member.silent_ms / 1_000),
         };
         (member.matched.map_or(last_index, |index| index.0), reason)
     };
-    let mut members = lifecycles(leader, state, &group, last_index, known);
+    let mut members = lifecycles(leader, state, &group, last_index, progress_of);
     members.sort_by_key(|member| member.node_id);
     members
 }
 
-/// Lists a group's active members, then those with a lifecycle record. `known` returns an active
-/// member's match index and a description of any problem.
+/// Lists a group's active members, then those with a lifecycle record. `progress_of` returns an
+/// active member's match index and a description of any problem.
 fn lifecycles(
     leader: &Leader,
     state: &ClusterState,
     group: &Group,
     last_index: u64,
-    known: impl Fn(&MemberStatus) -> (u64, String),
+    progress_of: impl Fn(&MemberStatus) -> (u64, String),
 ) -> Vec<wire::MemberLifecycle> {
     let records = leader.members().of(group.id);
     let is_settled =
         |member: &&MemberStatus| records.iter().all(|record| record.node != member.node);
     let settled = group.members.iter().filter(is_settled).map(|member| {
-        let (match_index, reason) = known(member);
+        let (match_index, reason) = progress_of(member);
         wire::MemberLifecycle {
             region_id: group.id.0,
             peer_id: member.peer.0,

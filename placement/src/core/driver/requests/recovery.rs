@@ -15,7 +15,7 @@ use crate::core::replicated::command::{Command, MAX_IDS, PLANS_SINCE};
 /// Maximum number of recovered ranges that get their own event. More would evict the earlier
 /// warnings about the failure from the event log.
 const MAX_RANGE_EVENTS: usize = 100;
-const DONE: &str = "recovery-done";
+const RECOVERY_DONE_EVENT: &str = "recovery-done";
 
 impl LeaderContext<'_> {
     fn check_lost(&self, lost: &[u64]) -> Result<(), PlacementRefusal> {
@@ -108,8 +108,10 @@ impl LeaderRequest for wire::AnnounceRequest {
             return Ok(RequestStep::Response(wire::RecoveryDone {}));
         };
         let events = ctx.state.events().after(0, 0);
-        let is_recorded =
-            events.iter().any(|it| it.content.kind == DONE && it.content.region == first);
+        let is_recorded = events
+            .iter()
+            .any(|it| it.content.kind == RECOVERY_DONE_EVENT && it.content.region == first);
+        // The request may be evaluated again, but must emit its events only once.
         if !is_recorded && ctx.started_id.replace(0).is_none() {
             let at_ms = ctx.leader.time_ms(ctx.at.now);
             for range in self.ranges.iter().take(MAX_RANGE_EVENTS) {
@@ -127,7 +129,7 @@ impl LeaderRequest for wire::AnnounceRequest {
                 self.ranges[0].store(),
                 self.ranges.len()
             );
-            ctx.leader.emit(Severity::Critical, DONE, text, first, at_ms);
+            ctx.leader.emit(Severity::Critical, RECOVERY_DONE_EVENT, text, first, at_ms);
         }
         Ok(ctx.when_durable(is_recorded).map(|()| wire::RecoveryDone {}))
     }

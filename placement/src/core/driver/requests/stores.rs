@@ -105,6 +105,8 @@ impl Heartbeat {
         Ok(Self { cluster_id, stream, report, response: ReportOutcome::default() })
     }
 
+    /// Registers the stream at its first report. Refuses it if the store has a newer stream, or if
+    /// that first report is not a full one.
     fn begin(
         &self,
         report: &ReceivedReport,

@@ -38,8 +38,8 @@ pub const CLUSTER_VERSION: u32 = quorate_proto::limits::KNOWN_VERSION;
 pub const PLANS_SINCE: u32 = 2;
 /// The cluster version that introduced region merges. Stores apply no merge command before it.
 pub const MERGES_SINCE: u32 = 4;
-/// The cluster version from which operator outcomes and a learner's last ready period are
-/// replicated.
+/// The cluster version from which operator outcomes are replicated, and so is the period in which a
+/// learner was last ready for promotion.
 pub const OUTCOMES_SINCE: u32 = 5;
 /// The cluster version that introduced the transaction safe point and service safe points.
 pub const SAFE_POINTS_SINCE: u32 = quorate_proto::limits::TRANSACTIONS_SINCE;

@@ -80,22 +80,22 @@ impl ClusterState {
     pub fn check_settings(&self, changes: &[(String, String)]) -> Result<(), BadSetting> {
         let replicas = self.cluster.map_or(3, |cluster| cluster.replicas);
         self.settings.check(changes, replicas)?;
-        let now = self.cluster.map_or(CLUSTER_VERSION, |cluster| cluster.version);
+        let version = self.cluster.map_or(CLUSTER_VERSION, |cluster| cluster.version);
         for (name, value) in changes {
-            let is_downgrade = value.parse::<u32>().is_ok_and(|value| value < now);
+            let is_downgrade = value.parse::<u32>().is_ok_and(|value| value < version);
             if name == CLUSTER_VERSION_NAME && is_downgrade {
-                return Err(BadSetting::VersionDowngrade { now });
+                return Err(BadSetting::VersionDowngrade { now: version });
             }
             // An older member would reject the unknown name, and its state would then differ.
             let since = quorate_proto::limits::CONSISTENCY_SINCE;
-            if name == crate::core::replicated::settings::CHECK_INTERVAL && now < since {
+            if name == crate::core::replicated::settings::CHECK_INTERVAL && version < since {
                 return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
             }
             let since = quorate_proto::limits::SLOW_STORES_SINCE;
-            if name.starts_with("slow_store.") && now < since {
+            if name.starts_with("slow_store.") && version < since {
                 return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
             }
-            if [SPLIT_LOAD, SPLIT_AFTER].contains(&name.as_str()) && now < LOAD_SPLITS_SINCE {
+            if [SPLIT_LOAD, SPLIT_AFTER].contains(&name.as_str()) && version < LOAD_SPLITS_SINCE {
                 let message = format!("{name} needs cluster_version {LOAD_SPLITS_SINCE}");
                 return Err(BadSetting::Conflict(message));
             }

@@ -41,7 +41,8 @@ pub const NAME: &str = "merge-checker";
 /// Maximum size of a merged region, as a multiple of the maximum source size. With the defaults
 /// this is 60 MiB and 600,000 keys; regions split at 96 MiB and 960,000 keys.
 pub const MERGED_SIZE_FACTOR: u64 = 3;
-/// A merged region must also stay below 5/8 of the split threshold that its stores report.
+/// A merged region must also stay below 5/8 of the split threshold that its stores report. The pair
+/// is (denominator, numerator).
 const SPLIT_MARGIN: (u64, u64) = (8, 5);
 /// Maximum load of a source, as a fraction of the hot-region threshold.
 const MAX_SOURCE_LOAD: f64 = 0.125;

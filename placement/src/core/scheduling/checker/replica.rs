@@ -75,8 +75,8 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     let rules = ctx.view.rules_of(info);
     let fit = fit(rules, &region.peers, ctx.view);
     let future_voters = ctx.records.iter().filter(|record| is_future_voter(record)).count();
-    let wanted = region.range.start.as_ref();
-    let wanted = ctx.view.policy.rules.voters_at(wanted) as usize;
+    let start_key = region.range.start.as_ref();
+    let wanted = ctx.view.policy.rules.voters_at(start_key) as usize;
     if voters.len() + future_voters < wanted {
         let reason = format!("{} of {wanted} voters", voters.len() + future_voters);
         return add(ctx, info, ReplicaRole::Standard, reason);
@@ -88,16 +88,17 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     if let Some(misplaced) = fit.misplaced.first() {
         return replace(ctx, info, misplaced.store, "which the placement rules do not allow");
     }
-    let lacks_learners = fit
+    let missing_learners = fit
         .lacking()
         .filter(|(rule, _)| rule.role == RuleRole::Learners)
         .map(|(_, n)| n)
         .sum::<u32>();
-    let syncing = ctx.records.iter().filter(|record| record.intent == MemberIntent::Learn).count();
-    let analytics = learners().count();
-    if lacks_learners > 0 && syncing <= analytics {
+    let intended_learners =
+        ctx.records.iter().filter(|record| record.intent == MemberIntent::Learn).count();
+    let existing_learners = learners().count();
+    if missing_learners > 0 && intended_learners <= existing_learners {
         let reason =
-            format!("the placement rules require {}", plural(lacks_learners, "more learner"));
+            format!("the placement rules require {}", plural(missing_learners, "more learner"));
         return add(ctx, info, ReplicaRole::Analytics, reason);
     }
     // Improving isolation can wait until no other replica is being added.

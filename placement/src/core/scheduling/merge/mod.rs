@@ -152,7 +152,7 @@ fn commit(
         TargetEpoch::Newer(_) => {
             MergeStep::Abort(OperatorOutcome::Failed(format!("{target} changed during the merge")))
         }
-        TargetEpoch::Unknown => unknown(target),
+        TargetEpoch::Unknown => wait_for_target_epoch(target),
         TargetEpoch::Expected if !merging.replicated_to_all => MergeStep::Wait(format!(
             "every replica of {} to catch up to log entry {}",
             source.region.id, merging.frozen.0
@@ -176,7 +176,7 @@ fn roll_back(tree: &RegionTree, source: &RegionStatus, merging: &ReportedMerge) 
             let (epoch, step) = (merging.target_epoch, OperatorStep::RefuseMerge);
             MergeStep::Order { at: target, epoch, step }
         }
-        TargetEpoch::Unknown => unknown(target),
+        TargetEpoch::Unknown => wait_for_target_epoch(target),
         TargetEpoch::Newer(info) if info.region.epoch.version < source.region.epoch.version => {
             let (epoch, target) = (source.region.epoch, info.region.clone());
             let step = OperatorStep::RollbackMerge { frozen: merging.frozen, target };
@@ -211,7 +211,7 @@ fn target_epoch_state<'a>(tree: &'a RegionTree, merging: &ReportedMerge) -> Targ
     }
 }
 
-fn unknown(target: RegionId) -> MergeStep {
+fn wait_for_target_epoch(target: RegionId) -> MergeStep {
     MergeStep::Wait(format!("the newest epoch of {target}, which is not reported yet"))
 }
 

@@ -119,13 +119,13 @@ impl BalanceScope {
     ) -> String {
         let (min, max) = self.counts(round);
         let spread = format!("stores have {min} to {max} replicas, tolerance {}", self.tolerance);
-        let even = max - min <= self.tolerance;
+        let counts_balanced = max - min <= self.tolerance;
         match obstacle {
             _ if by_count > 0 => {
                 format!("moves {}; afterwards {spread}", plural(by_count, "replica"))
             }
             _ if by_size > 0 => format!("moves {} by size; {spread}", plural(by_size, "replica")),
-            _ if even => spread,
+            _ if counts_balanced => spread,
             _ if !round.view.may_move => {
                 format!("{spread}; {}", OperatorError::ReplicaChangesUnsupported)
             }
@@ -225,7 +225,7 @@ fn next_by_size<'a>(
     search: &mut CandidateSearch,
 ) -> Option<BalanceStep<'a>> {
     let (min, max) = scope.counts(round);
-    let even = max - min <= scope.tolerance;
+    let counts_balanced = max - min <= scope.tolerance;
     let order = scope.order(round, |expected| expected.bytes);
     for (source_bytes, from) in order.iter().rev() {
         if search.is_budget_exhausted() {
@@ -238,7 +238,7 @@ fn next_by_size<'a>(
             }
             let (a, b) =
                 (round.expected_counts.of(*from).replicas, round.expected_counts.of(*to).replicas);
-            let needs_no_swap = if even {
+            let needs_no_swap = if counts_balanced {
                 // After the move, all stores' counts must still be within the tolerance.
                 let min = min.min(a.saturating_sub(1));
                 let max = max.max(b + 1);

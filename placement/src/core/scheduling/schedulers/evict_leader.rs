@@ -83,14 +83,14 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             moved += 1;
         }
     }
-    let marked: Vec<String> = round.no_leaders.iter().map(StoreId::to_string).collect();
-    let marked = marked.join(", ");
+    let evicted_stores: Vec<String> = round.no_leaders.iter().map(StoreId::to_string).collect();
+    let evicted_stores = evicted_stores.join(", ");
     match (moved, stuck) {
-        (0, 0) => format!("no leader on {marked} can be moved now"),
+        (0, 0) => format!("no leader on {evicted_stores} can be moved now"),
         (0, stuck) => format!(
-            "{stuck} regions led by {marked} have no other voter that is up to date on a store \
-             that may lead"
+            "{stuck} regions led by {evicted_stores} have no other voter that is up to date on a \
+             store that may lead"
         ),
-        (moved, _) => format!("moves {} off {marked}", plural(moved, "leader")),
+        (moved, _) => format!("moves {} off {evicted_stores}", plural(moved, "leader")),
     }
 }

@@ -55,7 +55,7 @@ fn dot(a: &Vector, b: &Vector) -> f64 {
 }
 
 fn minus(a: &Vector, b: &Vector) -> Vector {
-    std::array::from_fn(|kind| a[kind] - b[kind])
+    std::array::from_fn(|dim| a[dim] - b[dim])
 }
 
 fn scaled(a: &Vector, by: f64) -> Vector {
@@ -86,26 +86,27 @@ impl HotRegion {
         let cores = cores_per_work(view);
         let loads = |load: &RegionLoad| [load.writes(), load.read_keys, load.work() * cores];
         let mean = loads(&view.total_load()).map(|total| total / stores as f64);
-        let bound: Vector = std::array::from_fn(|kind| min[kind].max(mean[kind] * settings.share));
+        let threshold: Vector = std::array::from_fn(|dim| min[dim].max(mean[dim] * settings.share));
         let mut active = [false; DIMENSIONS];
         let mut found = Vec::new();
         // Skip regions with less combined read and write load than this: they are below half the
         // hot threshold in every dimension.
-        let min_work = bound[0].min(bound[1] / READS_PER_WRITE).min(bound[2] / cores) * 0.5;
+        let min_work =
+            threshold[0].min(threshold[1] / READS_PER_WRITE).min(threshold[2] / cores) * 0.5;
         for region in view.with_work(min_work) {
             let load = loads(&region.load);
             let id = region.info.region.id;
             let factor = if before.contains_key(&id) { 0.5 } else { 1.0 };
-            let by: [bool; DIMENSIONS] =
-                std::array::from_fn(|kind| load[kind] >= bound[kind] * factor);
-            if by.contains(&true) {
-                active = std::array::from_fn(|kind| active[kind] || by[kind]);
+            let is_hot_in: [bool; DIMENSIONS] =
+                std::array::from_fn(|dim| load[dim] >= threshold[dim] * factor);
+            if is_hot_in.contains(&true) {
+                active = std::array::from_fn(|dim| active[dim] || is_hot_in[dim]);
                 found.push((id, load));
             }
         }
         // Ignore dimensions in which no region is hot.
         let shares = |load: Vector| -> Vector {
-            std::array::from_fn(|kind| if active[kind] { load[kind] / mean[kind] } else { 0.0 })
+            std::array::from_fn(|dim| if active[dim] { load[dim] / mean[dim] } else { 0.0 })
         };
         self.hot = found.into_iter().map(|(id, load)| (id, shares(load))).collect();
         if !self.hot.keys().eq(before.keys()) {
@@ -236,14 +237,15 @@ struct Move<'a> {
     load: Vector,
     /// The decrease in Φ; `None` if the move is not worthwhile.
     gain: Option<f64>,
+    /// Whether this is a leader transfer rather than the move of a follower.
     lead: bool,
 }
 
 impl Move<'_> {
     fn describe(&self) -> String {
-        let kind =
+        let dim =
             (0..DIMENSIONS).max_by(|a, b| self.load[*a].total_cmp(&self.load[*b])).unwrap_or(0);
-        let (share, what) = (self.load[kind] * 100.0, DIMENSION_NAMES[kind]);
+        let (share, what) = (self.load[dim] * 100.0, DIMENSION_NAMES[dim]);
         let (from, to) = (self.from, self.to);
         format!(
             "the region has {share:.0} % of the mean {what} per store; {from} has more hot load \
@@ -273,7 +275,7 @@ impl LoadSums {
 
     fn add(&mut self, store: StoreId, load: &Vector, sign: f64) {
         let sum = self.0.entry(store).or_default();
-        *sum = std::array::from_fn(|kind| sum[kind] + sign * load[kind]);
+        *sum = std::array::from_fn(|dim| sum[dim] + sign * load[dim]);
     }
 
     fn shift(&mut self, from: StoreId, to: StoreId, load: &Vector) {

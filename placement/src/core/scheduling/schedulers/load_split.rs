@@ -290,7 +290,8 @@ impl LoadSplit {
         obstacle.unwrap_or_else(|| "no region has enough load to be split".to_owned())
     }
 
-    /// Checks whether the busiest region of `store`, which has the minimum load, should be split.
+    /// Checks whether the busiest region of `store` should be split. The caller has checked that
+    /// its load reaches `hot.split_load`.
     fn check(
         &self,
         round: &RoundState<'_>,

@@ -33,8 +33,10 @@ pub(super) struct RoundState<'a> {
     pub(super) hot: &'a BTreeSet<RegionId>,
     /// Recently moved regions. They move again only if no other region can.
     pub(super) recently_moved: &'a BTreeMap<RegionId, Instant>,
+    /// Regions that have a proposal in this round.
     taken: BTreeSet<RegionId>,
     candidates: Vec<OperatorCandidate>,
+    /// How many more operators this round may propose.
     capacity: usize,
     transfers: usize,
     moves: usize,
