@@ -144,14 +144,18 @@ impl Table {
         }
     }
 
+    /// Renders each cell on its own line, after its column name, for a window `columns` wide.
     fn records(&self, columns: usize) -> String {
-        let names = self.columns.iter().map(|name| name.len()).max().unwrap_or(0);
+        let name_width = self.columns.iter().map(|name| name.len()).max().unwrap_or(0);
         let record = |row: &Vec<Value>| {
             let cells = self.columns.iter().zip(row);
             let line = |(name, cell): (&&str, &Value)| {
                 let width = if self.sentences.contains(name) { columns } else { usize::MAX };
-                wrap_after_label(&format!("{:names$}  ", name.to_uppercase()), &shown(cell), width)
-                    + "\n"
+                wrap_after_label(
+                    &format!("{:name_width$}  ", name.to_uppercase()),
+                    &shown(cell),
+                    width,
+                ) + "\n"
             };
             cells.map(line).collect::<String>()
         };
@@ -340,9 +344,10 @@ pub(crate) fn utc_time(unix_ms: u64) -> String {
     let (era, of_era) = (shifted / 146_097, shifted % 146_097);
     let year = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
     let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let march = (5 * of_year + 2) / 153;
-    let date = of_year - (153 * march + 2) / 5 + 1;
-    let month = if march < 10 { march + 3 } else { march - 9 };
+    let months_since_march = (5 * of_year + 2) / 153;
+    let date = of_year - (153 * months_since_march + 2) / 5 + 1;
+    let month =
+        if months_since_march < 10 { months_since_march + 3 } else { months_since_march - 9 };
     let year = year + era * 400 + u64::from(month <= 2);
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
     format!("{year:04}-{month:02}-{date:02}T{hour:02}:{minute:02}:{second:02}Z")

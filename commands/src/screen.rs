@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bar_shows_a_share() {
+    fn a_bar_is_filled_in_proportion_to_the_progress() {
         assert_eq!(bar(0, 10), "·".repeat(BAR_WIDTH));
         assert_eq!(bar(10, 10), "█".repeat(BAR_WIDTH));
         assert_eq!(

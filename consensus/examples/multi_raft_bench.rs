@@ -110,15 +110,15 @@ impl Bench {
         }
         self.applied = 0;
         let groups = self.views.len() as u64;
-        let (started_at, mut turn, mut rounds) = (std::time::Instant::now(), 0u64, 0u64);
+        let (started_at, mut random, mut rounds) = (std::time::Instant::now(), 0u64, 0u64);
         while started_at.elapsed().as_secs_f64() < SECONDS {
             let start = cpu();
             for _ in 0..batch {
-                turn = turn
+                random = random
                     .wrapping_mul(6_364_136_223_846_793_005)
                     .wrapping_add(1_442_695_040_888_963_407);
-                let group = RegionId(1 + (turn >> 33) % groups);
-                let (command, token) = (value.clone(), turn);
+                let group = RegionId(1 + (random >> 33) % groups);
+                let (command, token) = (value.clone(), random);
                 let event = RaftEvent::Propose { group, command, token, suspends_lease: false };
                 self.processes[0].multi_raft.step(event, self.now);
             }

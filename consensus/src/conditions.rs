@@ -98,12 +98,14 @@ pub struct FaultDetector {
     configured_reserve: u64,
     /// The latest known value of each field.
     last: MachineSample,
+    /// Whether each condition is active, indexed by its kind.
     holds: [bool; ConditionKind::ALL.len()],
     /// Descriptions of unrepaired damage, by the component that found it.
     damage: BTreeMap<&'static str, String>,
     stalled_samples: u32,
     progress_samples: u32,
     incidents: VecDeque<Incident>,
+    /// The sequence number of the latest incident.
     number: u64,
     /// Number of wall clock jumps detected.
     pub clock_jumps: u64,
@@ -238,17 +240,18 @@ impl FaultDetector {
     }
 
     fn evaluate(&self, kind: ConditionKind) -> bool {
-        let held = self.holds(kind);
+        let was_active = self.holds(kind);
         match kind {
             ConditionKind::DiskFull => {
-                let wanted = if held { self.recovery_threshold() } else { self.reserve() };
+                let wanted = if was_active { self.recovery_threshold() } else { self.reserve() };
                 self.last.space.is_some_and(|space| space.available < wanted)
             }
             ConditionKind::DataDamaged => !self.damage.is_empty(),
-            ConditionKind::DiskStalled if held => self.progress_samples < RECOVERY_SAMPLES,
+            ConditionKind::DiskStalled if was_active => self.progress_samples < RECOVERY_SAMPLES,
             ConditionKind::DiskStalled => self.stalled_samples >= STALLED_SAMPLES,
             ConditionKind::DescriptorsLow => {
-                let wanted = if held { 2 * MIN_FREE_DESCRIPTORS } else { MIN_FREE_DESCRIPTORS };
+                let wanted =
+                    if was_active { 2 * MIN_FREE_DESCRIPTORS } else { MIN_FREE_DESCRIPTORS };
                 self.last.descriptors.is_some_and(|it| it.limit.saturating_sub(it.open) < wanted)
             }
         }

@@ -17,7 +17,7 @@
 //! After a group wakes up, its last result stays valid until a newer heartbeat replaces it.
 //!
 //! The protocol compares only placement's clock, and does not rely on the vote promise. The same
-//! heartbeats also carry leases, which do (see [`StoreSupport`]).
+//! heartbeats also carry leases, which do rely on it (see [`StoreSupport`]).
 //!
 //! Heartbeats go to nodes that share a group with this one, and to nodes whose heartbeats announce
 //! quiescent groups with a member here. The latter is needed by a node that was down when its first
@@ -109,7 +109,7 @@ impl StoreLiveness {
         self.last_announced.retain(|_, at| now.since(*at) < HEARTBEAT_REPLY_WINDOW);
         let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
         let round = quiescent.round();
-        let led: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
+        let digests: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
         // A group that woke up meanwhile may be missing from the digests, so claim no time.
         let time_ms = if quiescent.is_undisturbed(round) { time_ms } else { 0 };
         if self.sent.len() == MAX_UNCONFIRMED {
@@ -127,6 +127,8 @@ impl StoreLiveness {
         let heartbeat = |(node, digest): (NodeId, u64)| {
             let (echo_incarnation, echo_sequence) =
                 self.to_confirm.get(&node).copied().unwrap_or_default();
+            // On the wire, `sleepers` is the digest and `echo_*` names the heartbeat that we
+            // confirm. `vouches` has the confirmed times, then the entries that renew leases.
             let heartbeat = Beat {
                 incarnation: self.incarnation,
                 sequence: self.sequence,
@@ -138,7 +140,7 @@ impl StoreLiveness {
             };
             (node, heartbeat)
         };
-        to.into_iter().zip(led).map(heartbeat).collect()
+        to.into_iter().zip(digests).map(heartbeat).collect()
     }
 
     /// Handles a heartbeat from another node.

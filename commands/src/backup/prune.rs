@@ -83,6 +83,7 @@ pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
     let mut expired =
         names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
     let logs = ChangeLogs::read(&repository, &[]).await?;
+    // Keep the newest full backups that the change log is replayed over.
     for base in logs.timelines.values().flat_map(Timeline::newest_bases) {
         if expired.remove(&base.name) {
             output::note(&format!("keeping backup {}: the change log needs it", base.name));
@@ -107,7 +108,7 @@ impl DeletionArgs {
         let trims = async || -> CliResult<Vec<(u64, LogTrim)>> {
             Ok(ChangeLogs::read(repository, &deleted).await?.trims(keep_log, Tso::of_ms(now_ms())))
         };
-        let count =
+        let count_segments =
             |trims: &[(u64, LogTrim)]| trims.iter().map(|(_, it)| it.segments.len()).sum::<usize>();
         let describe = |verb: &str, collection: &Collection, segments: usize| {
             let log = match segments {
@@ -129,13 +130,13 @@ impl DeletionArgs {
             Ok(Collection { chunks: rest.garbage(repository).await?, blockers: rest.blockers() })
         };
         let (verb, collection, segments) = if self.dry_run {
-            ("would delete", preview().await?, count(&trims().await?))
+            ("would delete", preview().await?, count_segments(&trims().await?))
         } else {
             if !self.yes {
                 confirm(&describe(
                     "permanently deletes",
                     &preview().await?,
-                    count(&trims().await?),
+                    count_segments(&trims().await?),
                 ))
                 .await?;
             }
@@ -148,7 +149,7 @@ impl DeletionArgs {
             (
                 "deleted",
                 collected.map_err(|it| CliFailure::error(format!("{}; {hint}", it.message)))?,
-                count(&trims),
+                count_segments(&trims),
             )
         };
         for blocker in &collection.blockers {

@@ -1,4 +1,5 @@
-//! Reduces a log segment to its net effect on a restore, and writes that to the cluster.
+//! Reduces a segment (one file of the change log) to its net effect on a restore, and writes that
+//! to the cluster.
 //!
 //! Every change overwrites its keys, so a replay can be repeated from any earlier segment.
 
@@ -34,7 +35,8 @@ impl ReplayBatch {
                 batch.transactional.insert(prefixed(&key), value);
             }
         }
-        // The times of raw changes are approximate, so those before the base are replayed too.
+        // The times of raw changes are approximate, so those before the full backup (`plan.base`)
+        // are replayed too.
         for change in segment.raw.into_iter().filter(|change| change.at <= plan.at.0) {
             let (key, expires_ms) = (prefixed(&change.key), change.expires_ms);
             if let Some(end) = change.range_end {
@@ -54,7 +56,7 @@ impl ReplayBatch {
         batch
     }
 
-    /// Deletes all raw keys of `range` except `spared`.
+    /// Deletes all raw keys of `range` except `spared`, the key of the restore's checkpoint.
     fn delete_range(&mut self, range: &KeyRange, spared: &Bytes) {
         while let Some((key, _)) = self.raw.range::<Bytes, _>(&range.start..).next()
             && range.contains(key)

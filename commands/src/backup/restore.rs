@@ -1,5 +1,6 @@
 //! `backup restore`: checks the target, pre-splits it, then fills each region by ingesting SST
-//! files if possible, or else by ordinary writes. With `--at`, it then replays the change log.
+//! files if possible, or else by ordinary writes. With `--at`, it then replays the change log. A
+//! *span* is a run of backup chunks that fills about one region.
 //!
 //! Progress is stored in the target cluster, under a raw key that is deleted at the end. So the
 //! repository is only read, any machine can resume, and the checkpoint cannot outlive its cluster.
@@ -94,7 +95,7 @@ struct ReplayCheckpoint {
     /// The value of `--at`, by which a repeated command with a relative time is recognized.
     argument: String,
     at: u64,
-    /// The `sealed` timestamp of the last replayed segment, or 0.
+    /// The timestamp (`sealed`) that identifies the last replayed log segment, or 0.
     replayed: u64,
 }
 
@@ -129,9 +130,9 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     require_version(&client, OPERATIONS_SINCE).await?;
     let client =
         client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR));
-    let marker = client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?;
+    let saved_checkpoint = client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?;
     let unfinished =
-        marker.and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(&value).ok());
+        saved_checkpoint.and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(&value).ok());
     let named = args.name.as_deref().filter(|name| *name != "latest");
     let plan = match args.at {
         Some(time) => {
@@ -228,7 +229,8 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     report(args.shape, &sentence, fields)
 }
 
-/// Plans a restore of `time`. A repeated command keeps the timestamp and base of its first run.
+/// Plans a restore of `time`. A repeated command keeps the timestamp and the full backup (`base`)
+/// of its first run.
 async fn plan_replay<'a>(
     client: &Client,
     repository: &Repository,
@@ -238,7 +240,8 @@ async fn plan_replay<'a>(
 ) -> CliResult<ReplayPlan> {
     let now = match time {
         AsOf::Ago(_) => client.placement().timestamp().await?,
-        // The windows decide whether these are valid, not the clock of the target cluster.
+        // The change log's restorable periods decide whether these are valid, not the clock of the
+        // target cluster.
         AsOf::Time(_) | AsOf::Timestamp(_) => Timestamp::from_u64(u64::MAX),
     };
     let mut at = time.resolve(now).unwrap_or(now).as_u64();
@@ -253,7 +256,8 @@ async fn plan_replay<'a>(
 impl RestoreJob<'_> {
     /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
     async fn begin(&self, manifest: &BackupManifest) -> CliResult<RestoreCheckpoint> {
-        // The hash includes the time, so that no release resumes this restore without its replay.
+        // The hash includes the time of `--at`, so that no release resumes this restore without
+        // replaying the change log.
         let mut target = manifest.encode();
         target.extend(self.plan.iter().flat_map(|plan| plan.at.0.to_be_bytes()));
         let (backup, manifest_sha256) = (manifest.name(), sha256(&target));
@@ -443,8 +447,8 @@ impl RestoreJob<'_> {
     /// Streams the span's chunks, verified and rate-limited.
     fn read(&self, span: &[ChunkEntry]) -> impl Stream<Item = CliResult<Vec<BulkRecord>>> {
         stream::iter(span).then(move |entry| async move {
-            let turn = self.throttle.borrow_mut().admit(entry.bytes);
-            turn.await;
+            let admitted = self.throttle.borrow_mut().admit(entry.bytes);
+            admitted.await;
             let mut records = self.repository.chunk(entry).await?;
             if !self.prefix.is_empty() {
                 for record in &mut records {

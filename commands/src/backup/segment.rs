@@ -14,7 +14,7 @@ pub(super) const SEGMENT_FORMAT: u32 = 1;
 /// The error of [`Segment::from_file`] for a damaged file.
 pub(super) const BAD_CHECKSUM: &str = "is damaged: its checksum does not match";
 
-/// The name of a segment. Windows and retention are computed from names alone.
+/// The name of a segment. Restorable periods and retention are computed from names alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentName {
     pub(super) cluster_id: u64,

@@ -2,7 +2,8 @@
 //! whenever the log has none to be replayed over (a *base*).
 //!
 //! Each file of the log (a *segment*) holds changes and the positions from which the change feed
-//! and the raw watch resume, so the last segment is the stream's only checkpoint.
+//! and the raw watch resume, so the last segment is the stream's only checkpoint. A *window* is a
+//! period that can be restored, and a *gap* (lost changes) ends it.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -29,7 +30,7 @@ use crate::{output, terminal};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed write or base backup.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-/// The base and the chain of segments are checked once in this many intervals.
+/// The base and the chain of segments are checked once in this many periods of `--interval`.
 const BASE_CHECK_INTERVALS: u32 = 6;
 
 /// Arguments of `backup stream`.
@@ -70,6 +71,7 @@ pub(super) async fn stream(args: &BackupStreamArgs) -> CliResult {
     let metrics = StreamMetrics::serve(args.metrics_listen.as_deref()).await?;
     let backups = BackupJob::open(&args.source, false).await?;
     let client = args.source.connection.client().await?;
+    // The log needs stores that record the time of each change to a watched raw key.
     match require_version(&client, TIMED_WATCH_SINCE).await {
         // The `read` role cannot see `cluster_version`. Continue, because the stores check it too.
         Err(failure) if failure.cause.as_ref().is_some_and(|it| it.is_permission_denied()) => {}
@@ -218,7 +220,8 @@ impl StreamJob<'_> {
                 .repository
                 .error("has a change log that is ahead of the cluster's clock"));
         }
-        // This check only avoids duplicate work. A segment that races with it forks the chain.
+        // This check only avoids duplicate work. A segment that races with it forks the chain of
+        // segments, and both branches are valid.
         let owner = retry(async || self.repository.decrypted(&self.owner_path()).await).await;
         if owner.is_some_and(|id| id.is_ok_and(|id| id != self.run_id)) {
             return Err(CliFailure::error(

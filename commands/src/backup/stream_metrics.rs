@@ -13,7 +13,8 @@ use crate::exit::{CliFailure, CliResult};
 
 /// The state that a stream exports.
 pub(super) struct StreamMetrics {
-    /// The lag, and when it was measured. It keeps growing while the stream is stuck.
+    /// How far the stored change log is behind the cluster, and when that was measured. The
+    /// exported lag keeps growing while the stream is stuck.
     lag: (Duration, Instant),
     pub(super) has_base: bool,
     pub(super) written_bytes: u64,

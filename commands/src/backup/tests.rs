@@ -54,13 +54,13 @@ fn every_bit_flip_and_truncation_is_detected() {
             assert!(!is_accepted(&flipped) && !is_accepted(&file[..bit / 8]), "bit {bit}");
         }
     }
-    let alike: Vec<_> = (0..9).map(record).collect();
-    let various = vec![BulkRecord { value: (0..=255).collect(), ..record(0) }];
+    let compressible: Vec<_> = (0..9).map(record).collect();
+    let incompressible = vec![BulkRecord { value: (0..=255).collect(), ..record(0) }];
     for (format, records, is_compressed) in [
-        (BackupFormat::V1, &alike, true),
-        (BackupFormat::V1, &various, true),
-        (BackupFormat::V2, &alike, true),
-        (BackupFormat::V2, &various, false),
+        (BackupFormat::V1, &compressible, true),
+        (BackupFormat::V1, &incompressible, true),
+        (BackupFormat::V2, &compressible, true),
+        (BackupFormat::V2, &incompressible, false),
     ] {
         let (entry, file) = chunk::encode(format, DataKind::Raw, records.clone(), |_| true);
         assert_eq!(file[..4] != [0xff; 4], is_compressed, "{format:?}");
@@ -96,9 +96,9 @@ fn a_newer_format_is_refused() {
 #[test]
 fn a_backup_resumes_after_its_last_key() {
     use DataKind::{Raw, Transactional};
-    let behind = KeyRange::new([&record(4).key[..], &[0]].concat(), "");
-    assert_eq!(manifest(chunks(Raw, 0..5)).remaining(), [(Raw, behind.clone())]);
-    let both = [(Transactional, behind), (Raw, KeyRange::default())];
+    let after_last_key = KeyRange::new([&record(4).key[..], &[0]].concat(), "");
+    assert_eq!(manifest(chunks(Raw, 0..5)).remaining(), [(Raw, after_last_key.clone())]);
+    let both = [(Transactional, after_last_key), (Raw, KeyRange::default())];
     assert_eq!(manifest(chunks(Transactional, 0..5)).remaining(), both);
 }
 

@@ -17,7 +17,7 @@ use super::segment::SegmentName;
 pub(super) struct Timeline {
     /// Segments sealed up to this time may have been pruned, and earlier backups are not bases.
     pub(super) floor: Tso,
-    /// By their `sealed` timestamp.
+    /// The segments, by the timestamp at which each was closed (`sealed`).
     pub(super) segments: BTreeMap<Tso, SegmentName>,
     pub(super) bases: Vec<BaseBackup>,
     /// The timestamps of unfinished backups.

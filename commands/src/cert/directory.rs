@@ -23,8 +23,8 @@ use crate::exit::{CliFailure, CliResult};
 /// Base name of the certificate authority's files.
 pub(crate) const AUTHORITY: &str = "ca";
 const DAY: Duration = Duration::from_secs(86_400);
-const SECRET: u32 = 0o600;
-const PUBLIC: u32 = 0o644;
+const KEY_FILE_MODE: u32 = 0o600;
+const CERT_FILE_MODE: u32 = 0o644;
 
 /// The kind of holder that a certificate is issued to.
 #[derive(Clone, Copy)]
@@ -71,14 +71,18 @@ impl CertificateDir<'_> {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages.extend([KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign]);
         if !path.exists() {
-            return self.write(&path, &params.self_signed(&self.key_of(AUTHORITY)?)?.pem(), PUBLIC);
+            return self.write(
+                &path,
+                &params.self_signed(&self.key_of(AUTHORITY)?)?.pem(),
+                CERT_FILE_MODE,
+            );
         }
         let key = KeyPair::generate()?;
         let mut all = params.self_signed(&key)?.pem();
         all.extend(read_certificates(&path)?.iter().map(|(der, _)| pem(der)));
         // Write the certificates first, so that the key on disk always matches one of them.
-        self.write(&path, &all, PUBLIC)?;
-        self.write(&self.key(AUTHORITY), &key.serialize_pem(), SECRET)
+        self.write(&path, &all, CERT_FILE_MODE)?;
+        self.write(&self.key(AUTHORITY), &key.serialize_pem(), KEY_FILE_MODE)
     }
 
     /// Writes certificates to a file in this directory.
@@ -87,7 +91,11 @@ impl CertificateDir<'_> {
         path: &Path,
         certificates: impl IntoIterator<Item = &'d CertificateDer<'static>>,
     ) -> CliResult {
-        self.write(path, &certificates.into_iter().map(|der| pem(der)).collect::<String>(), PUBLIC)
+        self.write(
+            path,
+            &certificates.into_iter().map(|der| pem(der)).collect::<String>(),
+            CERT_FILE_MODE,
+        )
     }
 
     /// Issues a certificate, reusing the existing key of that name if there is one.
@@ -105,7 +113,11 @@ impl CertificateDir<'_> {
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::from_ca_cert_der(&authority, signing)?;
-        self.write(&self.cert(name), &params.signed_by(&self.key_of(name)?, &issuer)?.pem(), PUBLIC)
+        self.write(
+            &self.cert(name),
+            &params.signed_by(&self.key_of(name)?, &issuer)?.pem(),
+            CERT_FILE_MODE,
+        )
     }
 
     /// Returns the certificate and key of the authority that signs new certificates.
@@ -141,7 +153,7 @@ impl CertificateDir<'_> {
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = KeyPair::generate()?;
-                self.write(&path, &key.serialize_pem(), SECRET).map(|()| key)
+                self.write(&path, &key.serialize_pem(), KEY_FILE_MODE).map(|()| key)
             }
             Err(error) => {
                 Err(CliFailure::error(format!("cannot read {}: {error}", path.display())))

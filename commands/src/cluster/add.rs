@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_store_gets_its_share() {
+    fn the_number_of_regions_that_move_to_a_new_store_is_estimated() {
         let up = StoreStatus { state: "Up".to_owned(), ..StoreStatus::default() };
         let status = StatusResponse {
             regions: 25,

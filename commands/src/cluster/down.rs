@@ -46,18 +46,18 @@ pub fn down(args: &DownArgs) -> CliResult {
     // Stop stores first, because they need placement to transfer their leaders. Stop them one at a
     // time, so that each has another store to transfer them to.
     let stores = running(&cluster, ProcessRole::Store);
-    let mut left = Vec::new();
+    let mut still_running = Vec::new();
     for store in &stores {
-        left.extend(stop(&[store], args.force)?);
+        still_running.extend(stop(&[store], args.force)?);
     }
     let members = running(&cluster, ProcessRole::Placement);
-    left.extend(stop(&members, args.force)?);
-    if !left.is_empty() {
+    still_running.extend(stop(&members, args.force)?);
+    if !still_running.is_empty() {
         return Err(CliFailure::error(format!(
             "still running after {} s: {}; wait and run `quorate down` again, or kill them with \
              --force",
             STOP_TIMEOUT.as_secs(),
-            left.join(", ")
+            still_running.join(", ")
         )));
     }
     let stopped = stores.len() + members.len();

@@ -22,13 +22,13 @@ pub(super) fn load(dir: &Path) -> Vec<String> {
 /// Records the external members that placement currently reports. Ignores write errors, because
 /// the directory may belong to another user.
 pub(super) fn save(dir: &Path, cluster: &ClusterDescription, placement: &PlacementClient) {
-    let named = placement.known_members();
+    let reported = placement.known_members();
     let own = cluster.own_placement();
-    let others: Vec<String> = named.iter().filter(|one| !own.contains(one)).cloned().collect();
-    if named.is_empty() || others == load(dir) {
+    let external: Vec<String> = reported.iter().filter(|one| !own.contains(one)).cloned().collect();
+    if reported.is_empty() || external == load(dir) {
         return;
     }
     let (path, temp_path) = (dir.join(FILE), dir.join(format!("{FILE}.new")));
-    let lines: String = others.iter().map(|one| format!("{one}\n")).collect();
+    let lines: String = external.iter().map(|one| format!("{one}\n")).collect();
     let _ = fs::write(&temp_path, lines).and_then(|()| fs::rename(&temp_path, &path));
 }

@@ -250,8 +250,8 @@ pub async fn temporary(
 ) -> CliResult<(ClusterDescription, Option<DirLock>)> {
     let none = || CliFailure::error("no free ports found: stop what uses them");
     let ports_lock = DirLock::ports().await;
-    let own = u16::try_from(std::process::id() % 40).unwrap_or(0);
-    let mut base = 12_000 + 200 * own;
+    let pid_slot = u16::try_from(std::process::id() % 40).unwrap_or(0);
+    let mut base = 12_000 + 200 * pid_slot;
     let mut members = Vec::new();
     for (role, count) in [(ProcessRole::Placement, placements), (ProcessRole::Store, stores)] {
         let chosen = ports::choose(base, count).ok_or_else(none)?;

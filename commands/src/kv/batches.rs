@@ -89,11 +89,11 @@ fn decoded(source: Box<dyn Read + Send>) -> impl Read {
     DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source)
 }
 
-/// Returns a reader of the file's records. `named` is the format that its extension suggests.
+/// Returns a reader of the file's records. `extension_format` is what its extension suggests.
 pub(super) fn records<'a>(
     mut source: impl BufRead + 'a,
     dialect: Dialect,
-    named: FileFormat,
+    extension_format: FileFormat,
 ) -> io::Result<NextLine<'a>> {
     let (mut head, mut start) = (Vec::new(), 0);
     let mut limited = source.by_ref().take(HEAD_BYTES);
@@ -111,14 +111,15 @@ pub(super) fn records<'a>(
         None if dialect.no_header => FileFormat::Csv,
         // A header with quotes or an encoding column means tab-delimited CSV: TSV has neither.
         None if !dialect.unquote
-            && TsvColumns::of(first).is_some_and(|it| named == FileFormat::Csv || it.is_csv()) =>
+            && TsvColumns::of(first)
+                .is_some_and(|it| extension_format == FileFormat::Csv || it.is_csv()) =>
         {
             FileFormat::Csv
         }
         None if head.contains(&b'\t') => FileFormat::Tsv,
         None if first.starts_with(b"{") => FileFormat::Jsonl,
         None if columns.is_some() => FileFormat::Csv,
-        None => named,
+        None => extension_format,
     };
     let columns = columns.or(first.is_empty().then_some(CsvColumns::HEADERLESS));
     let source = io::Cursor::new(head).chain(source);
@@ -146,11 +147,12 @@ pub(super) fn read_batches(
     dialect: Dialect,
 ) -> mpsc::Receiver<ImportEvent> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    let named = FileFormat::of(path);
+    let extension_format = FileFormat::of(path);
     std::thread::spawn(move || {
         // Stop once the receiver is dropped.
         let mut send = |event| sender.blocking_send(event).is_ok();
-        match records(BufReader::with_capacity(1 << 18, decoded(source)), dialect, named) {
+        match records(BufReader::with_capacity(1 << 18, decoded(source)), dialect, extension_format)
+        {
             Ok(next) => ImportBatch::default().read(next, &mut send),
             Err(error) => send(ImportEvent::ReadError(error)).then_some(()),
         }

@@ -53,12 +53,12 @@ pub(super) async fn follow(
         options = options.after(after.resolve(client.placement().timestamp().await?)?);
     }
     let feed = client.change_feed(range, options).await?;
-    let ended = terminal::exit_signal()?;
+    let exit_signal = terminal::exit_signal()?;
     let mut printer = FeedPrinter { printed: feed.position(), feed, args, format };
     output::note(&format!("watching commits after {}", AsOf::Timestamp(printer.printed)));
     tokio::select! {
         biased;
-        () = ended => {}
+        () = exit_signal => {}
         outcome = printer.print(limit) => match outcome {
             Ok(()) => {}
             // After a closed pipe it is unknown how many commits were consumed.

@@ -97,8 +97,8 @@ pub(super) fn rows(
         if !found {
             return Ok(None);
         }
-        let blank = row.len() == 1 || columns.header;
-        let text = if blank { row.as_slice().trim_ascii() } else { row.as_slice() };
+        let ignores_spaces = row.len() == 1 || columns.header;
+        let text = if ignores_spaces { row.as_slice().trim_ascii() } else { row.as_slice() };
         if !text.is_empty() && !std::mem::take(&mut columns.header) {
             let pair = columns.pair(&row);
             let warning = columns.warning(&row).filter(|_| pair.is_ok());

@@ -91,9 +91,9 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     };
     let Exported { records, bytes, snapshot, .. } = match &stream {
         Some(file) => {
-            let none = &mut FileCheckpoint::default();
+            let no_checkpoint = &mut FileCheckpoint::default();
             let view = args.view.open(client, args.from.options()).await?;
-            args.copy(&view, range, file, Exported::default(), none, &mut progress).await?
+            args.copy(&view, range, file, Exported::default(), no_checkpoint, &mut progress).await?
         }
         None => args.save(client, range, &mut progress).await?,
     };

@@ -226,7 +226,9 @@ async fn load(
             // Already written by an earlier run.
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
             ImportEvent::Batch(pairs, position) => {
-                while writing.len() >= usize::from(options.concurrency) || in_flight.holds(&pairs) {
+                while writing.len() >= usize::from(options.concurrency)
+                    || in_flight.shares_key_with(&pairs)
+                {
                     let Some(done) = writing.next().await else { break };
                     finished(done, &mut in_flight, progress)?;
                 }
@@ -355,7 +357,7 @@ struct InFlight {
 }
 
 impl InFlight {
-    fn holds(&self, pairs: &[KvPair]) -> bool {
+    fn shares_key_with(&self, pairs: &[KvPair]) -> bool {
         pairs.iter().any(|(key, _)| self.keys.contains(key))
     }
     fn add(&mut self, pairs: &[KvPair], position: u64) -> u64 {
@@ -399,9 +401,9 @@ mod tests {
         let pair = |key: &'static str| (Bytes::from(key), Bytes::new());
         let mut in_flight = InFlight::default();
         let id = in_flight.add(&[pair("a"), pair("b")], 8);
-        assert!(in_flight.holds(&[pair("c"), pair("b")]));
-        assert!(!in_flight.holds(&[pair("c")]));
+        assert!(in_flight.shares_key_with(&[pair("c"), pair("b")]));
+        assert!(!in_flight.shares_key_with(&[pair("c")]));
         in_flight.remove(id);
-        assert!(!in_flight.holds(&[pair("a")]));
+        assert!(!in_flight.shares_key_with(&[pair("a")]));
     }
 }

@@ -70,13 +70,13 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         Some(revision) => client.resume_watch(revision),
         None => client.watch(range).await?,
     };
-    let ended = terminal::exit_signal()?;
+    let exit_signal = terminal::exit_signal()?;
     let mut printer =
         WatchPrinter { printed: watch.revision(), writing: false, missed: false, watch };
     output::note(&format!("watching from revision {}", printer.printed));
     let outcome = tokio::select! {
         biased;
-        () = ended => Ok(()),
+        () = exit_signal => Ok(()),
         outcome = printer.print(limit, format) => outcome,
     };
     // After a closed pipe it is unknown how many events were consumed, so print no revision.

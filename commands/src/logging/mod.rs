@@ -36,7 +36,7 @@ pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
     let directives = if names_audit { level.to_owned() } else { format!("{level},audit=info") };
     let has_default = level.split(',').any(|part| is_level(part.trim()));
     let directives = if has_default { directives } else { format!("info,{directives}") };
-    EnvFilter::try_new(directives).map_err(|error| no_level(level, &error.to_string()))
+    EnvFilter::try_new(directives).map_err(|error| invalid_level(level, &error.to_string()))
 }
 
 /// Checks that every directive of a filter ends in a level. A misspelt level would be taken as a
@@ -49,7 +49,7 @@ pub(crate) fn check_levels(filter: &str) -> CliResult {
         !part.contains(char::is_control) && part.rsplit('=').next().is_some_and(is_level)
     };
     match filter.split(',').find(|part| !is_good(part)) {
-        Some(part) => Err(no_level(filter, &format!("{part:?} is unknown"))),
+        Some(part) => Err(invalid_level(filter, &format!("{part:?} is unknown"))),
         None => Ok(()),
     }
 }
@@ -58,7 +58,7 @@ fn is_level(word: &str) -> bool {
     !word.is_empty() && word.parse::<LevelFilter>().is_ok()
 }
 
-fn no_level(level: &str, why: &str) -> CliFailure {
+fn invalid_level(level: &str, why: &str) -> CliFailure {
     CliFailure::error(format!(
         "log.level = {level:?} is invalid: {why}; write error, warn, info, debug, trace, or a \
          filter such as info,quorate_store=debug"

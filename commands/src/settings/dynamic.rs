@@ -22,13 +22,13 @@ use crate::output;
 /// Name of the overrides file in the data directory.
 const FILE: &str = "overrides.toml";
 const HEADER: &str = "# Written by `quorate config set`. Wins over flags, environment and file.\n";
-const LEVEL: &str = "log.level";
+const LOG_LEVEL_KEY: &str = "log.level";
 const CACHE: &str = "engine.block_cache_mib";
 
 /// Returns the keys that can be changed at runtime for this kind of process.
 pub(super) fn keys<S: Settings>() -> impl Iterator<Item = &'static str> {
     let slow_request = S::SLOW_REQUEST_MS.map(|_| SLOW_REQUEST);
-    [LEVEL].into_iter().chain(slow_request).chain(S::DYNAMIC.iter().copied())
+    [LOG_LEVEL_KEY].into_iter().chain(slow_request).chain(S::DYNAMIC.iter().copied())
 }
 
 fn is_dynamic<S: Settings>(key: &str) -> bool {
@@ -153,6 +153,8 @@ impl<S: Settings> ConfigSource<S> for RunningSettings {
     }
 }
 
+/// Returns `layers` with the changes applied to its overrides. A change without a value removes the
+/// override.
 fn changed<S: Settings>(mut layers: Layers, changes: &[ConfigChange]) -> CliResult<Layers> {
     let mut table = defaults::<S>()?;
     for ConfigChange { key, value } in changes {

@@ -31,8 +31,8 @@ pub(super) fn read(path: &Path) -> CliResult<String> {
     if text.contains('\0') {
         return Err(not_text());
     }
-    let unmarked = text.strip_prefix('\u{feff}').map(str::to_owned);
-    Ok(unmarked.unwrap_or(text))
+    let without_bom = text.strip_prefix('\u{feff}').map(str::to_owned);
+    Ok(without_bom.unwrap_or(text))
 }
 
 /// Parses the settings in a file, by key path.
@@ -40,10 +40,10 @@ pub(super) fn read(path: &Path) -> CliResult<String> {
 /// # Errors
 /// The file is not TOML, or has an unknown key or a value of the wrong type. Errors name the line.
 pub(super) fn parse(path: &Path, text: &str, known: &Table) -> CliResult<Vec<(String, Value)>> {
-    let document = DeTable::parse(text).map_err(|error| syntax(path, text, &error))?;
+    let document = DeTable::parse(text).map_err(|error| syntax_error(path, text, &error))?;
     let names: Vec<String> = flatten(known).into_iter().map(|(key, _)| key).collect();
     check(path, text, document.get_ref(), known, "", &names)?;
-    let table: Table = toml::from_str(text).map_err(|error| syntax(path, text, &error))?;
+    let table: Table = toml::from_str(text).map_err(|error| syntax_error(path, text, &error))?;
     let converted = flatten(&table).into_iter().map(|(key, value)| {
         let is_number = get(known, &key).is_some_and(Value::is_integer);
         let number = value.as_str().filter(|_| is_number).and_then(|text| with_unit(&key, text));
@@ -136,7 +136,7 @@ fn fits(default: &Value, found: &DeValue<'_>) -> bool {
     }
 }
 
-fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> CliFailure {
+fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> CliFailure {
     let place =
         error.span().map_or_else(String::new, |span| format!(" line {}", line(text, span.start)));
     CliFailure::error(format!(

@@ -46,7 +46,7 @@ fn table(settings: Vec<Setting>, with_origin: bool) -> Table {
     let mut table =
         Table::new(if with_origin { &["key", "value", "origin"] } else { &["key", "value"] });
     for Setting { key, value, origin } in settings {
-        let mut row = vec![json!(key), plain(&value)];
+        let mut row = vec![json!(key), to_json(&value)];
         if with_origin {
             row.push(json!(origin.to_string()));
         }
@@ -55,13 +55,13 @@ fn table(settings: Vec<Setting>, with_origin: bool) -> Table {
     table
 }
 
-fn plain(value: &Value) -> Json {
+fn to_json(value: &Value) -> Json {
     match value {
         Value::String(text) => json!(text),
         Value::Integer(number) => json!(number),
         Value::Float(number) => json!(number),
         Value::Boolean(switch) => json!(switch),
-        Value::Array(items) => Json::Array(items.iter().map(plain).collect()),
+        Value::Array(items) => Json::Array(items.iter().map(to_json).collect()),
         Value::Datetime(_) | Value::Table(_) => json!(value.to_string()),
     }
 }

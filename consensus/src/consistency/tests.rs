@@ -70,14 +70,14 @@ fn only_a_minority_is_ever_rebuilt() {
 #[test]
 fn an_unresolved_group_stays_so_until_a_conclusive_check() {
     let (mut history, group) = (CheckHistory::default(), RegionId(7));
-    for (replicas, changes, holds) in [
+    for (replicas, changes, is_unresolved) in [
         ("V1 V2 V3", true, true),
         ("V1 V2 V3", false, true),
         ("V1 V- V-", false, true),
         ("V1 V1 V1", true, false),
     ] {
         assert_eq!(history.record(group, &judge(&report(replicas))), changes, "{replicas}");
-        assert_eq!(history.condition().is_some_and(|it| it.text.contains("(r7)")), holds);
+        assert_eq!(history.condition().is_some_and(|it| it.text.contains("(r7)")), is_unresolved);
     }
 }
 
@@ -165,8 +165,8 @@ fn a_checksum_covers_every_family_of_its_range_and_nothing_else() {
         }
     }
     assert_ne!(sum(&source(&[(Cf::Data, b"ke", b"y")])), sum(&source(&[(Cf::Data, b"k", b"ey")])));
-    let described = sum(&SnapshotSource { state: "other".into(), ..source(&[]) });
-    assert_eq!(differing_parts(&described, &empty), "metadata");
+    let other_metadata = sum(&SnapshotSource { state: "other".into(), ..source(&[]) });
+    assert_eq!(differing_parts(&other_metadata, &empty), "metadata");
 }
 
 #[test]

@@ -5,8 +5,8 @@
 //! [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after its last contact with the
 //! leader, a peer neither votes nor campaigns, except in a leadership transfer. The leader lease
 //! depends on this vote promise. It survives restarts, because a process also grants no votes for
-//! that long after it starts. A pledge extends the promise for as long as the leader's node sends
-//! liveness heartbeats (see `support.rs`).
+//! that long after it starts. A follower's *pledge* to its leader extends the promise for as long
+//! as the leader's node sends liveness heartbeats (see `support.rs`).
 
 use raft::{CAMPAIGN_TRANSFER, StateRole};
 

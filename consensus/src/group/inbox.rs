@@ -44,6 +44,8 @@ impl<T> RaftGroup<T> {
             tracing::debug!(group = %self.id, to = envelope.to_peer, "dropped a message to another peer");
             return;
         }
+        // A message may carry a follower's pledge not to vote, or free this peer from its own (see
+        // `support.rs`).
         self.record_pledge(&envelope, context);
         self.check_release(&envelope, context);
         match envelope.kind {

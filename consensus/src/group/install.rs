@@ -30,6 +30,7 @@ pub(crate) struct PendingInstall {
     id: String,
     index: u64,
     term: u64,
+    /// The number of the raft-rs `Ready` that contained the snapshot.
     ready: u64,
     held: Vec<Envelope>,
 }

@@ -39,10 +39,14 @@ impl<T> RaftGroup<T> {
             return;
         }
         let last_seen = self.leader_contact.unwrap_or(self.opened);
-        let before = self.last_probe.since(last_seen);
+        let silence_at_last_probe = self.last_probe.since(last_seen);
         let jitter_fraction = super::fibonacci_hash(self.id) >> 24;
-        let first = PROBE_AFTER + PROBE_JITTER * jitter_fraction / 256;
-        if context.now.since(last_seen) < (before * 2).min(before + MAX_PROBE_INTERVAL).max(first) {
+        let first_delay = PROBE_AFTER + PROBE_JITTER * jitter_fraction / 256;
+        if context.now.since(last_seen)
+            < (silence_at_last_probe * 2)
+                .min(silence_at_last_probe + MAX_PROBE_INTERVAL)
+                .max(first_delay)
+        {
             return;
         }
         self.last_probe = context.now;

@@ -18,8 +18,9 @@
 //! leader elsewhere may apply the change first. It is forfeited for the rest of the term once a
 //! leadership transfer starts, because the target does not wait for the promise.
 //!
-//! Store support normally extends the lease without any message of the group (see `support.rs`).
-//! The group renews it itself only if that support is missing or late.
+//! The liveness heartbeats between nodes (*store support*) normally extend the lease without any
+//! message of the group (see `support.rs`). The group renews it itself only if that support is
+//! missing or late.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -30,6 +31,7 @@ use crate::time::Instant;
 pub(crate) struct LeaderLease {
     length: Duration,
     until: Instant,
+    /// The last index and the send time of each proposed batch that is not committed yet.
     proposed: VecDeque<(u64, Instant)>,
     suspended_until_applied: u64,
     is_forfeited: bool,

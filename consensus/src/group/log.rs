@@ -23,6 +23,7 @@ pub(crate) struct GroupLog {
     group: RegionId,
     hard: HardState,
     pub(crate) conf: ConfState,
+    /// The (index, term) of the last truncated, the last appended and the last applied entry.
     truncated: (u64, u64),
     last: (u64, u64),
     applied: (u64, u64),

@@ -102,7 +102,7 @@ fn conf_change_needs_live_majorities_a_voting_leader_and_caught_up_learners() {
 fn a_learner_that_has_the_log_must_have_applied_it_too() {
     let (before, after) = (members("1 2 3 4l"), members("1 2 3d 4i"));
     let step = step_between(&before, &after).unwrap();
-    let expected = |peer, unapplied| {
+    let check = |peer, unapplied| {
         let known = FakeProgress {
             silent: BTreeSet::new(),
             behind: BTreeMap::new(),
@@ -110,10 +110,10 @@ fn a_learner_that_has_the_log_must_have_applied_it_too() {
         };
         check_step(&step, (&before, &after), PeerId(1), &known)
     };
-    assert_eq!(expected(4, MAX_BEHIND), Ok(()));
+    assert_eq!(check(4, MAX_BEHIND), Ok(()));
     let behind = MAX_BEHIND + 1;
-    assert_eq!(expected(4, behind), Err(MembersRefusal::Applying { peer: PeerId(4), behind }));
-    assert_eq!(expected(2, behind), Ok(()), "existing voters are not checked");
+    assert_eq!(check(4, behind), Err(MembersRefusal::Applying { peer: PeerId(4), behind }));
+    assert_eq!(check(2, behind), Ok(()), "existing voters are not checked");
 }
 
 /// Creates a raft-rs node with these members, as after a restart.
@@ -140,10 +140,10 @@ fn next(present: &[GroupMember], flips: &[bool], kind: u8) -> Vec<GroupMember> {
             }
         }
         2 => {
-            for (member, turn) in wanted.iter_mut().zip(flips) {
+            for (member, flip) in wanted.iter_mut().zip(flips) {
                 member.role = match member.role {
-                    Role::Learner if *turn => Role::IncomingVoter,
-                    Role::Voter if *turn => Role::DemotingVoter,
+                    Role::Learner if *flip => Role::IncomingVoter,
+                    Role::Voter if *flip => Role::DemotingVoter,
                     role => role,
                 };
             }

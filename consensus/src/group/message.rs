@@ -11,11 +11,16 @@ use super::install::StagedSnapshot;
 use super::records::entry_kind;
 use crate::multi_raft::Plane;
 
-/// Envelope kinds in addition to those of raft-rs.
+/// A leader's request to become quiescent. This and the following envelope kinds are in addition to
+/// those of raft-rs.
 pub(crate) const HIBERNATE: u32 = 100;
+/// A follower's agreement to become quiescent, or its query of a silent leader.
 pub(crate) const HIBERNATE_ACK: u32 = 101;
+/// A learner's probe for its leader, or a notice that the sender does not lead the receiver.
 pub(crate) const WAKE: u32 = 102;
+/// A notice that the group was merged into another.
 pub(crate) const MERGED: u32 = 103;
+/// A damaged replica's request for a snapshot.
 pub(crate) const REBUILD: u32 = 104;
 
 /// Why an envelope from the network was dropped.

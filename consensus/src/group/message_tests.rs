@@ -121,7 +121,7 @@ fn snapshots_of_impossible_configurations_are_refused() {
 }
 
 #[test]
-fn a_staged_file_has_a_plain_name() {
+fn a_snapshot_with_an_unsafe_file_name_is_rejected() {
     assert_eq!(staged(&snapshot()).unwrap().id, "r1-p2-9");
     assert_eq!(staged(&snapshot()).unwrap().state, "state");
     for name in ["", "../etc", "a b", &"x".repeat(101)] {

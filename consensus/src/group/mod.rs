@@ -129,6 +129,7 @@ pub(crate) struct RaftGroup<T> {
     /// The nodes of peers that have sent messages but are not known members.
     unknown_senders: BTreeMap<u64, NodeId>,
     node: RawNode<GroupLog>,
+    /// The state that this peer publishes to other threads, such as its leader and lease.
     view: Arc<GroupView>,
     proposals: Proposals<T>,
     reads: ReadQueue<T>,
@@ -151,6 +152,7 @@ pub(crate) struct RaftGroup<T> {
     /// Whether some member's node was down when the group became quiescent.
     quiesced_with_member_down: bool,
     installing: Option<Box<PendingInstall>>,
+    /// A snapshot that raft-rs has accepted and whose installation has not begun.
     incoming: Option<StagedSnapshot>,
     rebuilds: Rebuilds,
     /// The term of a leader whose log contradicts the applied one.
@@ -185,6 +187,7 @@ pub(crate) struct RaftGroup<T> {
     last_probe: Instant,
     /// The term and leader that were last published to the view.
     published_leader: (u64, u64),
+    /// Whether the group is on its worker's list of groups whose effects must be collected.
     pub(crate) touched: bool,
 }
 

@@ -1,10 +1,11 @@
 //! Batches proposed commands into log entries and tracks their outcomes.
 //!
-//! Commands are queued until the worker collects, and small ones then share an entry. The tokens of
-//! an entry wait for its index to be applied. If the entry at that index has another term, another
-//! leader overwrote it and the commands definitely failed. If the index is not applied in time and
-//! this peer is no longer the leader, the outcome is unknown. If this peer is elected again, its
-//! log determines which of its old entries can still commit.
+//! Commands are queued until the Raft worker collects the group's effects, and small ones then
+//! share an entry. Each command has a *token*, which identifies its request. The tokens of an entry
+//! wait for its index to be applied. If the entry at that index has another term, another leader
+//! overwrote it and the commands definitely failed. If the index is not applied in time and this
+//! peer is no longer the leader, the outcome is unknown. If this peer is elected again, its log
+//! determines which of its old entries can still commit.
 
 use std::collections::VecDeque;
 

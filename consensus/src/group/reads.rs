@@ -37,8 +37,10 @@ pub(crate) struct ReadQueue<T> {
     incarnation: u64,
     sequence: u64,
     waiting: Vec<WaitingRead<T>>,
+    /// Whether a round is wanted even without reads, to renew the lease.
     renew: bool,
     rounds: VecDeque<ReadIndexRound<T>>,
+    /// Confirmed reads, each batch with the index that must be applied before it is served.
     confirmed: VecDeque<(u64, Vec<WaitingRead<T>>)>,
     pending: usize,
 }

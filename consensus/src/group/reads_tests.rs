@@ -80,7 +80,7 @@ fn readers_of_evicted_rounds_are_still_served() {
 }
 
 #[test]
-fn a_renewal_that_is_lost_is_not_repeated() {
+fn a_lost_lease_renewal_is_not_repeated() {
     let mut queue: ReadQueue<u32> = ReadQueue::new(3);
     queue.renew();
     assert!(queue.begin(6, at(1_000)).is_some());

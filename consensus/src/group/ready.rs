@@ -35,6 +35,7 @@ impl<T> RaftGroup<T> {
         self.propose_queued(context, effects);
         // Process confirmations first, so that a late response is not treated as lost.
         self.confirm_reads();
+        // Update the closed timestamp that the following appends and heartbeats carry.
         self.make_claim(context);
         self.begin_reads(context);
         // A single-voter group confirms a round immediately.
@@ -259,16 +260,16 @@ impl<T> RaftGroup<T> {
             && !self.node.raft.should_bcast_commit()
             && !self.sends_exact_commit
         {
-            let step = message.commit - message.commit % COMMIT_STEP;
-            message.commit = step.max(self.max_read_index_sent.min(message.commit));
+            let rounded = message.commit - message.commit % COMMIT_STEP;
+            message.commit = rounded.max(self.max_read_index_sent.min(message.commit));
         }
         let mut envelope = message::pack(self.id, message);
         if envelope.kind == MessageType::MsgAppend as u32
             || envelope.kind == MessageType::MsgHeartbeat as u32
         {
             envelope.safe_truncate = self.safe_truncate;
-            let claim = self.claim();
-            (envelope.fresh_ms, envelope.fresh_commit) = (claim.time_ms, claim.commit);
+            let closed = self.claim();
+            (envelope.fresh_ms, envelope.fresh_commit) = (closed.time_ms, closed.commit);
         }
         self.send(envelope, effects);
     }

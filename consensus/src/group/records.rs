@@ -11,7 +11,8 @@ use raft::eraftpb::{Entry, EntryType, HardState};
 const HARD_STATE: u8 = 1;
 const TRUNCATED: u8 = 2;
 const ENTRY: u8 = 3;
-const END: u8 = 4;
+const ENTRIES_END: u8 = 4;
+/// The tag of the highest index that the replica has acknowledged and then lost.
 const ACKNOWLEDGED: u8 = 5;
 
 const VERSION: u8 = 1;
@@ -50,7 +51,7 @@ pub(crate) fn entry_key(group: RegionId, index: u64) -> Bytes {
 
 /// Returns the key range of a group's entries.
 pub(crate) fn entry_bounds(group: RegionId) -> (Bytes, Bytes) {
-    (tagged(group, ENTRY), tagged(group, END))
+    (tagged(group, ENTRY), tagged(group, ENTRIES_END))
 }
 
 /// Adds the deletion of all of a group's records (log, hard state, truncated state) to a batch.

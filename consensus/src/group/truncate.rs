@@ -77,9 +77,9 @@ impl<T> RaftGroup<T> {
         }
         let options = context.options;
         let log = self.node.store();
-        let (applied, first, bytes) = (log.applied_index(), log.truncated_index(), log.bytes());
+        let (applied, truncated, bytes) = (log.applied_index(), log.truncated_index(), log.bytes());
         let tail_is_long = log.tail_bytes() as u64 > options.max_append_bytes * 4;
-        let span = applied.saturating_sub(first);
+        let span = applied.saturating_sub(truncated);
         let max_bytes = match self.quiescence.is_quiescent() {
             true => options.truncate_bytes.min(QUIESCENT_BYTES),
             false => options.truncate_bytes,
@@ -98,17 +98,18 @@ impl<T> RaftGroup<T> {
             self.node.mut_store().shrink_tail(index);
         }
         if span > options.max_log_entries || bytes > options.max_log_bytes {
-            let half = first + span.div_ceil(2);
+            let half = truncated + span.div_ceil(2);
             // The log is over its limit. Stop retaining it for a snapshot at its start, but keep
             // the entries after any later snapshot in flight.
-            let retained = self.transfers.values().copied().filter(|index| *index > first).min();
+            let retained =
+                self.transfers.values().copied().filter(|index| *index > truncated).min();
             to = to.max(retained.map_or(half, |index| half.min(index)));
         }
-        if !due(to.saturating_sub(first)) {
+        if !due(to.saturating_sub(truncated)) {
             return;
         }
         match self.node.mut_store().truncate(to, batch) {
-            Ok(()) => effects.truncated.push(self.node.store().truncated_index() - first),
+            Ok(()) => effects.truncated.push(self.node.store().truncated_index() - truncated),
             Err(error) => {
                 tracing::debug!(group = %self.id, %error, "could not truncate the log");
             }

@@ -102,7 +102,8 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Returns true if no queued job changes the group's stored state, given its last log write.
+    /// Returns true if no queued disk job changes the group's stored state, given its last log
+    /// write.
     pub(super) fn is_settled(&self, group: RegionId, last_write: u64) -> bool {
         last_write <= self.written && !self.deleting.contains_key(&group)
     }

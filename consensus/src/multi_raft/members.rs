@@ -222,7 +222,7 @@ pub(crate) fn step_between(
     let removed: Vec<&GroupMember> =
         present.iter().filter(|old| !peers.contains(&old.peer)).collect();
     let mut added = Vec::new();
-    let (mut promote, mut demote, mut left) = (Vec::new(), Vec::new(), false);
+    let (mut promote, mut demote, mut leaves_joint) = (Vec::new(), Vec::new(), false);
     for new in wanted {
         let Some(old) = present.iter().find(|old| old.peer == new.peer) else {
             added.push(new);
@@ -239,7 +239,7 @@ pub(crate) fn step_between(
             (Role::Learner, Role::IncomingVoter) => promote.push(new.peer),
             (Role::Voter, Role::DemotingVoter) => demote.push(new.peer),
             (Role::IncomingVoter, Role::Voter) | (Role::DemotingVoter, Role::Learner) => {
-                left = true;
+                leaves_joint = true;
             }
             (Role::Learner, Role::Voter | Role::DemotingVoter)
             | (Role::Voter, Role::Learner | Role::IncomingVoter)
@@ -253,7 +253,7 @@ pub(crate) fn step_between(
     if is_joint(present) && (enters_joint || !added.is_empty() || !removed.is_empty()) {
         return Err(MembersRefusal::Joint);
     }
-    match (added.as_slice(), removed.as_slice(), enters_joint, left) {
+    match (added.as_slice(), removed.as_slice(), enters_joint, leaves_joint) {
         ([new], [], false, false) if new.role == Role::Learner => {
             Ok(ConfigurationStep::AddLearner(new.peer))
         }

@@ -32,7 +32,7 @@ fn peers(ids: &[u64]) -> Vec<PeerId> {
 }
 
 #[test]
-fn the_four_steps_are_recognised_in_any_order() {
+fn each_kind_of_step_is_recognised_whatever_the_order_of_members() {
     assert_eq!(step("1 2 3", "1 2 3 4l"), Ok(ConfigurationStep::AddLearner(PeerId(4))));
     assert_eq!(step("1 2 3", "4l 3 2 1"), Ok(ConfigurationStep::AddLearner(PeerId(4))));
     assert_eq!(step("1 2 3 4l 5l", "1 2 3 5l"), Ok(ConfigurationStep::RemoveLearner(PeerId(4))));

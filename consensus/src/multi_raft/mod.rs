@@ -1,10 +1,10 @@
 //! The multi-Raft state machine: events and time go in, effects come out.
 //!
 //! A [`MultiRaft`] owns the groups of one Raft worker. [`MultiRaft::step`] handles one event.
-//! [`MultiRaft::collect`] gathers the effects of all touched groups and merges their writes into
-//! one batch. [`MultiRaft::persisted`] reports such batches as durable, in order. Groups keep
-//! running while their writes and applies are in flight. [`crate::worker`] defines the order in
-//! which the effects are executed.
+//! [`MultiRaft::collect`] gathers the effects of all groups that have had input (are *touched*) and
+//! merges their writes into one batch. [`MultiRaft::persisted`] reports such batches as durable, in
+//! order. Groups keep running while their writes and applies are in flight. [`crate::worker`]
+//! defines the order in which the effects are executed.
 //!
 //! Idle groups cost nothing: a tick visits only groups that are awake, and one liveness heartbeat
 //! per pair of nodes covers all quiescent ones.
@@ -65,6 +65,7 @@ pub struct MultiRaft<T> {
     nodes: NodeTracker,
     to_wake: BTreeMap<RegionId, WakeReason>,
     resync: ResyncQueue,
+    /// Messages for groups that are not hosted yet.
     parked: Parked,
     /// The peers of each group whose stored state is queued for deletion, in order.
     deleting: BTreeMap<RegionId, Vec<PeerId>>,

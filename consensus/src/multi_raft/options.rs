@@ -166,7 +166,7 @@ impl RaftOptions {
     /// # Errors
     /// Fails if a setting is invalid. The message names the setting to change.
     pub fn validate(&self) -> Result<(), String> {
-        let longest = [
+        let time_settings = [
             ("tick_ms", self.tick_ms),
             ("lease_ms", self.lease_ms),
             ("vote_promise_ms", self.vote_promise_ms),
@@ -174,7 +174,9 @@ impl RaftOptions {
             ("request_timeout_ms", self.request_timeout_ms),
             ("election_ticks", self.election_ticks as u64),
         ];
-        if let Some((name, value)) = longest.iter().find(|(_, value)| *value > MAX_TIME_SETTING) {
+        if let Some((name, value)) =
+            time_settings.iter().find(|(_, value)| *value > MAX_TIME_SETTING)
+        {
             return Err(format!(
                 "{name} is {value}; set it to {MAX_TIME_SETTING} (an hour) or less"
             ));

@@ -59,13 +59,13 @@ impl<T> MultiRaft<T> {
 
     /// Queues for waking the quiescent groups that a node's timeout, return or restart affects.
     pub(super) fn node_changed(&mut self, change: LivenessChange) {
-        let (node, orphaned, returned, restarted) = match change {
+        let (node, silent_since, returned, restarted) = match change {
             LivenessChange::TimedOut { node, last } => (node, Some(last), false, false),
             LivenessChange::Restarted { node, last } => (node, Some(last), true, true),
             LivenessChange::NodeRecovered { node } => (node, None, true, false),
         };
         for group in self.groups.values().filter(|group| group.is_quiescent()) {
-            if let Some(last) = orphaned
+            if let Some(last) = silent_since
                 && group.leader_node() == Some(node)
             {
                 self.to_wake.insert(group.id(), WakeReason::LeaderDown(last));

@@ -85,6 +85,7 @@ pub(super) async fn send_heartbeats(
         let pressure = heartbeats.monitor.own_pressure();
         for (node, mut heartbeat) in heartbeats.build(&to, time_ms) {
             pressure.attach(&mut heartbeat);
+            // Add the number of our latest fsync, by which peers detect an older copy of our data.
             heartbeat.vouches.push(witness.progress());
             links.send_heartbeat(node, Beat { disk_full, ..heartbeat });
         }

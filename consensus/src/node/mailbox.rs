@@ -179,7 +179,8 @@ impl<T> Mailbox<T> {
     }
 }
 
-/// Returns true if at least two ticks of the lease remain when a renewal is requested.
+/// Returns true if a lease renewal can wait for the worker's next tick, because at least two ticks
+/// of the lease remain when a renewal is requested.
 pub(super) fn can_defer_renewals(options: &RaftOptions) -> bool {
     options.tick_ms <= options.lease_ms / u64::from(RENEW_DIVISOR) / 2
 }

@@ -120,7 +120,7 @@ impl RaftCallbacks<u64> for NoCallbacks {
 }
 
 #[test]
-fn a_renewal_wakes_its_worker_only_if_the_next_tick_may_be_too_late() {
+fn a_lease_renewal_wakes_its_worker_only_if_the_next_tick_may_be_too_late() {
     let defaults = RaftOptions::default();
     let slow = RaftOptions { tick_ms: defaults.lease_ms / 4 + 1, ..defaults.clone() };
     for (options, keeps_sleeping) in [(defaults, true), (slow, false)] {

@@ -91,6 +91,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
             return Ok(Response::new(Closed {}));
         };
         let from = check_hello(&self.identity, first.hello)?;
+        // Reject a peer that runs on an older copy of its data directory.
         let run = self.witness.admit(from, &metadata)?;
         mark_peer_connection(caller);
         if let Some(at) = first.at.filter(|at| listen::dialable(&at.address).is_ok()) {

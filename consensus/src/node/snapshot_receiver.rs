@@ -201,13 +201,13 @@ impl SnapshotReceiver {
             let _ = responses.send(Ok(resume_at(next))).await;
         }
         let mut sender = Some(sender);
-        let mut broken = None;
+        let mut interruption = None;
         loop {
             tokio::select! {
                 biased;
                 ended = &mut writing => return match ended {
                     Ok((position, ReceiveOutcome::Interrupted(reason))) => {
-                        (position, ReceiveOutcome::Interrupted(broken.unwrap_or(reason)))
+                        (position, ReceiveOutcome::Interrupted(interruption.unwrap_or(reason)))
                     }
                     Ok(ended) => ended,
                     Err(_) => {
@@ -216,7 +216,7 @@ impl SnapshotReceiver {
                     }
                 },
                 () = wait_for_stop(&mut stopped), if sender.is_some() => {
-                    broken = Some("the receiver cancelled the transfer".to_owned());
+                    interruption = Some("the receiver cancelled the transfer".to_owned());
                     sender = None;
                 }
                 next = self.next(&mut chunks), if sender.is_some() => match next {
@@ -231,7 +231,7 @@ impl SnapshotReceiver {
                         }
                     }
                     Err(reason) => {
-                        broken = Some(reason);
+                        interruption = Some(reason);
                         sender = None;
                     }
                 },
@@ -305,9 +305,9 @@ impl SnapshotReceiver {
         message: Envelope,
     ) -> Result<SnapshotAnswer, String> {
         let deliver = || {
-            let taken = (self.deliver)(request.from, message);
-            self.counters.snapshots_received.add(u64::from(taken));
-            taken
+            let is_delivered = (self.deliver)(request.from, message);
+            self.counters.snapshots_received.add(u64::from(is_delivered));
+            is_delivered
         };
         let (id, mut state) = (&request.id, self.state.lock());
         let outcome = state.registry.ended(id, ended, position, clock::now(), deliver);

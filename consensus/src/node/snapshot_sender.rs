@@ -88,7 +88,8 @@ impl SnapshotSender {
         self.changed.notify_one();
     }
 
-    /// Supplies the snapshot for a ticket. `None` means that there is nothing to send.
+    /// Supplies the snapshot for the transfer that `ticket` identifies. `None` means that there is
+    /// nothing to send.
     pub(super) fn snapshot_taken(&self, ticket: SendTicket, source: Option<SnapshotSource>) {
         let mut state = self.state.lock();
         // After shutdown, a snapshot would keep the engine from closing.

@@ -2,10 +2,11 @@
 //! as a *witness*: it records how far the others have progressed, and rejects one that has gone
 //! backwards. The comparison is in [`crate::run_history`].
 //!
-//! A process sends its run history when it opens a stream to a peer, and the number of its latest
-//! fsync (*sync number*) with each heartbeat. A witness accepts no messages from a stale peer. That
-//! peer durably marks its directory, stops, and refuses to start again. Stores also send their
-//! history and sync number to every placement member, in an [`ObserveRequest`].
+//! A process sends its *run history* (the list of its starts on this directory) when it opens a
+//! stream to a peer, and the number of its latest fsync (*sync number*) with each heartbeat. A run
+//! and a sync number form a *point*. A witness accepts no messages from a stale peer. That peer
+//! durably marks its directory, stops, and refuses to start again. Stores also send their history
+//! and sync number to every placement member, in an [`ObserveRequest`].
 //!
 //! The released peer messages cannot gain fields (`docs/adr/0057`). So the history is sent as
 //! request metadata, and the sync number as a heartbeat's per-node entry (`Vouch`) for node 0,
@@ -39,7 +40,7 @@ const PEER_PREFIX: &[u8] = b"witness/";
 const STORE_PREFIX: &[u8] = b"witness-store/";
 /// Creating this file in a stale data directory lets the process use the directory anyway.
 const ACCEPT_FILE: &str = "ACCEPT_STALE";
-const METADATA: &str = "quorate-runs-bin";
+const HISTORY_METADATA_KEY: &str = "quorate-runs-bin";
 /// The node id of the `Vouch` that carries the sync number. No process has this id.
 const SYNC_NUMBER_NODE_ID: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -161,7 +162,9 @@ impl Witness {
     /// Returns a request that carries this process's history.
     pub(super) fn with_history<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.metadata_mut().insert_bin(METADATA, MetadataValue::from_bytes(&self.history()));
+        request
+            .metadata_mut()
+            .insert_bin(HISTORY_METADATA_KEY, MetadataValue::from_bytes(&self.history()));
         request
     }
 
@@ -180,7 +183,7 @@ impl Witness {
         from: NodeId,
         metadata: &MetadataMap,
     ) -> Result<Option<RunPoint>, Status> {
-        let Some(history) = metadata.get_bin(METADATA) else { return Ok(None) };
+        let Some(history) = metadata.get_bin(HISTORY_METADATA_KEY) else { return Ok(None) };
         let history = history.to_bytes().map_err(|_| invalid_history())?;
         Ok(check(&self.peers.lock(), from, &history)?.current())
     }

@@ -1,4 +1,5 @@
-//! The threads of a Raft worker, which run its turns and its disk jobs.
+//! The threads of a Raft worker, which run its *turns* (passes over its queued input) and its *disk
+//! jobs* (log writes and state machine calls).
 //!
 //! Any of them can do either; `worker_slot` decides which does what. While the disk is fast, one
 //! thread does everything, which causes the fewest wake-ups, and its mailbox fills during an fsync.
@@ -26,7 +27,8 @@ use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 use crate::worker::{DiskJob, Environment, JobOutcome, TurnStep, Worker, WorkerMsg};
 
-/// The threads of one worker: one for each lane of disk jobs, and one for its turns.
+/// The threads of one worker: one for log writes, one for state machine calls, and one for its
+/// turns.
 pub(super) const THREADS: usize = 3;
 /// How often a worker with a hung job checks whether it has finished.
 const HUNG_POLL: Duration = Duration::from_millis(20);
@@ -85,7 +87,7 @@ impl<T> RunningWorker<T> {
         match kind {
             JobKind::SyncedWrite => Some(&mut self.fsyncs),
             JobKind::UnsyncedWrite => None,
-            JobKind::Machine => Some(&mut self.machine_jobs),
+            JobKind::StateMachineCall => Some(&mut self.machine_jobs),
         }
     }
 }
@@ -95,7 +97,7 @@ impl<T> RunningWorker<T> {
 enum JobKind {
     SyncedWrite,
     UnsyncedWrite,
-    Machine,
+    StateMachineCall,
 }
 
 /// A job's outcome and how long it took.
@@ -146,7 +148,7 @@ pub(super) fn run<M: StateMachine>(
             let kind = match &job {
                 DiskJob::Write(persist, _) if persist.sync => JobKind::SyncedWrite,
                 DiskJob::Write(..) => JobKind::UnsyncedWrite,
-                _ => JobKind::Machine,
+                _ => JobKind::StateMachineCall,
             };
             let is_slow = running.speed(kind).is_some_and(|speed| speed.is_slow());
             slot.put(running, is_slow);

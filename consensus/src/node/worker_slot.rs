@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// How often standby threads look for a worker that was left for a job expected to be fast.
+/// How often standby threads check the slot. They are not woken for a job that is expected to be
+/// fast, so this bounds the delay if it turns out to be slow.
 const STANDBY_POLL: Duration = Duration::from_millis(50);
 /// A job counts as slow if it takes longer than this. A handover is then worth its wake-ups.
 const SLOW_JOB: Duration = Duration::from_micros(1_500);

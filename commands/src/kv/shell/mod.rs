@@ -82,12 +82,12 @@ impl KvShell<'_> {
     }
 
     async fn script(&mut self, keep_going: bool) -> CliResult {
-        let typed = io::stdin().is_terminal();
+        let is_terminal_input = io::stdin().is_terminal();
         let mut outcome = Ok(());
         for number in 1_u64.. {
             // Yield, so that a signal that ended a `watch` also ends the script at this point.
             tokio::task::yield_now().await;
-            if typed {
+            if is_terminal_input {
                 // Ignore a closed stderr.
                 let _ = write!(io::stderr(), "quorate> ");
             }
@@ -108,7 +108,7 @@ impl KvShell<'_> {
                     let text = if text.is_empty() { "did not succeed" } else { &text };
                     output::note(&format!("quorate: line {number}: {text}"));
                     outcome = outcome.and(Err(CliFailure::quiet(code)));
-                    if !(keep_going || typed) {
+                    if !(keep_going || is_terminal_input) {
                         break;
                     }
                 }

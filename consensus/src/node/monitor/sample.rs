@@ -51,13 +51,14 @@ impl<T> Node<T> {
         let (probes, probed) = watch::channel(first);
         let thread = std::thread::Builder::new().name("monitor".to_owned());
         thread.spawn(move || probe_loop(dir, &probes))?;
-        let (scrubbed, files) = (Arc::clone(&monitor), Arc::downgrade(engine));
-        drop(background::spawn("scrub", move || super::scrub::run(&scrubbed, &files)));
+        let (scrub_monitor, scrub_engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
+        drop(background::spawn("scrub", move || super::scrub::run(&scrub_monitor, &scrub_engine)));
         let (shared, engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
         let thread = std::thread::Builder::new().name("reclaim".to_owned());
         thread.spawn(move || maintenance_loop(&shared, &engine))?;
         let (worker_statuses, workers) = (self.worker_statuses.clone(), self.failed.clone());
         tokio::spawn(async move {
+            // The channel closes once all workers have stopped.
             while workers.has_changed().is_ok() {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
                 let started_workers =
@@ -106,15 +107,15 @@ fn maintenance_loop(monitor: &Monitor, engine: &Weak<dyn Engine>) {
         let is_due = monitor.detector.lock().should_reclaim();
         if is_due { free_bytes() } else { 0 }
     };
-    let (mut reclaimed_at, mut last_result) = (None, Ok(()));
+    let (mut written_at_last_reclaim, mut last_result) = (None, Ok(()));
     loop {
         std::thread::sleep(MAINTENANCE_INTERVAL);
         let Some(engine) = engine.upgrade() else { return };
         let written = (free_bytes_if_full() > 0).then(|| engine.stats().written_bytes);
-        if written.is_some() && written != reclaimed_at {
+        if written.is_some() && written != written_at_last_reclaim {
             engine.reclaim_space(&free_bytes_if_full);
         }
-        reclaimed_at = written;
+        written_at_last_reclaim = written;
         let result = engine
             .maintain(&|| if monitor.is_full() { free_bytes_if_full() } else { free_bytes() });
         if let (Err(error), true) = (&result, result != last_result) {
