@@ -8,8 +8,7 @@
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example snapshot_impact -- [--rounds N] [--seconds N]
-//! [--mib N]
-//!     [--rate N] [--store-flag --NAME=VALUE]…
+//!     [--mib N] [--rate N] [--store-flag --NAME=VALUE]…
 //! ```
 #![allow(clippy::unwrap_used)]
 
@@ -42,9 +41,9 @@ struct Arguments {
 fn arguments() -> Arguments {
     let (rounds, seconds, mib, rate) = (5, 60, 256, 500);
     let mut found = Arguments { rounds, seconds, mib, rate, store_flags: Vec::new() };
-    let mut message = std::env::args().skip(1);
-    while let Some(word) = message.next() {
-        let value = message.next().unwrap_or_else(|| panic!("{word} needs a value"));
+    let mut words = std::env::args().skip(1);
+    while let Some(word) = words.next() {
+        let value = words.next().unwrap_or_else(|| panic!("{word} needs a value"));
         let number = || value.parse::<u64>().unwrap_or_else(|_| panic!("{word} {value}"));
         match word.as_str() {
             "--rounds" => found.rounds = number() as usize,
@@ -102,7 +101,7 @@ impl Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let latencies = Arc::new(Mutex::new(Vec::new()));
         let failures = Arc::new(AtomicU64::new(0));
-        let (stopped, taken, failed) = (stop.clone(), latencies.clone(), failures.clone());
+        let (stopped, recorded, failed) = (stop.clone(), latencies.clone(), failures.clone());
         let client = client.clone();
         tokio::spawn(async move {
             let mut random = SmallRng::seed_from_u64(7);
@@ -116,10 +115,10 @@ impl Writers {
                 }
                 let letter = all[random.random_range(0..all.len())];
                 let (key, value) = (key(letter, random.random_range(0..keys)), value(&mut random));
-                let (client, taken, failed) = (client.clone(), taken.clone(), failed.clone());
+                let (client, recorded, failed) = (client.clone(), recorded.clone(), failed.clone());
                 tokio::spawn(async move {
                     match client.put(key, value).await {
-                        Ok(()) => taken.lock().push(due.elapsed().as_micros() as u64),
+                        Ok(()) => recorded.lock().push(due.elapsed().as_micros() as u64),
                         Err(_) => drop(failed.fetch_add(1, Ordering::Relaxed)),
                     }
                 });
@@ -135,6 +134,7 @@ impl Writers {
     }
 }
 
+/// The sorted write latencies of one measurement period, in microseconds.
 struct Window(Vec<u64>);
 
 impl Window {
@@ -216,19 +216,19 @@ async fn main() {
     let mut ratios = Vec::new();
     let stopped_store = 2;
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let (read, window) = (written(&cluster.stores[..stopped_store]), 5);
+    let (initial, window) = (written(&cluster.stores[..stopped_store]), 5);
     tokio::time::sleep(Duration::from_secs(window)).await;
-    let usual = (written(&cluster.stores[..stopped_store]) - read) / window;
+    let usual = (written(&cluster.stores[..stopped_store]) - initial) / window;
     for round in 1..=arguments.rounds {
         cluster.wait_healthy().await;
         cluster.stores[stopped_store].kill();
         fill(&client, keys).await;
         await_idle_disks(&cluster.stores[..stopped_store], usual).await;
         writers.take();
-        let read = syncs(&cluster.stores[..stopped_store]);
+        let initial = syncs(&cluster.stores[..stopped_store]);
         tokio::time::sleep(Duration::from_secs(arguments.seconds)).await;
         let before = writers.take();
-        let sync_before = mean_sync(read, syncs(&cluster.stores[..stopped_store]));
+        let sync_before = mean_sync(initial, syncs(&cluster.stores[..stopped_store]));
 
         cluster.stores[stopped_store].start();
         let node = &cluster.stores[stopped_store];
@@ -240,7 +240,7 @@ async fn main() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let started_at = Instant::now();
-        let read = syncs(&cluster.stores[..stopped_store]);
+        let initial = syncs(&cluster.stores[..stopped_store]);
         writers.take();
         while installed() < regions as f64 {
             assert!(Instant::now() < deadline, "{} snapshots of {regions}", installed());
@@ -248,7 +248,7 @@ async fn main() {
         }
         let took = started_at.elapsed().as_secs_f64();
         let during = writers.take();
-        let sync_during = mean_sync(read, syncs(&cluster.stores[..stopped_store]));
+        let sync_during = mean_sync(initial, syncs(&cluster.stores[..stopped_store]));
         let ratio = during.at(0.99) as f64 / before.at(0.99).max(1) as f64;
         ratios.push(ratio);
         let rate = received() / took / f64::from(1 << 20);

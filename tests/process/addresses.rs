@@ -13,7 +13,7 @@ use crate::RECOVERY_TIMEOUT;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs two placement members, a store and CLI commands that all address each other by `host`.
-fn serves_at(host: &str, names: Option<&FakeDns>) {
+fn serves_at(host: &str, dns: Option<&FakeDns>) {
     let _permit = ClusterPermit::take();
     let home = tempfile::tempdir().unwrap();
     let free = || format!("{host}:{}", free_port());
@@ -22,8 +22,8 @@ fn serves_at(host: &str, names: Option<&FakeDns>) {
         let more = more.to_vec();
         let name = format!("{role}-{number}");
         let mut node = TestProcess::at(home.path(), role, &name, (listen.to_owned(), free()), more);
-        if let Some(names) = names {
-            names.install(&mut node);
+        if let Some(dns) = dns {
+            dns.install(&mut node);
             // Otherwise a store would advertise its IP address, and its name would never be
             // resolved.
             node.replace_flag(&format!("--advertise={listen}"));
@@ -35,8 +35,8 @@ fn serves_at(host: &str, names: Option<&FakeDns>) {
     };
     let run_cli = |arguments: &[&str]| {
         let mut command = isolated(Command::new(program()), home.path());
-        if let Some(names) = names {
-            names.install_in_command(&mut command);
+        if let Some(dns) = dns {
+            dns.install_in_command(&mut command);
         }
         finish(command.args(arguments), arguments)
     };
@@ -67,7 +67,7 @@ fn serves_at(host: &str, names: Option<&FakeDns>) {
         if ran.stdout.contains(&second) { Ok(ran.stdout) } else { Err(ran.stdout + &ran.stderr) }
     });
     assert!(members.contains(&member), "{members}");
-    assert!(names.is_none() || members.contains(&store.address), "{members}");
+    assert!(dns.is_none() || members.contains(&store.address), "{members}");
     drop(joined);
 }
 
@@ -80,7 +80,7 @@ fn localhost_is_an_address() {
 fn host_names_are_accepted() {
     let home = tempfile::tempdir().unwrap();
     match FakeDns::new(home.path()) {
-        Ok(names) => serves_at("db-1.quorate.test", Some(&names)),
+        Ok(dns) => serves_at("db-1.quorate.test", Some(&dns)),
         Err(error) => println!("skipped: {error}"),
     }
 }

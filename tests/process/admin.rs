@@ -22,6 +22,7 @@ struct RegionLayout {
     region: String,
     leader: String,
     follower: String,
+    /// The store without a replica.
     fourth: String,
 }
 

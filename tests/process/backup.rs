@@ -185,6 +185,7 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
     let restore = format!("restore repo {name} --region-mib 1");
     let running = BackgroundCommand::start(command(&target, &format!("{restore} --mib-per-sec 1")));
     eventually("a checkpoint", TIMEOUT, || async {
+        // An unfinished restore keeps its progress in this marker key.
         let marker = client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("none")?;
         let marker: Value = serde_json::from_slice(&marker).unwrap();
         (marker["chunks"] != 0).then_some(()).ok_or(marker.to_string())

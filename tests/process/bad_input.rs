@@ -108,11 +108,11 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
     assert_eq!(store.wait_for_exit(Duration::from_secs(30)).code(), Some(0));
     let copy = cluster.home().join("copy");
     copy_dir(&cluster.stores[0].data, &copy);
-    let mut lost = another_store(&cluster, "lost", &[]);
-    lost.replace_flag(&format!("--data={}", copy.display()));
-    lost.replace_flag(&format!("--placement={}", other.address));
-    lost.start();
-    lost.assert_exits_with_error(RECOVERY_TIMEOUT, &["belongs to cluster", "placement"]);
+    let mut wrong_cluster = another_store(&cluster, "lost", &[]);
+    wrong_cluster.replace_flag(&format!("--data={}", copy.display()));
+    wrong_cluster.replace_flag(&format!("--placement={}", other.address));
+    wrong_cluster.start();
+    wrong_cluster.assert_exits_with_error(RECOVERY_TIMEOUT, &["belongs to cluster", "placement"]);
 
     // A copied directory, while the original store is running.
     cluster.stores[0].start();
@@ -127,7 +127,7 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
     // A newer version has written the directory.
     let found_format = format!("has format {}", KNOWN_VERSION + 1);
     let supported_format = format!("reads up to {KNOWN_VERSION}");
-    make_newer(
+    rewrite_meta_record(
         &copy,
         |bytes| {
             let mut ident: StoreIdent = prost::Message::decode(bytes).unwrap();
@@ -145,7 +145,7 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
     );
 
     other.kill();
-    make_newer(
+    rewrite_meta_record(
         &other.data,
         |bytes| {
             let mut identity: placement_state::Identity = prost::Message::decode(bytes).unwrap();
@@ -193,7 +193,7 @@ async fn unwritable_log_does_not_stop_a_store() {
 }
 
 /// Rewrites one record in a data directory that no process has open.
-fn make_newer(dir: &std::path::Path, change: impl Fn(&[u8]) -> Vec<u8>, key: &[u8]) {
+fn rewrite_meta_record(dir: &std::path::Path, change: impl Fn(&[u8]) -> Vec<u8>, key: &[u8]) {
     let engine = RocksEngine::open(dir, &RocksOptions::default()).unwrap();
     let before = engine.get(Cf::Meta, key).unwrap().expect("every data directory has an identity");
     let mut batch = WriteBatch::default();

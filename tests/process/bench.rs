@@ -20,7 +20,7 @@ async fn workloads_run_and_their_results_are_compared() {
     // The writes are counted through the events that a watch delivers. Only YCSB D and E insert
     // keys, new ones in each run.
     let mut keys = 100;
-    for (workload, share, inserts) in [
+    for (workload, expected_writes, inserts) in [
         ("a", 70..130, false),
         ("b", 1..25, false),
         ("c", 0..1, false),
@@ -31,17 +31,20 @@ async fn workloads_run_and_their_results_are_compared() {
     ] {
         let result = run(&format!("--workload {workload} --clients 2 --watchers 7"));
         let writes = result["deliveries"].as_u64().unwrap() as usize;
-        assert!(share.contains(&writes), "{result}");
+        assert!(expected_writes.contains(&writes), "{result}");
         keys += if inserts { writes } else { 0 };
         assert_eq!(client.scan_keys("", "", 1_000).await.unwrap().len(), keys, "{workload}");
     }
 
     // All requests are due at once, so the last one's latency includes all others.
-    let open = run("--workload get --clients 1 --rate 100000000");
-    let served = 200.0 * open["service_time_us"]["mean"].as_f64().unwrap();
-    assert!(open["latency_us"]["max"].as_f64().unwrap() > 0.99 * served, "{open}");
+    let open_loop = run("--workload get --clients 1 --rate 100000000");
+    let total_service_us = 200.0 * open_loop["service_time_us"]["mean"].as_f64().unwrap();
+    assert!(
+        open_loop["latency_us"]["max"].as_f64().unwrap() > 0.99 * total_service_us,
+        "{open_loop}"
+    );
 
-    std::fs::write(cluster.home().join("open"), open.to_string()).unwrap();
+    std::fs::write(cluster.home().join("open"), open_loop.to_string()).unwrap();
     std::fs::write(cluster.home().join("closed"), run("--workload get").to_string()).unwrap();
     let compared = quorate("bench compare open closed").with_code(0).stdout;
     assert!(compared.starts_with("clients\t1\t64\t"), "{compared}");

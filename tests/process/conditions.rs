@@ -38,7 +38,7 @@ pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
 /// Waits until metrics, events and status report a condition. Returns the output of
 /// `quorate status`.
 pub(crate) async fn await_condition(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
-    let name = shown(cluster, node, kind, true).await;
+    let name = await_condition_state(cluster, node, kind, true).await;
     event(cluster, kind, &[&format!("{name} ")]).await;
     eventually("the status names the condition", TIMEOUT, || async {
         let ran = cluster.quorate(&["status", "-o", "plain"]);
@@ -51,13 +51,18 @@ pub(crate) async fn await_condition(cluster: &Cluster, node: &TestProcess, kind:
 
 /// Waits until the condition is reported as ended.
 pub(crate) async fn await_condition_end(cluster: &Cluster, node: &TestProcess, kind: &str) {
-    let name = shown(cluster, node, kind, false).await;
+    let name = await_condition_state(cluster, node, kind, false).await;
     event(cluster, &format!("{kind}-ended"), &[&format!("{name} ")]).await;
 }
 
 /// Waits until the process and placement agree on a condition. Returns the process's name in
 /// placement.
-async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, is_active: bool) -> String {
+async fn await_condition_state(
+    cluster: &Cluster,
+    node: &TestProcess,
+    kind: &str,
+    is_active: bool,
+) -> String {
     let page = until("the health page responds", TIMEOUT, || {
         node.health().map_err(|error| error.to_string())
     });

@@ -306,18 +306,20 @@ fn agrees_with_the_command_line(cluster: &Cluster, member: &TestProcess) {
 async fn data_is_marked_stale_without_a_leader(
     browser: &Browser,
     cluster: &mut Cluster,
-    own: usize,
+    serving_member: usize,
 ) {
-    let others = [(own + 1) % 3, (own + 2) % 3];
+    let others = [(serving_member + 1) % 3, (serving_member + 2) % 3];
     others.iter().for_each(|other| cluster.placements[*other].kill());
     // The stale data is also shown on a fresh page load.
-    browser.open(&format!("http://{}/console", cluster.placements[own].status_address)).await;
+    browser
+        .open(&format!("http://{}/console", cluster.placements[serving_member].status_address))
+        .await;
     browser.shows("#notice", "reaches no placement leader. This data is stale").await;
     browser.shows(".old #health", "Last known").await;
     browser.shows(".old #store-list", &cluster.stores[0].address).await;
     // The charts keep the earlier load, and get new points without a leader.
     let charts = || {
-        let page = cluster.placements[own].page("/console/api/charts").unwrap();
+        let page = cluster.placements[serving_member].page("/console/api/charts").unwrap();
         serde_json::from_str::<Value>(&page.body).unwrap()
     };
     let outage_ms = charts()["now_ms"].as_u64();
@@ -335,7 +337,7 @@ async fn data_is_marked_stale_without_a_leader(
     // The heat map still shows the client load, which stopped before the leader changed.
     browser.shows("figcaption", "keys/s").await;
 
-    cluster.placements[own].kill();
+    cluster.placements[serving_member].kill();
     browser.shows("#state", "Disconnected").await;
     browser.shows(".old figcaption", "keys/s").await;
 }

@@ -50,7 +50,7 @@ async fn a_lone_placement_member_is_started_at_another_port() {
     let mut lone = TestProcess::at(cluster.home(), "placement", "lone", (address, status), flags);
     lone.start();
     lone.wait_ready(RECOVERY_TIMEOUT);
-    let named = |node: &TestProcess| {
+    let status_lists_address = |node: &TestProcess| {
         let flag = format!("--placement={}", node.address);
         let status = cluster.quorate(&["status", "-o", "json", &flag, "--timeout", "3"]);
         if status.stdout.contains(&node.address) {
@@ -59,14 +59,16 @@ async fn a_lone_placement_member_is_started_at_another_port() {
             Err(status.stdout + &status.stderr)
         }
     };
-    until("the member reports its address", RECOVERY_TIMEOUT, || named(&lone));
+    until("the member reports its address", RECOVERY_TIMEOUT, || status_lists_address(&lone));
     for _ in 0..2 {
         lone.terminate();
         assert_eq!(lone.wait_for_exit(RECOVERY_TIMEOUT).code(), Some(0));
         lone.move_to(free_pair());
         lone.start();
         lone.wait_ready(RECOVERY_TIMEOUT);
-        until("the member reports its new address", RECOVERY_TIMEOUT, || named(&lone));
+        until("the member reports its new address", RECOVERY_TIMEOUT, || {
+            status_lists_address(&lone)
+        });
     }
     // A copy is rejected while the original runs.
     let copy = cluster.home().join("copy");

@@ -2,8 +2,7 @@
 //!
 //! The process may refuse to start, stop later, repair the damage or be unaffected. It must never
 //! return a wrong result, and no acknowledged write may be lost. `QUORATE_TRIALS` sets the number
-//! of trials and
-//! `QUORATE_FIRST` the seed of the first.
+//! of trials and `QUORATE_FIRST` the seed of the first.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +22,7 @@ const FILE_KINDS: [&str; 8] =
 const FAULTS: [&str; 4] = ["flipped bit", "truncation", "deletion", "older copy"];
 
 /// A cluster and what it has acknowledged. Only its first store and first member are ever damaged.
-struct Subject {
+struct TrialCluster {
     cluster: Cluster,
     store: StoreId,
     values: BTreeMap<Bytes, Bytes>,
@@ -31,7 +30,7 @@ struct Subject {
     seed: u64,
 }
 
-impl Subject {
+impl TrialCluster {
     async fn start() -> Self {
         let cluster = Cluster::start(ClusterShape::default()).await;
         run_cli(&cluster, "scheduler pause balance-leader").with_code(0);
@@ -66,7 +65,7 @@ impl Subject {
     }
 
     /// Transfers leadership to the damaged process, unless that process exits first.
-    async fn promote(&mut self, is_store: bool) {
+    async fn make_victim_leader(&mut self, is_store: bool) {
         let (placement, store) = (self.cluster.placement().await, self.store);
         let pid = self.victim(is_store).pid().unwrap();
         eventually("the victim leads or has stopped", TIMEOUT, || async {
@@ -155,7 +154,7 @@ fn damage(dir: &Path, older: &BTreeMap<PathBuf, Vec<u8>>, seed: u64, rng: &mut S
 async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
     let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
     let first: u64 = number("QUORATE_FIRST", 0);
-    let mut subject = Subject::start().await;
+    let mut subject = TrialCluster::start().await;
     let mut outcomes = BTreeMap::<&str, u32>::new();
     for seed in first..first + number("QUORATE_TRIALS", 6) {
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -182,7 +181,7 @@ async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
             Ok(page) if page.status == 200 => Ok(false),
             _ => has_ended(pid).then_some(true).ok_or("the process is still starting".to_owned()),
         });
-        subject.promote(is_store).await;
+        subject.make_victim_leader(is_store).await;
         subject.verify(&trial).await;
 
         let victim = subject.victim(is_store);
@@ -208,7 +207,7 @@ async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
         // Start a new cluster, because undetected damage could surface in the next trial.
         if outcome != "refused" && trial.ends_with(".sst") || outcome == "stopped" {
             drop(subject);
-            subject = Subject::start().await;
+            subject = TrialCluster::start().await;
             // A restart flushes the first writes to SST files.
             subject.write(seed, &mut rng).await;
             for is_store in [true, false] {

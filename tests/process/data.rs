@@ -194,19 +194,22 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
         "kv --help",
         "--version",
     ] {
-        for shape in ["", "-o table", "-o json"] {
-            if command.contains("--") && !command.contains("--ended") && !shape.is_empty() {
+        for output_flag in ["", "-o table", "-o json"] {
+            if command.contains("--") && !command.contains("--ended") && !output_flag.is_empty() {
                 continue;
             }
-            let script = format!("$Q {command} {shape} | true; exit ${{PIPESTATUS[0]}}");
-            assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {shape}");
-            let shown = in_a_narrow_window(cluster, &format!("{command} {shape}"));
+            let script = format!("$Q {command} {output_flag} | true; exit ${{PIPESTATUS[0]}}");
+            assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {output_flag}");
+            let shown = in_a_narrow_window(cluster, &format!("{command} {output_flag}"));
             // The first line may wrap at most once, even if `too_wide` would exempt it.
             let first = shown.lines().next().unwrap_or_default();
             let fits = first.chars().count() <= 2 * COLUMNS;
-            assert!(shape.contains("json") || fits, "{command}: {first}");
+            assert!(output_flag.contains("json") || fits, "{command}: {first}");
             let wide = too_wide(command, &shown);
-            assert!(shape.contains("json") || wide.is_empty(), "{command} {shape}: {wide:#?}");
+            assert!(
+                output_flag.contains("json") || wide.is_empty(),
+                "{command} {output_flag}: {wide:#?}"
+            );
         }
     }
 }

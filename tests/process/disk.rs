@@ -19,14 +19,14 @@ use crate::retried;
 
 const DISK_MIB: u64 = 320;
 const RESERVE_MIB: u64 = DISK_MIB / 4;
-const VALUE: usize = 256 << 10;
+const VALUE_BYTES: usize = 256 << 10;
 /// Enough data that deleting it ends the disk-full condition, but small enough to compact in the
 /// disk space that the store reserves (`RESERVE_MIB`).
 const WRITES: usize = 160;
 /// Number of values that are not deleted.
 const KEPT: usize = 8;
 /// Enough writes to truncate the log past a stopped store.
-const MISSED: usize = 48;
+const MISSED_WRITES: usize = 48;
 
 /// A small tmpfs.
 struct Disk {
@@ -101,7 +101,7 @@ fn key(number: usize) -> Bytes {
 
 /// Returns an incompressible value that differs for every key.
 fn value(number: usize) -> Bytes {
-    let mut value = vec![0; VALUE];
+    let mut value = vec![0; VALUE_BYTES];
     SmallRng::seed_from_u64(number as u64).fill_bytes(&mut value);
     value.into()
 }
@@ -191,7 +191,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     // The others continue without the full store, which accepts no snapshot until it has space.
     disk.kept_full(only_puts_are_refused(&cluster, ids[1], ids[0])).await;
     cluster.stores[0].kill();
-    for number in KEPT..KEPT + MISSED {
+    for number in KEPT..KEPT + MISSED_WRITES {
         put(&client, key(number), value(number)).await;
     }
     disk.set_free_mib(RESERVE_MIB / 2);
@@ -237,7 +237,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     })
     .await;
     put(&client, "after", "it goes on").await;
-    for number in 0..KEPT + MISSED {
+    for number in 0..KEPT + MISSED_WRITES {
         let found = client.get(key(number)).await.unwrap();
         assert!(found == Some(value(number)), "write {number} was acknowledged and is lost");
     }

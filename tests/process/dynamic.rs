@@ -49,7 +49,7 @@ async fn dynamic_settings_apply_at_once_and_persist() {
     assert!(member.log_text().contains("DEBUG"));
     shows(&cluster, "events", r#"placement-1 changed log.level from "info" to "debug""#);
 
-    // 6 MiB, most of it in files.
+    // Write 6 MiB. Most of it is flushed, so that reading it fills the block cache.
     let client = cluster.client().await;
     let keys = || (0..192).map(|number| format!("k{number:03}"));
     for key in keys() {

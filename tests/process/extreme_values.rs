@@ -59,7 +59,7 @@ impl AbandoningClient {
         assert_eq!(self.store.kv_prewrite(request).await.unwrap().into_inner(), Default::default());
     }
 
-    /// Returns the reason of a refusal.
+    /// Commits `key` at the timestamp `at`. Returns the reason if the store refuses.
     async fn commit(&mut self, start_version: u64, key: &'static str, at: u64) -> Option<String> {
         let (context, keys) = (self.context.clone(), vec![key.into()]);
         let request = CommitRequest { context, start_version, keys, commit_version: at };

@@ -10,7 +10,7 @@ use quorate_tests::process::{Cluster, ClusterShape, until};
 use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried, running_load};
 
 /// Timeout for a store to transfer its leaders and exit.
-const DRAIN: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Less than the 600 ms after a leader's last message during which no election can succeed.
 const BEFORE_ELECTIONS: Duration = Duration::from_millis(500);
 /// The duration of a pause, longer than the leader lease and the vote promise.
@@ -43,7 +43,7 @@ async fn terminated_store_transfers_its_leaders_first() {
         let led = led_by(&cluster, *id).await;
         let (from, started_at) = (load.elapsed(), Instant::now());
         cluster.stores[number].terminate();
-        let status = cluster.stores[number].wait_for_exit(DRAIN);
+        let status = cluster.stores[number].wait_for_exit(DRAIN_TIMEOUT);
         assert_eq!(status.code(), Some(0), "{}", cluster.stores[number].log_text());
         println!("{id} with {} leaders ended after {:?}", led.len(), started_at.elapsed());
         // Leaders were transferred, not re-elected: they move faster than an election could.

@@ -80,8 +80,8 @@ async fn named_operation_reports_its_status() {
         Swap::Found(None)
     );
 
-    let (leads, ids) = (client.locate("k").await.unwrap().leader.store, cluster.store_ids());
-    let followers = || (0..3).filter(|store| ids[*store] != leads);
+    let (leader_store, ids) = (client.locate("k").await.unwrap().leader.store, cluster.store_ids());
+    let followers = || (0..3).filter(|store| ids[*store] != leader_store);
     followers().for_each(|store| cluster.stores[store].kill());
     let short_deadline = client.with_deadline(Duration::from_secs(1)).operation("order-17");
     assert!(short_deadline.increment("k", 5).await.unwrap_err().may_have_written());

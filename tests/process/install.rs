@@ -206,13 +206,14 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
         };
         text.split_inclusive(separators).map(translate).collect()
     };
-    let checked = value("test").split_once("http://").unwrap().1.strip_suffix("/ready").unwrap();
+    let health_address =
+        value("test").split_once("http://").unwrap().1.strip_suffix("/ready").unwrap();
     let (mut processes, mut name) = (Vec::new(), "");
     for (key, command) in pairs() {
         if command.is_empty() {
             name = key;
         } else if key == "command" {
-            let addresses = (String::new(), on_loopback(checked, name));
+            let addresses = (String::new(), on_loopback(health_address, name));
             let mut process = TestProcess::at(home.path(), "", name, addresses, Vec::new());
             let command = on_loopback(command, name);
             process.set_arguments(command.split_whitespace().map(str::to_owned).collect());

@@ -37,12 +37,12 @@ async fn killing_each_store_and_the_placement_leader_loses_no_write() {
     cluster.placements[leader].start();
     cluster.wait_healthy().await;
     load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
-    let accounts = load.stop().await;
-    for (who, led, from, to) in outages {
-        let gap = accounts.longest_gap(&led, from, to);
-        println!("kill -9 of {who} with {} regions: longest gap {gap:?}", led.len());
+    let load_report = load.stop().await;
+    for (victim, led, from, to) in outages {
+        let gap = load_report.longest_gap(&led, from, to);
+        println!("kill -9 of {victim} with {} regions: longest gap {gap:?}", led.len());
     }
-    accounts.check(1_000);
+    load_report.check(1_000);
     cluster.covering_regions().await;
 }
 

@@ -13,6 +13,7 @@ pub(crate) fn kv(cluster: &Cluster, line: &str, code: i32) -> String {
     sh(cluster, &format!("$Q kv {line}")).with_code(code).stdout
 }
 
+/// Runs `quorate kv` with JSON output, checks its exit code, and parses the output.
 #[track_caller]
 pub(crate) fn document(cluster: &Cluster, line: &str, code: i32) -> Value {
     serde_json::from_str(&kv(cluster, &format!("{line} -o json"), code)).unwrap()

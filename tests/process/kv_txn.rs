@@ -46,7 +46,7 @@ fn interrupt_export(cluster: &Cluster, arguments: &str) {
 async fn transactional_keys_are_read_and_written() {
     let (cluster, client, records) = start().await;
     scans_cross_regions_in_both_directions(&cluster, &records);
-    the_kinds_are_separate(&cluster, &client).await;
+    raw_and_transactional_keys_are_separate(&cluster, &client).await;
     past_values_are_readable(&cluster, &client).await;
     a_resumed_export_keeps_its_snapshot(&cluster);
     imports_leave_no_locks(&cluster, &client).await;
@@ -72,7 +72,7 @@ fn scans_cross_regions_in_both_directions(cluster: &Cluster, records: &str) {
     assert_eq!(kv(cluster, "checksum --txn", 0), kv(cluster, "checksum", 0));
 }
 
-async fn the_kinds_are_separate(cluster: &Cluster, client: &Client) {
+async fn raw_and_transactional_keys_are_separate(cluster: &Cluster, client: &Client) {
     kv(cluster, "put --txn k txn", 0);
     let holder = client.begin().await.unwrap();
     assert_eq!(holder.get_for_update("k").await.unwrap().unwrap(), "txn");

@@ -21,7 +21,7 @@ struct Clients {
 
 impl Clients {
     /// Each client writes under every prefix and reads the other's write.
-    async fn work(&mut self, when: &str) {
+    async fn write_and_read(&mut self, when: &str) {
         for letter in key_prefixes() {
             let key = |who: &str| [&[letter], who.as_bytes()].concat();
             self.tikv.put(&key("/theirs"), when.as_bytes(), RECOVERY_TIMEOUT).await;
@@ -49,7 +49,7 @@ impl Clients {
         // Force placement requests, since reads and writes would use cached routes.
         retried(when, RECOVERY_TIMEOUT, || placement.timestamp()).await;
         self.tikv.refresh(address, RECOVERY_TIMEOUT).await;
-        self.work(when).await;
+        self.write_and_read(when).await;
         for store in &cluster.stores {
             until(&format!("{} keeps {address}", store.name), RECOVERY_TIMEOUT, || {
                 let log = store.log_text();
@@ -103,9 +103,9 @@ async fn long_lived_clients_survive_cluster_changes() {
     let sdk = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
     let tikv = CachingClient::new(cluster.placement_addresses());
     let mut clients = Clients { sdk, tikv };
-    clients.work("one region").await;
+    clients.write_and_read("one region").await;
     cluster.split_and_spread_leaders().await;
-    clients.work("twelve regions").await;
+    clients.write_and_read("twelve regions").await;
     for letter in ["b", "d", "f"] {
         let shown = cluster.quorate(&["region", "show", "--key", letter, "-o", "json"]);
         let shown: serde_json::Value = serde_json::from_str(&shown.with_code(0).stdout).unwrap();
@@ -116,7 +116,7 @@ async fn long_lived_clients_survive_cluster_changes() {
         })
         .await;
     }
-    clients.work("nine regions").await;
+    clients.write_and_read("nine regions").await;
 
     // Restart every store on new ports, one of them after a kill.
     for number in 0..cluster.stores.len() {
@@ -129,13 +129,13 @@ async fn long_lived_clients_survive_cluster_changes() {
         }
         store.move_to(free_pair());
         store.start();
-        clients.work(&format!("store {number} moved")).await;
+        clients.write_and_read(&format!("store {number} moved")).await;
         cluster.wait_healthy().await;
     }
     for number in 0..cluster.placements.len() {
         cluster.placements[number].kill();
         cluster.placements[number].start();
-        clients.work(&format!("placement {number} restarted")).await;
+        clients.write_and_read(&format!("placement {number} restarted")).await;
         cluster.wait_healthy().await;
     }
     // Change all of placement's ports twice, so that no configured address remains valid. Initial
@@ -150,7 +150,7 @@ async fn long_lived_clients_survive_cluster_changes() {
         assert_eq!(member.wait_for_exit(RECOVERY_TIMEOUT * 2).code(), Some(0));
         member.move_to(free_pair());
         member.start();
-        clients.work(&format!("placement {number} moves")).await;
+        clients.write_and_read(&format!("placement {number} moves")).await;
         clients.follow(&mut cluster, number, &format!("placement {number} moved")).await;
     }
 
@@ -160,7 +160,7 @@ async fn long_lived_clients_survive_cluster_changes() {
     }
     let started_at = std::time::Instant::now();
     while started_at.elapsed() < outage {
-        clients.work("placement is gone").await;
+        clients.write_and_read("placement is gone").await;
     }
     cluster.stores[1].kill();
     for letter in key_prefixes() {
@@ -183,6 +183,6 @@ async fn long_lived_clients_survive_cluster_changes() {
     for node in &mut cluster.placements {
         node.start();
     }
-    clients.work("placement is back").await;
+    clients.write_and_read("placement is back").await;
     cluster.wait_healthy().await;
 }

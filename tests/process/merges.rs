@@ -16,7 +16,7 @@ use crate::{RECOVERY_TIMEOUT, all_prefixes, clients, running_load};
 
 const RECORDS: usize = 12_000;
 /// Every nth record is kept.
-const KEPT: usize = 40;
+const KEEP_EVERY: usize = 40;
 /// Timeout for all small regions to be merged.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -32,7 +32,7 @@ async fn record_regions(placement: &PlacementClient) -> Result<usize, String> {
 }
 
 /// Succeeds if no merge operator is running.
-async fn settled(placement: &PlacementClient) -> Result<(), String> {
+async fn no_merge_running(placement: &PlacementClient) -> Result<(), String> {
     let operators = placement.operators(0, false).await.map_err(|error| error.to_string())?;
     let merges = operators.iter().filter(|operator| operator.kind.contains("merge"));
     match merges.clone().count() {
@@ -73,8 +73,10 @@ async fn emptied_regions_are_merged_automatically() {
     let all = all_prefixes();
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
     let client = cluster.client().await;
-    let gone: Vec<Bytes> =
-        (0..RECORDS).filter(|number| number % KEPT != 0).map(|number| key(number).into()).collect();
+    let gone: Vec<Bytes> = (0..RECORDS)
+        .filter(|number| number % KEEP_EVERY != 0)
+        .map(|number| key(number).into())
+        .collect();
     for page in gone.chunks(500) {
         client.batch_delete(page.to_vec()).await.unwrap();
     }
@@ -101,7 +103,7 @@ async fn emptied_regions_are_merged_automatically() {
         if regions <= 2 { Ok(regions) } else { Err(format!("{regions} regions")) }
     })
     .await;
-    eventually("no merge is running", MERGE_TIMEOUT, || settled(&placement)).await;
+    eventually("no merge is running", MERGE_TIMEOUT, || no_merge_running(&placement)).await;
     println!("{many} regions became {few}");
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(500);
@@ -115,13 +117,13 @@ async fn emptied_regions_are_merged_automatically() {
         found.extend(page);
     }
     let kept: BTreeMap<Bytes, Bytes> = (0..RECORDS)
-        .step_by(KEPT)
+        .step_by(KEEP_EVERY)
         .map(|number| (key(number).into(), format!("{number}:{}", "v".repeat(40)).into()))
         .collect();
     assert_eq!(found, kept);
     cluster.covering_regions().await;
     let status = cluster.wait_healthy().await;
-    assert_eq!(status.stopped, 0);
+    assert_eq!(status.stopped, 0, "regions are still frozen by a merge");
 }
 
 /// Requests a merge, retrying until placement considers the replicas of both regions healthy. A
@@ -162,16 +164,16 @@ async fn manual_merges_survive_process_kills() {
     refused.assert_fails(1, &["cannot be merged into itself"]);
 
     for (round, letter) in key_prefixes().skip(1).enumerate() {
-        let taken = region_of(&placement, letter).await.id;
+        let source = region_of(&placement, letter).await.id;
         let into = region_of(&placement, letter - 1).await.id;
         match round % 4 {
             // The command waits for the merge.
             0 => {
-                let merged = merge(&cluster, taken, into, &[]);
+                let merged = merge(&cluster, source, into, &[]);
                 assert_eq!(merged.stdout.trim(), into.to_string());
             }
             kind => {
-                merge(&cluster, taken, into, &["--no-wait"]);
+                merge(&cluster, source, into, &["--no-wait"]);
                 match kind {
                     1 => {
                         let store = round % cluster.stores.len();
@@ -187,18 +189,19 @@ async fn manual_merges_survive_process_kills() {
                     }
                     // The cancellation may come too late. The merge is atomic either way.
                     _ => {
-                        cluster.quorate(&["region", "merge", &taken.to_string(), "--cancel"]);
+                        cluster.quorate(&["region", "merge", &source.to_string(), "--cancel"]);
                     }
                 }
                 cluster.wait_healthy().await;
-                eventually("the merge has ended", MERGE_TIMEOUT, || settled(&placement)).await;
+                eventually("the merge has ended", MERGE_TIMEOUT, || no_merge_running(&placement))
+                    .await;
                 // If the merge was rolled back, request it again. It must succeed in a healthy
                 // cluster.
                 eventually("the regions are merged", MERGE_TIMEOUT, || async {
                     if region_of(&placement, letter).await.id == into {
                         return Ok(());
                     }
-                    let started = placement.merge_region(taken, Some(into)).await;
+                    let started = placement.merge_region(source, Some(into)).await;
                     Err(format!("{started:?}"))
                 })
                 .await;
@@ -206,7 +209,7 @@ async fn manual_merges_survive_process_kills() {
         }
         load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
     }
-    eventually("no merge is running", MERGE_TIMEOUT, || settled(&placement)).await;
+    eventually("no merge is running", MERGE_TIMEOUT, || no_merge_running(&placement)).await;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(1_000);
     let after = cluster.covering_regions().await.len();
@@ -214,5 +217,5 @@ async fn manual_merges_survive_process_kills() {
     let events = cluster.quorate(&["events", "-o", "plain"]).with_code(0);
     assert!(events.stdout.contains("merged"), "{}", events.stdout);
     let status = cluster.wait_healthy().await;
-    assert_eq!(status.stopped, 0);
+    assert_eq!(status.stopped, 0, "regions are still frozen by a merge");
 }

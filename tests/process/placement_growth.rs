@@ -123,10 +123,10 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     moving.wait_for_exit(Duration::from_secs(60));
     // Leave a copy of the data directory at the old address.
     let flags = vec![format!("--join={first}")];
-    let mut left = TestProcess::new(&moving.data.with_extension("old"), "placement", 3, flags);
-    copy_dir(&moving.data, &left.data);
+    let mut old_copy = TestProcess::new(&moving.data.with_extension("old"), "placement", 3, flags);
+    copy_dir(&moving.data, &old_copy.data);
     let (from, to) = (moving.address.clone(), free_pair().0);
-    left.replace_flag(&format!("--listen={from}"));
+    old_copy.replace_flag(&format!("--listen={from}"));
     moving.replace_flag(&format!("--listen={to}"));
     moving.address.clone_from(&to);
     moving.start();
@@ -159,8 +159,8 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     cluster.placements[2].wait_ready(PROMOTION_TIMEOUT);
     other_cluster.kill();
     // The old copy of the directory is rejected, whether or not the member is running.
-    left.start();
-    left.assert_exits_with_error(PROMOTION_TIMEOUT, &["has moved to", &to, "old copy"]);
+    old_copy.start();
+    old_copy.assert_exits_with_error(PROMOTION_TIMEOUT, &["has moved to", &to, "old copy"]);
     cluster.placements[0].start();
     cluster.wait_healthy().await;
 }

@@ -20,9 +20,9 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
     // The leader has the write; the followers may not yet.
     let leader_store = client.locate("k").await.unwrap().leader.store;
     let (survivors, killed): (Vec<usize>, Vec<usize>) =
-        (0..3).partition(|place| ids[*place] == leader_store);
+        (0..3).partition(|index| ids[*index] == leader_store);
     assert_eq!(survivors.len(), 1, "{leader_store} of {ids:?}");
-    killed.iter().for_each(|place| cluster.stores[*place].kill());
+    killed.iter().for_each(|index| cluster.stores[*index].kill());
 
     // Once the remaining store detects the lost quorum, it returns that as the reason.
     let refused = eventually("a write is refused with the reason", RECOVERY_TIMEOUT, || async {
@@ -32,7 +32,7 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
         }
     })
     .await;
-    let mut names: Vec<StoreId> = killed.iter().map(|place| ids[*place]).collect();
+    let mut names: Vec<StoreId> = killed.iter().map(|index| ids[*index]).collect();
     names.sort_unstable();
     let silent = format!("2 of its 3 voters are unreachable ({}, {})", names[0], names[1]);
     assert!(refused.to_string().contains(&silent), "{refused}");

@@ -64,8 +64,8 @@ async fn swap(client: &Client, value: &'static str) -> Option<bytes::Bytes> {
 }
 
 fn kill_store(cluster: &mut Cluster, id: StoreId) -> TestProcess {
-    let place = cluster.store_ids().iter().position(|store| *store == id).unwrap();
-    let mut process = cluster.stores.remove(place);
+    let index = cluster.store_ids().iter().position(|store| *store == id).unwrap();
+    let mut process = cluster.stores.remove(index);
     process.kill();
     process
 }
@@ -98,7 +98,7 @@ async fn recovery_from_one_of_three_stores_fences_the_others() {
     cluster.stores[1].start();
     write(&client, "a", "second").await;
     run_cli(&cluster, "recover apply early.plan").assert_fails(1, &["is alive"]);
-    let place = client.watch("w".."x").await.unwrap().revision();
+    let revision = client.watch("w".."x").await.unwrap().revision();
     write(&client, "a", "third").await;
     let mut fenced = kill_store(&mut cluster, ids[1]);
     await_output(&cluster, "recover apply early.plan", 1, "the plan was made");
@@ -119,7 +119,7 @@ async fn recovery_from_one_of_three_stores_fences_the_others() {
     assert_eq!(read(&client, "a").await.unwrap(), "third");
     assert_eq!(read(&client, "z").await.unwrap(), "last");
     assert_eq!(swap(&client, "90").await.unwrap(), "100");
-    let mut watcher = client.resume_watch(&place);
+    let mut watcher = client.resume_watch(&revision);
     let event = tokio::time::timeout(TIMEOUT, watcher.next()).await.unwrap();
     assert!(matches!(event, Some(Ok(WatchEvent::Missed { .. }))), "{event:?}");
 
@@ -192,8 +192,8 @@ async fn ranges_without_survivors_need_accept_empty() {
     assert_eq!(read(&client, "h").await, None);
     write(&client, "h", "after").await;
     let after = cluster.covering_regions().await;
-    for (place, key) in [(0, "a"), (2, "z")] {
-        assert_eq!(after[place], before[place], "regions with a quorum are unchanged");
+    for (index, key) in [(0, "a"), (2, "z")] {
+        assert_eq!(after[index], before[index], "regions with a quorum are unchanged");
         assert_eq!(read(&client, key).await.unwrap(), "before");
     }
 }

@@ -41,7 +41,7 @@ fn open(commit: &str) -> UpCluster {
 }
 
 /// Checks the counter, the TTL and the transaction, in the cluster and in its restored backup.
-fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &UpCluster) {
+fn check_cluster_and_restored_backup(up: &UpCluster) {
     let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
     assert_eq!(printed(&["kv", "get", "visits"]), "42\n");
     printed(&["settings", "set", "cluster_version=10"]);
@@ -111,7 +111,7 @@ fn version_10_cluster_upgrades_with_disjoint_watched_keys() {
         let event = next(ended.split_whitespace().last().unwrap()).with_code(0).stdout;
         assert_eq!(event, format!("put\t{key}\tanew\n"));
     }
-    keeps_expiries_and_transactions_and_so_does_its_backup(&up);
+    check_cluster_and_restored_backup(&up);
 }
 
 /// The backup's raw keys are in a compressed chunk, and its transactional keys in an uncompressed
@@ -133,7 +133,7 @@ fn a_backup_of_format_2_is_restored() {
 
 #[test]
 fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup() {
-    keeps_expiries_and_transactions_and_so_does_its_backup(&open("21a1103"));
+    check_cluster_and_restored_backup(&open("21a1103"));
 }
 
 #[test]

@@ -57,12 +57,12 @@ async fn the_examples_run() {
     }
 }
 
-/// Runs the conformance suite. `pass` advances the fake's clock, and does nothing for a cluster.
-async fn check_conformance(kv: &impl RawKv, pass: impl Fn(Duration)) {
+/// Runs the conformance suite. `advance_clock` affects only the fake, not a real cluster.
+async fn check_conformance(kv: &impl RawKv, advance_clock: impl Fn(Duration)) {
     ranges(kv).await;
     conditions(kv).await;
     watches(kv).await;
-    times_to_live(kv, pass).await;
+    times_to_live(kv, advance_clock).await;
 }
 
 fn some(value: &'static str) -> Option<Bytes> {
@@ -147,7 +147,7 @@ async fn watches(kv: &impl RawKv) {
     assert_eq!(next(&mut watch).await, WatchEvent::DeleteRange { range });
 }
 
-async fn times_to_live(kv: &impl RawKv, pass: impl Fn(Duration)) {
+async fn times_to_live(kv: &impl RawKv, advance_clock: impl Fn(Duration)) {
     kv.batch_put_with_ttl(vec![("t1".into(), "1".into())], HOUR).await.unwrap();
     kv.increment("t1", 1).await.unwrap();
     assert_eq!(kv.compare_and_swap_with_ttl("t2", None, "", HOUR).await, Ok(Swap::Swapped));
@@ -163,7 +163,7 @@ async fn times_to_live(kv: &impl RawKv, pass: impl Fn(Duration)) {
 
     let mut watch = kv.watch(only("t3")).await.unwrap();
     kv.put_with_ttl("t3", "short", SECOND).await.unwrap();
-    pass(SECOND);
+    advance_clock(SECOND);
     assert_eq!(next(&mut watch).await, put("t3", "short"));
     assert_eq!(next(&mut watch).await, WatchEvent::Expire { key: "t3".into() });
     assert_eq!((kv.get("t3").await, kv.ttl("t3").await), (Ok(None), Ok(None)));

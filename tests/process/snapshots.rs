@@ -13,7 +13,7 @@ use crate::membership::{change, pause_balance};
 /// The stall timeout of a learner, shorter than the snapshot transfer.
 const STALL_MS: u64 = 4_000;
 /// The size of the snapshot, which is sent at 1 MiB/s.
-const MIB: u64 = 12;
+const SNAPSHOT_MIB: u64 = 12;
 /// Timeout of the transfer on a busy machine.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -26,7 +26,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     let stall = vec![("lifecycle.stall_ms".to_owned(), STALL_MS.to_string())];
     placement.change_settings(stall).await.unwrap();
     let client = cluster.client().await;
-    for n in 0..MIB * 4 {
+    for n in 0..SNAPSHOT_MIB * 4 {
         let value = vec![n as u8; 256 << 10];
         client.put(format!("a{n:04}"), value).await.unwrap();
     }
@@ -61,7 +61,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
         if seen { Ok(replica) } else { Err(format!("{replica:?}")) }
     })
     .await;
-    assert!(seen.snapshot_total_bytes > (MIB - 1) << 20, "{seen:?}");
+    assert!(seen.snapshot_total_bytes > (SNAPSHOT_MIB - 1) << 20, "{seen:?}");
     let listed = cluster.quorate(&["region", "snapshot-info", &region.id.0.to_string()]);
     assert!(listed.with_code(0).stdout.contains(&fourth.to_string()), "the snapshot is listed");
 
@@ -82,9 +82,10 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     }
     let member = format!("{} {fourth} ", region.id);
     let at = |kind: &str| {
-        let mut of =
-            reported.iter().filter(|(is, text, _)| is == kind && text.starts_with(&member));
-        of.next().map(|(.., at_ms)| *at_ms)
+        let mut matching = reported
+            .iter()
+            .filter(|(event_kind, text, _)| event_kind == kind && text.starts_with(&member));
+        matching.next().map(|(.., at_ms)| *at_ms)
     };
     assert_eq!(at("member-stale"), None, "{reported:#?}");
     let (joined, ready) = (at("member-joined").unwrap(), at("member-ready").unwrap());

@@ -10,7 +10,7 @@ use crate::{RECOVERY_TIMEOUT, all_prefixes, clients};
 /// Number of splits per key prefix.
 const ROUNDS: usize = 9;
 /// Number of workload keys between two split points.
-const STEP: usize = 6;
+const KEYS_PER_SPLIT: usize = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_splits_under_load() {
@@ -27,9 +27,10 @@ async fn a_hundred_splits_under_load() {
     cluster.split_and_spread_leaders().await;
     for round in 0..ROUNDS {
         // Split among the most recent keys, where the next writes go too.
-        load.wait_for_progress(&all, STEP, RECOVERY_TIMEOUT).await;
-        let mut keys: Vec<Bytes> =
-            key_prefixes().map(|letter| prefixed_key(letter, (round + 1) * STEP)).collect();
+        load.wait_for_progress(&all, KEYS_PER_SPLIT, RECOVERY_TIMEOUT).await;
+        let mut keys: Vec<Bytes> = key_prefixes()
+            .map(|letter| prefixed_key(letter, (round + 1) * KEYS_PER_SPLIT))
+            .collect();
         // Do one of the splits through the CLI.
         let cli_key = keys.pop().unwrap();
         splits += keys.len() + 1;

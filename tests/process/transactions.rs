@@ -112,6 +112,7 @@ async fn write_only_closure_uses_its_prefetched_commit_timestamp() {
         client.transaction(put).await.unwrap();
         let start = client.transaction(put).await.unwrap().as_u64();
         let committed = client.key_versions("k", 1).await.unwrap()[0].committed.as_u64();
+        // The SDK prefetches this timestamp with the start timestamp, and offers it for the commit.
         (committed == start + 2).then_some(()).ok_or(format!("from {start} to {committed}"))
     })
     .await;

@@ -20,7 +20,7 @@ fn restart(process: &mut TestProcess, program: &Path) {
     process.start();
 }
 
-fn is_refused(process: &mut TestProcess, fragments: &[&str]) {
+fn assert_start_refused(process: &mut TestProcess, fragments: &[&str]) {
     process.assert_exits_with_error(TIMEOUT, fragments);
     println!("{}: {}", process.name, process.log_text().lines().last().unwrap());
 }
@@ -96,13 +96,13 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         let mut late = TestProcess::new(cluster.home(), role, 4, vec![join.clone()]);
         late.program.clone_from(&older);
         late.start();
-        is_refused(&mut late, &["too old", &format!("cluster_version {KNOWN_VERSION}")]);
+        assert_start_refused(&mut late, &["too old", &format!("cluster_version {KNOWN_VERSION}")]);
     }
     load.wait_for_progress(&all, 100, TIMEOUT).await;
     // The older binary rejects a directory of the newer one, and leaves it usable.
     for process in [&mut cluster.stores[0], &mut cluster.placements[0]] {
         restart(process, &older);
-        is_refused(process, &["newer", "up to"]);
+        assert_start_refused(process, &["newer", "up to"]);
         process.program = program();
         process.start();
     }

@@ -52,6 +52,7 @@ fn replay(world: &mut World, logs: &Logs) {
     loop {
         let mut tasks = Vec::new();
         for (id, state) in keys::apply_states(&world.engine).unwrap() {
+            // A new region starts at applied index 5, so `log[0]` has index 6.
             let from = (state.index - 5) as usize;
             let log = logs.get(&id.0).map_or(&[][..], Vec::as_slice);
             if from < log.len() {

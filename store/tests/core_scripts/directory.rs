@@ -203,7 +203,7 @@ fn in_flight_snapshots_never_overlap() {
     assert_eq!(snapshot(5, "c", "n"), over);
     assert!(matches!(snapshot(7, "x", "y"), Err(RegionConflict::NotMember { .. })));
 
-    let newer = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..region(1, "", "d") };
-    let stale = directory.admit_snapshot(Arc::new(newer), &[], PeerId(11));
+    let older = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..region(1, "", "d") };
+    let stale = directory.admit_snapshot(Arc::new(older), &[], PeerId(11));
     assert_eq!(stale, Err(RegionConflict::Stale { region: RegionId(1) }));
 }

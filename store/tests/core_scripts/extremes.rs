@@ -63,6 +63,7 @@ fn with<M: Message + Clone>(mut message: M, numbers: &[(u32, u64)]) -> M {
 
 impl Store {
     /// Makes a plausible request about the key `a`, then overwrites some of its numbers.
+    /// `kind` selects an arm of the `match` below, and `numbers` holds (protobuf tag, value) pairs.
     fn request(&self, kind: usize, numbers: &[(u32, u64)]) -> RequestCmd {
         let (txn, raw) = (Some(self.context()), Some(context(&self.world.region(1))));
         let (key, keys) = (Bytes::from("a"), vec![Bytes::from("a")]);
@@ -142,12 +143,13 @@ impl Store {
             FirstStep::Read(read) => read,
             FirstStep::Wait(_, op) => panic!("not a first step: {op:?}"),
         };
-        if let ReadStep::Execute(pass) = read.next(&self.reads, NOW) {
-            read.execute(&self.reads, &pass, ReadMode::Blocking)?;
+        if let ReadStep::Execute(permit) = read.next(&self.reads, NOW) {
+            read.execute(&self.reads, &permit, ReadMode::Blocking)?;
         }
         Ok(())
     }
 
+    /// Runs a task to its response. `fresh` is the result of any timestamp fetch from placement.
     fn finish(
         &mut self,
         mut task: TxnTask,
@@ -187,6 +189,7 @@ impl Store {
 
     /// Asks for the status of a transaction as garbage collection does.
     fn collect_lock(&mut self, start: Tso) {
+        // Set `lock_ts` and `current_ts` of a `CheckTxnStatus`.
         let numbers = [(3, start.0), (5, u64::MAX)];
         let RequestCmd::CheckTxnStatus(mut request) = self.request(7, &numbers) else {
             unreachable!()
@@ -208,7 +211,7 @@ proptest! {
 
     #[test]
     fn extreme_numbers_cause_no_panic_hidden_value_or_uncollectable_lock(
-        first in 0..4_usize,
+        first_kind in 0..4_usize,
         requests in prop::collection::vec(
             (0..KINDS, prop::collection::vec((2..15_u32, prop::sample::select(&EXTREMES[..])), 0..8)),
             1..12,
@@ -216,7 +219,7 @@ proptest! {
     ) {
         let mut store = Store::new();
         for (index, (kind, numbers)) in requests.iter().enumerate() {
-            let kind = if index == 0 { first } else { *kind };
+            let kind = if index == 0 { first_kind } else { *kind };
             // Both success and rejection are acceptable.
             let _ = store.serve(store.request(kind, numbers));
         }
@@ -232,8 +235,10 @@ proptest! {
 #[test]
 fn future_timestamps_and_endless_ttls_are_refused() {
     let mut store = Store::new();
+    // A prewrite with the longest valid `lock_ttl`, and a `min_commit_ts`.
     store.serve(store.request(0, &[(5, MAX_LOCK_TTL_MS), (10, START + 1)])).unwrap();
     let before = store.lock_of_a();
+    // The (request kind, protobuf tag) of timestamp fields, and then of lock TTL fields.
     let future = [(0, 4), (0, 9), (1, 10), (3, 4), (3, 6), (3, 11), (4, 4), (5, 3), (7, 4)];
     let future = future.map(|(kind, tag)| (kind, tag, TOMORROW, "in the future"));
     let ttls =

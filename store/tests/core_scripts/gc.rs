@@ -53,10 +53,10 @@ impl Store {
         let orders = StoreOrders { safe_points: Some(SafePoints { txn, gc }), ..<_>::default() };
         let mut effects = self.script.step(AgentEvent::Orders(orders));
         effects.extend(self.script.after(1_000));
-        self.work(effects);
+        self.run_effects(effects);
     }
 
-    fn work(&mut self, mut effects: Vec<AgentEffect>) {
+    fn run_effects(&mut self, mut effects: Vec<AgentEffect>) {
         while let Some(effect) = effects.pop() {
             match effect {
                 AgentEffect::Maintenance(call, task) => {
@@ -100,7 +100,7 @@ impl Store {
             all_reports.filter(|it| it.region.as_ref().is_some_and(|it| it.id == region));
         let reported_safe_point =
             region_reports.next().map_or(0, |report| report.resolved_safe_point);
-        self.work(effects);
+        self.run_effects(effects);
         reported_safe_point
     }
 
@@ -203,7 +203,7 @@ fn the_next_lock_scan_starts_at_once_after_a_full_batch_unless_no_lock_was_resol
             store.apply(&batch_rollback(&view, Tso(12), &keys).unwrap().writes);
         }
         let effects = store.script.step(AgentEvent::LocksResolved(RegionId(1)));
-        store.work(effects);
+        store.run_effects(effects);
         store.old_locks.len()
     };
 

@@ -79,13 +79,15 @@ impl<'a> Client<'a> {
     }
 }
 
+/// Delivers placement's order to split r1 at `keys`. [`placeholders`] as keys request a split by
+/// load.
 fn order(script: &mut Script, operator_id: u64, keys: Vec<Bytes>) -> Vec<AgentEffect> {
     let step = SplitStep { region_id: 1, epoch: Some(script.world.region(1).epoch.into()), keys };
     let order = Order { operator_id, reason: String::new(), step: Some(Step::Split(step)) };
     script.step(AgentEvent::Orders(StoreOrders { orders: vec![order], ..StoreOrders::default() }))
 }
 
-/// Sends the requests with these numbers, and lets a sampling period pass.
+/// Sends the [`REQUESTS`] requests of sampling period `index`, and lets that period pass.
 fn period(script: &mut Script, index: u64, send: impl Fn(&Client<'_>, u64)) -> Vec<AgentEffect> {
     let client = Client::new(&script.world);
     (index * REQUESTS..(index + 1) * REQUESTS).for_each(|number| send(&client, number));

@@ -24,7 +24,7 @@ crate::on_both!(
     frozen_state_survives_a_restart_and_is_in_snapshots,
 );
 
-fn two_regions<D: Disk>() -> World<D> {
+fn filled_regions<D: Disk>() -> World<D> {
     let mut world = World::<D>::three_regions();
     for (id, key) in [(1, "a"), (2, "n"), (3, "z")] {
         assert_eq!(world.put(id, key, key), ApplyResponse::Done);
@@ -64,6 +64,7 @@ fn commit(
     world.apply(target, command)
 }
 
+/// Applies `RollbackMerge`. `seen` is the target's epoch, as proof that the merge cannot commit.
 fn rollback(
     world: &mut World<impl Disk>,
     source: &Region,
@@ -74,17 +75,18 @@ fn rollback(
     world.apply(source.id.0, command).1
 }
 
+/// Applies `RefuseMerge`, which raises a target's version so that a pending merge cannot commit.
 fn refuse(world: &mut World<impl Disk>, id: u64) {
     let command = command::refuse_merge(stamp(&world.region(id), 0)).unwrap();
     assert_eq!(world.apply(id, command).1, ApplyResponse::Done);
 }
 
-fn is_bad(result: &ApplyResponse) -> bool {
+fn is_bad_merge(result: &ApplyResponse) -> bool {
     matches!(result, ApplyResponse::Refused(RegionError::BadMerge { .. }))
 }
 
 fn region_merges_into_its_right_neighbour<D: Disk>() {
-    let mut world = two_regions::<D>();
+    let mut world = filled_regions::<D>();
     let before = world.region(1);
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     assert_eq!(frozen_source.epoch, Epoch { conf_ver: 2, version: 1 + MERGE_VERSION_GAP });
@@ -141,7 +143,7 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
 }
 
 fn region_merges_into_its_left_neighbour<D: Disk>() {
-    let mut world = two_regions::<D>();
+    let mut world = filled_regions::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 2, 1);
     assert_eq!(commit(&mut world, 1, &frozen_source, frozen).1, ApplyResponse::Done);
     assert_eq!(world.region(1).range, region(1, "", "t").range);
@@ -160,12 +162,12 @@ fn invalid_prepare_merge_is_refused_and_changes_nothing<D: Disk>() {
     let (one, end) = (world.region(1), world.region(4));
     for source in [4, 5] {
         let command = prepare_command(&world.region(source), &one);
-        assert!(is_bad(&world.apply(source, command).1));
+        assert!(is_bad_merge(&world.apply(source, command).1));
     }
     let at = one.epoch;
     for (target, epoch) in [(1, at), (0, at), (2, Epoch { version: u64::MAX, ..at })] {
         let command = command::prepare_merge(stamp(&one, 0), RegionId(target), epoch).unwrap();
-        assert!(is_bad(&world.apply(1, command).1), "{target} {epoch:?}");
+        assert!(is_bad_merge(&world.apply(1, command).1), "{target} {epoch:?}");
     }
     for stamp in [Stamp { version: 2, ..stamp(&one, 0) }, Stamp { conf_ver: 2, ..stamp(&one, 0) }] {
         let command = command::prepare_merge(stamp, end.id, end.epoch).unwrap();
@@ -173,12 +175,13 @@ fn invalid_prepare_merge_is_refused_and_changes_nothing<D: Disk>() {
         assert!(matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })));
     }
     let mut after = dump(&world.engine, Cf::Meta);
+    // Ignore the apply states (key prefix `a`), which advance even for a refused command.
     after.retain(|key, _| key[0] != b'a');
     assert!(before.iter().filter(|(key, _)| key[0] != b'a').eq(after.iter()));
 }
 
 fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
-    let mut world = two_regions::<D>();
+    let mut world = filled_regions::<D>();
     let target = world.region(2);
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     refuse(&mut world, 2);
@@ -211,7 +214,7 @@ fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
 }
 
 fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
-    let mut world = two_regions::<D>();
+    let mut world = filled_regions::<D>();
     let planned_epoch = world.region(2).epoch;
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let newer = Epoch { version: planned_epoch.version + 1, ..planned_epoch };
@@ -222,20 +225,20 @@ fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
     let (same, above) = (frozen_source.epoch.version, frozen_source.epoch.version + 1);
     let too_high = [same, above].map(|version| Epoch { version, ..planned_epoch });
     for seen in [planned_epoch, older, mixed, too_high[0], too_high[1]] {
-        assert!(is_bad(&rollback(&mut world, &frozen_source, frozen, seen)), "{seen:?}");
+        assert!(is_bad_merge(&rollback(&mut world, &frozen_source, frozen, seen)), "{seen:?}");
     }
-    assert!(is_bad(&rollback(&mut world, &frozen_source, frozen.next(), newer)));
+    assert!(is_bad_merge(&rollback(&mut world, &frozen_source, frozen.next(), newer)));
     let other = world.region(3);
-    assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "the region is not frozen");
+    assert!(is_bad_merge(&rollback(&mut world, &other, frozen, newer)), "the region is not frozen");
     let members = Epoch { conf_ver: planned_epoch.conf_ver + 1, ..planned_epoch };
     assert_eq!(rollback(&mut world, &frozen_source, frozen, members), ApplyResponse::Done);
 }
 
 fn invalid_sources_are_refused<D: Disk>() {
-    let mut world = two_regions::<D>();
+    let mut world = filled_regions::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 1, 3);
     assert!(
-        is_bad(&commit(&mut world, 3, &frozen_source, frozen).1),
+        is_bad_merge(&commit(&mut world, 3, &frozen_source, frozen).1),
         "the regions are not adjacent"
     );
     let mut on_other_stores = frozen_source.clone();
@@ -243,14 +246,14 @@ fn invalid_sources_are_refused<D: Disk>() {
     let mut joint = frozen_source.clone();
     joint.peers[0].role = Role::DemotingVoter;
     for source in [Region { id: RegionId(2), ..frozen_source.clone() }, on_other_stores, joint] {
-        assert!(is_bad(&commit(&mut world, 2, &source, frozen).1), "{source:?}");
+        assert!(is_bad_merge(&commit(&mut world, 2, &source, frozen).1), "{source:?}");
     }
     assert_eq!(world.directory().len(), 3);
 }
 
 fn a_store_that_lost_the_source_stops<D: Disk>() {
     for lost in [true, false] {
-        let mut world = two_regions::<D>();
+        let mut world = filled_regions::<D>();
         let (frozen_source, frozen) = prepare(&mut world, 1, 2);
         let frozen = match lost {
             true => {
@@ -268,7 +271,7 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
 }
 
 fn frozen_state_survives_a_restart_and_is_in_snapshots<D: Disk>() {
-    let mut world = two_regions::<D>();
+    let mut world = filled_regions::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     let merging = PendingMerge { target: RegionId(2), target_epoch: world.region(2).epoch, frozen };
     world = world.restarted();

@@ -35,11 +35,11 @@ crate::on_both!(
 /// Returns a store on which `r1` has been merged into `r2`, and the frozen `r1`.
 fn sender<D: Disk>() -> (World<D>, Region) {
     let mut world = receiver::<D>();
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
-    let command = commit_command(&world.region(2), &stopped, frozen);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
+    let command = commit_command(&world.region(2), &frozen_source, frozen);
     assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
     world.put(2, "b", "new");
-    (world, stopped)
+    (world, frozen_source)
 }
 
 /// Returns a store that has all three regions and has not seen the merge.
@@ -56,14 +56,14 @@ fn notification(region: &Region, into: u64) -> MergeNotice {
     MergeNotice { group: region.id, into: RegionId(into), region: region.into() }
 }
 
-/// Checks whether the snapshot is admitted. If `named`, passes its list of merged regions.
+/// Checks whether the snapshot is admitted. If `with_merged_list`, passes its merged regions.
 fn admit(
     world: &World<impl Disk>,
     install: &SnapshotInstall,
-    named: bool,
+    with_merged_list: bool,
 ) -> Result<(), RegionConflict> {
     let described = parse_state(install.state.clone()).unwrap();
-    let merged_regions = if named { described.merged_regions } else { Vec::new() };
+    let merged_regions = if with_merged_list { described.merged_regions } else { Vec::new() };
     let peer = world.local(install.group.0).peer();
     world.directory().admit_snapshot(Arc::new(described.region), &merged_regions, peer)
 }
@@ -78,25 +78,25 @@ fn assert_replaced(world: &World<impl Disk>, installed: &InstallOutcome) {
 }
 
 fn snapshot_cannot_overlap_a_replica_not_known_to_be_merged<D: Disk>() {
-    let (sender, stopped) = sender::<D>();
+    let (sender, frozen_source) = sender::<D>();
     let mut world = receiver::<D>();
     let install = receive(&sender, 2, &world.engine);
     let overlap = RegionConflict::Overlap { region: RegionId(2), other: RegionId(1) };
     assert_eq!(admit(&world, &install, false), Err(overlap.clone()));
 
     // After a notification, the source can be removed by the target's log or by this snapshot.
-    assert_eq!(world.applier.on_merge_notification(notification(&stopped, 2)), None);
+    assert_eq!(world.applier.on_merge_notification(notification(&frozen_source, 2)), None);
     assert_eq!(admit(&world, &install, false), Ok(()));
     let installed = world.applier.install(install).unwrap();
     assert_replaced(&world, &installed);
     let gone = world.directory().merged_into(RegionId(1)).unwrap();
-    assert_eq!(gone.region.as_ref(), &stopped);
+    assert_eq!(gone.region.as_ref(), &frozen_source);
     let world = world.crash(0);
     assert_replaced(&world, &installed);
 }
 
 fn snapshot_lists_the_regions_merged_into_it<D: Disk>() {
-    let (sender, stopped) = sender::<D>();
+    let (sender, frozen_source) = sender::<D>();
     let mut world = receiver::<D>();
     let install = receive(&sender, 2, &world.engine);
     assert_eq!(admit(&world, &install, true), Ok(()));
@@ -104,7 +104,7 @@ fn snapshot_lists_the_regions_merged_into_it<D: Disk>() {
     assert_replaced(&world, &installed);
     let gone = world.directory().merged_into(RegionId(1)).unwrap();
     assert!(
-        gone.region.epoch.version >= stopped.epoch.version,
+        gone.region.epoch.version >= frozen_source.epoch.version,
         "the tombstone's version is at least the source's last version"
     );
     world = world.restarted();
@@ -123,11 +123,11 @@ fn source_data_outside_the_snapshot_is_removed_too<D: Disk>() {
 }
 
 fn merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it<D: Disk>() {
-    let (mut sender, stopped) = sender::<D>();
+    let (mut sender, frozen_source) = sender::<D>();
     // The target has no replica on this store.
     let mut world = receiver::<D>();
     world.applier.destroy(RegionId(2)).unwrap();
-    let gone = world.applier.on_merge_notification(notification(&stopped, 2));
+    let gone = world.applier.on_merge_notification(notification(&frozen_source, 2));
     assert_eq!(gone, Some((RegionId(1), PeerId(11))));
     world.applier.destroy(RegionId(1)).unwrap();
     assert_eq!(world.keys(), ["x"]);
@@ -142,44 +142,44 @@ fn merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it<D: Disk>()
     assert_eq!(admit(&world, &install, false), Ok(()));
     let described = parse_state(install.state.clone()).unwrap();
     assert_eq!(described.merged_regions, [RegionId(1)]);
-    let mut unnamed = quorate_wire::command::SnapshotState {
+    let mut without_merged_list = quorate_wire::command::SnapshotState {
         region: Some((&described.region).into()),
         time_ms: described.time_ms,
         ..Default::default()
     };
-    unnamed.taken_in.clear();
-    let state = Bytes::from(prost::Message::encode_to_vec(&unnamed));
+    without_merged_list.taken_in.clear();
+    let state = Bytes::from(prost::Message::encode_to_vec(&without_merged_list));
     world.applier.install(SnapshotInstall { state, ..install }).unwrap();
     assert!(matches!(&*world.local(1).state(), ReplicaState::Serving(_)));
     assert_eq!(
-        world.applier.on_merge_notification(notification(&stopped, 2)),
+        world.applier.on_merge_notification(notification(&frozen_source, 2)),
         Some((RegionId(1), PeerId(11)))
     );
 }
 
 fn merged_replica_applies_entries_only_through_its_target<D: Disk>() {
-    let (_, stopped) = sender::<D>();
+    let (_, frozen_source) = sender::<D>();
     let mut world = receiver::<D>();
-    assert_eq!(world.applier.on_merge_notification(notification(&stopped, 2)), None);
+    assert_eq!(world.applier.on_merge_notification(notification(&frozen_source, 2)), None);
     assert_eq!(world.put(1, "late", "1"), ApplyResponse::Undetermined);
     assert!(world.get("late").is_none());
 }
 
 fn malformed_merge_notification_is_ignored<D: Disk>() {
-    let (_, stopped) = sender::<D>();
+    let (_, frozen_source) = sender::<D>();
     let mut world = receiver::<D>();
     world.applier.destroy(RegionId(2)).unwrap();
-    let other = Region { id: RegionId(3), ..stopped.clone() };
-    let nothing = MergeNotice { region: Default::default(), ..notification(&stopped, 2) };
+    let other = Region { id: RegionId(3), ..frozen_source.clone() };
+    let nothing = MergeNotice { region: Default::default(), ..notification(&frozen_source, 2) };
     for malformed in [
-        notification(&stopped, 0),
+        notification(&frozen_source, 0),
         MergeNotice { group: RegionId(1), ..notification(&other, 2) },
         nothing,
     ] {
         assert_eq!(world.applier.on_merge_notification(malformed), None);
     }
     assert_eq!(world.put(1, "b", "1"), ApplyResponse::Done);
-    let unknown = Region { id: RegionId(77), ..stopped };
+    let unknown = Region { id: RegionId(77), ..frozen_source };
     assert_eq!(world.applier.on_merge_notification(notification(&unknown, 2)), None);
     world.restarted();
 }
@@ -237,9 +237,9 @@ fn snapshot_of_a_grown_region_reserves_its_range<D: Disk>() {
 fn reservation_ends_when_the_log_passes_the_snapshot<D: Disk>() {
     let (sender, _) = sender::<D>();
     let mut world = receiver::<D>();
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
     assert_eq!(admit(&world, &receive(&sender, 2, &world.engine), true), Ok(()));
-    world.apply(2, commit_command(&world.region(2), &stopped, frozen));
+    world.apply(2, commit_command(&world.region(2), &frozen_source, frozen));
     world.split(2, vec![child(9, "b")]);
     assert_eq!(world.directory().admit_snapshot(world.region(9), &[], PeerId(91)), Ok(()));
 }
@@ -255,9 +255,9 @@ fn reservation_ends_when_the_replica_is_removed<D: Disk>() {
 }
 
 fn reservation_of_a_merged_region_does_not_block_its_target<D: Disk>() {
-    let (sender, stopped) = sender::<D>();
+    let (sender, frozen_source) = sender::<D>();
     let mut world = receiver::<D>();
-    world.directory().admit_snapshot(Arc::new(stopped), &[], PeerId(11)).unwrap();
+    world.directory().admit_snapshot(Arc::new(frozen_source), &[], PeerId(11)).unwrap();
     let install = receive(&sender, 2, &world.engine);
     assert_eq!(admit(&world, &install, true), Ok(()));
     let installed = world.applier.install(install).unwrap();
@@ -272,11 +272,11 @@ fn admitted_snapshot_survives_the_removal_of_a_link_in_a_chain_of_merges<D: Disk
     world.applier.on_merge_notification(notification(&first, 2));
     world.applier.on_merge_notification(notification(&second, 3));
     // A snapshot lists only the most recent merges.
-    let unnamed = quorate_wire::command::SnapshotState {
+    let without_merged_list = quorate_wire::command::SnapshotState {
         region: Some(sender.region(3).as_ref().into()),
         ..Default::default()
     };
-    let state = Bytes::from(prost::Message::encode_to_vec(&unnamed));
+    let state = Bytes::from(prost::Message::encode_to_vec(&without_merged_list));
     let install = SnapshotInstall { state, ..receive(&sender, 3, &world.engine) };
     assert_eq!(admit(&world, &install, true), Ok(()));
     world.applier.destroy(RegionId(2)).unwrap();

@@ -31,6 +31,7 @@ impl Store {
         store
     }
 
+    /// Returns a 1PC prewrite of `key` that offers `min_commit_ts` as its commit timestamp.
     pub(super) fn offer(&self, key: &'static str, min_commit_ts: u64) -> PrewriteRequest {
         PrewriteRequest {
             context: Some(self.context()),

@@ -1,4 +1,5 @@
-//! Responses that are measured and encoded page by page from a snapshot.
+//! Responses that are read page by page from a snapshot: the first pass measures their size, and
+//! the second encodes them.
 
 use bytes::Bytes;
 use prost::Message;
@@ -17,7 +18,7 @@ use super::world::{World, child, context, region, stamp};
 
 const ROWS: usize = 2_500;
 
-/// Returns a led region with rows for several pages, under keys that both API versions can read.
+/// Returns a leader with rows for several pages, under keys that both API versions can read.
 fn world() -> World {
     let mut world = World::new(vec![region(1, "", "")]);
     let keys: Vec<_> =
@@ -39,12 +40,14 @@ fn scan(world: &World, api_version: u32, reverse: bool) -> (PagedRead, Vec<KvPai
         panic!("not a read");
     };
     let reads = world.reads();
-    let ReadStep::Execute(pass) = read.next(&reads, Instant::from_millis(1_000)) else { panic!() };
-    let Ok(RequestOutput::Pairs(whole)) = read.execute(&reads, &pass, ReadMode::Blocking) else {
+    let ReadStep::Execute(permit) = read.next(&reads, Instant::from_millis(1_000)) else {
+        panic!()
+    };
+    let Ok(RequestOutput::Pairs(whole)) = read.execute(&reads, &permit, ReadMode::Blocking) else {
         panic!()
     };
     assert_eq!(whole.len(), ROWS);
-    (read.paged(&reads, &pass).unwrap(), whole)
+    (read.paged(&reads, &permit).unwrap(), whole)
 }
 
 #[test]

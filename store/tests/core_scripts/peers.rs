@@ -56,21 +56,21 @@ fn demoted() -> World {
 }
 
 /// Returns the key of one Raft log entry of a region.
-fn log_of(id: u64) -> (Cf, Vec<u8>) {
+fn log_entry_key(id: u64) -> (Cf, Vec<u8>) {
     let mut key = id.to_be_bytes().to_vec();
     key.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0, 9]);
     (Cf::Raft, key)
 }
 
-fn keep_log(engine: &MemoryEngine, id: u64) {
+fn write_log_entry(engine: &MemoryEngine, id: u64) {
     let mut batch = WriteBatch::new();
-    let (cf, key) = log_of(id);
+    let (cf, key) = log_entry_key(id);
     batch.put(cf, key, "entry");
     engine.write_synced(batch).unwrap();
 }
 
 fn has_log(engine: &MemoryEngine, id: u64) -> bool {
-    let (cf, key) = log_of(id);
+    let (cf, key) = log_entry_key(id);
     engine.get(cf, &key).unwrap().is_some()
 }
 
@@ -103,9 +103,9 @@ fn leaving_a_joint_configuration_survives_a_power_loss() {
 #[test]
 fn stale_or_invalid_change_changes_nothing() {
     let mut world = World::new(vec![region(1, "", "")]);
-    let twice = change(&world, 1, "1 2 3 4l");
+    let duplicate = change(&world, 1, "1 2 3 4l");
     apply(&mut world, 1, "1 2 3 4l");
-    let (outcome, result) = world.apply(1, twice);
+    let (outcome, result) = world.apply(1, duplicate);
     assert!(outcome.reconfigured.is_empty());
     let current = vec![world.region(1)];
     assert_eq!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { current }));
@@ -232,8 +232,8 @@ fn split_children_inherit_peer_roles() {
 #[test]
 fn replica_that_applies_its_own_removal_stops_serving_and_is_destroyed() {
     let mut world = demoted();
-    keep_log(&world.engine, 1);
-    keep_log(&world.engine, 2);
+    write_log_entry(&world.engine, 1);
+    write_log_entry(&world.engine, 2);
     let known = context(&world.region(1));
     let local = world.local(1);
     // Later entries of the same task are not applied.
@@ -280,12 +280,12 @@ fn replica_that_applies_its_own_removal_stops_serving_and_is_destroyed() {
 
 #[test]
 fn replica_removal_is_atomic_across_crashes() {
-    let (mut there, mut gone) = (0, 0);
+    let (mut kept_count, mut removed_count) = (0, 0);
     for keep in 0..4 {
         // Crash before or after its data is destroyed.
         for destroys in [false, true] {
             let mut world = demoted();
-            keep_log(&world.engine, 1);
+            write_log_entry(&world.engine, 1);
             apply(&mut world, 1, "2 3 4");
             if destroys {
                 world.applier.destroy(RegionId(1)).unwrap();
@@ -303,15 +303,18 @@ fn replica_removal_is_atomic_across_crashes() {
             );
             assert!(crashed.get(Cf::Data, b"n").unwrap().is_some());
             match hosted {
-                true => there += 1,
-                false => gone += 1,
+                true => kept_count += 1,
+                false => removed_count += 1,
             }
             // The recovered state is durable.
             let before = dump(&crashed, Cf::Meta);
             assert_eq!(dump(&crashed.crash(|_| 0), Cf::Meta), before);
         }
     }
-    assert!(there > 0 && gone > 4, "the replica was kept in {there} crashes and removed in {gone}");
+    assert!(
+        kept_count > 0 && removed_count > 4,
+        "the replica was kept in {kept_count} crashes and removed in {removed_count}"
+    );
 }
 
 #[test]
@@ -321,7 +324,7 @@ fn a_replica_that_waits_for_its_snapshot_can_be_removed_as_well() {
     let PeerAdmission::Create(_) = directory.admit_peer(&region(1, "", "m"), PeerId(11)) else {
         panic!()
     };
-    keep_log(&world.engine, 1);
+    write_log_entry(&world.engine, 1);
     assert_eq!(directory.hosted().len(), 2);
     world.applier.destroy(RegionId(1)).unwrap();
     assert!(!has_log(&world.engine, 1));

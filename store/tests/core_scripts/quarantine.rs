@@ -26,6 +26,7 @@ fn contain(world: &mut World) -> Damage {
     damage
 }
 
+/// Deletes the damaged key range from the engine, and tells the applier.
 fn excise(world: &mut World, damage: &Damage) {
     world.engine.excise(damage).unwrap();
     world.applier.excised(damage);

@@ -1,4 +1,4 @@
-//! Tests of TTLs, operation ids and feeds over longer periods than a simulation covers.
+//! Tests of TTLs, operation ids and watches over longer periods than a simulation covers.
 
 use bytes::Bytes;
 use quorate_client::idempotency::{self, WriteSession, named};
@@ -168,8 +168,8 @@ fn operation_ids_of_both_regions_survive_a_merge() {
     let incremented_once = || ApplyResponse::from(WriteOutput::Sum(1));
     assert_eq!(write(&mut world, 1, NOW, count("a", 7)), incremented_once());
     assert_eq!(write(&mut world, 2, NOW, count("n", 8)), incremented_once());
-    let (stopped, frozen) = prepare(&mut world, 1, 2);
-    let merge = commit_command(&world.region(2), &stopped, frozen);
+    let (frozen_source, frozen) = prepare(&mut world, 1, 2);
+    let merge = commit_command(&world.region(2), &frozen_source, frozen);
     assert_eq!(world.apply(2, merge).1, ApplyResponse::Done);
 
     assert_eq!(write(&mut world, 2, NOW, count("a", 7)), incremented_once());
@@ -214,10 +214,15 @@ fn key_expires_only_once_the_log_time_has_passed_its_ttl() {
         let ClientRequest::Read(read) = parse(world, 1, request) else { panic!("expected a read") };
         let (mut read, reads) = (read.at(time_ms), world.reads());
         read.read_index_applied();
-        let ReadStep::Execute(pass) = read.next(&reads, Instant(0)) else {
+        let ReadStep::Execute(permit) = read.next(&reads, Instant(0)) else {
             panic!("the read was refused")
         };
-        read.on_executed(&reads, &pass, read.execute(&reads, &pass, ReadMode::Blocking), Instant(0))
+        read.on_executed(
+            &reads,
+            &permit,
+            read.execute(&reads, &permit, ReadMode::Blocking),
+            Instant(0),
+        )
     };
     let mut world = world();
     write(&mut world, 1, NOW, put("mine".into(), 5));
@@ -269,6 +274,8 @@ fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
     *result
 }
 
+/// A timed watch also returns each change's write time and expiry. Its response is *current* if it
+/// covers every write that was acknowledged before the poll.
 #[test]
 fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
     let timed = |world: &World, limit_bytes: u64| {
@@ -303,6 +310,7 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
 
 #[test]
 fn feed_is_bounded_and_reports_gaps() {
+    // The response to a watcher whose revision the region cannot resume from.
     let missed = WatchResponse { next: vec![Cursor::default()], ..Default::default() };
     let mut world = world();
     write(&mut world, 1, NOW, watch(&Cursor::default()));

@@ -44,7 +44,7 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, ReadError>) -> RegionError {
     match result.unwrap_err() {
         ReadError::Region(error) => error,
         ReadError::Engine(error) => panic!("{error}"),
-        unsettled @ (ReadError::CommitPending | ReadError::Expiring) => panic!("{unsettled}"),
+        must_wait @ (ReadError::CommitPending | ReadError::Expiring) => panic!("{must_wait}"),
     }
 }
 
@@ -186,7 +186,7 @@ fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionErr
         Ok(pairs) => Ok(format_pairs(&pairs)),
         Err(ReadError::Region(error)) => Err(error),
         Err(ReadError::Engine(error)) => panic!("{error}"),
-        Err(unsettled @ (ReadError::CommitPending | ReadError::Expiring)) => panic!("{unsettled}"),
+        Err(must_wait @ (ReadError::CommitPending | ReadError::Expiring)) => panic!("{must_wait}"),
     }
 }
 

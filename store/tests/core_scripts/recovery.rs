@@ -15,7 +15,7 @@ use super::merge::commit_command;
 use super::merge_catch_up::write_log;
 use super::world::{STORE, World, child, dump, peer, region, stamp};
 
-fn at(region: &Region, version: u64, conf_ver: u64) -> Region {
+fn with_epoch(region: &Region, version: u64, conf_ver: u64) -> Region {
     Region { epoch: Epoch { version, conf_ver }, ..region.clone() }
 }
 
@@ -25,27 +25,29 @@ fn put(region: &Region, key: &str, value: &str) -> Bytes {
 
 /// Returns a store with unapplied log entries in which `r2` is merged into `r1`, which then splits.
 /// If `rolls_back`, the log of `r2` rolls the merge back.
-fn behind(rolls_back: bool) -> World {
+fn lagging_store(rolls_back: bool) -> World {
     let mut world: World = World::three_regions();
     world.put(3, "z", "beside");
     let (target, source) = (region(1, "", "m"), region(2, "m", "t"));
-    let (stopped, merged) =
-        (at(&source, 1 + MERGE_VERSION_GAP, 2), at(&target, 2 + MERGE_VERSION_GAP, 1));
+    let (frozen_source, merged) = (
+        with_epoch(&source, 1 + MERGE_VERSION_GAP, 2),
+        with_epoch(&target, 2 + MERGE_VERSION_GAP, 1),
+    );
     let prepare = command::prepare_merge(stamp(&source, 0), target.id, target.epoch).unwrap();
     let mut log = vec![put(&source, "n", "source"), prepare];
     if rolls_back {
-        let seen = at(&target, 2, 1).epoch;
-        log.push(command::rollback_merge(stamp(&stopped, 0), LogIndex(7), seen).unwrap());
+        let seen = with_epoch(&target, 2, 1).epoch;
+        log.push(command::rollback_merge(stamp(&frozen_source, 0), LogIndex(7), seen).unwrap());
     }
     write_log(&world, 2, &log);
     let log = [
         put(&target, "a", "newer elsewhere"),
         put(&target, "d", "target"),
-        commit_command(&target, &stopped, LogIndex(7)),
+        commit_command(&target, &frozen_source, LogIndex(7)),
         put(&merged, "n", "merged"),
         command::split(stamp(&merged, 0), vec![child(4, "g")]).unwrap(),
         put(&merged, "d", "refused"),
-        put(&at(&target, 3 + MERGE_VERSION_GAP, 1), "h", "split"),
+        put(&with_epoch(&target, 3 + MERGE_VERSION_GAP, 1), "h", "split"),
     ];
     write_log(&world, 1, &log);
     world
@@ -67,7 +69,7 @@ fn values(world: &World) -> Vec<String> {
 #[test]
 fn whole_logs_are_applied_wherever_the_store_crashes() {
     for (writes, keep) in (0..16).flat_map(|writes| (0..=writes).map(move |keep| (writes, keep))) {
-        let mut world = behind(false);
+        let mut world = lagging_store(false);
         let order = order(&world);
         world.engine.fail_after(writes);
         let first = world.applier.execute_recovery(order.clone());
@@ -86,7 +88,7 @@ fn whole_logs_are_applied_wherever_the_store_crashes() {
 
 #[test]
 fn replay_stops_before_a_merge_whose_source_rolled_back() {
-    let mut world = behind(true);
+    let mut world = lagging_store(true);
     let order = order(&world);
     world.applier.execute_recovery(order).unwrap();
     assert_eq!(values(&world), ["target", "source", "beside"]);
@@ -101,7 +103,7 @@ fn a_stale_or_invalid_order_changes_nothing() {
         |order| order.store_id = 2,
     ];
     for change in changes {
-        let mut world = behind(false);
+        let mut world = lagging_store(false);
         let (mut order, before) = (order(&world), dump(&world.engine, Cf::Meta));
         change(&mut order);
         let refused = world.applier.execute_recovery(order).unwrap_err();

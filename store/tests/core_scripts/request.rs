@@ -35,16 +35,16 @@ fn get(context: Context) -> ReadRequest {
     }
 }
 
-fn pass(next: ReadStep) -> AdmittedRead {
-    let ReadStep::Execute(pass) = next else { panic!("{next:?}") };
-    pass
+fn permit(next: ReadStep) -> AdmittedRead {
+    let ReadStep::Execute(permit) = next else { panic!("{next:?}") };
+    permit
 }
 
 #[test]
 fn read_that_loses_its_lease_is_retried_with_read_index() {
     let (mut world, reads) = world();
     let mut read = get(context(&world.region(1)));
-    let first = pass(read.next(&reads, NOW));
+    let first = permit(read.next(&reads, NOW));
     let found = read.execute(&reads, &first, ReadMode::Blocking);
     world.put(1, "a", "new");
     let next = read.on_executed(&reads, &first, found, LATE);
@@ -53,7 +53,7 @@ fn read_that_loses_its_lease_is_retried_with_read_index() {
     // The locally applied state suffices, even if the leader has changed.
     read.read_index_applied();
     world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
-    let second = pass(read.next(&reads, LATE));
+    let second = permit(read.next(&reads, LATE));
     let found = read.execute(&reads, &second, ReadMode::Blocking);
     let ReadStep::Respond(Ok(result)) = read.on_executed(&reads, &second, found, LATE) else {
         panic!()
@@ -72,7 +72,7 @@ fn read_that_loses_its_lease_is_retried_with_read_index() {
 fn stale_read_that_loses_its_lease_is_served_locally() {
     let (world, reads) = world();
     let read = get(Context { stale_read: true, ..context(&world.region(1)) });
-    let first = pass(read.next(&reads, NOW));
+    let first = permit(read.next(&reads, NOW));
     let found = read.execute(&reads, &first, ReadMode::Blocking);
     let next = read.on_executed(&reads, &first, found, LATE);
     assert!(matches!(next, ReadStep::Stale), "{next:?}");
@@ -84,7 +84,7 @@ fn stale_read_that_loses_its_lease_is_served_locally() {
         "the replica's staleness is unknown"
     );
     world.local(1).view().set_closed_timestamp(101_000, NOW);
-    pass(read.stale(&reads, 1_000, &clock));
+    permit(read.stale(&reads, 1_000, &clock));
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn get_of_the_empty_key_is_not_found() {
     let request = RawGetRequest { context: Some(context(&world.region(1))), ..Default::default() };
     let parsed = ClientRequest::parse(RequestCmd::RawGet(request));
     let Some((kind, Ok(ClientRequest::Read(read)))) = parsed else { panic!("{parsed:?}") };
-    let admitted = pass(read.next(&reads, NOW));
+    let admitted = permit(read.next(&reads, NOW));
     let found = read.execute(&reads, &admitted, ReadMode::Blocking);
     let next = read.on_executed(&reads, &admitted, found, NOW);
     let ReadStep::Respond(result) = next else { panic!("{next:?}") };

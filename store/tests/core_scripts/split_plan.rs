@@ -188,12 +188,12 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     let mut world = World::new(vec![last]);
     world.lead(1);
     let options = SplitOptions::default();
-    let is_left_alone = |world: &World| {
+    let assert_empty_sentinel = |world: &World| {
         assert!(check(&world.engine, &world.local(1), &options).unwrap().is_none());
         assert!(!needs_check(&world.local(1), &options), "empty");
         assert!(world.region(1).is_sentinel());
     };
-    is_left_alone(&world);
+    assert_empty_sentinel(&world);
     let put = |world: &mut World, key: &[u8]| {
         let stamp = stamp(&world.region(1), 0);
         let command = quorate_store::core::command::put(stamp, key, b"v").unwrap();
@@ -203,7 +203,7 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     assert!(needs_check(&world.local(1), &options), "any key in the last region triggers a check");
     let second = split_as_planned(&mut world, 10, &options);
     assert_eq!(second, [&b"\xff\xff\x00\x00\x00\x00\x00\x00\xf9"[..]]);
-    is_left_alone(&world);
+    assert_empty_sentinel(&world);
     // All keys that start with a single 0xff byte now belong to the new region.
     let refused = put(&mut world, b"\xff\xfe and so on");
     assert!(matches!(refused, ApplyResponse::Refused(RegionError::KeyNotInRegion { .. })));
@@ -217,7 +217,7 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     assert_eq!(third[0], [0xff, 0xff, 51][..]);
     assert_eq!(third[1], &b"\xff\xff\xff\x00\x00\x00\x00\x00\xfa"[..]);
     assert_eq!(third.len(), 2);
-    is_left_alone(&world);
+    assert_empty_sentinel(&world);
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn long_value() -> String {
     "x".repeat(quorate_store::core::mvcc::SHORT_VALUE_BYTES + 1)
 }
 
-fn collect(world: &mut World, id: u64, safe_point: u64) {
+fn advance_safe_point(world: &mut World, id: u64, safe_point: u64) {
     let stamp = stamp(&world.region(id), 0);
     let command = txn_writes(stamp, Term(0), &WriteBatch::new(), Tso(safe_point)).unwrap();
     assert_eq!(world.apply(id, command).1, ApplyResponse::Done);
@@ -155,8 +155,8 @@ fn destroying_a_region_removes_its_transactional_data() {
 #[test]
 fn safe_point_survives_restart_split_and_merge() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
-    collect(&mut world, 1, 50);
-    collect(&mut world, 1, 40);
+    advance_safe_point(&mut world, 1, 50);
+    advance_safe_point(&mut world, 1, 40);
     assert_eq!(safe_points(&world), [(1, 50), (2, 0)], "the safe point never decreases");
     world.restart();
     world.split(1, vec![child(3, "g")]);
@@ -172,7 +172,7 @@ fn a_snapshot_contains_all_families_and_the_safe_point() {
     let mut sender = World::new(vec![region(1, "b", "m")]);
     write(&mut sender, 1, &[("c", &long_value()), ("d", "new")]);
     sender.put(1, "c", "raw");
-    collect(&mut sender, 1, 5);
+    advance_safe_point(&mut sender, 1, 5);
     let mut receiver = World::new(vec![region(8, "a", "b"), region(1, "b", "m")]);
     write(&mut receiver, 8, &[("a", "other")]);
     write(&mut receiver, 1, &[("c", "old"), ("k", &long_value())]);

@@ -109,7 +109,8 @@ impl Store {
         transaction.on_proposal_done(&self.scheduler, result, &mut self.woken)
     }
 
-    /// Opens the region's latch table, and advances the task.
+    /// Applies the empty barrier command that opens the region's latch table, and advances the
+    /// task.
     pub(super) fn open(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
         let step = self.advance(transaction, name);
         let step = self.replicate(transaction, step);
@@ -220,10 +221,10 @@ fn a_read_waits_for_an_in_flight_commit_that_may_be_below_its_timestamp() {
         let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(request) else {
             panic!()
         };
-        let ReadStep::Execute(pass) = read.next(&store.reads, NOW) else {
+        let ReadStep::Execute(permit) = read.next(&store.reads, NOW) else {
             panic!("expected a lease read")
         };
-        read.execute(&store.reads, &pass, ReadMode::Blocking)
+        read.execute(&store.reads, &permit, ReadMode::Blocking)
     };
     assert!(read_at(&store, 9).is_ok(), "the read precedes the transaction's start");
     assert!(matches!(read_at(&store, 15), Err(ReadError::CommitPending)));
@@ -302,9 +303,9 @@ fn a_transactional_read_index_read_is_rejected_after_a_term_change() {
     assert!(matches!(read.next(&store.reads, without_lease), ReadStep::ReadIndex(_)));
     read.read_index_applied();
     let result = || {
-        let ReadStep::Execute(pass) = read.next(&store.reads, without_lease) else { panic!() };
-        let found = read.execute(&store.reads, &pass, ReadMode::Blocking);
-        read.on_executed(&store.reads, &pass, found, without_lease)
+        let ReadStep::Execute(permit) = read.next(&store.reads, without_lease) else { panic!() };
+        let found = read.execute(&store.reads, &permit, ReadMode::Blocking);
+        read.on_executed(&store.reads, &permit, found, without_lease)
     };
     assert!(matches!(result(), ReadStep::Respond(Ok(_))));
     store.world.local(1).view().set_leader(Term(99), None);

@@ -64,7 +64,7 @@ proptest! {
 
     #[test]
     fn exactly_the_watched_keys_are_recorded_through_restarts_a_split_and_a_merge(
-        wishes in prop::collection::vec((0..KEYS.len(), 0..4_usize, any::<bool>()), 1..7),
+        watches in prop::collection::vec((0..KEYS.len(), 0..4_usize, any::<bool>()), 1..7),
         boundary in 1..KEYS.len(),
     ) {
         let (mut script, mut ranges) = (Script::new(KNOWN_VERSION), Vec::new());
@@ -75,7 +75,7 @@ proptest! {
                 assert_eq!(script.records(id, key), is_watched, "{key} of {ranges:?}");
             }
         };
-        for (first, length, restarts) in wishes {
+        for (first, length, restarts) in watches {
             let end = KEYS.get(first + length).copied().unwrap_or_default();
             let keys = if length == 0 { only(KEYS[first]) } else { KeyRange::new(KEYS[first], end) };
             script.watch(1, keys.clone());
@@ -89,8 +89,8 @@ proptest! {
         script.world.split(1, vec![child(7, KEYS[boundary])]);
         check(&mut script, &ranges, 7);
         script.world.restart();
-        let (stopped, frozen) = prepare(&mut script.world, 7, 1);
-        let merge = commit_command(&script.world.region(1), &stopped, frozen);
+        let (frozen_source, frozen) = prepare(&mut script.world, 7, 1);
+        let merge = commit_command(&script.world.region(1), &frozen_source, frozen);
         assert_eq!(script.world.apply(1, merge).1, ApplyResponse::Done);
         script.world.restart();
         check(&mut script, &ranges, 1);

@@ -54,6 +54,7 @@ pub(crate) fn context(region: &Region) -> Context {
     }
 }
 
+/// Returns the epoch and proposal time that a command for `region` carries.
 pub(crate) fn stamp(region: &Region, time_ms: u64) -> Stamp {
     Stamp::of(region, time_ms)
 }

@@ -15,15 +15,16 @@ use quorate_wire::pdpb::*;
 use tokio::sync::broadcast;
 use tonic::{Request, Response, Status, Streaming};
 
-type Answer<T> = Result<Response<T>, Status>;
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type RpcResult<T> = Result<Response<T>, Status>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The state of the fake placement.
 #[derive(Default)]
 pub(crate) struct PlacementState {
     pub(crate) joins: Vec<JoinRequest>,
     pub(crate) reports: Vec<StoreReport>,
-    /// Number of further join responses that report a missing store.
+    /// Number of stores that the next join response reports as still needed for the bootstrap.
+    /// Each join request lowers it by one.
     pub(crate) missing: u32,
     last_id: u64,
 }
@@ -120,11 +121,11 @@ impl Placement for Member {
     async fn join_placement(
         &self,
         _: Request<JoinPlacementRequest>,
-    ) -> Answer<JoinPlacementResponse> {
-        Err(unused())
+    ) -> RpcResult<JoinPlacementResponse> {
+        Err(unsupported())
     }
 
-    async fn join(&self, request: Request<JoinRequest>) -> Answer<JoinResponse> {
+    async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
         let request = request.into_inner();
         let mut state = self.state.lock();
         state.joins.push(request.clone());
@@ -150,12 +151,12 @@ impl Placement for Member {
         }))
     }
 
-    type HeartbeatStream = Answers<StoreOrders>;
+    type HeartbeatStream = ResponseStream<StoreOrders>;
 
     async fn heartbeat(
         &self,
         request: Request<Streaming<StoreReport>>,
-    ) -> Answer<Self::HeartbeatStream> {
+    ) -> RpcResult<Self::HeartbeatStream> {
         let state = (request.into_inner(), self.orders.subscribe(), Arc::clone(&self.state));
         let stream =
             futures::stream::unfold(state, |(mut reports, mut orders, known)| async move {
@@ -173,7 +174,7 @@ impl Placement for Member {
         Ok(Response::new(Box::pin(stream)))
     }
 
-    async fn ask_split(&self, request: Request<AskSplitRequest>) -> Answer<AskSplitResponse> {
+    async fn ask_split(&self, request: Request<AskSplitRequest>) -> RpcResult<AskSplitResponse> {
         let request = request.into_inner();
         let peers = request.region.unwrap().peers.len();
         let mut state = self.state.lock();
@@ -190,31 +191,31 @@ impl Placement for Member {
     async fn detect_deadlock(
         &self,
         _: Request<DetectDeadlockRequest>,
-    ) -> Answer<DetectDeadlockResponse> {
-        Err(unused())
+    ) -> RpcResult<DetectDeadlockResponse> {
+        Err(unsupported())
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
-        Err(unused())
+    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
+        Err(unsupported())
     }
-    async fn split_region(&self, _: Request<SplitRegionRequest>) -> Answer<SplitRegionResponse> {
-        Err(unused())
+    async fn split_region(&self, _: Request<SplitRegionRequest>) -> RpcResult<SplitRegionResponse> {
+        Err(unsupported())
     }
     async fn transfer_leader(
         &self,
         _: Request<TransferLeaderRequest>,
-    ) -> Answer<TransferLeaderResponse> {
-        Err(unused())
+    ) -> RpcResult<TransferLeaderResponse> {
+        Err(unsupported())
     }
     async fn transfer_placement_leader(
         &self,
         _: Request<TransferPlacementLeaderRequest>,
-    ) -> Answer<TransferPlacementLeaderResponse> {
-        Err(unused())
+    ) -> RpcResult<TransferPlacementLeaderResponse> {
+        Err(unsupported())
     }
 }
 
-fn unused() -> Status {
+fn unsupported() -> Status {
     Status::unimplemented("not supported by the fake placement")
 }
 
@@ -226,7 +227,7 @@ macro_rules! pd_without {
             async fn get_members(
                 &self,
                 _: Request<GetMembersRequest>,
-            ) -> Answer<GetMembersResponse> {
+            ) -> RpcResult<GetMembersResponse> {
                 let urls = vec![format!("http://{}", self.address)];
                 let member = quorate_wire::pdpb::Member {
                     name: "placement-1".to_owned(),
@@ -242,12 +243,12 @@ macro_rules! pd_without {
                 }))
             }
 
-            type TsoStream = Answers<TsoResponse>;
-            type QueryRegionStream = Answers<pdpb::QueryRegionResponse>;
+            type TsoStream = ResponseStream<TsoResponse>;
+            type QueryRegionStream = ResponseStream<pdpb::QueryRegionResponse>;
 
             $(
-                async fn $name(&self, _: Request<$request>) -> Answer<$answer> {
-                    Err(unused())
+                async fn $name(&self, _: Request<$request>) -> RpcResult<$answer> {
+                    Err(unsupported())
                 }
             )*
         }
@@ -255,7 +256,7 @@ macro_rules! pd_without {
 }
 
 pd_without! {
-    tso(Streaming<TsoRequest>) -> Answers<TsoResponse>,
+    tso(Streaming<TsoRequest>) -> ResponseStream<TsoResponse>,
     get_region(GetRegionRequest) -> GetRegionResponse,
     get_prev_region(GetRegionRequest) -> GetRegionResponse,
     get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse,
@@ -270,7 +271,7 @@ pd_without! {
     advance_txn_safe_point(AdvanceTxnSafePointRequest) -> AdvanceTxnSafePointResponse,
     advance_gc_safe_point(AdvanceGcSafePointRequest) -> AdvanceGcSafePointResponse,
     get_min_ts(GetMinTsRequest) -> GetMinTsResponse,
-    query_region(Streaming<pdpb::QueryRegionRequest>) -> Answers<pdpb::QueryRegionResponse>,
+    query_region(Streaming<pdpb::QueryRegionRequest>) -> ResponseStream<pdpb::QueryRegionResponse>,
     get_gc_safe_point(pdpb::GetGcSafePointRequest) -> pdpb::GetGcSafePointResponse,
     scatter_region(pdpb::ScatterRegionRequest) -> pdpb::ScatterRegionResponse,
     get_operator(pdpb::GetOperatorRequest) -> pdpb::GetOperatorResponse,

@@ -147,15 +147,15 @@ fn a_reader_waits_for_a_commit_that_may_be_visible_to_it() {
 }
 
 /// Returns, for each lock, whether it uses async commit, and its `min_commit_ts`.
-fn async_lock_info(world: &World, at: &str) -> Vec<(bool, Tso)> {
-    let SecondaryLocks::Locked(locks) = check_secondaries(world, at) else {
-        panic!("{at} is not locked")
+fn async_lock_info(world: &World, key_list: &str) -> Vec<(bool, Tso)> {
+    let SecondaryLocks::Locked(locks) = check_secondaries(world, key_list) else {
+        panic!("{key_list} is not locked")
     };
     locks.iter().map(|it| (it.lock.async_commit.is_some(), it.lock.min_commit_ts)).collect()
 }
 
-fn check_secondaries(world: &World, at: &str) -> SecondaryLocks {
-    world.apply(check_secondary_locks(&world.view(), ts(30), &keys(at))).unwrap()
+fn check_secondaries(world: &World, key_list: &str) -> SecondaryLocks {
+    world.apply(check_secondary_locks(&world.view(), ts(30), &keys(key_list))).unwrap()
 }
 
 #[test]

@@ -57,9 +57,14 @@ fn a_rollback_removes_locks_and_their_values() {
     assert_eq!(world.rollback(10, "a b c"), Ok(()));
 }
 
-fn run_cleanup(world: &World, start: u64, at: &str, now: u64) -> Result<CleanupOutcome, MvccError> {
+fn run_cleanup(
+    world: &World,
+    start: u64,
+    key_text: &str,
+    now: u64,
+) -> Result<CleanupOutcome, MvccError> {
     let now = if now == 0 { Tso::ZERO } else { ts(now) };
-    world.apply(cleanup(&world.view(), ts(start), &key(at), now))
+    world.apply(cleanup(&world.view(), ts(start), &key(key_text), now))
 }
 
 #[test]
@@ -97,6 +102,8 @@ fn cleanup_does_not_roll_back_an_async_commit_lock() {
     }
 }
 
+/// Resolves the locks of transactions given as (start, commit or `None` for a rollback), two locks
+/// per page. Returns the number of pages.
 fn resolve(world: &World, outcomes: &[(u64, Option<u64>)]) -> Result<usize, MvccError> {
     let outcomes: BTreeMap<_, _> =
         outcomes.iter().map(|(start, commit)| (ts(*start), commit.map(ts))).collect();

@@ -8,14 +8,15 @@ use quorate_store::core::mvcc::*;
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, long, ts};
 
+/// Runs GC to completion at the safe point `safe_ms`, and returns the number of pages.
 fn run(world: &mut World, safe_ms: u64, limits: GcLimits) -> usize {
-    let (mut at, mut pages) = (Some(GcCursor::default()), 0);
+    let (mut next_cursor, mut pages) = (Some(GcCursor::default()), 0);
     world.safe_point = ts(safe_ms);
-    while let Some(place) = at {
+    while let Some(cursor) = next_cursor {
         let view = world.view();
-        let found = collect(&view, &KeyRange::default(), ts(safe_ms), place, limits).unwrap();
+        let found = collect(&view, &KeyRange::default(), ts(safe_ms), cursor, limits).unwrap();
         world.engine.write(found.0).unwrap();
-        (at, pages) = (found.1, pages + 1);
+        (next_cursor, pages) = (found.1, pages + 1);
     }
     pages
 }

@@ -12,14 +12,14 @@ fn keys(text: &str) -> Vec<Key> {
 #[test]
 fn requests_for_a_key_are_serialized() {
     let mut latches = Latches::default();
-    let (first, now) = latches.acquire(keys("a b"));
-    assert!(now);
-    let (second, now) = latches.acquire(keys("b c"));
-    assert!(!now);
-    let (third, now) = latches.acquire(keys("c a"));
-    assert!(!now, "the request waits for both holders");
-    let (other, now) = latches.acquire(keys("d"));
-    assert!(now);
+    let (first, acquired) = latches.acquire(keys("a b"));
+    assert!(acquired);
+    let (second, acquired) = latches.acquire(keys("b c"));
+    assert!(!acquired);
+    let (third, acquired) = latches.acquire(keys("c a"));
+    assert!(!acquired, "the request waits for both holders");
+    let (other, acquired) = latches.acquire(keys("d"));
+    assert!(acquired);
     assert_eq!(latches.release(other), []);
     assert_eq!(latches.release(first), [second]);
     assert_eq!(latches.release(second), [third]);
@@ -32,15 +32,15 @@ fn range_and_key_latches_block_each_other() {
     let mut latches = Latches::default();
     let (inside, _) = latches.acquire(keys("b"));
     let (outside, _) = latches.acquire(keys("x"));
-    let (range, now) = latches.acquire_range(encoded_range(b"a", b"d"));
-    assert!(!now);
-    let (later, now) = latches.acquire(keys("c"));
-    assert!(!now);
+    let (range, acquired) = latches.acquire_range(encoded_range(b"a", b"d"));
+    assert!(!acquired);
+    let (later, acquired) = latches.acquire(keys("c"));
+    assert!(!acquired);
     assert!(latches.acquire(keys("d")).1, "the end key is exclusive");
     assert_eq!(latches.release(outside), []);
     assert_eq!(latches.release(inside), [range]);
-    let (other, now) = latches.acquire_range(encoded_range(b"c", b""));
-    assert!(!now);
+    let (other, acquired) = latches.acquire_range(encoded_range(b"c", b""));
+    assert!(!acquired);
     assert_eq!(latches.release(range), [later]);
     assert_eq!((latches.release(later), latches.len()), (vec![], 2));
     let _ = other;
@@ -63,17 +63,17 @@ proptest! {
     #[test]
     fn latches_are_exclusive_fifo_and_deadlock_free(
         wanted in prop::collection::vec((prop::collection::btree_set(0_u8..6, 0..4), any::<bool>()), 1..40),
-        leaving in prop::collection::vec(any::<prop::sample::Index>(), 200),
+        release_order in prop::collection::vec(any::<prop::sample::Index>(), 200),
     ) {
         let mut latches = Latches::default();
         let mut active: Vec<(Ticket, BTreeSet<u8>)> = Vec::new();
         let mut waiting: Vec<(Ticket, BTreeSet<u8>)> = Vec::new();
         let mut served = 0;
         let (total, mut wanted) = (wanted.len(), wanted.into_iter());
-        for index in leaving {
+        for index in release_order {
             if let Some((set, is_range)) = wanted.next() {
                 let span = set.first().zip(set.last()).map(|(first, last)| (*first, *last));
-                let (set, (ticket, now)) = match (is_range, span) {
+                let (set, (ticket, acquired)) = match (is_range, span) {
                     (true, Some((first, last))) => {
                         let range = encoded_range(&[first], &[last + 1]);
                         ((first..=last).collect(), latches.acquire_range(range))
@@ -83,8 +83,8 @@ proptest! {
                         (set, latches.acquire(keys))
                     }
                 };
-                let line = if now { &mut active } else { &mut waiting };
-                line.push((ticket, set));
+                let queue = if acquired { &mut active } else { &mut waiting };
+                queue.push((ticket, set));
             } else if !active.is_empty() {
                 let (ticket, _) = active.remove(index.index(active.len()));
                 served += 1;

@@ -29,7 +29,7 @@ fn values(locked: Vec<LockedKey>) -> Vec<Option<String>> {
     locked.into_iter().map(|key| key.value.map(|value| text(&value))).collect()
 }
 
-fn is_retry(result: &Result<Vec<LockedKey>, MvccError>, conflict_ms: u64) -> bool {
+fn is_write_conflict(result: &Result<Vec<LockedKey>, MvccError>, conflict_ms: u64) -> bool {
     matches!(result, Err(MvccError::WriteConflict { reason: ConflictReason::PessimisticRetry, conflict_commit_ts, .. })
         if conflict_commit_ts.physical_ms() == conflict_ms)
 }
@@ -42,7 +42,7 @@ fn all_keys_are_locked_or_none() {
     world.write(10, "d", "v", 20);
     let blocked = lock(&world, &request(30, "c b", 30));
     assert!(matches!(blocked, Err(MvccError::Locked(info)) if info.key == key("b")));
-    assert!(is_retry(&lock(&world, &request(12, "c d", 12)), 20));
+    assert!(is_write_conflict(&lock(&world, &request(12, "c d", 12)), 20));
     assert!(world.lock("c").is_none());
 }
 
@@ -78,7 +78,7 @@ fn a_lock_is_taken_again_at_a_later_timestamp() {
 fn stale_for_update_ts_gets_a_write_conflict() {
     let world = World::default();
     world.write(20, "k", "new", 30);
-    assert!(is_retry(&lock(&world, &request(10, "k", 29)), 30));
+    assert!(is_write_conflict(&lock(&world, &request(10, "k", 29)), 30));
     assert!(lock(&world, &request(10, "k", 30)).is_ok());
 }
 
@@ -110,7 +110,7 @@ fn should_not_exist_fails_on_an_existing_value() {
         Err(MvccError::AlreadyExists { key: key("k") })
     );
     // A write conflict takes precedence, because the key may be deleted by the time of the retry.
-    assert!(is_retry(&lock(&world, &must_not_exist(15, true)), 30));
+    assert!(is_write_conflict(&lock(&world, &must_not_exist(15, true)), 30));
     world.delete(40, "k", 50);
     assert!(lock(&world, &must_not_exist(50, false)).is_ok());
 }

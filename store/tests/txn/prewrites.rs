@@ -15,7 +15,7 @@ pub(crate) fn conflict(result: Result<PrewriteOutcome, MvccError>) -> (ConflictR
     }
 }
 
-fn is_lost(result: &Result<PrewriteOutcome, MvccError>) -> bool {
+fn is_lock_not_found(result: &Result<PrewriteOutcome, MvccError>) -> bool {
     matches!(result, Err(MvccError::PessimisticLockNotFound { .. }))
 }
 
@@ -157,9 +157,9 @@ fn lost_pessimistic_lock_is_amended_only_if_the_key_is_unchanged() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     let txn = |start| Txn::put(start, "k", "v").locked(start);
-    assert!(is_lost(&world.prewrite(&txn(19))));
+    assert!(is_lock_not_found(&world.prewrite(&txn(19))));
     assert_eq!(world.prewrite(&txn(21)), Ok(PrewriteOutcome::TwoPhase));
-    assert!(is_lost(&world.prewrite(&txn(30))), "another transaction holds the lock");
+    assert!(is_lock_not_found(&world.prewrite(&txn(30))), "another transaction holds the lock");
 }
 
 /// Guards against TiKV bug #14311: the lock was lost in a leader change, another transaction
@@ -175,7 +175,7 @@ fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
             request.mutations[0].expected_for_update_ts = Some(ts(expected));
         })
     };
-    assert!(is_lost(&world.prewrite(&txn(10))));
+    assert!(is_lock_not_found(&world.prewrite(&txn(10))));
     assert_eq!(world.prewrite(&txn(30)), Ok(PrewriteOutcome::TwoPhase));
 }
 
@@ -190,7 +190,7 @@ fn unlocked_keys_are_rechecked_on_a_retry() {
             request.is_retry = is_retry;
         })
     };
-    assert!(is_lost(&world.prewrite(&txn(true))));
+    assert!(is_lock_not_found(&world.prewrite(&txn(true))));
     assert_eq!(world.prewrite(&txn(false)), Ok(PrewriteOutcome::TwoPhase));
 }
 

@@ -24,6 +24,7 @@ fn check(world: &World, status_request: &CheckTxnStatus) -> Result<TxnStatus, Mv
     world.apply(check_txn_status(&world.view(), status_request))
 }
 
+/// Returns whether a live transaction is reported as pushed, and its `min_commit_ts`.
 fn pushed(status: Result<TxnStatus, MvccError>) -> (bool, Tso) {
     match status {
         Ok(TxnStatus::Alive { lock, min_commit_ts_pushed }) => {
@@ -72,8 +73,9 @@ fn unknown_transaction_is_an_error_or_is_rolled_back() {
     let world = World::default();
     let not_found = Err(MvccError::TxnNotFound { start_ts: ts(10), primary: key("p") });
     assert_eq!(check(&world, &status_request(10, "p", 20)), not_found);
-    let end = CheckTxnStatus { rollback_if_not_exist: true, ..status_request(10, "p", 20) };
-    assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
+    let rollback_check =
+        CheckTxnStatus { rollback_if_not_exist: true, ..status_request(10, "p", 20) };
+    assert_eq!(check(&world, &rollback_check), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(world.prewrite(&Txn::put(10, "p", "late")).is_err());
     // Another transaction's lock on the key is unaffected.
     world.prewrite(&Txn::put(30, "p", "v")).unwrap();
@@ -84,14 +86,15 @@ fn unknown_transaction_is_an_error_or_is_rolled_back() {
 #[test]
 fn readers_push_min_commit_ts() {
     let world = World::default();
-    let reads = |ms| CheckTxnStatus { caller_start_ts: ts(ms), ..status_request(10, "p", 60) };
+    let reader_check =
+        |ms| CheckTxnStatus { caller_start_ts: ts(ms), ..status_request(10, "p", 60) };
     world.prewrite(&Txn::put(10, "p", "v").with(|request| request.min_commit_ts = ts(20))).unwrap();
     assert_eq!(
-        pushed(check(&world, &reads(19))),
+        pushed(check(&world, &reader_check(19))),
         (true, ts(20)),
         "min_commit_ts is already above the read"
     );
-    assert_eq!(pushed(check(&world, &reads(50))), (true, ts(50).next()));
+    assert_eq!(pushed(check(&world, &reader_check(50))), (true, ts(50).next()));
     assert!(matches!(world.commit(10, "p", 50), Err(MvccError::CommitTsExpired { .. })));
     let newest = CheckTxnStatus { caller_start_ts: Tso::MAX, ..status_request(10, "p", 60) };
     assert_eq!(
@@ -108,8 +111,8 @@ fn readers_push_min_commit_ts() {
 fn lock_without_min_commit_ts_is_not_pushed() {
     let world = World::default();
     world.prewrite(&Txn::put(10, "p", "v")).unwrap();
-    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..status_request(10, "p", 60) };
-    assert_eq!(pushed(check(&world, &reads)), (false, Tso::ZERO));
+    let reader_check = CheckTxnStatus { caller_start_ts: ts(50), ..status_request(10, "p", 60) };
+    assert_eq!(pushed(check(&world, &reader_check)), (false, Tso::ZERO));
 }
 
 /// Guards against TiDB bug #33641: a transaction that had been reported as committed was rolled
@@ -118,9 +121,9 @@ fn lock_without_min_commit_ts_is_not_pushed() {
 fn async_commit_transaction_is_neither_rolled_back_nor_pushed() {
     let world = World::default();
     world.prewrite_at(&Txn::put(10, "p", "v").and_put("k", "v").async_commit(), 20).unwrap();
-    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..status_request(10, "p", 9999) };
-    assert_eq!(pushed(check(&world, &reads)), (false, ts(20)));
-    let forced = CheckTxnStatus { force_sync_commit: true, ..reads };
+    let reader_check = CheckTxnStatus { caller_start_ts: ts(50), ..status_request(10, "p", 9999) };
+    assert_eq!(pushed(check(&world, &reader_check)), (false, ts(20)));
+    let forced = CheckTxnStatus { force_sync_commit: true, ..reader_check };
     assert_eq!(check(&world, &forced), Ok(TxnStatus::TtlExpired));
 }
 
@@ -136,8 +139,8 @@ fn expired_pessimistic_primary_rolls_the_transaction_back() {
     assert_eq!(check(&world, &pessimistic_check("p")), Ok(TxnStatus::TtlExpired));
     assert!(lock("p").is_err() && world.prewrite(&Txn::put(10, "p", "late")).is_err());
     // If the primary is not locked yet, the rollback also prevents locking it later.
-    let end = CheckTxnStatus { rollback_if_not_exist: true, ..pessimistic_check("q") };
-    assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
+    let rollback_check = CheckTxnStatus { rollback_if_not_exist: true, ..pessimistic_check("q") };
+    assert_eq!(check(&world, &rollback_check), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(lock("q").is_err());
 }
 
@@ -157,8 +160,9 @@ fn status_check_of_a_secondary_decides_nothing() {
     let pessimistic =
         CheckTxnStatus { resolving_pessimistic_lock: true, ..status_request(20, "l", 999) };
     assert!(matches!(check(&world, &pessimistic), Err(MvccError::PrimaryMismatch(_))));
-    let end = CheckTxnStatus { rollback_if_not_exist: true, ..status_request(20, "l", 999) };
-    assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
+    let rollback_check =
+        CheckTxnStatus { rollback_if_not_exist: true, ..status_request(20, "l", 999) };
+    assert_eq!(check(&world, &rollback_check), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(world.lock("l").is_none());
 }
 

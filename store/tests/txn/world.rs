@@ -45,16 +45,16 @@ impl Txn {
         })
     }
 
-    pub(crate) fn put(start_ms: u64, at: &str, value: &str) -> Self {
-        Self::new(start_ms).and(at, MutationKind::Put(key(value)))
+    pub(crate) fn put(start_ms: u64, key_text: &str, value: &str) -> Self {
+        Self::new(start_ms).and(key_text, MutationKind::Put(key(value)))
     }
 
-    pub(crate) fn and(mut self, at: &str, kind: MutationKind) -> Self {
+    pub(crate) fn and(mut self, key_text: &str, kind: MutationKind) -> Self {
         if self.0.mutations.is_empty() {
-            self.0.primary = key(at);
+            self.0.primary = key(key_text);
         }
         self.0.mutations.push(Mutation {
-            key: key(at),
+            key: key(key_text),
             kind,
             assertion: Assertion::None,
             pessimistic: PessimisticAction::Skip,
@@ -63,8 +63,8 @@ impl Txn {
         self
     }
 
-    pub(crate) fn and_put(self, at: &str, value: &str) -> Self {
-        self.and(at, MutationKind::Put(key(value)))
+    pub(crate) fn and_put(self, key_text: &str, value: &str) -> Self {
+        self.and(key_text, MutationKind::Put(key(value)))
     }
 
     pub(crate) fn with(mut self, change: impl FnOnce(&mut Prewrite)) -> Self {
@@ -141,29 +141,37 @@ impl World {
         self.prewrite_at(txn, 0)
     }
 
-    pub(crate) fn commit(&self, start_ms: u64, at: &str, commit_ms: u64) -> Result<u64, MvccError> {
-        let done = commit(&self.view(), ts(start_ms), &keys(at), ts(commit_ms));
+    pub(crate) fn commit(
+        &self,
+        start_ms: u64,
+        key_list: &str,
+        commit_ms: u64,
+    ) -> Result<u64, MvccError> {
+        let done = commit(&self.view(), ts(start_ms), &keys(key_list), ts(commit_ms));
         self.apply(done).map(Tso::physical_ms)
     }
 
     /// Prewrites and commits one value.
-    pub(crate) fn write(&self, start_ms: u64, at: &str, value: &str, commit_ms: u64) {
-        assert_eq!(self.prewrite(&Txn::put(start_ms, at, value)), Ok(PrewriteOutcome::TwoPhase));
-        assert_eq!(self.commit(start_ms, at, commit_ms), Ok(commit_ms));
+    pub(crate) fn write(&self, start_ms: u64, key_text: &str, value: &str, commit_ms: u64) {
+        assert_eq!(
+            self.prewrite(&Txn::put(start_ms, key_text, value)),
+            Ok(PrewriteOutcome::TwoPhase)
+        );
+        assert_eq!(self.commit(start_ms, key_text, commit_ms), Ok(commit_ms));
     }
 
-    pub(crate) fn delete(&self, start_ms: u64, at: &str, commit_ms: u64) {
-        let txn = Txn::new(start_ms).and(at, MutationKind::Delete);
+    pub(crate) fn delete(&self, start_ms: u64, key_text: &str, commit_ms: u64) {
+        let txn = Txn::new(start_ms).and(key_text, MutationKind::Delete);
         assert_eq!(self.prewrite(&txn), Ok(PrewriteOutcome::TwoPhase));
-        assert_eq!(self.commit(start_ms, at, commit_ms), Ok(commit_ms));
+        assert_eq!(self.commit(start_ms, key_text, commit_ms), Ok(commit_ms));
     }
 
-    pub(crate) fn rollback(&self, start_ms: u64, at: &str) -> Result<(), MvccError> {
-        self.apply(batch_rollback(&self.view(), ts(start_ms), &keys(at)))
+    pub(crate) fn rollback(&self, start_ms: u64, key_list: &str) -> Result<(), MvccError> {
+        self.apply(batch_rollback(&self.view(), ts(start_ms), &keys(key_list)))
     }
 
-    pub(crate) fn get_at(&self, at: &ReadAt, of: &str) -> Result<Option<String>, MvccError> {
-        match get(&self.view(), at, &key(of)) {
+    pub(crate) fn get_at(&self, at: &ReadAt, key_text: &str) -> Result<Option<String>, MvccError> {
+        match get(&self.view(), at, &key(key_text)) {
             Ok(found) => Ok(found.map(|found| text(&found.value))),
             Err(TxnFailure::Txn(error)) => Err(error),
             Err(TxnFailure::Engine(error)) => panic!("{error}"),
@@ -171,8 +179,8 @@ impl World {
     }
 
     /// Returns the value at time `ms`, `none`, or `locked by <start time>`.
-    pub(crate) fn get(&self, ms: u64, of: &str) -> String {
-        match self.get_at(&ReadAt::new(ts(ms)), of) {
+    pub(crate) fn get(&self, ms: u64, key_text: &str) -> String {
+        match self.get_at(&ReadAt::new(ts(ms)), key_text) {
             Ok(found) => found.unwrap_or_else(|| "none".to_owned()),
             Err(MvccError::Locked(lock)) => {
                 format!("locked by {}", lock.lock.start_ts.physical_ms())
@@ -181,9 +189,9 @@ impl World {
         }
     }
 
-    pub(crate) fn lock(&self, of: &str) -> Option<Lock> {
+    pub(crate) fn lock(&self, key_text: &str) -> Option<Lock> {
         let page = scan_locks(&self.view(), &KeyRange::default(), 0, |_| true).unwrap();
-        page.locks.into_iter().find(|(at, _)| at.user_key() == key(of)).map(|(_, lock)| lock)
+        page.locks.into_iter().find(|(at, _)| at.user_key() == key(key_text)).map(|(_, lock)| lock)
     }
 
     /// Returns the number of records in each non-empty column family, by name.

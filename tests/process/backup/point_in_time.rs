@@ -1,4 +1,7 @@
 //! Continuous backups through kills, splits, gaps and prunes, and restores to past times.
+//!
+//! `backup stream` writes a change log as files called *segments*. A restore replays them over a
+//! full backup, the *base*. A *window* is a span of restorable times; a *gap* in the log ends it.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -96,7 +99,7 @@ async fn contents_under(client: &Client, prefix: &str) -> [BTreeMap<Bytes, Bytes
     })
 }
 
-/// Overwrites and deletes keys of both kinds all over the key space.
+/// Overwrites and deletes raw and transactional keys all over the key space.
 async fn churn(client: &Client, round: usize) {
     let keys = rows(300).into_iter().map(|(key, _)| key).step_by(round + 1);
     let pairs: Vec<(Bytes, Bytes)> = keys.map(|key| (key, round.to_string().into())).collect();

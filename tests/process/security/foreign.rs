@@ -8,6 +8,7 @@ use super::*;
 
 /// `key NAME [OPTIONS]`, `root NAME DAYS` and `sign NAME ISSUER DAYS EXTENSIONS [OPTIONS]` write
 /// `NAME.key` and `NAME.crt`. The script starts with the authority `ca` and the node `n`.
+/// `node [ISSUER]` signs `n` again, and `mid DAYS` signs it with a new intermediate authority.
 const PRELUDE: &str = r#"
 set -e
 key() { local n=$1; shift; openssl genpkey -out $n.key ${@:--algorithm EC -pkeyopt ec_paramgen_curve:P-256}; }

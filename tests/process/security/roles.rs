@@ -257,10 +257,10 @@ async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop
     }
     txn.commit().await.unwrap();
     let version = admin.placement().timestamp().await.unwrap().as_u64();
-    let mut at = crate::fields::Replica::find(admin, as_shop, true).await;
+    let mut replica = crate::fields::Replica::find(admin, as_shop, true).await;
     let keys = |pairs: Vec<wire::KvPair>| pairs.into_iter().map(|it| it.key).collect::<Vec<_>>();
     let raw = |start: &'static str, limit| wire::RawScanRequest {
-        context: Some(at.raw),
+        context: Some(replica.raw),
         start_key: start.into(),
         limit,
         ..Default::default()
@@ -270,21 +270,21 @@ async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop
         ("news/z", 2, &["news/z", "shop/1"]),
         ("shop/z", 9, &["shop/z"]),
     ] {
-        let found = at.store.raw_scan(raw(start, limit)).await.unwrap().into_inner();
+        let found = replica.store.raw_scan(raw(start, limit)).await.unwrap().into_inner();
         assert_eq!(keys(found.kvs), wanted);
     }
-    let outside = at.store.raw_scan(raw("other/", 9)).await.unwrap().into_inner();
+    let outside = replica.store.raw_scan(raw("other/", 9)).await.unwrap().into_inner();
     crate::fields::assert_not_retryable(outside.region_error, "lacks the role read");
 
-    let (context, start_key) = (Some(at.txn.clone()), "news/z".into());
+    let (context, start_key) = (Some(replica.txn.clone()), "news/z".into());
     let scan = wire::ScanRequest { context, start_key, version, limit: 9, ..Default::default() };
-    let found = at.store.kv_scan(scan).await.unwrap().into_inner();
+    let found = replica.store.kv_scan(scan).await.unwrap().into_inner();
     assert_eq!(keys(found.pairs), ["news/z", "shop/u", "shop/z"]);
 
     // A client's leader probe gets a region error, because the region is checked before the role.
-    let context = Some(wire::Context { region_epoch: None, ..at.raw });
+    let context = Some(wire::Context { region_epoch: None, ..replica.raw });
     let probe = wire::RawGetRequest { context, key: "bank/1".into(), cf: String::new() };
-    assert!(at.store.raw_get(probe).await.unwrap().get_ref().region_error.is_some());
+    assert!(replica.store.raw_get(probe).await.unwrap().get_ref().region_error.is_some());
 }
 
 /// Resolves a transaction that spans several clients' prefixes and was abandoned after committing

@@ -58,6 +58,7 @@ pub(super) struct KillScenario {
     pub(super) stores: Vec<StoreId>,
     load: TestLoad,
     voter_monitor: VoterMonitor,
+    /// A client whose requests time out after [`QUICK_TIMEOUT`].
     quick: PlacementClient,
     outstanding: BTreeSet<(Step, Victim)>,
 }
@@ -115,6 +116,7 @@ impl KillScenario {
         self.outstanding.is_empty()
     }
 
+    /// Records that `victim` was killed at `step`. The kill itself is done by [`Self::kill`].
     pub(super) fn kill_victim(&mut self, step: Step, victim: Victim) {
         println!("{:>5.1} s: {victim:?} killed at {step:?}", self.load.elapsed().as_secs_f64());
         self.outstanding.remove(&(step, victim));
@@ -284,8 +286,8 @@ impl KillScenario {
         let seen = self.voter_monitor.stop().await;
         assert!(seen.even.is_empty(), "even numbers of voters: {:#?}", seen.even);
         assert!(seen.polls >= 100, "only {} polls of all regions", seen.polls);
-        let accounts = self.load.stop().await;
-        accounts.check(1_000);
+        let load_report = self.load.stop().await;
+        load_report.check(1_000);
         self.cluster.covering_regions().await;
     }
 }

@@ -52,9 +52,9 @@ impl CommitMode {
 
 #[derive(Default)]
 struct BankStats {
-    closed: AtomicBool,
+    stopped: AtomicBool,
     transfers: [AtomicU64; COMMIT_MODES.len()],
-    sums: AtomicU64,
+    audits: AtomicU64,
     errors: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -66,7 +66,7 @@ impl BankStats {
 
     /// Returns the completed operations of each teller and of the auditor.
     fn progress(&self) -> Vec<u64> {
-        let all = self.transfers.iter().chain([&self.sums]);
+        let all = self.transfers.iter().chain([&self.audits]);
         all.map(|done| done.load(Ordering::Relaxed)).collect()
     }
 
@@ -123,7 +123,7 @@ async fn transfer(
 async fn teller(client: Arc<TransactionClient>, stats: Arc<BankStats>, number: usize) {
     let mode = COMMIT_MODES[number];
     let mut round = number as u32;
-    while !stats.closed.load(Ordering::Relaxed) {
+    while !stats.stopped.load(Ordering::Relaxed) {
         round += 1;
         let (from, to) = (round * 5 % ACCOUNTS, (round * 7 + 1 + number as u32) % ACCOUNTS);
         if from == to {
@@ -158,9 +158,9 @@ async fn sum(client: &TransactionClient) -> Result<(), Error> {
 }
 
 async fn auditor(client: Arc<TransactionClient>, stats: Arc<BankStats>) {
-    while !stats.closed.load(Ordering::Relaxed) {
+    while !stats.stopped.load(Ordering::Relaxed) {
         match sum(&client).await {
-            Ok(()) => drop(stats.sums.fetch_add(1, Ordering::Relaxed)),
+            Ok(()) => drop(stats.audits.fetch_add(1, Ordering::Relaxed)),
             Err(error) => stats.failed("sum", &error),
         }
     }
@@ -193,11 +193,11 @@ async fn bank_total_is_constant_across_kills_and_splits() {
         cluster.wait_healthy().await;
     }
     stats.await_progress("the bank works after all faults").await;
-    stats.closed.store(true, Ordering::Relaxed);
+    stats.stopped.store(true, Ordering::Relaxed);
     while let Some(ended) = tasks.join_next().await {
         ended.unwrap();
     }
-    println!("{:?} transfers and sums; {:#?}", stats.progress(), stats.errors.lock());
+    println!("{:?} transfers and audits; {:#?}", stats.progress(), stats.errors.lock());
     eventually("the final audit", TIMEOUT, || async {
         sum(&client).await.map_err(|error| error.to_string())
     })

@@ -237,7 +237,7 @@ async fn large_commits_come_in_parts(cluster: &Cluster, client: &Client) {
 }
 
 async fn a_long_lived_lock_is_pushed_or_reported(client: &Client) {
-    // Only a lock with a `min_commit_ts` can be pushed.
+    // The feed gets past a lock by pushing (raising) its `min_commit_ts`, if the lock has one.
     let abandon = async |key: &'static str, is_pushable: bool| {
         let route = client.locate(key).await.unwrap();
         let region = client.placement().get_region(key).await.unwrap().region;

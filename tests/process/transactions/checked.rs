@@ -20,7 +20,7 @@ use rand::{Rng, SeedableRng};
 use super::{ACCOUNTS, RECOVERY_TIMEOUT, account, start};
 
 /// Number of trailing bytes kept of a list, too many to inline in the write record.
-const KEPT: usize = 1_200;
+const LIST_TAIL_BYTES: usize = 1_200;
 
 struct Load {
     client: Client,
@@ -72,6 +72,7 @@ impl Load {
     }
 }
 
+/// Appends `name` to up to three random lists, sometimes scans all lists, and records the steps.
 async fn work(
     txn: &quorate_client::Transaction,
     name: &str,
@@ -87,7 +88,8 @@ async fn work(
             txn.get(key.clone()).await?
         };
         let (at, list) = (txn.start().as_u64(), found.clone().unwrap_or_default());
-        let value = [&list[list.len().saturating_sub(KEPT)..], name.as_bytes()].join(&b' ');
+        let value =
+            [&list[list.len().saturating_sub(LIST_TAIL_BYTES)..], name.as_bytes()].join(&b' ');
         txn.put(key.clone(), value.clone())?;
         steps.push(Step::Read { key: key.clone(), at, value: found.map(Vec::from) });
         steps.push(Step::Write { key, since: at, value: Some(value) });

@@ -19,6 +19,8 @@ const CRASH_VARIABLE: &str = "TEST_DEATH";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The crash points. Each uses its own key in every region, so that they do not conflict.
+/// The client exits after a 2PC prewrite, an async commit prewrite, the commit of its primary, or
+/// acquiring pessimistic locks, respectively.
 const CRASH_POINTS: [&str; 4] = ["locked", "async", "committed", "pessimistic"];
 
 /// Returns the keys of a crash point, one in each of the three regions.

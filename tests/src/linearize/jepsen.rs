@@ -49,7 +49,7 @@ impl std::error::Error for ParseError {}
 pub fn parse(file: &str, text: &str) -> Result<Vec<RegisterOperation>, ParseError> {
     let mut log = Log::default();
     for (number, line) in numbered(text) {
-        log.event(number, line).map_err(|problem| at(file, number, problem))?;
+        log.event(number, line).map_err(|problem| error_at(file, number, problem))?;
     }
     Ok(log.slots.into_iter().flatten().collect())
 }
@@ -64,9 +64,9 @@ pub fn parse_verdicts(file: &str, text: &str) -> Result<Vec<(String, bool)>, Par
         Some((name, "true")) => Ok((name.to_owned(), true)),
         Some((name, "false")) => Ok((name.to_owned(), false)),
         Some((_, other)) => {
-            Err(at(file, number, format!("a verdict is true or false, not {other:?}")))
+            Err(error_at(file, number, format!("a verdict is true or false, not {other:?}")))
         }
-        None => Err(at(file, number, "expected a file name, a tab and a verdict".to_owned())),
+        None => Err(error_at(file, number, "expected a file name, a tab and a verdict".to_owned())),
     };
     numbered(text).map(outcome).collect()
 }
@@ -175,6 +175,6 @@ fn numbered(text: &str) -> impl Iterator<Item = (usize, &str)> {
     lines.filter(|(_, line)| !line.is_empty())
 }
 
-fn at(file: &str, line: usize, problem: String) -> ParseError {
+fn error_at(file: &str, line: usize, problem: String) -> ParseError {
     ParseError { file: file.to_owned(), line, problem }
 }

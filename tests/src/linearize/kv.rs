@@ -170,8 +170,8 @@ fn seen_values<'a>(ops: impl Iterator<Item = &'a KvOperation>) -> HashSet<&'a [u
 /// A write of a value that is never observed or expected explains nothing: only another write can
 /// follow it, with the same result as without it. Dropping such writes matters because tests with
 /// faults produce many, most of which never take effect.
-fn may_matter(lost: &KvOperation, seen: &HashSet<&[u8]>) -> bool {
-    match &lost.input.input {
+fn may_matter(unknown_op: &KvOperation, seen: &HashSet<&[u8]>) -> bool {
+    match &unknown_op.input.input {
         KvInput::Get => false,
         KvInput::Delete => true,
         KvInput::Put(value) | KvInput::Cas { to: value, .. } => seen.contains(value.as_slice()),

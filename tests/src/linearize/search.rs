@@ -88,7 +88,9 @@ struct Frame<S> {
 /// The order that got furthest, and the operation that blocked it.
 struct Blocked {
     by: OpId,
+    /// The return event of `by`.
     at: TimelineNode,
+    /// Number of known operations that `order` lacks.
     open: usize,
     order: Vec<OpId>,
 }
