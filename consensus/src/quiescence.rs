@@ -38,7 +38,9 @@ pub struct QuiescentGroups {
 
 #[derive(Debug, Default)]
 struct QuiescentDigests {
+    /// The leader digest: the groups that are led here and have a member on the other node.
     led: AtomicU64,
+    /// The follower digest: the local groups that the other node leads.
     followed: AtomicU64,
     /// Since when the node's heartbeats have differed from the local digest; 0 if they match.
     mismatch_since: AtomicU64,
@@ -91,7 +93,8 @@ impl QuiescentGroups {
         }
     }
 
-    /// Begins a comparison round. Digests read afterwards include all groups that entered before.
+    /// Begins a comparison round (one read of the digests for a liveness heartbeat) and returns its
+    /// number. Digests read afterwards include all groups that entered before.
     pub fn round(&self) -> u64 {
         self.rounds.fetch_add(1, Ordering::SeqCst) + 1
     }

@@ -122,7 +122,9 @@ pub(crate) struct Observations(BTreeMap<NodeId, Observation>);
 #[derive(Debug)]
 struct Observation {
     seen: RunPoint,
+    /// The point that was last handed out for saving, or was restored from disk.
     saved: Option<RunPoint>,
+    /// When `seen` was observed; `None` if that was in an earlier run of the witness.
     at: Option<Instant>,
 }
 

@@ -47,7 +47,8 @@ fn a_withdrawn_epoch_is_never_extended() {
     let given = follower.given(LEADER).unwrap();
     assert_eq!(given.check(at(1_609)), Some(at(1_010)));
     assert_eq!(given.check(at(1_610)), None);
-    // This heartbeat is timed before the withdrawal, as in a race between two threads.
+    // The follower read its clock for this heartbeat before the withdrawal, but handles it
+    // afterwards, as in a race between two threads.
     let next = exchange(&leader, &follower, 1_590);
     assert_ne!(next, epoch);
     assert_eq!(given.check(at(1_620)), None);

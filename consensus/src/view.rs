@@ -25,6 +25,7 @@ pub struct GroupView {
     renew_at: AtomicU64,
     /// The store support that extends the lease beyond `lease_until`.
     support: RwLock<Option<SupportQuorum>>,
+    /// Incremented by each revocation. A [`Lease`] of an earlier generation is invalid.
     generation: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,

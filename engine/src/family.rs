@@ -69,10 +69,10 @@ impl Cf {
     /// Returns the key ranges of the region `[start, end)` in each family, in the order of
     /// [`Cf::REGIONAL`]. Omits the MVCC families if the region cannot contain any MVCC key.
     pub fn region(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
-        let form =
+        let encode_bound =
             |key: &[u8]| if key.is_empty() { Vec::new() } else { memcomparable::encode(key) };
         let mut parts = Cf::contents(start, end);
-        parts.push((Cf::Journal, KeyRange::new(form(start), form(end))));
+        parts.push((Cf::Journal, KeyRange::new(encode_bound(start), encode_bound(end))));
         parts
     }
 

@@ -116,24 +116,24 @@ fn main() {
     let text = format!("3 voters where host!=h{stores}; 1 voter from \"zzz\" where host=h{stores}");
     let rules = RuleSet::parse(&text, 3).unwrap();
     let policy = Arc::new(Policy { rules, ..Policy::of_replicas(3).unwrap() });
-    let (mut stuck, mut again) = (Vec::new(), Vec::new());
+    let (mut no_move_times, mut cached_times) = (Vec::new(), Vec::new());
     for _ in 0..50 {
         let mut schedulers = Schedulers::default();
         let mut view = build_view(&BTreeMap::new());
         view.policy = Arc::clone(&policy);
         let start = Clock::now();
         let candidates = schedulers.plan(&view, 256, now);
-        stuck.push(start.elapsed());
+        no_move_times.push(start.elapsed());
         let start = Clock::now();
         schedulers.plan(&view, 256, now + Duration::from_millis(250));
-        again.push(start.elapsed());
+        cached_times.push(start.elapsed());
         let uses_new = |candidate: &OperatorCandidate| {
             candidate.goal.moves_replica().1 == Some(StoreId(stores))
         };
         assert!(!candidates.iter().any(uses_new));
     }
-    print("to find that nothing may move", stuck);
-    print("to plan again from the cached result", again);
+    print("to find that nothing may move", no_move_times);
+    print("to plan again from the cached result", cached_times);
 }
 
 fn print(what: &str, mut times: Vec<Duration>) {
@@ -157,9 +157,9 @@ fn store(id: u64) -> StoreInfo {
 }
 
 /// Returns a region with three replicas, none of them on the new store.
-fn region(number: u64, of: u64, stores: u64) -> RegionStatus {
+fn region(number: u64, regions: u64, stores: u64) -> RegionStatus {
     let key = |n: u64| if n == 0 { Vec::new() } else { format!("key{n:012}").into_bytes() };
-    let end = if number + 1 == of { Vec::new() } else { key(number + 1) };
+    let end = if number + 1 == regions { Vec::new() } else { key(number + 1) };
     let id = 10 + number;
     let peers: Vec<Peer> = (0..3)
         .map(|k| Peer {

@@ -39,7 +39,9 @@ fn main() -> ExitCode {
         Ok([regions @ 1..=10_000_000]) => (*regions, 500),
         Ok([regions @ 1..=10_000_000, stores @ 6..=5_000]) => (*regions, *stores),
         Ok(_) | Err(_) => {
-            eprintln!("usage: scale [REGIONS [STORES]], with 1 to 10000000 and 6 to 5000");
+            eprintln!(
+                "usage: scale [REGIONS [STORES]], with 1 to 10000000 regions and 6 to 5000 stores"
+            );
             return ExitCode::from(2);
         }
     };

@@ -58,8 +58,10 @@ impl ChunkIndex {
 #[derive(Debug)]
 pub(super) struct Chunker<'a> {
     marks: &'a mut ChunkIndex,
+    /// The target size of a chunk in bytes.
     size: usize,
     sequence: u64,
+    /// The start of the chunk being built.
     at: ChunkMark,
     data: BytesMut,
     records: u64,

@@ -72,8 +72,9 @@ pub enum Admission {
 #[derive(Debug)]
 pub struct ReceiveRegistry {
     slots: usize,
+    /// How long an interrupted transfer can be resumed, and a finished one is remembered.
     keep: Duration,
-    last_position: u64,
+    last_queue_position: u64,
     transfers: BTreeMap<String, IncomingTransfer>,
 }
 
@@ -145,7 +146,7 @@ impl TransferRequest {
 impl ReceiveRegistry {
     /// Allows `slots` concurrent transfers. An interrupted one can be resumed for `keep`.
     pub fn new(slots: usize, keep: Duration) -> Self {
-        Self { slots, keep, last_position: 0, transfers: BTreeMap::new() }
+        Self { slots, keep, last_queue_position: 0, transfers: BTreeMap::new() }
     }
 
     /// Sets the maximum number of concurrent transfers. Running ones continue.
@@ -168,7 +169,7 @@ impl ReceiveRegistry {
 
     /// Restores an unfinished transfer that was found at startup.
     pub fn restore(&mut self, id: String, staged: &StagedTransfer, now: Instant) {
-        self.last_position += 1;
+        self.last_queue_position += 1;
         let request = TransferRequest {
             id: id.clone(),
             group: RegionId(staged.group),
@@ -178,7 +179,7 @@ impl ReceiveRegistry {
         };
         let transfer = IncomingTransfer {
             request,
-            queue_position: self.last_position,
+            queue_position: self.last_queue_position,
             state: TransferState::Waiting { last_request: None },
             staged: TransferPosition::of(staged),
             last_activity: now,
@@ -211,7 +212,7 @@ impl ReceiveRegistry {
             .filter(|other| is_for_same_peer(other))
             .map(|other| other.queue_position)
             .min();
-        let queue_position = queue_position.unwrap_or(self.last_position + 1);
+        let queue_position = queue_position.unwrap_or(self.last_queue_position + 1);
         let held =
             self.transfers.values().filter(|other| other.is_running() && !is_for_same_peer(other));
         let ahead =
@@ -234,7 +235,7 @@ impl ReceiveRegistry {
             }
             !is_superseded || is_running
         });
-        self.last_position = self.last_position.max(queue_position);
+        self.last_queue_position = self.last_queue_position.max(queue_position);
         let id = request.id.clone();
         let from =
             self.transfers.get(&id).map_or(TransferPosition::default(), |known| known.staged);
@@ -263,7 +264,7 @@ impl ReceiveRegistry {
             known.state = state;
             known.last_activity = now;
         } else if self.transfers.len() < CAPACITY {
-            self.last_position = self.last_position.max(queue_position);
+            self.last_queue_position = self.last_queue_position.max(queue_position);
             let staged = TransferPosition::default();
             let transfer =
                 IncomingTransfer { request, queue_position, state, staged, last_activity: now };

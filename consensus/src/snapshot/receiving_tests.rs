@@ -139,7 +139,7 @@ fn a_new_leaders_transfer_supersedes_the_old_one() {
     assert_eq!(
         (receiver.running(), receiver.list().len()),
         (1, 1),
-        "the interrupted transfer holds no slot"
+        "the superseded transfer holds no slot"
     );
     // The old RPC ends, and its staged data is discarded.
     assert!(!receiver.interrupted("old", position(3), at(300)));

@@ -28,8 +28,8 @@ pub struct SendQueue {
     slots: usize,
     resume_timeout: Duration,
     incarnation: u64,
-    tickets: u64,
-    snapshots: u64,
+    last_ticket: u64,
+    snapshots_taken: u64,
     jobs: BTreeMap<SendTicket, SendJob>,
     /// Busy receivers, and the earliest time to retry each.
     busy: BTreeMap<NodeId, Instant>,
@@ -80,8 +80,8 @@ impl SendQueue {
             slots,
             resume_timeout,
             incarnation,
-            tickets: 0,
-            snapshots: 0,
+            last_ticket: 0,
+            snapshots_taken: 0,
             jobs: BTreeMap::new(),
             busy: BTreeMap::new(),
             tasks: VecDeque::new(),
@@ -100,7 +100,7 @@ impl SendQueue {
         if before == self.jobs.len() && before >= CAPACITY {
             return self.tasks.push_back(SendTask::Report(request, false, Duration::ZERO));
         }
-        self.tickets += 1;
+        self.last_ticket += 1;
         let job = SendJob {
             request,
             state: SendState::Waiting { until: Instant::default() },
@@ -110,7 +110,7 @@ impl SendQueue {
             bytes: (0, 0),
             busy_responses: 0,
         };
-        self.jobs.insert(SendTicket(self.tickets), job);
+        self.jobs.insert(SendTicket(self.last_ticket), job);
     }
 
     /// Cancels a group's jobs of earlier terms, and those of this term if the local leader has
@@ -142,9 +142,9 @@ impl SendQueue {
         };
         // The job may have been superseded meanwhile.
         let Some(job) = self.jobs.get(&ticket) else { return };
-        self.snapshots += 1;
+        self.snapshots_taken += 1;
         let snapshot =
-            OutgoingSnapshot::new(&job.request, self.incarnation, self.snapshots, source);
+            OutgoingSnapshot::new(&job.request, self.incarnation, self.snapshots_taken, source);
         self.tasks.push_back(SendTask::Call(ticket, job.request.clone(), Box::new(snapshot)));
     }
 

@@ -120,10 +120,10 @@ fn a_rejected_job_keeps_its_position() {
     assert_eq!(sender.work(1_000), "r3 #3");
     assert!(sender.end(2, &busy(), 1_100));
     let responses: Vec<u64> = sender.queue.list().iter().map(|shown| shown.queue).collect();
-    assert_eq!(responses, [1, 2, 2, 3], "busy responses count as progress");
+    assert_eq!(responses, [1, 2, 2, 3], "a busy response changes the queue counter");
     assert_eq!(sender.work(1_100), "r4 #4");
     sender.end(3, &DeliveryOutcome::Delivered, 1_200);
-    assert_eq!(sender.work(1_500), "r3 delivered", "node 4 was asked again at 1100");
+    assert_eq!(sender.work(1_500), "r3 delivered", "node 4 was still busy at 1100 ms");
     assert_eq!(sender.queue.next_time(), Some(at(1_600)));
     // The first job is still first, although others were queued since. The receiver has none of
     // the first snapshot, so it gets a newer one.
@@ -170,7 +170,7 @@ fn progress_resets_the_timeout() {
         assert_eq!(sender.queue.next_time(), Some(at(now + 110)), "the backoff is reset");
     }
     assert_eq!(sender.work(600_000), "r1 #1");
-    assert!(!sender.end(1, &busy(), 700_000), "a busy response is no progress");
+    assert!(!sender.end(1, &busy(), 700_000), "a busy response extends no timeout");
 }
 
 #[test]

@@ -20,6 +20,8 @@ struct MachineJob<T> {
 }
 
 pub(super) struct DiskQueue<T> {
+    /// The merged log writes that have not started, and the number of entries that each of their
+    /// truncations removes.
     next_write: Option<(PersistTask, Vec<u64>)>,
     machine_jobs: VecDeque<MachineJob<T>>,
     /// The numbers of the last queued and the last durable write.

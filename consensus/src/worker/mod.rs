@@ -176,15 +176,15 @@ impl<T> Worker<T> {
                 WorkerMsg::Stop => self.stopping = true,
             }
         }
-        let ticks = now >= self.next_tick;
-        if ticks {
+        let is_tick_due = now >= self.next_tick;
+        if is_tick_due {
             // Missed ticks are skipped. Otherwise a paused process would count its own pause as
             // time without a leader.
             self.next_tick = now + self.tick;
             self.multi_raft.step(RaftEvent::Tick, now);
         }
         self.steps.push_back(TurnStep::Collect(now));
-        ticks
+        is_tick_due
     }
 
     fn is_backlogged(&self) -> bool {
@@ -243,8 +243,8 @@ impl<T> Worker<T> {
                 changes.into_iter().for_each(|change| environment.leader_changed(change));
             }
             TurnStep::UnknownPeers(unknown_peers) => {
-                let known = |unknown_peer| environment.unknown_peer(unknown_peer);
-                let responses: Vec<_> = unknown_peers.into_iter().filter_map(known).collect();
+                let respond = |unknown_peer| environment.unknown_peer(unknown_peer);
+                let responses: Vec<_> = unknown_peers.into_iter().filter_map(respond).collect();
                 if !responses.is_empty() {
                     environment.send(responses);
                 }

@@ -185,25 +185,25 @@ async fn a_replica_moves_to_another_node_under_load() {
     cluster.propose_all(leader, 1, 0..100).await;
     let removed = 1 + leader % 3;
     let kept = 1 + removed % 3;
-    let step = |out, new| {
-        let roles = [(leader, Role::Voter), (kept, Role::Voter), (removed, out), (4, new)];
+    let with_roles = |old, new| {
+        let roles = [(leader, Role::Voter), (kept, Role::Voter), (removed, old), (4, new)];
         let member = |(peer, role)| GroupMember { peer: PeerId(peer), node: NodeId(peer), role };
         roles.map(member).to_vec()
     };
 
-    cluster.change(leader, 1, &step(Role::Voter, Role::Learner)).await;
+    cluster.change(leader, 1, &with_roles(Role::Voter, Role::Learner)).await;
     cluster.host(4, 1, 4).await;
     cluster.propose_all(leader, 1, 100..200).await;
     eventually("the learner has caught up", || cluster.count(4, 1) == 200).await;
-    eventually("the follower installs a snapshot", || {
+    eventually("the learner installs a snapshot", || {
         cluster.node(4).counters().snapshots_installed.get() > 0
     })
     .await;
-    cluster.change(leader, 1, &step(Role::DemotingVoter, Role::IncomingVoter)).await;
+    cluster.change(leader, 1, &with_roles(Role::DemotingVoter, Role::IncomingVoter)).await;
     cluster.propose_all(leader, 1, 200..300).await;
-    cluster.change(leader, 1, &step(Role::Learner, Role::Voter)).await;
+    cluster.change(leader, 1, &with_roles(Role::Learner, Role::Voter)).await;
     cluster.propose_all(leader, 1, 300..400).await;
-    let mut rest = step(Role::Learner, Role::Voter);
+    let mut rest = with_roles(Role::Learner, Role::Voter);
     rest.retain(|member| member.peer != PeerId(removed));
     cluster.change(leader, 1, &rest).await;
     eventually("the removed replica's data is deleted", || cluster.count(removed, 1) == 0).await;

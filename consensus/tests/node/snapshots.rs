@@ -18,6 +18,7 @@ use crate::cluster::{CLUSTER, Cluster, Setup, eventually};
 /// Extra bytes stored with the number that each test command writes, so that a few hundred commands
 /// fill many chunks.
 const PADDING: usize = 16 * 1024;
+/// The number of commands, and thus of keys, that each group gets.
 const NUMBERS: u64 = 512;
 /// Approximate size of the snapshot: 8 MiB, or 32 chunks.
 const BYTES: u64 = NUMBERS * (PADDING as u64 + 32);
@@ -351,7 +352,7 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     let Answer::Result(result) = sender.response().await.unwrap() else { panic!("no result") };
     assert!(result.accepted, "{result:?}");
     // The group discards the outdated snapshot.
-    eventually("the abandoned transfer is removed", || {
+    eventually("the outdated snapshot is discarded", || {
         cluster.engine(1).staged().unwrap().is_empty()
     })
     .await;

@@ -24,7 +24,7 @@ enum Step {
     Add(u64),
     /// Enter a joint configuration: promote the flagged learners and demote the flagged voters.
     FlipRoles(Vec<bool>),
-    Leave,
+    LeaveJoint,
     /// Remove the nth learner.
     Remove(usize),
     Transfer(u64),
@@ -32,6 +32,7 @@ enum Step {
     /// Crash a node. The second field is the number of unsynced writes that survive.
     Stop(u64, usize),
     Restart(u64),
+    /// Drop the messages from the first node to the second.
     Cut(u64, u64),
     Heal,
     Tick(u64),
@@ -42,7 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => node().prop_map(Step::Add),
         6 => vec(any::<bool>(), 8).prop_map(Step::FlipRoles),
-        4 => Just(Step::Leave),
+        4 => Just(Step::LeaveJoint),
         3 => (0..3usize).prop_map(Step::Remove),
         2 => node().prop_map(Step::Transfer),
         4 => Just(Step::Propose),
@@ -119,7 +120,7 @@ impl Chaos {
                     };
                 }
             }),
-            Step::Leave => self.change(|members| {
+            Step::LeaveJoint => self.change(|members| {
                 for member in members {
                     member.role = match member.role {
                         Role::IncomingVoter => Role::Voter,
@@ -200,9 +201,9 @@ impl Chaos {
             if applied.members.is_empty() {
                 continue;
             }
-            let message = format!("{applied:?}");
-            let known = self.applied.entry(applied.index).or_insert_with(|| message.clone());
-            assert_eq!(*known, message, "n{} differs", host.node);
+            let state = format!("{applied:?}");
+            let known = self.applied.entry(applied.index).or_insert_with(|| state.clone());
+            assert_eq!(*known, state, "n{} differs", host.node);
             for votes in [GroupMember::is_incoming, GroupMember::is_outgoing] {
                 let voters = applied.members.iter().filter(|member| votes(member)).count();
                 assert_eq!(voters % 2, 1, "{}", list(&applied.members));
@@ -294,11 +295,11 @@ fn sole_voter_moves_under_failures() {
 
 #[test]
 fn vote_requests_from_a_removed_peer_cause_no_election_livelock() {
-    use Step::{FlipRoles, Leave, Remove, Stop, Tick};
+    use Step::{FlipRoles, LeaveJoint, Remove, Stop, Tick};
     let mut chaos = Chaos::new(3);
     let first_two = || FlipRoles(vec![true, true]);
     for step in
-        [Tick(8), Stop(2, 0), Tick(6), first_two(), Leave, Remove(1), first_two(), Stop(3, 1)]
+        [Tick(8), Stop(2, 0), Tick(6), first_two(), LeaveJoint, Remove(1), first_two(), Stop(3, 1)]
     {
         chaos.run(step);
     }

@@ -43,11 +43,13 @@ pub(crate) struct Cluster {
     pub(crate) hosts: BTreeMap<u64, Host>,
     workers: BTreeMap<u64, Worker<u64>>,
     pub(crate) in_flight: Vec<(u64, u64, InFlight)>,
+    /// The (from, to) links that drop all messages.
     pub(crate) cuts: BTreeSet<(u64, u64)>,
     /// If true, snapshots are delivered only on command.
     pub(crate) holds_snapshots: bool,
     snapshots: Vec<Snapshot>,
     tickets: u64,
+    /// If true, each delivered Raft message is added to the output.
     pub(crate) traces: bool,
     tokens: u64,
     /// The (term, node) of each elected leader, and the (node, peer) of each unknown peer report.
@@ -105,8 +107,8 @@ impl Cluster {
     /// Proposes a membership change that expects the configuration `version` (default: current).
     pub(crate) fn change(&mut self, node: u64, group: u64, wanted: &str, version: Option<u64>) {
         let token = self.token();
-        let now = || self.hosts[&node].groups.get(&group).map_or(0, |h| h.applied.conf_ver);
-        let version = version.unwrap_or_else(now);
+        let current = || self.hosts[&node].groups.get(&group).map_or(0, |h| h.applied.conf_ver);
+        let version = version.unwrap_or_else(current);
         let members = parse_members(wanted);
         let command = framed(&format!("={version}:{wanted}"));
         self.step(
@@ -263,7 +265,7 @@ impl Cluster {
         while let Some(job) = worker.take_job(self.now) {
             host.run_or_pause(worker, job);
         }
-        self.show(node);
+        self.collect_output(node);
     }
 
     /// Finishes the node's paused job in a lane, if there is one, and starts the next jobs.
@@ -276,7 +278,7 @@ impl Cluster {
         self.run_jobs(node);
     }
 
-    fn show(&mut self, node: u64) {
+    fn collect_output(&mut self, node: u64) {
         let host = self.host(node);
         let (done, is_older) = (std::mem::take(&mut host.done), host.is_old_version);
         for OutgoingMessage { to, plane, mut envelope } in done.sent {
@@ -333,6 +335,7 @@ impl Cluster {
         }
     }
 
+    /// Sends all requested snapshots. They are lost in transit unless `arrive` is set.
     pub(crate) fn send_snapshots(&mut self, arrive: bool) {
         self.take_snapshots();
         for mut snapshot in std::mem::take(&mut self.snapshots) {

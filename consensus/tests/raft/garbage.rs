@@ -19,13 +19,16 @@ use crate::host::framed;
 enum Step {
     Message(Box<Envelope>),
     Tick,
+    /// Run one turn of the Raft worker.
     Work,
     /// Complete the write or installation in flight.
     Resume,
     Propose,
+    /// Propose a membership change: a joint configuration if true, otherwise a new learner.
     Change(bool),
     Read,
     Transfer,
+    /// Send the requested snapshots; false loses them in transit.
     Sent(bool),
 }
 
@@ -101,6 +104,7 @@ prop_compose! {
         // If `is_contiguous` is set, make the entries contiguous with the message's index.
         let before = entries.first().map(|entry| entry.index.saturating_sub(1));
         let index = before.filter(|_| is_contiguous).unwrap_or(index);
+        // Only `MsgAppend` (3), `MsgReadIndex` (15) and `MsgReadIndexResp` (16) carry entries.
         let entries = if matches!(kind, 3 | 15 | 16) { entries } else { Vec::new() };
         let entries = if kind == 15 || kind == 16 { entries.into_iter().take(1).collect() } else { entries };
         let term = if kind == 15 { 0 } else { term };
@@ -186,11 +190,11 @@ proptest! {
 
     #[test]
     fn garbage_from_the_network_never_panics(
-        quiet in 0..10usize,
+        initial_ticks in 0..10usize,
         steps in vec(step(), 1..80),
     ) {
         let mut subject = single_node();
-        for _ in 0..quiet {
+        for _ in 0..initial_ticks {
             run(&mut subject, Step::Tick);
             run(&mut subject, Step::Work);
             run(&mut subject, Step::Resume);

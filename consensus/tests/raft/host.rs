@@ -42,6 +42,7 @@ pub(crate) struct Applied {
 pub(crate) struct Host {
     pub(crate) node: u64,
     pub(crate) now: Instant,
+    /// Placement's clock, or 0 if unknown.
     pub(crate) time_ms: u64,
     pub(crate) quiescent: Arc<QuiescentGroups>,
     pub(crate) liveness: StoreLiveness,
@@ -59,7 +60,9 @@ pub(crate) struct Host {
     /// Simulates an older version, which neither reports its applied index nor takes part in
     /// store support.
     pub(crate) is_old_version: bool,
+    /// False while the node is stopped.
     pub(crate) runs: bool,
+    /// How many times the node has started, including this time.
     pub(crate) starts: u64,
 }
 
@@ -316,6 +319,7 @@ impl Host {
     }
 }
 
+/// Encodes the applied state as it is stored in the engine and sent in a snapshot.
 pub(crate) fn stored(applied: &Applied) -> Bytes {
     let Applied { index, term, conf_ver, members, commands } = applied;
     format!("{index} {term} {conf_ver} {} {}", list(members), commands.join(",")).into()

@@ -31,7 +31,7 @@ fn work(
     while steps.len() < max_steps {
         if let Some(step) = worker.next() {
             steps.push(match step {
-                TurnStep::Send(messages) => format!("has {}", messages[0].envelope.index),
+                TurnStep::Send(messages) => format!("ack {}", messages[0].envelope.index),
                 _ => String::new(),
             });
             worker.step(host).unwrap();
@@ -58,7 +58,7 @@ fn propose(token: u64, text: &str) -> WorkerMsg<u64> {
     WorkerMsg::Event(RaftEvent::Propose { group: GROUP, command, token, suspends_lease: false })
 }
 
-fn seen(steps: &[String]) -> Vec<&str> {
+fn visible_steps(steps: &[String]) -> Vec<&str> {
     steps.iter().map(String::as_str).filter(|step| !step.is_empty()).collect()
 }
 
@@ -79,10 +79,10 @@ fn acknowledged_entries_survive_a_crash_at_any_step() {
     };
     let msg = || WorkerMsg::Frame(NodeId(2), vec![append.clone()]);
     let steps = work(&mut start(3), msg(), usize::MAX);
-    assert_eq!(seen(&steps), ["write", "has 7", "apply i6"]);
+    assert_eq!(visible_steps(&steps), ["write", "ack 7", "apply i6"]);
     for max_steps in 0..=steps.len() {
         let mut process = start(3);
-        let acknowledged = work(&mut process, msg(), max_steps).contains(&"has 7".to_owned());
+        let acknowledged = work(&mut process, msg(), max_steps).contains(&"ack 7".to_owned());
         let disk = process.0.engine.crash(|_| 0);
         let kept = durable_entries::<u64>(&disk, GROUP, LogIndex(5), LogIndex(7), 1_000);
         assert!(!acknowledged || kept.is_ok_and(|kept| kept.len() == 2), "after {max_steps} steps");
@@ -93,9 +93,9 @@ fn acknowledged_entries_survive_a_crash_at_any_step() {
 fn an_awaited_command_is_applied_before_the_next_write() {
     let mut process = start(1);
     // Stop after the write of the first command. The next turn applies it.
-    assert_eq!(seen(&work(&mut process, propose(1, "x"), 2)), ["write"]);
+    assert_eq!(visible_steps(&work(&mut process, propose(1, "x"), 2)), ["write"]);
     let steps = work(&mut process, propose(2, "x"), usize::MAX);
-    assert_eq!(seen(&steps), ["apply i7", "write", "apply i8"]);
+    assert_eq!(visible_steps(&steps), ["apply i7", "write", "apply i8"]);
 }
 
 #[test]

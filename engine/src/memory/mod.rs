@@ -56,7 +56,7 @@ struct MemoryState {
     /// Set by a crash: reads fail as well.
     crashed: bool,
     /// Number of disk operations left before an injected failure, if one is set.
-    changes_left: Option<usize>,
+    operations_left: Option<usize>,
     sync_fault: bool,
     stats: EngineStats,
 }
@@ -113,7 +113,7 @@ impl MemoryEngine {
     /// Lets `changes` more disk operations succeed (writes, syncs, ingests and discards). The next
     /// one fails without effect and poisons the engine.
     pub fn fail_after(&self, changes: usize) {
-        self.state.lock().changes_left = Some(changes);
+        self.state.lock().operations_left = Some(changes);
     }
 }
 
@@ -134,7 +134,7 @@ impl MemoryState {
     /// Counts one disk operation, and fails if an injected fault is due.
     fn change(&mut self) -> Result<(), EngineError> {
         self.writable()?;
-        match &mut self.changes_left {
+        match &mut self.operations_left {
             Some(0) => return Err(self.poison(fault("a change"))),
             Some(left) => *left -= 1,
             None => {}

@@ -35,14 +35,14 @@ impl Versions {
         visible(self.keys.get(key)?, number)
     }
 
-    /// Sets or removes `key` as of batch `number`, and returns the previous value. If `keep`, older
-    /// versions are retained for open snapshots.
+    /// Sets or removes `key` as of batch `number`, and returns the previous value. With
+    /// `keep_old_versions`, older versions are retained for open snapshots.
     pub(super) fn set(
         &mut self,
         key: &Bytes,
         value: Option<Bytes>,
         number: u64,
-        keep: bool,
+        keep_old_versions: bool,
     ) -> Option<Bytes> {
         let Some(versions) = self.keys.get_mut(key) else {
             if value.is_some() {
@@ -56,7 +56,7 @@ impl Versions {
             return std::mem::replace(&mut last.1, value);
         }
         let before = last.1.clone();
-        if keep {
+        if keep_old_versions {
             versions.push((number, value));
             self.stale.push(key.clone());
         } else if value.is_some() {

@@ -29,7 +29,7 @@ const WRITE_GATE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis
 type Keys = BTreeSet<Vec<u8>>;
 
 /// Examines the blob files and key ranges on which errors were reported. The caller holds the lock
-/// on the damage findings.
+/// `DamageTracker::findings`.
 pub(super) fn examine(engine: &RocksEngine, suspects: BlobSuspects) -> Result<(), EngineError> {
     let shared = &*engine.shared;
     if suspects.files.is_empty() && suspects.reads.is_empty() {

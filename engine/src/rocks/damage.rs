@@ -36,9 +36,9 @@ const STALL_LIMITS: [(&str, &str, &str); 4] = [
 const L0_SLOWDOWN_FILES: u64 = 20;
 
 /// Maximum number of requests to the owner of the Raft log to replace the keys of a damaged block.
-/// They are [`LOG_PAUSE`] apart.
-const LOG_ATTEMPTS: u32 = 50;
-const LOG_PAUSE: Duration = Duration::from_millis(100);
+/// They are [`LOG_REPAIR_PAUSE`] apart.
+const LOG_REPAIR_ATTEMPTS: u32 = 50;
+const LOG_REPAIR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum number of repaired files queued for reporting. Further ones are only logged.
 const MAX_REPAIRED: usize = 16;
@@ -60,6 +60,7 @@ pub(super) struct DamageTracker {
     pub(super) write_gate: RwLock<()>,
 }
 
+/// The results of verifying suspect files.
 #[derive(Default)]
 pub(super) struct DamageFindings {
     /// The damaged files of [`Cf::REGIONAL`], by file number.
@@ -335,9 +336,9 @@ fn drop_log_blocks(
     blocks: &[DataBlock],
 ) -> Result<bool, EngineError> {
     let Some(handler) = engine.shared.damage.log_handler.get() else { return Ok(false) };
-    for _ in 0..LOG_ATTEMPTS {
+    for _ in 0..LOG_REPAIR_ATTEMPTS {
         blocks.iter().for_each(|block| handler(&block.start));
-        std::thread::sleep(LOG_PAUSE);
+        std::thread::sleep(LOG_REPAIR_PAUSE);
         if excise::copy_forward(engine, Cf::Raft, file, blocks)? {
             return Ok(true);
         }

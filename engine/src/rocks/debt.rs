@@ -14,7 +14,7 @@ use crate::{Backlog, Cf, WriteDebt};
 /// The stall thresholds of one column family.
 pub(super) struct StallThresholds {
     /// The family's thresholds, as backlogs whose current amount is 0.
-    empty: WriteDebt,
+    thresholds: WriteDebt,
     /// True while the thresholds for compaction are disabled, because a damaged file makes
     /// compactions fail. Throttling writes would not reduce that backlog.
     is_lifted: AtomicBool,
@@ -40,12 +40,12 @@ impl StallThresholds {
         let backlog = |normal, stall| Backlog { current: 0, normal, stall };
         // RocksDB itself adds compaction threads a quarter of the way to a stall.
         let normal_files = compact_files + stall_files.saturating_sub(compact_files) / 4;
-        let empty = WriteDebt {
+        let thresholds = WriteDebt {
             immutable_memtables: backlog(stall_memtables / 2, stall_memtables),
             level0_files: backlog(normal_files, stall_files),
             pending_compaction_bytes: backlog(stall_bytes / 4, stall_bytes),
         };
-        Self { empty, is_lifted: AtomicBool::new(false) }
+        Self { thresholds, is_lifted: AtomicBool::new(false) }
     }
 
     pub(super) fn set_lifted(&self, is_lifted: bool) {
@@ -57,17 +57,18 @@ pub(super) fn measure(shared: &RocksShared) -> WriteDebt {
     let level0 = properties::num_files_at_level(0);
     let mut debt = WriteDebt::default();
     for cf in Cf::ALL {
-        let StallThresholds { empty, is_lifted } = &shared.stall_thresholds[cf.index()];
-        let raise = |worst: &mut Backlog, empty: Backlog, name: &properties::PropName| {
+        let StallThresholds { thresholds, is_lifted } = &shared.stall_thresholds[cf.index()];
+        let raise = |worst: &mut Backlog, thresholds: Backlog, name: &properties::PropName| {
             let current = shared.database().property_int_value_cf(shared.family(cf), name);
-            *worst = worst.worse(Backlog { current: current.ok().flatten().unwrap_or(0), ..empty });
+            *worst =
+                worst.worse(Backlog { current: current.ok().flatten().unwrap_or(0), ..thresholds });
         };
         let immutable = properties::NUM_IMMUTABLE_MEM_TABLE;
-        raise(&mut debt.immutable_memtables, empty.immutable_memtables, immutable);
+        raise(&mut debt.immutable_memtables, thresholds.immutable_memtables, immutable);
         if !is_lifted.load(Ordering::Relaxed) {
-            raise(&mut debt.level0_files, empty.level0_files, &level0);
+            raise(&mut debt.level0_files, thresholds.level0_files, &level0);
             let pending = properties::ESTIMATE_PENDING_COMPACTION_BYTES;
-            raise(&mut debt.pending_compaction_bytes, empty.pending_compaction_bytes, pending);
+            raise(&mut debt.pending_compaction_bytes, thresholds.pending_compaction_bytes, pending);
         }
     }
     debt

@@ -66,8 +66,13 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     shared.writable()?;
     let mut findings = shared.damage.findings.lock();
     damage::examine(engine, &mut findings)?;
-    let is_cut = |file: &DamagedFile| file.ranges().iter().any(|range| damage.is_part_of(range));
-    if let Some(number) = findings.files.values().find(|it| is_cut(it)).map(|it| it.file.number) {
+    // If `damage` is only a part of a file's damaged range, the rest must stay unreadable after its
+    // blocks are blanked. So all damaged ranges of that file are first recorded as lost.
+    let is_partly_excised =
+        |file: &DamagedFile| file.ranges().iter().any(|range| damage.is_part_of(range));
+    if let Some(number) =
+        findings.files.values().find(|it| is_partly_excised(it)).map(|it| it.file.number)
+    {
         lost::add(engine, findings.files[&number].ranges())?;
         findings.unexplained.remove(&Some(number));
         if let Some(damaged) = findings.files.remove(&number) {
@@ -81,7 +86,7 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     };
     let mut covered = Vec::new();
     for DamagedFile { file, part } in findings.files.values() {
-        let (part, is_all) = match part {
+        let (part, is_all_damage) = match part {
             _ if file.cf != Some(damage.cf) => continue,
             DamagedPart::Whole(_) if !covers(&file.smallest, &file.end()) => continue,
             DamagedPart::Whole(reason) => (DamagedPart::Whole(reason.clone()), true),
@@ -91,19 +96,19 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
                 if inside.is_empty() {
                     continue;
                 }
-                let is_all = inside.len() == blocks.len();
-                (DamagedPart::Blocks(inside), is_all)
+                let is_all_damage = inside.len() == blocks.len();
+                (DamagedPart::Blocks(inside), is_all_damage)
             }
         };
-        covered.push((DamagedFile { file: file.clone(), part }, is_all));
+        covered.push((DamagedFile { file: file.clone(), part }, is_all_damage));
     }
-    for (damaged, is_all) in covered {
+    for (damaged, is_all_damage) in covered {
         let number = damaged.file.number;
         // If damage remains, the file is queued for verification again below.
         findings.files.remove(&number);
         findings.unexplained.remove(&Some(number));
-        let result = remove(engine, &damaged, is_all);
-        if !is_all || result.is_err() {
+        let result = remove(engine, &damaged, is_all_damage);
+        if !is_all_damage || result.is_err() {
             shared.damage.suspects.add(Some(number), &damage.reason);
         }
         result?;
@@ -111,9 +116,13 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     lost::delete(engine, damage)
 }
 
-/// Deletes the keys of a damaged part and patches the file. `is_all` means that the file has no
-/// other damage.
-fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(), EngineError> {
+/// Deletes the keys of a damaged part and patches the file. `is_all_damage` means that the file has
+/// no other damage.
+fn remove(
+    engine: &RocksEngine,
+    damaged: &DamagedFile,
+    is_all_damage: bool,
+) -> Result<(), EngineError> {
     let (shared, file) = (&*engine.shared, &damaged.file);
     let ranges = damaged.ranges();
     let mut batch = WriteBatch::new();
@@ -124,7 +133,10 @@ fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(
     engine.write_synced(batch)?;
     drop_damaged_part(shared, damaged)?;
     // The file is valid now. If this rewrite fails, an ordinary compaction replaces it later.
-    if is_all && !rewrite(shared, file.number)? && matches!(damaged.part, DamagedPart::Whole(_)) {
+    if is_all_damage
+        && !rewrite(shared, file.number)?
+        && matches!(damaged.part, DamagedPart::Whole(_))
+    {
         // RocksDB may still have the old file open. All keys of the range are deleted, so the files
         // inside it can be dropped; RocksDB does that below level 0 only.
         let (database, family) = (shared.database(), file.family(shared));

@@ -90,12 +90,12 @@ pub(super) fn maintain(
         return collecting;
     }
     activity.calls_since_pass = 0;
-    let probe = !mem::replace(&mut activity.has_scanned_ssts, true);
+    let is_first_pass = !mem::replace(&mut activity.has_scanned_ssts, true);
     let Deletions { families, .. } = mem::take(&mut *shared.idle.deletions.lock());
     let mut result = collecting;
     for (cf, deletions) in Cf::ALL.into_iter().zip(families) {
         // A failure in one family must not skip the others.
-        result = result.and(reclaim_family(engine, cf, deletions, probe, free_bytes));
+        result = result.and(reclaim_family(engine, cf, deletions, is_first_pass, free_bytes));
     }
     result.and(manifest::record(shared))
 }
@@ -111,14 +111,14 @@ fn reclaim_family(
     engine: &RocksEngine,
     cf: Cf,
     mut deletions: FamilyDeletions,
-    probe: bool,
+    is_first_pass: bool,
     free_bytes: &dyn Fn() -> u64,
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
     let files = shared.database().live_files();
     let mut files = files.map_err(|error| EngineError::from_rocks("listing SST files", &error))?;
     files.retain(|file| file.column_family_name == cf.name());
-    if probe {
+    if is_first_pass {
         // Deletions from before the restart are not recorded. Treat each file's first key as
         // possibly deleted; `estimate` drops the keys that still exist.
         for key in files.iter().filter_map(|file| file.start_key.as_ref()) {

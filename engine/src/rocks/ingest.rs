@@ -67,7 +67,8 @@ fn clear(
     added
 }
 
-/// Ingests one family of a staged file on top of all earlier writes. The staged file is kept.
+/// Ingests the segments (SST files) of one family of a staged file on top of all earlier writes.
+/// The staged file is kept.
 fn add_part(shared: &RocksShared, name: &str, part: &StagedFamily) -> Result<(), EngineError> {
     let dir = shared.staged_dir();
     let segment = |segment: &StagedSegment| segment_path(dir, name, segment.number);

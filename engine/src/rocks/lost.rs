@@ -17,7 +17,7 @@ use crate::{Cf, Damage, Engine, EngineError, RocksEngine, WriteBatch};
 /// number and then the length-prefixed start, end and reason.
 const KEY: &[u8] = b"lost";
 
-/// The lost ranges. They change only while the lock on the damage findings is held.
+/// The lost ranges. They change only while the lock `DamageTracker::findings` is held.
 #[derive(Default)]
 pub(super) struct LostRanges {
     /// True if `ranges` is not empty. Lets reads skip the lock in the common case.

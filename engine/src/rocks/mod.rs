@@ -100,8 +100,10 @@ struct RocksShared {
     /// Options for staged files, for each family of [`Cf::REGIONAL`].
     staged_options: Vec<StagedOptions>,
     staged_dir: PathBuf,
+    /// True on the real file system, where files can be hard-linked and read directly. False if a
+    /// test has injected another one ([`RocksOptions::env`]).
     can_link: bool,
-    /// Number of the next segment of a staged file.
+    /// Number of the next segment (one SST file of a staged file).
     segments: AtomicU64,
     /// Finished staged files whose segments this process wrote or has checked.
     verified: Mutex<BTreeSet<String>>,
@@ -241,12 +243,14 @@ impl RocksShared {
         self.poison.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Writes the batch. If `sync` is given, the batch also carries the next sync's chain keys.
+    /// Writes the batch. If `sync` is given, the batch also carries the next sync's marker keys,
+    /// which detect lost writes (module `chain`).
     fn write(&self, batch: &WriteBatch, sync: Option<&SyncChain>) -> Result<(), EngineError> {
         let _shared = self.damage.write_gate.read();
         self.write_ungated(batch, sync)
     }
 
+    /// Like `write`, for a caller that already holds `DamageTracker::write_gate`.
     fn write_ungated(
         &self,
         batch: &WriteBatch,
@@ -294,6 +298,7 @@ impl RocksShared {
         Ok(())
     }
 
+    /// Returns the sum of an integer property over all column families.
     fn gauge(&self, name: &properties::PropName) -> u64 {
         let of = |family: &&ColumnFamily| self.database.property_int_value_cf(family, name);
         self.families.iter().chain([&self.default]).filter_map(|family| of(family).ok()?).sum()

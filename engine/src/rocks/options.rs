@@ -205,8 +205,8 @@ impl RocksOptions {
             options.set_memtable_whole_key_filtering(true);
         }
         if matches!(cf, Cf::Data | Cf::Write | Cf::Value | Cf::Rollback) {
-            let (of, deletions) = DELETION_TRIGGER;
-            options.add_compact_on_deletion_collector_factory(of, deletions, 0.5);
+            let (window, deletions) = DELETION_TRIGGER;
+            options.add_compact_on_deletion_collector_factory(window, deletions, 0.5);
         }
         options
     }

@@ -48,7 +48,7 @@ pub(super) struct LogReadahead {
     /// Bytes logged since the engine was opened, at three times: when the file was started, when it
     /// was last seen to change, and at the last check.
     file_start: u64,
-    written: u64,
+    last_change: u64,
     last_check: u64,
     /// The directory is not listed until this many bytes are logged.
     list_from: u64,
@@ -106,15 +106,16 @@ impl LogReadahead {
         let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
         let before = std::mem::replace(&mut self.modified, modified(&self.file));
         if self.modified.is_some() && self.modified != before {
-            self.written = self.last_check;
+            self.last_change = self.last_check;
         }
-        if self.written == self.last_check || self.last_check < self.list_from {
+        if self.last_change == self.last_check || self.last_check < self.list_from {
             return;
         }
         self.list_from = self.last_check + LISTING_INTERVAL;
         let newest = log_files(dir).map(|entry| entry.path()).max_by_key(|it| number(it));
         if let Some(file) = newest.filter(|file| *file != self.file) {
-            (self.modified, self.file_start, self.requested) = (modified(&file), self.written, 0);
+            (self.modified, self.file_start, self.requested) =
+                (modified(&file), self.last_change, 0);
             self.file = file;
         }
     }

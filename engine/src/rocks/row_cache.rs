@@ -38,8 +38,8 @@ struct CachedRow {
 #[derive(Default)]
 struct CacheShard {
     /// Numbers of writes in flight and of finished writes.
-    writing: usize,
-    written: u64,
+    writes_in_flight: usize,
+    finished_writes: u64,
     /// Two generations. The young one replaces the old one when it reaches half of the shard's
     /// capacity. Accessing an old row moves it to the young generation.
     young: HashMap<Box<[u8]>, CachedRow>,
@@ -142,21 +142,21 @@ impl RowCache {
         keep: impl FnOnce(&mut CachedRow, &T),
     ) -> Result<T, EngineError> {
         let shard = &self.shards[self.shard_of(key)];
-        let written = {
+        let finished_writes = {
             let mut shard = shard.lock();
-            if shard.writing == 0
+            if shard.writes_in_flight == 0
                 && let Some(Some(known)) = shard.with(key, self.young_capacity(), |row| known(row))
             {
                 return Ok(known);
             }
-            shard.written
+            shard.finished_writes
         };
         let found = read()?;
         if !is_cacheable(&found) {
             return Ok(found);
         }
         let mut shard = shard.lock();
-        if shard.writing == 0 && shard.written == written {
+        if shard.writes_in_flight == 0 && shard.finished_writes == finished_writes {
             if !shard.young.contains_key(key) {
                 shard.old.entry(key.into()).or_default();
             }
@@ -191,18 +191,20 @@ impl RowCache {
         let by_shard = by_shard.map(|changes| (&self.shards[changes[0].0], changes));
         let begin = |(shard, _): (&Mutex<CacheShard>, _)| {
             let mut shard = shard.lock();
-            shard.writing += 1;
-            shard.written
+            shard.writes_in_flight += 1;
+            shard.finished_writes
         };
         let before: Vec<u64> = by_shard.clone().map(begin).collect();
         let result = write();
-        for ((shard, changes), written) in by_shard.zip(before) {
+        for ((shard, changes), finished_writes) in by_shard.zip(before) {
             let mut shard = shard.lock();
             // The order of concurrent writes is unknown, so they invalidate the row.
-            let is_alone = result.is_ok() && shard.writing == 1 && shard.written == written;
+            let is_only_write = result.is_ok()
+                && shard.writes_in_flight == 1
+                && shard.finished_writes == finished_writes;
             for &(_, key, put) in changes {
                 shard.with(key, self.young_capacity(), |row| match (put, &mut row.newest) {
-                    (Some((stored, value)), Some(newest)) if is_alone => {
+                    (Some((stored, value)), Some(newest)) if is_only_write => {
                         if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
                             *newest = Some(record(stored, value));
                         }
@@ -220,8 +222,8 @@ impl RowCache {
         for shard in &self.shards {
             let mut shard = shard.lock();
             *shard = CacheShard {
-                writing: shard.writing + 1,
-                written: shard.written,
+                writes_in_flight: shard.writes_in_flight + 1,
+                finished_writes: shard.finished_writes,
                 ..CacheShard::default()
             };
         }
@@ -270,8 +272,8 @@ impl CacheShard {
     }
 
     fn end_write(&mut self) {
-        self.writing -= 1;
-        self.written += 1;
+        self.writes_in_flight -= 1;
+        self.finished_writes += 1;
     }
 }
 

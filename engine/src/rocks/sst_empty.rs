@@ -14,6 +14,7 @@ use super::sst::{
     with_trailer,
 };
 
+/// The per-file value that is mixed into every checksum.
 const SALT: u32 = 1;
 /// Maximum size of the new file without its padding. A real file's properties block alone is
 /// longer, so no new block shares an offset (and thus a cache key) with a cached old block.
@@ -21,7 +22,7 @@ const TAIL_BYTES: u64 = 384;
 /// The upper half of the XXH3-128 hash of an empty database ID with seed 0.
 const EMPTY_ID_HASH: u64 = 0x99aa_06d3_0147_98d8;
 /// The MANIFEST's block size, and tags of `db/version_edit.h`.
-const LOG_BLOCK_BYTES: usize = 32 << 10;
+const MANIFEST_BLOCK_BYTES: usize = 32 << 10;
 const NEW_FILE: u8 = 103;
 const END_OF_FIELDS: u64 = 1;
 const UNIQUE_ID: u64 = 12;
@@ -95,7 +96,7 @@ fn base36(number: u64, digits: u32) -> Vec<u8> {
 /// Concatenates the records of a MANIFEST without their headers (checksum, length, type).
 fn payload(manifest: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    for mut rest in manifest.chunks(LOG_BLOCK_BYTES) {
+    for mut rest in manifest.chunks(MANIFEST_BLOCK_BYTES) {
         while let Some(header) = take(&mut rest, 7)
             && let Some(record) = take(&mut rest, (&header[4..]).get_u16_le().into())
         {

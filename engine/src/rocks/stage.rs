@@ -98,9 +98,9 @@ impl RocksStage {
         let list = match SegmentList::read(&open_path(dir, name)) {
             Ok(Some(list)) if list.is_intact(dir, name).map_err(reading)? => list,
             Ok(None) => return Ok(None),
-            Ok(Some(_)) => return discard_open(&shared, name).map(|()| None),
+            Ok(Some(_)) => return discard_unfinished(&shared, name).map(|()| None),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                return discard_open(&shared, name).map(|()| None);
+                return discard_unfinished(&shared, name).map(|()| None);
             }
             Err(error) => return Err(reading(error)),
         };
@@ -285,7 +285,7 @@ pub(super) fn unfinished(dir: &Path) -> io::Result<Vec<(String, Bytes)>> {
     Ok(found)
 }
 
-fn discard_open(shared: &RocksShared, name: &str) -> Result<(), EngineError> {
+fn discard_unfinished(shared: &RocksShared, name: &str) -> Result<(), EngineError> {
     tracing::warn!(name, "discarding a damaged staged file; the snapshot will be received again");
     let dir = shared.staged_dir();
     remove(&open_path(dir, name)).and_then(|()| list::remove_unlisted(dir, name)).map_err(reading)

@@ -92,14 +92,14 @@ pub(super) fn is_blob_damage(message: &str) -> bool {
 /// Returns true if the message reports a valid SST file whose unique ID differs from the
 /// MANIFEST's.
 pub(super) fn is_foreign_file(message: &str) -> bool {
-    message.contains(FOREIGN)
+    message.contains(ID_MISMATCH)
 }
 
-const FOREIGN: &str = "Mismatch in unique ID on table file ";
+const ID_MISMATCH: &str = "Mismatch in unique ID on table file ";
 
 /// Returns the number of the SST file that a message or a path names.
 pub(super) fn named_file(message: &str) -> Option<u64> {
-    let digits = match message.split_once(FOREIGN) {
+    let digits = match message.split_once(ID_MISMATCH) {
         Some((_, rest)) => rest.split('.').next(),
         None => message.rsplit_once(".sst")?.0.rsplit('/').next(),
     };

@@ -32,6 +32,8 @@ fn put(engine: &dyn Engine, cf: Cf, numbers: impl Iterator<Item = u32>) {
 
 /// Lists the SST files of a column family, oldest first.
 pub(crate) fn files(dir: &Path, cf: Cf) -> Vec<PathBuf> {
+    // The table properties near the end of a file hold `rocksdb.column.family.name`, directly
+    // followed by its value.
     let marker = format!("name{}", cf.name());
     let has_marker = |bytes: Vec<u8>| {
         let tail = &bytes[bytes.len().saturating_sub(2_000)..];

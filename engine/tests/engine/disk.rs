@@ -276,7 +276,7 @@ fn unfinished_staged_files_are_removed_at_start() {
 }
 
 #[test]
-fn concurrent_syncs_cover_their_writers() {
+fn concurrent_syncs_make_each_callers_writes_durable() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Arc::new(open(dir.path()).unwrap());
     std::thread::scope(|scope| {

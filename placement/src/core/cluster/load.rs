@@ -135,8 +135,8 @@ impl RegionLoads {
 fn rank(work: f64, at: Instant) -> i64 {
     /// The sort key grows by this much when the work grows by a factor of e.
     const RESOLUTION: f64 = 64.0;
-    let age = at.since(Instant::default()).as_secs_f64() / TIME_CONSTANT.as_secs_f64();
-    ((work.ln() + age) * RESOLUTION).floor() as i64
+    let time_constants = at.since(Instant::default()).as_secs_f64() / TIME_CONSTANT.as_secs_f64();
+    ((work.ln() + time_constants) * RESOLUTION).floor() as i64
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -70,8 +70,8 @@ impl Default for Tolerances {
 impl Tolerances {
     /// Returns the tolerated difference between two stores whose average count is `mean`. It is at
     /// least one, because no move can remove a difference of one.
-    pub fn counts(part: f64, mean: f64) -> usize {
-        ((mean * part) as usize).max(1)
+    pub fn counts(ratio: f64, mean: f64) -> usize {
+        ((mean * ratio) as usize).max(1)
     }
 }
 

@@ -63,7 +63,7 @@ impl ServiceSafePoints {
     /// If there are too many services.
     pub(crate) fn change(
         &mut self,
-        now: SafePoints,
+        current: SafePoints,
         change: SafePointChange,
     ) -> Result<SafePoints, String> {
         let SafePointChange { now_ms, to, service } = change;
@@ -71,7 +71,7 @@ impl ServiceSafePoints {
         if let Some((name, service)) = service {
             if service.until_ms <= now_ms {
                 self.0.remove(&name);
-            } else if service.safe_point >= now.txn {
+            } else if service.safe_point >= current.txn {
                 if self.0.len() >= MAX_SERVICES && !self.0.contains_key(&name) {
                     return Err(format!(
                         "{MAX_SERVICES} services hold back the safe point already; remove one of them first"
@@ -81,8 +81,8 @@ impl ServiceSafePoints {
             }
         }
         let bound = self.oldest(now_ms).map_or(Tso::MAX, |(_, service)| service.safe_point);
-        let txn = now.txn.max(to.txn.min(bound));
-        let gc = now.gc.max(to.gc.min(txn));
+        let txn = current.txn.max(to.txn.min(bound));
+        let gc = current.gc.max(to.gc.min(txn));
         assert!(gc <= txn, "the GC safe point exceeds the transaction safe point");
         Ok(SafePoints { txn, gc })
     }

@@ -169,6 +169,8 @@ impl StoreContact {
 /// The liveness of all stores.
 #[derive(Debug)]
 pub struct StoreContacts {
+    /// When this leader started, plus the time for which it was paused. The timeouts of a store
+    /// that has not reported run from here.
     since: Instant,
     /// When the leader was last known to be running.
     last_running: Instant,

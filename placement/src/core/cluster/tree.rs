@@ -398,14 +398,14 @@ impl RegionTree {
     /// Returns the key ranges that no region covers, in key order. Scans no regions.
     pub fn holes(&self) -> Vec<KeyRange> {
         let mut holes = Vec::new();
-        let mut open = self.find(b"").is_none().then(Bytes::new);
+        let mut hole_start = self.find(b"").is_none().then(Bytes::new);
         for edge in &self.index.edges {
-            match open.take() {
+            match hole_start.take() {
                 Some(start) => holes.push(KeyRange { start, end: edge.clone() }),
-                None => open = Some(edge.clone()),
+                None => hole_start = Some(edge.clone()),
             }
         }
-        holes.extend(open.map(|start| KeyRange { start, end: Bytes::new() }));
+        holes.extend(hole_start.map(|start| KeyRange { start, end: Bytes::new() }));
         holes
     }
 

@@ -20,13 +20,13 @@ pub struct StoreRegions {
     /// The total size of those replicas.
     pub bytes: u64,
     /// For each store, how many of the regions in `leads` have a replica there.
-    shared: BTreeMap<StoreId, usize>,
+    led_replicas_by_store: BTreeMap<StoreId, usize>,
 }
 
 impl StoreRegions {
     /// Returns whether this store leads any region that has a replica on `other`.
     pub fn leads_any_on(&self, other: StoreId) -> bool {
-        self.shared.contains_key(&other)
+        self.led_replicas_by_store.contains_key(&other)
     }
 }
 
@@ -104,7 +104,7 @@ impl TreeIndex {
         let store = self.stores.entry(leader).or_default();
         update.list(&mut store.leads, info.region.id);
         for peer in &info.region.peers {
-            update.count(&mut store.shared, peer.store);
+            update.count(&mut store.led_replicas_by_store, peer.store);
         }
     }
 }

@@ -40,6 +40,7 @@ pub(crate) enum BootstrapDecision {
 pub(crate) struct BootstrapMember {
     pub(crate) me: NodeId,
     pub(crate) dir_id: u64,
+    /// A hash of the initial member list, which identifies a group that has no cluster id yet.
     pub(crate) fingerprint: u64,
 }
 
@@ -55,7 +56,8 @@ impl BootstrapMember {
                     continue;
                 }
             };
-            let theirs = read(&reply.folders);
+            let theirs = parse_dir_ids(&reply.folders);
+            // `founded` means that the other member has already started the group.
             match reply.founded {
                 true if theirs.get(&self.me) == Some(&self.dir_id) => recorded = Some(theirs),
                 true if reply.fingerprint != self.fingerprint => missing.push(format!(
@@ -84,7 +86,7 @@ impl BootstrapMember {
     }
 }
 
-fn read(dir_ids: &[FoundingFolder]) -> DataDirIds {
+fn parse_dir_ids(dir_ids: &[FoundingFolder]) -> DataDirIds {
     dir_ids.iter().map(|one| (NodeId(one.member_id), one.number)).collect()
 }
 

@@ -3,7 +3,8 @@
 use super::*;
 use quorate_proto::Role;
 
-const LIST: u64 = 77;
+/// The hash of the member list that all members were started with.
+const FINGERPRINT: u64 = 77;
 
 fn member(id: u64) -> PlacementMember {
     let (name, address) = (format!("placement-{id}"), format!("127.0.0.1:{id}"));
@@ -12,7 +13,7 @@ fn member(id: u64) -> PlacementMember {
 
 /// Decides for member 1, with directory id 11, in a group of three.
 fn decide(second: PollResult, third: PollResult) -> BootstrapDecision {
-    let local_member = BootstrapMember { me: NodeId(1), dir_id: 11, fingerprint: LIST };
+    let local_member = BootstrapMember { me: NodeId(1), dir_id: 11, fingerprint: FINGERPRINT };
     local_member.decide(&[(member(2), second), (member(3), third)])
 }
 
@@ -21,11 +22,11 @@ fn dir_ids(all: &[(u64, u64)]) -> DataDirIds {
 }
 
 fn waiting(id: u64, dir_id: u64) -> PollResult {
-    Ok(response(NodeId(id), LIST, false, &dir_ids(&[(id, dir_id)])))
+    Ok(response(NodeId(id), FINGERPRINT, false, &dir_ids(&[(id, dir_id)])))
 }
 
 fn bootstrapped(id: u64, all: &[(u64, u64)]) -> PollResult {
-    Ok(response(NodeId(id), LIST, true, &dir_ids(all)))
+    Ok(response(NodeId(id), FINGERPRINT, true, &dir_ids(all)))
 }
 
 fn no_response() -> PollResult {
@@ -67,8 +68,8 @@ fn a_member_that_lost_its_directory_never_bootstraps_again() {
 }
 
 #[test]
-fn members_with_another_list_or_id_block_the_bootstrap() {
-    let other_list = Ok(response(NodeId(2), LIST + 1, false, &dir_ids(&[(2, 22)])));
+fn members_with_another_member_list_or_id_block_the_bootstrap() {
+    let other_list = Ok(response(NodeId(2), FINGERPRINT + 1, false, &dir_ids(&[(2, 22)])));
     let BootstrapDecision::Wait(missing) = decide(other_list, waiting(3, 33)) else { panic!() };
     assert!(missing.contains("another list"), "{missing}");
     let BootstrapDecision::Wait(missing) = decide(waiting(3, 33), waiting(3, 33)) else { panic!() };

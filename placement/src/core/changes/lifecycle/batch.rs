@@ -25,11 +25,11 @@ pub fn choose<'a>(
     let mut chosen = Vec::new();
     candidates.sort_by_key(|(record, _)| (record.joined_ms, record.node));
     while chosen.len() < count && !candidates.is_empty() {
-        let new =
+        let new_domains =
             |member: &MemberStatus| labels(member).filter(|label| !taken.contains(label)).count();
         let mut best = 0;
         for (number, (_, member)) in candidates.iter().enumerate() {
-            if new(member) > new(candidates[best].1) {
+            if new_domains(member) > new_domains(candidates[best].1) {
                 best = number;
             }
         }

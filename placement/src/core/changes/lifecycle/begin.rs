@@ -68,7 +68,7 @@ pub fn begin(
     let mut builder = ChangeBuilder { group, records: records.to_vec(), operator, limits, now_ms };
     match change {
         MemberChange::Add { to, role } => builder.add(*to, *role)?,
-        MemberChange::Move { from, to } => builder.exchange(*from, *to)?,
+        MemberChange::Move { from, to } => builder.move_member(*from, *to)?,
         MemberChange::Remove { from } => builder.remove(*from, force)?,
         MemberChange::Promote { nodes } => builder.promote(nodes)?,
         MemberChange::Demote { nodes } => builder.demote(nodes, force)?,
@@ -145,7 +145,7 @@ impl ChangeBuilder<'_> {
         Ok(())
     }
 
-    fn exchange(&mut self, from: NodeId, to: NodeId) -> Result<(), MemberChangeError> {
+    fn move_member(&mut self, from: NodeId, to: NodeId) -> Result<(), MemberChangeError> {
         let old = self.member(from)?.clone();
         let is_voter = old.role == Role::Voter;
         let stays_learner =

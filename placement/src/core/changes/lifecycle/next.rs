@@ -208,7 +208,8 @@ fn enter_promoting(ctx: &mut LifecycleStep<'_>, node: NodeId, why: &str) {
     }
 }
 
-/// Records why learners that are meant to vote are not promoted now.
+/// Records why learners that are meant to vote are not promoted now. A *partner* is a second ready
+/// learner, without which a promotion would make the number of voters even.
 fn wait_for_partners(ctx: &mut LifecycleStep<'_>, voters: usize, target: usize) -> ConfStep {
     let mut wait_step = ConfStep::Nothing;
     for at in 0..ctx.records.len() {

@@ -29,6 +29,8 @@ impl LifecycleStep<'_> {
                     self.observe_present(&mut record, &member);
                     true
                 }
+                // `seen` is the first `conf_ver` that contained the member. Only its absence from a
+                // later configuration proves its removal.
                 None if record.seen != 0 && record.seen >= self.group.conf_ver => true,
                 None => self.observe_absent(&mut record),
             };

@@ -18,6 +18,7 @@ pub fn step(
     limits: &LifecycleLimits,
     now_ms: u64,
 ) -> StepResult {
+    // The report is stale if a member was already seen in a newer configuration.
     if records.iter().any(|record| record.seen > group.conf_ver) {
         let next = ConfStep::Wait("its newest configuration is not reported yet".to_owned());
         return StepResult { records: records.to_vec(), next, events: Vec::new() };
@@ -138,10 +139,10 @@ impl LifecycleStep<'_> {
         }
         let (voters, target) = (group.voters().count(), group.target);
         for node in std::mem::take(&mut self.newly_ready) {
-            let pairs = |record: &MemberRecord| {
+            let is_pairing = |record: &MemberRecord| {
                 record.node == node && matches!(record.state, MemberState::Pairing { .. })
             };
-            let what = match self.records.iter().any(pairs) {
+            let what = match self.records.iter().any(is_pairing) {
                 true => format!("ready, waiting for a partner (voters {voters}, target {target})"),
                 false => format!("ready (voters {voters}, target {target})"),
             };

@@ -112,10 +112,12 @@ pub struct OperatorController {
     next_id: u64,
     running: BTreeMap<RegionId, RunningOperator>,
     merge_index: MergeIndex,
+    /// For each region whose operator failed, the end of its backoff in milliseconds.
     backoffs: BTreeMap<RegionId, u64>,
     failures: Failures,
     ended: VecDeque<EndedOperator>,
     outcome_counts: BTreeMap<&'static str, u64>,
+    /// Unsent orders to destroy removed replicas, each with the store that hosted the replica.
     destroys: Vec<(StoreId, Order)>,
 }
 

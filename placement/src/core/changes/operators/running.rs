@@ -82,6 +82,7 @@ impl RunningOperator {
             .is_some_and(|(at, sent)| sent > 0 && self.enter_joint_epoch() == Some(at))
     }
 
+    /// Returns whether the current step must be sent, or resent, to `store`.
     pub(super) fn is_due(&self, store: StoreId, now_ms: u64) -> bool {
         self.step.is_some()
             && match self.sent {

@@ -86,6 +86,7 @@ pub struct HeatHistory {
     tiers: [HeatTier; 3],
 }
 
+/// The history at the resolution of one [`HeatPeriod`].
 #[derive(Debug, Default)]
 struct HeatTier {
     buckets: VecDeque<HeatBucket>,
@@ -94,6 +95,7 @@ struct HeatTier {
     rows: Vec<Bytes>,
 }
 
+/// The traffic in one column's time interval, by key range.
 #[derive(Debug)]
 struct HeatBucket {
     start_ms: u64,

@@ -17,7 +17,8 @@ pub struct Percentiles {
     pub p999: u32,
 }
 
-/// Request counts by upper and lower bound. Stores on different releases may use different bounds.
+/// Request counts by latency bucket, keyed by its upper and lower bound in microseconds. Stores on
+/// different releases may use different bounds.
 #[derive(Debug, Default)]
 pub(super) struct MergedHistogram(BTreeMap<(u64, u64), f64>);
 
