@@ -55,8 +55,8 @@ pub(crate) struct IngestService {
     monitor: Arc<Monitor>,
     time: Arc<PlacementTime>,
     writers: Arc<Semaphore>,
-    /// Regions being loaded through this store. Of two loads at the same epoch, only one could
-    /// apply.
+    /// Regions with an upload in progress through this store. Of two uploads at the same epoch,
+    /// only one could apply.
     loading: Arc<Mutex<BTreeSet<RegionId>>>,
 }
 
@@ -139,7 +139,7 @@ impl IngestService {
             });
         }
         // This future only ever returns an error; success is signalled by the replicas.
-        let feed = async {
+        let forward_chunks = async {
             loop {
                 let part = next(&mut chunks).await?;
                 for queue in &queues {
@@ -153,7 +153,7 @@ impl IngestService {
             }
         };
         tokio::select! {
-                    failed = feed => failed,
+                    failed = forward_chunks => failed,
                     staged = try_join_all(replicas) => {
                         staged?.into_iter().flatten().next().ok_or_else(|| refused("this store has no replica of the region"))
                     }

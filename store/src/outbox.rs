@@ -49,7 +49,7 @@ pub(crate) struct Outbox {
 struct OutboxQueue {
     reservations: Vec<MemoryPermit>,
     /// The queued streamed responses, with their request ids if the call is a batched stream. Each
-    /// holds one of the connection's streaming slots.
+    /// holds one of the permits (*slots*) that limit a connection's streamed responses.
     responses: VecDeque<(Option<u64>, Box<StreamedResponse>)>,
     is_closed: bool,
 }
@@ -69,7 +69,7 @@ pub(crate) struct StreamReservation {
     pub(crate) _memory: MemoryPermit,
     /// The streaming slots of the connection and of the store.
     pub(crate) _slots: [OwnedSemaphorePermit; 2],
-    /// Ends the response's watchdog when it is dropped.
+    /// Dropping this ends the task that checks whether the response's client has stalled.
     pub(crate) _done: oneshot::Sender<()>,
 }
 

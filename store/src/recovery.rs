@@ -21,7 +21,9 @@ use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
 use crate::service::RequestToken;
 
-/// Serves the survey, fence and recover calls of an unsafe recovery.
+/// Serves the calls of an unsafe recovery. `survey` lists the replicas. `fence` makes the store
+/// ignore the lost stores, and any placement group whose ids are below `id_floor`. `recover`
+/// replaces replicas that have no quorum with new regions.
 #[derive(Clone)]
 pub(crate) struct StoreRecoveryService {
     identity: StoreIdentity,

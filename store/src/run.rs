@@ -237,7 +237,7 @@ impl Store {
             }
         };
         let service = self.start(applier, groups, placement)?;
-        self.watch(&service);
+        self.stop_on_raft_failure(&service);
         let health = ProcessHealth::serving(&SERVICES).await;
         let limits = ListenerLimits::serving(self.config.limits.connections);
         let incoming = Incoming::new(listener, limits, &self.joiner.security).map_err(|error| {
@@ -268,14 +268,15 @@ impl Store {
         service.conditions.report_exit(result).await?;
         // One deadline covers the whole shutdown. The last quarter is reserved for the Raft
         // workers.
-        let (all, now) = (Duration::from_secs(self.config.shutdown_secs), Instant::now());
+        let (shutdown_timeout, now) =
+            (Duration::from_secs(self.config.shutdown_secs), Instant::now());
         tokio::select! {
             () = shutdown::drain_store(
                 &service.drain_sender,
                 &service.handler,
                 &self.metrics,
                 stop_accepting,
-                now + all / 4 * 3,
+                now + shutdown_timeout / 4 * 3,
             ) => {}
             error = self.fatal.wait() => return Err(error),
         }
@@ -284,7 +285,7 @@ impl Store {
             node.shutdown();
             engine.sync()
         });
-        match tokio::time::timeout_at(now + all, stopped).await {
+        match tokio::time::timeout_at(now + shutdown_timeout, stopped).await {
             Ok(Ok(synced)) => synced?,
             Ok(Err(error)) => tracing::warn!(%error, "the Raft workers did not stop cleanly"),
             // Acknowledged writes are durable, so the process can exit while the workers run.
@@ -300,8 +301,8 @@ impl Store {
         &mut self,
         placement: &PlacementHandle,
     ) -> Result<(Applier, Vec<NewGroup>), StoreError> {
-        let known = self.identity.store.0 != 0;
-        if known {
+        let has_store_id = self.identity.store.0 != 0;
+        if has_store_id {
             self.pages.set_identity(self.identity.cluster_id, self.identity.store.0);
             let (applier, groups) =
                 Applier::recover(Arc::clone(&self.engine), self.identity.store)?;
@@ -472,7 +473,7 @@ impl Store {
     }
 
     /// Makes a storage failure in a Raft worker stop the process.
-    fn watch(&self, service: &RunningStore) {
+    fn stop_on_raft_failure(&self, service: &RunningStore) {
         let (node, fatal) = (Arc::clone(&service.node), self.fatal.clone());
         self.fatal.spawn(async move {
             let error = node.failed().await;

@@ -60,9 +60,12 @@ pub(crate) enum HeldRequest {
 /// A fake Raft node.
 pub(crate) struct FakeRaft {
     machine: Mutex<StoreMachine<RequestToken, ApplyNotifier>>,
+    /// The last log index of each region.
     last: Mutex<BTreeMap<RegionId, u64>>,
     holding: Mutex<Option<Vec<HeldRequest>>>,
+    /// If set, every request is refused with this.
     pub(crate) refusal: Mutex<Option<RaftRefusal>>,
+    /// Number of requested lease renewals.
     pub(crate) renewals: AtomicUsize,
     pub(crate) pressures: Mutex<NodePressures>,
     /// Number of entries that count as applied by followers on this store.

@@ -85,7 +85,7 @@ pub enum RegionError {
     /// The operation id is outside the deduplication window, so a retry could be applied twice.
     #[error("the operation id is too old, or its client's clock is wrong")]
     OperationIdOutOfWindow {
-        /// The region's clock.
+        /// The region's clock: the time of its last applied command, in milliseconds.
         time_ms: u64,
     },
     /// The cluster may contain older stores, or this store does not know placement's time yet.

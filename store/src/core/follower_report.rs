@@ -33,6 +33,7 @@ pub(super) struct ReplicaCycle {
     after: Option<Bytes>,
     /// Whether the first cycle is complete.
     completed_once: bool,
+    /// When the previous report was built.
     last: Option<Instant>,
 }
 
@@ -68,6 +69,7 @@ fn start_key(local: &LocalRegion) -> Bytes {
     local.state().region().map(|region| region.range.start.clone()).unwrap_or_default()
 }
 
+/// Returns the report of a replica, or `None` if it is a leader or a tombstone.
 fn hosted(local: &LocalRegion) -> Option<HostedReplica> {
     let conf_ver = known_conf_ver(local).filter(|_| !local.view().is_leader())?;
     Some(HostedReplica { region_id: local.id().0, peer_id: local.peer().0, conf_ver })

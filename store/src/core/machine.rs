@@ -20,7 +20,8 @@ pub trait ApplyListener<T>: Clone + Send + 'static {
 pub struct StoreMachine<T, A> {
     applier: Arc<SharedApplier>,
     listener: A,
-    /// Whether other workers use the applier too. A single worker need not detach its regions.
+    /// Whether other workers use the applier too. A single worker keeps it locked while it applies,
+    /// instead of taking its regions out of it.
     is_forked: bool,
     /// Empty between calls.
     buffer: Vec<AppliedRequest<T>>,

@@ -66,6 +66,7 @@ struct ReportedRegion {
     frozen: bool,
     /// The timestamp up to which locks were resolved.
     resolved: Tso,
+    /// The timestamp up to which GC has removed old versions.
     collected: Tso,
 }
 

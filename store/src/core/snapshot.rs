@@ -44,7 +44,8 @@ pub(super) fn serving_state(region: &Region, peer: PeerId) -> RegionState {
     }
 }
 
-/// Returns the stored state of a region that is serving or frozen for a merge.
+/// Returns the stored state of a region that is serving or frozen for a merge. The regions that
+/// were merged into it are stored as `taken_in`.
 pub(super) fn replicated_state(
     region: &Region,
     peer: PeerId,

@@ -129,7 +129,7 @@ impl Applier {
             PeerState::Installing => {
                 let merging = merging(stored.merging.is_some())?;
                 let merged_regions: Vec<_> = stored.taken_in.into_iter().map(RegionId).collect();
-                let history = (merging, merged_regions);
+                let merge_state = (merging, merged_regions);
                 let region = parse_region(stored.region)?;
                 let snapshot = stored
                     .installing
@@ -147,8 +147,13 @@ impl Applier {
                     history_gaps: snapshot.history_gaps,
                 };
                 tracing::info!(region = %id, snapshot = %snapshot.id, "resuming installation");
-                let installed =
-                    self.finish_install(&local, &region, history.clone(), &snapshot.id, &applied);
+                let installed = self.finish_install(
+                    &local,
+                    &region,
+                    merge_state.clone(),
+                    &snapshot.id,
+                    &applied,
+                );
                 installed.map_err(|error| match error {
                     EngineError::NotStaged { name } | EngineError::BadStaged { name, .. } => {
                         corrupt(
@@ -172,7 +177,7 @@ impl Applier {
                     | EngineError::TooLarge
                     | EngineError::Unordered { .. }) => error,
                 })?;
-                Ok(Some(self.host(local, region, history, &applied)))
+                Ok(Some(self.host(local, region, merge_state, &applied)))
             }
             // Never stored: an uninitialized replica is recreated by the first message to it.
             PeerState::Uninitialized => Err(corrupt(&what, &"it has an invalid peer state")),

@@ -166,6 +166,7 @@ impl AgentDriver {
         work.reports = Some(reports);
     }
 
+    /// Persists the role bindings and cluster metadata that accompany placement's orders.
     async fn persist_orders(&self, orders: &mut StoreOrders) {
         if let Some(rules) = orders.rules.take() {
             let Joiner { engine, security, .. } = self.joiner.clone();
@@ -182,11 +183,8 @@ impl AgentDriver {
         }
     }
 
-    async fn run_blocking(
-        &self,
-        persist_orders: impl FnOnce() -> Result<(), EngineError> + Send + 'static,
-    ) {
-        match tokio::task::spawn_blocking(persist_orders).await {
+    async fn run_blocking(&self, write: impl FnOnce() -> Result<(), EngineError> + Send + 'static) {
+        match tokio::task::spawn_blocking(write).await {
             Ok(result) => drop(result.inspect_err(|error| self.fatal.report_engine_error(error))),
             Err(error) => self.fatal.task(&error),
         }

@@ -40,7 +40,7 @@ use crate::service::ClusterServices;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Timeout of the first connection to the configured members, which verifies their cluster id.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Keys in one split request to placement, which takes at most 1,024. A group of this size
+/// Keys in one split request to placement, which takes at most 1,024. A request of this size
 /// completes well within the deadline of a call.
 const SPLIT_KEYS_PER_CALL: usize = 256;
 

@@ -46,6 +46,7 @@ pub(crate) async fn check_directory(
     joiner: &Joiner,
     identity: &StoreIdentity,
 ) -> Result<(), StoreError> {
+    // The history lists the starts of processes on this data directory.
     let history = next_history(joiner.engine.as_ref(), joiner.incarnation)?;
     let request = ObserveRequest { history, ..empty_request(identity) };
     let mut addresses = BTreeSet::from_iter(joiner.addresses.cluster.placement());
@@ -119,8 +120,9 @@ async fn report_to(
     let mut request = ObserveRequest { history: witness.history(), ..empty_request(identity) };
     let (mut has_joined, mut is_recorded) = (false, false);
     loop {
-        // Report no progress until placement has accepted this process. If it runs on a copy of a
-        // live store's directory, recording its progress would make the original look stale.
+        // Report no progress (`point`, the latest fsync) until placement has accepted this process.
+        // If it runs on a copy of a live store's directory, recording its progress would make the
+        // original look stale.
         has_joined |= addresses.placement_connected.load(Ordering::Relaxed);
         if has_joined {
             request.point = witness.point();

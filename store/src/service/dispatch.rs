@@ -41,6 +41,7 @@ impl RequestHandler {
         permissions: Option<&mut LivePermissions>,
         now: Instant,
     ) -> Option<(RequestKind, RequestProgress)> {
+        // Set if placement gave this raw client the region boundaries of a transactional one.
         let misrouted_connection = request::route::connection_with_wrong_encoding(&cmd);
         let (kind, request) = match permissions {
             Some(permissions) => {

@@ -42,7 +42,7 @@ const FORWARDED_FOR: &str = "quorate-forwarded-for";
 /// the call with the relaying store's permissions instead of the client's.
 const FORWARDING_SINCE: u32 = 11;
 /// The store opens at most `limits.connections` divided by this many relay connections.
-const CONNECTIONS_PER_RELAY: usize = 4;
+const RELAY_LIMIT_DIVISOR: usize = 4;
 /// Bytes of responses that a relay buffers for one call and for one connection.
 const CALL_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
@@ -77,6 +77,7 @@ struct RelayConnection {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum OriginalCaller {
+    /// A caller without TLS.
     Plain,
     Client(Vec<String>),
     Node,
@@ -90,7 +91,7 @@ impl<S> Forwarding<S> {
         addresses: Arc<AddressBook>,
         connections: usize,
     ) -> Self {
-        let max = connections.div_ceil(CONNECTIONS_PER_RELAY).min(Semaphore::MAX_PERMITS);
+        let max = connections.div_ceil(RELAY_LIMIT_DIVISOR).min(Semaphore::MAX_PERMITS);
         let connections = Arc::new(Semaphore::new(max));
         Self { local, relay: Arc::new(CallRelay { own_address, addresses, connections }) }
     }

@@ -11,7 +11,9 @@ use crate::config::StoreLimitsConfig;
 pub(crate) struct RequestLimits {
     timeout_ms: AtomicU64,
     stale_read_ms: AtomicU64,
+    /// Maximum number of keys in a read that runs on a network thread.
     inline_scan_pairs: AtomicU64,
+    /// Maximum number of in-flight requests on one batched stream.
     per_stream: AtomicUsize,
 }
 

@@ -117,7 +117,7 @@ async fn no_message_is_larger_than_clients_decode() {
 }
 
 #[tokio::test]
-async fn a_large_scan_leaves_the_network_thread() {
+async fn a_large_scan_runs_on_a_blocking_thread() {
     let limits = StoreLimitsConfig { inline_scan_pairs: 1, ..StoreLimitsConfig::default() };
     let store = TestStore::new(limits);
     store.handler.call(put("a", "1")).await;

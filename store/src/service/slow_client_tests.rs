@@ -80,29 +80,33 @@ async fn unread_unary_responses_cause_busy_errors_instead_of_memory_growth() {
     };
     let store = store(limits).await;
     let budget = store.handler.budget();
-    let (mut taken, mut busy) = (Vec::new(), 0);
+    let (mut unread_responses, mut busy) = (Vec::new(), 0);
     for response in join_all((0..40).map(|_| store.handler.call(scan_all()))).await {
         let ResponseCmd::RawScan(found) = &response else { panic!() };
         match &found.region_error {
-            None => taken.push(response),
+            None => unread_responses.push(response),
             Some(error) => {
                 assert!(error.server_is_busy.is_some(), "{error:?}");
                 busy += 1;
             }
         }
     }
-    assert!(!taken.is_empty() && busy > 0, "{} answered, {busy} refused", taken.len());
+    assert!(
+        !unread_responses.is_empty() && busy > 0,
+        "{} answered, {busy} refused",
+        unread_responses.len()
+    );
     assert!(budget.response_bytes() <= MIN_RESPONSE_BYTES);
 
     // Large values of single keys count as well.
     for _ in 0..40 {
-        taken.push(store.handler.call(get("a")).await);
+        unread_responses.push(store.handler.call(get("a")).await);
     }
-    let Some(ResponseCmd::RawGet(last)) = taken.last() else { panic!() };
+    let Some(ResponseCmd::RawGet(last)) = unread_responses.last() else { panic!() };
     assert!(last.region_error.as_ref().unwrap().server_is_busy.is_some());
     assert!(budget.response_bytes() <= MIN_RESPONSE_BYTES);
 
-    drop(taken);
+    drop(unread_responses);
     assert_eq!(budget.response_bytes(), 0);
     let found = ask!(store, RawScan = scan_all());
     assert_eq!((found.region_error, found.kvs.len()), (None, 4));

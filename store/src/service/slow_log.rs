@@ -22,8 +22,8 @@ use crate::metrics::RequestOutcome;
 /// The `tracing` target, which a filter in `log.level` can name.
 const TARGET: &str = "slow_request";
 /// The limit on log lines. Requests beyond it are only counted.
-const LINES: Rate = Rate { per_second: 2.0, burst: 20.0 };
-/// Maximum number of lines that wait for the logging thread. It exceeds the burst of [`LINES`].
+const LINE_RATE: Rate = Rate { per_second: 2.0, burst: 20.0 };
+/// Maximum number of lines that wait for the logging thread. It exceeds the burst of [`LINE_RATE`].
 const MAX_QUEUED_LINES: usize = 32;
 
 /// Describes a request in metrics and logs.
@@ -169,11 +169,11 @@ impl LineLimiter {
 
     /// If a line may be written, returns the number of lines suppressed since the previous one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
-        if self.bucket.tokens(LINES, now) < 1.0 {
+        if self.bucket.tokens(LINE_RATE, now) < 1.0 {
             self.suppressed += 1;
             return None;
         }
-        self.bucket.take(LINES, 1.0, now);
+        self.bucket.take(LINE_RATE, 1.0, now);
         Some(std::mem::take(&mut self.suppressed))
     }
 }

@@ -1,10 +1,10 @@
 //! Runs a [`PagedRead`]: measures the response's size on a blocking thread, and later encodes it on
 //! a thread of its own, one chunk ahead of the transport.
 //!
-//! A response acquires a slot of its connection, a slot of the store, and memory for a few chunks,
-//! in that order. It never waits while it holds memory, and once it is measured it depends only on
-//! its client, so waiting reads cannot deadlock. A read that cannot acquire these within half of
-//! the request timeout is rejected as busy.
+//! A response acquires a slot (a semaphore permit) of its connection, one of the store, and memory
+//! for a few chunks, in that order. It never waits while it holds memory, and once it is measured
+//! it depends only on its client, so waiting reads cannot deadlock. A read that cannot acquire
+//! these within half of the request timeout is rejected as busy.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,7 +17,7 @@ use crate::testing::{LEFT, TestStore, ask, context, scan};
 const DELETED: usize = 5_000;
 
 #[tokio::test]
-async fn a_scan_over_many_deleted_keys_leaves_the_network_thread_and_no_other_does() {
+async fn only_the_scan_over_many_tombstones_moves_to_a_blocking_thread() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap();
     let store = TestStore::on(Arc::new(engine), StoreLimitsConfig::default());

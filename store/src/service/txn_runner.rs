@@ -32,11 +32,11 @@ impl RequestHandler {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
             // A long list of locks needs a memory reservation, like any other large response.
-            let read_context = transaction
+            let fallback_read = transaction
                 .limit_lock_scan(super::response_accounting::MIN_CHARGED_BYTES)
                 .map(Box::new);
             let deleted_from = transaction.is_range_deletion().then(|| transaction.region());
-            let result = handler.run_timed(transaction, &mut token.timeline).await;
+            let result = handler.run_with_timeline(transaction, &mut token.timeline).await;
             if let Some(region) = deleted_from {
                 token.timeline.relabel(Stage::Quorum);
                 Box::pin(handler.close_history_gaps(region)).await;
@@ -47,7 +47,7 @@ impl RequestHandler {
             if let Some(wait) = token.timeline.spent(Stage::Lock) {
                 handler.metrics.lock_wait.record(wait);
             }
-            match (result, read_context) {
+            match (result, fallback_read) {
                 (Err(RequestFailure::Region(RegionError::ResponseTooLarge { .. })), Some(read)) => {
                     token.complete(WaitOutcome::ReadReady(read));
                 }
@@ -58,11 +58,11 @@ impl RequestHandler {
 
     /// Executes all steps of a task that the store itself has started.
     pub(crate) async fn run_txn_task(self: &Arc<Self>, transaction: Box<TxnTask>) -> RequestResult {
-        self.run_timed(transaction, &mut Timeline::new(clock::now())).await
+        self.run_with_timeline(transaction, &mut Timeline::new(clock::now())).await
     }
 
     /// Executes all steps of a transactional request, and adds their times to `timeline`.
-    async fn run_timed(
+    async fn run_with_timeline(
         self: &Arc<Self>,
         mut transaction: Box<TxnTask>,
         timeline: &mut Timeline,
@@ -126,7 +126,7 @@ impl RequestHandler {
                     transaction.on_lease_checked(&self.transactions, at, &mut to_wake)
                 }
                 TxnStep::Propose(region, command) => {
-                    let result = self.replicate_timed(region, command, timeline).await;
+                    let result = self.replicate_with_timeline(region, command, timeline).await;
                     transaction.on_proposal_done(&self.transactions, result, &mut to_wake)
                 }
                 TxnStep::ResolveTxn(primary) => {
@@ -158,10 +158,10 @@ impl RequestHandler {
         region: RegionId,
         command: Bytes,
     ) -> Result<(), RequestFailure> {
-        self.replicate_timed(region, command, &mut Timeline::new(clock::now())).await
+        self.replicate_with_timeline(region, command, &mut Timeline::new(clock::now())).await
     }
 
-    async fn replicate_timed(
+    async fn replicate_with_timeline(
         &self,
         region: RegionId,
         command: Bytes,

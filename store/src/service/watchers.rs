@@ -23,7 +23,7 @@ type Poller = (RequestToken, ResponseQuota, OwnedSemaphorePermit);
 type QueuedPoll = (Box<FeedPoll>, Poller);
 
 /// Maximum number of regions whose polls are processed concurrently.
-const MAX_ROUNDS: usize = 4;
+const MAX_CONCURRENT_ROUNDS: usize = 4;
 
 /// The channels to the per-region tasks, and the limits that those tasks share.
 pub(super) struct Watchers {
@@ -36,7 +36,7 @@ impl Watchers {
     /// Limits pending polls to half of the store's limit of `requests`.
     pub(super) fn new(requests: usize) -> Self {
         let permits = Arc::new(Semaphore::new(requests.div_ceil(2).min(Semaphore::MAX_PERMITS)));
-        Self { regions: Mutex::default(), permits, rounds: Semaphore::new(MAX_ROUNDS) }
+        Self { regions: Mutex::default(), permits, rounds: Semaphore::new(MAX_CONCURRENT_ROUNDS) }
     }
 }
 

@@ -42,7 +42,8 @@ impl Script {
         script
     }
 
-    /// Feeds the agent an event and returns its effects. Measurements are executed immediately.
+    /// Feeds the agent an event and returns its effects. Scans of regions (`Measure`) are executed
+    /// immediately.
     pub(crate) fn step(&mut self, event: AgentEvent) -> Vec<AgentEffect> {
         let mut effects = Vec::new();
         for effect in self.agent.step(event, self.now) {
@@ -114,11 +115,13 @@ pub(crate) fn reports(effects: &[AgentEffect]) -> Vec<&StoreReport> {
     reports
 }
 
-/// Describes each effect briefly. Reports list their region ids.
+/// Describes each effect briefly. Reports list their region ids, including those without a leader
+/// (`unled`). `r1 to 2` is a leader transfer to store 2, and `1 left` counts the leaders that
+/// remain after a drain.
 pub(crate) fn describe(effects: &[AgentEffect]) -> Vec<String> {
     let describe_one = |effect: &AgentEffect| match effect {
-        AgentEffect::Maintenance(..) => "chore".to_owned(),
-        AgentEffect::ResolveLocks(..) => "end transactions".to_owned(),
+        AgentEffect::Maintenance(..) => "maintenance".to_owned(),
+        AgentEffect::ResolveLocks(..) => "resolve locks".to_owned(),
         AgentEffect::Connect => "connect".to_owned(),
         AgentEffect::Disconnect => "disconnect".to_owned(),
         AgentEffect::Report(report) => {
@@ -141,10 +144,7 @@ pub(crate) fn describe(effects: &[AgentEffect]) -> Vec<String> {
 
 /// Works like [`describe`], but omits reports.
 fn actions(effects: &[AgentEffect]) -> Vec<String> {
-    describe(effects)
-        .into_iter()
-        .filter(|describe_one| !describe_one.starts_with("report"))
-        .collect()
+    describe(effects).into_iter().filter(|text| !text.starts_with("report")).collect()
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn leaderless_replica_is_destroyed_if_placement_has_a_newer_config_without_it() 
         let found = script.step(AgentEvent::Region(RegionId(1), Ok(Some(known.clone()))));
         assert_eq!(describe(&found), [""; 0], "{why}");
     }
-    assert_eq!(actions(&script.run_connected(7)), [""; 0], "queried recently");
+    assert_eq!(actions(&script.run_connected(7)), [""; 0], "placement was asked recently");
     assert_eq!(actions(&script.run_connected(5)), ["ask for r1"]);
 
     // If placement does not know the region, the follower reports it.
@@ -272,7 +272,7 @@ fn unknown_peer_is_created_if_placement_assigns_it_to_this_store() {
     assert_eq!(
         describe(&script.step(unknown_peer(7, 71, true))),
         [""; 0],
-        "a query does not create a replica"
+        "a probe message does not create a replica"
     );
     assert_eq!(describe(&script.step(unknown_peer(7, 71, false))), ["ask for r7"]);
     assert_eq!(

@@ -149,7 +149,7 @@ fn split_in_half_is_refused_if_the_region_has_too_few_keys() {
 }
 
 #[test]
-fn leadership_goes_to_voters_that_have_the_log() {
+fn leadership_goes_only_to_reachable_caught_up_voters() {
     let mut script = Script::connected();
     let applied = |id, at| PeerProgress { applied: Some(LogIndex(at)), ..matched(id, 10_000) };
     let silent = PeerProgress { unresponsive_since: Some(script.now), ..matched(13, 10_000) };

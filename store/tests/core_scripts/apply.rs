@@ -14,6 +14,7 @@ fn two_regions() -> World {
     World::new(vec![region(1, "", "m"), region(2, "m", "")])
 }
 
+/// Returns a region's stored applied index and applied time.
 fn applied(engine: &MemoryEngine, id: u64) -> (u64, u64) {
     let states = keys::apply_states(engine).unwrap();
     let (_, state) = states.into_iter().find(|(region, _)| region.0 == id).unwrap();
@@ -39,6 +40,7 @@ fn one_call_applies_many_regions_in_one_write() {
         .collect();
     assert_eq!(progress, [(1, 7, 6), (2, 7, 6)]);
     let tokens: Vec<u64> = results.iter().map(|answered| answered.token).collect();
+    // A token is 100 times the entry's index, plus the command's position in the entry.
     assert_eq!(tokens, [600, 601, 700, 600]);
     assert!(results.iter().all(|answered| answered.response == ApplyResponse::Done));
     assert_eq!(world.keys(), ["b", "x", "y"]);

@@ -23,7 +23,7 @@ use super::txn_scheduler::{NOW, Store, parse};
 use super::world::{STORE, World, child, peer, region, stamp};
 use super::{install, merge};
 
-const AMPLE: FeedLimits = FeedLimits { index_bytes: 1 << 20, scan_bytes: 1 << 20 };
+const AMPLE_LIMITS: FeedLimits = FeedLimits { index_bytes: 1 << 20, scan_bytes: 1 << 20 };
 
 /// A feed of `r1`, and the commit timestamps and keys that it has delivered.
 struct Feed {
@@ -43,7 +43,7 @@ impl Feed {
     }
 
     fn of_all_keys(store: &Store, after: u64) -> Self {
-        Self::new(store, KeyRange::default(), after, AMPLE)
+        Self::new(store, KeyRange::default(), after, AMPLE_LIMITS)
     }
 
     fn admit(&mut self, store: &Store, to_ts: u64, delay: Duration) -> FeedRead {
@@ -94,7 +94,7 @@ impl Store {
     }
 }
 
-fn destroy(world: &mut World, id: u64, start: &[u8], end: &[u8]) {
+fn delete_versions_in(world: &mut World, id: u64, start: &[u8], end: &[u8]) {
     let (stamp, range) = (stamp(&world.region(id), 0), mvcc::encoded_range(start, end));
     world.apply(id, command::delete_versions(stamp, Term(6), range, CHANGE_FEED_SINCE).unwrap());
 }
@@ -157,14 +157,14 @@ fn every_commit_is_delivered_once_and_in_order_with_any_amount_of_memory() {
 }
 
 #[test]
-fn a_lock_holds_back_later_commits_until_it_is_pushed() {
+fn a_lock_holds_back_later_commits_until_its_min_commit_ts_is_pushed() {
     let mut store = Store::new();
     store.lock_keys(10, &["a".into()]);
     store.lock_keys(11, &["b".into()]);
     store.unlock_key(11, "b", 12);
     let mut feed = Feed::of_all_keys(&store, 0);
     assert_eq!((feed.round(&store, 20), feed.merger.next_round()), (Ok(10), NextRound::Soon));
-    let mut unaffected = Feed::new(&store, KeyRange::new("b", ""), 0, AMPLE);
+    let mut unaffected = Feed::new(&store, KeyRange::new("b", ""), 0, AMPLE_LIMITS);
     assert_eq!(unaffected.round(&store, 20), Ok(20));
 
     // This transaction is older, but can only commit after the last read.
@@ -180,7 +180,7 @@ fn a_lock_holds_back_later_commits_until_it_is_pushed() {
 }
 
 #[test]
-fn a_store_that_is_ahead_keeps_its_index_without_sending_more() {
+fn a_store_ahead_of_the_others_pauses_and_resumes_without_a_rescan() {
     let mut store = Store::new();
     for number in 1..100 {
         store.lock_keys(2 * number, &["a".into()]);
@@ -203,7 +203,9 @@ fn a_store_that_is_ahead_keeps_its_index_without_sending_more() {
 }
 
 #[test]
-fn a_one_phase_commit_never_lands_behind_the_feed() {
+fn a_one_phase_commit_is_always_above_the_resolved_timestamp() {
+    // `offer` builds a 1PC prewrite that proposes a commit timestamp. If the store declines that,
+    // it fetches `FRESH` from placement.
     let mut store = Store::with_timestamp();
     let mut feed = Feed::of_all_keys(&store, 20);
     let mut task = parse(RequestCmd::Prewrite(store.offer("a", 30).into()));
@@ -245,8 +247,8 @@ fn a_range_deletion_ends_the_feeds_that_it_affects() {
     let mut store = Store::new();
     let mut feed = Feed::of_all_keys(&store, 0);
     assert_eq!(feed.round(&store, 10), Ok(10));
-    destroy(&mut store.world, 1, b"c", b"e");
-    assert!(matches!(feed.round(&store, 20), Err(ReadResult::Retry(_))), "the gap is open");
+    delete_versions_in(&mut store.world, 1, b"c", b"e");
+    assert!(matches!(feed.round(&store, 20), Err(ReadResult::Retry(_))), "the gap has no end yet");
     let mut task = feed.admit(&store, 30, Duration::ZERO).take_tasks().remove(0);
     assert!(matches!(store.open(&mut task, "task"), TxnStep::FetchTimestamp));
     let proposal = task.on_timestamp(&store.scheduler, Some(Tso(40)), 0, &mut store.woken);
@@ -257,7 +259,7 @@ fn a_range_deletion_ends_the_feeds_that_it_affects() {
     assert_eq!(Feed::of_all_keys(&store, 39).round(&store, 50), gap);
     assert_eq!(Feed::of_all_keys(&store, 40).round(&store, 50), Ok(50));
     for range in [KeyRange::new("", "c"), KeyRange::new("e", "")] {
-        assert_eq!(Feed::new(&store, range, 0, AMPLE).round(&store, 50), Ok(50));
+        assert_eq!(Feed::new(&store, range, 0, AMPLE_LIMITS).round(&store, 50), Ok(50));
     }
 
     raise_safe_point(&mut store.world, 40);
@@ -267,14 +269,14 @@ fn a_range_deletion_ends_the_feeds_that_it_affects() {
 }
 
 #[test]
-fn gaps_survive_merges_splits_restarts_and_snapshots() {
+fn history_gaps_survive_merges_splits_restarts_and_snapshots() {
     let mut world: World = World::three_regions();
     let (stamp, range) = (stamp(&world.region(2), 0), mvcc::encoded_range(b"n", b"o"));
     world.apply(2, command::delete_versions(stamp, Term(6), range, CHANGE_FEED_SINCE - 1).unwrap());
     assert_eq!(stored_gaps(&world, 2), [], "a replica of an older release would have none");
     let deleted = (0..20).map(|number| [&[b'n', number][..], &[0; 1_000]].concat());
     for key in deleted.clone() {
-        destroy(&mut world, 2, &key, &[&key[..], b"z"].concat());
+        delete_versions_in(&mut world, 2, &key, &[&key[..], b"z"].concat());
     }
     let gaps = stored_gaps(&world, 2);
     assert!(gaps.len() == 8 && gaps.iter().all(|gap| gap.start.len() + gap.end.len() <= 256));

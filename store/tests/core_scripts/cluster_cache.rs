@@ -12,16 +12,16 @@ use quorate_store::core::cluster_cache::ClusterCache;
 
 const WALL_MS: u64 = 1_000_000;
 
-struct Listener {
+struct TestStore {
     engine: MemoryEngine,
-    known: ClusterCache,
+    cache: ClusterCache,
     directory: RegionDirectory,
 }
 
-impl Listener {
+impl TestStore {
     fn on(engine: MemoryEngine) -> Self {
-        let known = ClusterCache::open(Arc::new(engine.clone())).unwrap();
-        Self { engine, known, directory: RegionDirectory::new(StoreId(1)) }
+        let cache = ClusterCache::open(Arc::new(engine.clone())).unwrap();
+        Self { engine, cache, directory: RegionDirectory::new(StoreId(1)) }
     }
 
     fn after_power_loss(&self) -> Self {
@@ -31,12 +31,12 @@ impl Listener {
     /// Processes a response from placement. Returns true if anything was persisted.
     fn receive(&self, mut orders: StoreOrders, members: &[&str]) -> bool {
         let members = members.iter().map(|&member| member.to_owned()).collect();
-        let update = self.known.pending_update(&mut orders, members, WALL_MS);
-        update.map(|update| self.known.persist(update, &self.directory).unwrap()).is_some()
+        let update = self.cache.pending_update(&mut orders, members, WALL_MS);
+        update.map(|update| self.cache.persist(update, &self.directory).unwrap()).is_some()
     }
 
     fn address(&self, store: u64) -> Option<String> {
-        self.known.address(NodeId(store))
+        self.cache.address(NodeId(store))
     }
 }
 
@@ -52,7 +52,7 @@ fn listing(stores: &[(u64, &str, &str)]) -> StoreOrders {
 
 #[test]
 fn addresses_survive_a_restart_and_an_empty_response() {
-    let store = Listener::on(MemoryEngine::new());
+    let store = TestStore::on(MemoryEngine::new());
     assert_eq!(store.address(1), None);
     store.receive(listing(&[(1, "a:1", ""), (2, "b:1", "b:2")]), &[]);
     assert!(!store.receive(listing(&[]), &[]));
@@ -67,51 +67,52 @@ fn addresses_survive_a_restart_and_an_empty_response() {
 
 #[test]
 fn the_members_of_placement_survive_a_restart() {
-    let store = Listener::on(MemoryEngine::new());
-    assert_eq!(store.known.placement(), [""; 0]);
+    let store = TestStore::on(MemoryEngine::new());
+    assert_eq!(store.cache.placement(), [""; 0]);
     store.receive(listing(&[]), &["a:1", "b:1"]);
     store.receive(listing(&[(1, "c:1", "")]), &[]);
 
     let store = store.after_power_loss();
-    assert_eq!(store.known.placement(), ["a:1", "b:1"]);
+    assert_eq!(store.cache.placement(), ["a:1", "b:1"]);
     assert_eq!(store.address(1).as_deref(), Some("c:1"));
     store.receive(listing(&[]), &["b:1"]);
-    assert_eq!(store.after_power_loss().known.placement(), ["b:1"], "one member has left");
+    assert_eq!(store.after_power_loss().cache.placement(), ["b:1"], "one member has left");
 }
 
 #[test]
 fn cluster_version_takes_effect_once_durable_and_is_retained() {
-    let store = Listener::on(MemoryEngine::new());
-    assert_eq!(store.known.version(), 0, "an older release did not persist the version");
+    let store = TestStore::on(MemoryEngine::new());
+    assert_eq!(store.cache.version(), 0, "an older release did not persist the version");
     let mut orders = StoreOrders { cluster_version: Some(6), ..StoreOrders::default() };
-    let update = store.known.pending_update(&mut orders, Vec::new(), WALL_MS).unwrap();
+    let update = store.cache.pending_update(&mut orders, Vec::new(), WALL_MS).unwrap();
     assert_eq!(store.directory.version(), 0);
-    store.known.persist(update, &store.directory).unwrap();
+    store.cache.persist(update, &store.directory).unwrap();
     store.receive(listing(&[(1, "a:1", "")]), &[]);
-    assert_eq!((store.directory.version(), store.after_power_loss().known.version()), (6, 6));
+    assert_eq!((store.directory.version(), store.after_power_loss().cache.version()), (6, 6));
 }
 
 #[test]
-fn placement_time_is_persisted_rarely_and_only_if_far_ahead() {
-    let store = Listener::on(MemoryEngine::new());
+fn placement_time_is_persisted_rarely_and_only_if_far_ahead_of_the_wall_clock() {
+    let store = TestStore::on(MemoryEngine::new());
     let at = |ahead_ms| StoreOrders { time_ms: WALL_MS + ahead_ms, ..StoreOrders::default() };
     let kept = [9_000, 60_000, 69_000, 71_000].map(|ahead_ms| store.receive(at(ahead_ms), &[]));
     assert_eq!(kept, [false, true, false, true]);
     let mut survey = StoreSurvey::default();
-    store.after_power_loss().known.fill_survey(&mut survey);
+    store.after_power_loss().cache.fill_survey(&mut survey);
     assert_eq!(survey.time_ms, WALL_MS + 81_000);
 }
 
 #[test]
-fn fence_overrides_placement_responses() {
-    let store = Listener::on(MemoryEngine::new());
-    store.known.fence(&[2], 500).unwrap();
+fn recovery_fence_excludes_lost_stores_and_the_former_placement_group() {
+    let store = TestStore::on(MemoryEngine::new());
+    // Store 2 is lost, and the ids of the rebuilt placement group start at 500.
+    store.cache.fence(&[2], 500).unwrap();
     let store = store.after_power_loss();
     let stores = listing(&[(2, "b:1", ""), (3, "c:1", "")]).stores;
     let result = |last_id| JoinResponse { last_id, stores: stores.clone(), ..Default::default() };
-    assert!(store.known.on_joined(&result(499)).unwrap().unwrap_err().contains("former group"));
+    assert!(store.cache.on_joined(&result(499)).unwrap().unwrap_err().contains("former group"));
     assert_eq!(store.address(3), None);
-    assert_eq!(store.known.on_joined(&result(500)).unwrap(), Ok(()));
+    assert_eq!(store.cache.on_joined(&result(500)).unwrap(), Ok(()));
     assert_eq!((store.address(2), store.address(3).as_deref()), (None, Some("c:1")));
-    assert!(store.known.is_fenced(NodeId(2)));
+    assert!(store.cache.is_fenced(NodeId(2)));
 }

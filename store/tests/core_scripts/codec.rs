@@ -131,7 +131,7 @@ proptest! {
 }
 
 #[test]
-fn a_value_is_copied_once_and_never_when_parsed() {
+fn parsing_a_command_copies_neither_key_nor_value() {
     let entry = put(STAMP, b"key", &[7; 1000]).unwrap();
     let command = Commands::new(entry.clone()).next().unwrap().unwrap();
     let value = keys::user_value(command.writes[0].value.clone()).unwrap();
@@ -144,13 +144,13 @@ fn a_value_is_copied_once_and_never_when_parsed() {
 fn every_limit_has_its_own_error() {
     let long = vec![b'k'; MAX_KEY_BYTES + 1];
     let large = vec![0; MAX_VALUE_BYTES + 1];
-    let whole = vec![0; MAX_VALUE_BYTES];
+    let largest = vec![0; MAX_VALUE_BYTES];
     let many: Vec<[u8; 2]> = (0..=MAX_BATCH_ITEMS as u16).map(u16::to_be_bytes).collect();
     assert_eq!(put(STAMP, b"", b"v"), Err(OutOfBounds::EmptyKey.into()));
     assert_eq!(put(STAMP, &long, b"v"), Err(OutOfBounds::LongKey(long.len()).into()));
     assert_eq!(put(STAMP, b"k", &large), Err(OutOfBounds::LongValue(large.len()).into()));
     assert_eq!(delete_all(STAMP, &many), Err(CommandError::TooManyItems(many.len())));
-    let four = [(b"a", &whole), (b"b", &whole), (b"c", &whole), (b"d", &whole)];
+    let four = [(b"a", &largest), (b"b", &largest), (b"c", &largest), (b"d", &largest)];
     let refused = put_all(STAMP, &four);
     assert!(matches!(refused, Err(CommandError::TooLarge(bytes)) if bytes > MAX_ENTRY_BYTES));
     assert_eq!(delete_range(STAMP, b"b", b"a"), Err(CommandError::EmptyRange));
@@ -164,16 +164,16 @@ fn every_limit_has_its_own_error() {
     let descending = vec![child(2, "n"), child(3, "m")];
     assert_eq!(split(STAMP, descending), Err(CommandError::BadSplitKeys));
     // The limits are inclusive.
-    assert!(put(STAMP, &long[1..], &whole).is_ok());
+    assert!(put(STAMP, &long[1..], &largest).is_ok());
     assert!(put(STAMP, b"k", b"").is_ok());
     assert!(OutOfBounds::EmptyKey.to_string().contains("at least one byte"));
 }
 
 #[test]
-fn larger_size_limits_require_the_cluster_version() {
+fn writes_above_the_former_size_limits_require_cluster_version_6() {
     let former = SizeLimits::of(5);
     let pair = |key: usize, value: usize| put(STAMP, &vec![b'k'; key], &vec![0; value]).unwrap();
-    let both = |key: &[u8], value: usize| {
+    let four_puts = |key: &[u8], value: usize| {
         let value = vec![0; value];
         put_all(STAMP, &[(key, &value), (b"b", &value), (b"c", &value), (b"d", &value)]).unwrap()
     };
@@ -186,13 +186,13 @@ fn larger_size_limits_require_the_cluster_version() {
         assert_eq!(refused, CommandError::OverClusterLimit { what, bytes, limit });
         assert!(refused.to_string().contains("`quorate settings set cluster_version=6`"));
     }
-    let refused = check_bounds(&both(b"a", former.value), former);
+    let refused = check_bounds(&four_puts(b"a", former.value), former);
     assert!(
         matches!(refused, Err(CommandError::OverClusterLimit { what: "batch", .. })),
         "{refused:?}"
     );
     assert_eq!(check_bounds(&pair(former.key, former.value), former), Ok(()));
-    assert_eq!(check_bounds(&both(b"a", former.value / 2), former), Ok(()));
+    assert_eq!(check_bounds(&four_puts(b"a", former.value / 2), former), Ok(()));
     assert_eq!(SizeLimits::of(0), former, "the cluster version is not known yet");
 }
 

@@ -43,6 +43,7 @@ pub struct RegionDirectory {
     store: StoreId,
     by_id: Vec<RwLock<HashMap<RegionId, Arc<LocalRegion>, FxBuildHasher>>>,
     index: RwLock<RegionIndex>,
+    /// The cluster version, or 0 if it is not known yet.
     version: AtomicU32,
     cluster_id: AtomicU64,
     /// Number of expired keys removed since process start.
@@ -306,7 +307,7 @@ impl RegionDirectory {
 
     /// Publishes a membership change after it is written. A removed local replica stops serving.
     pub(super) fn change_peers(&self, local: &LocalRegion, region: Arc<Region>) {
-        let _order = self.index.write();
+        let _index_guard = self.index.write();
         local.set(match region.peer(local.peer()) {
             Some(_) => ReplicaState::Serving(region),
             None => ReplicaState::Removing(region),
@@ -316,7 +317,7 @@ impl RegionDirectory {
     /// Stops serving a region whose data is about to be deleted. Its id and range stay reserved
     /// until [`RegionDirectory::remove`].
     pub(super) fn retire(&self, local: &LocalRegion) {
-        let _order = self.index.write();
+        let _index_guard = self.index.write();
         let state = local.state();
         local.set(match state.region() {
             Some(region) => ReplicaState::Removing(Arc::clone(region)),

@@ -100,5 +100,6 @@ pub fn remove_stale_files(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, Eng
 /// version. Returns `None` unless this store leads the region.
 pub fn abort(directory: &RegionDirectory, region: RegionId, time_ms: u64) -> Option<Bytes> {
     let region = directory.get(region).filter(|local| local.view().is_leader())?.region()?;
+    // No merge is involved: `RefuseMerge` is used because it raises the version.
     command::refuse_merge(Stamp::of(&region, time_ms)).ok()
 }

@@ -51,6 +51,7 @@ impl IngestPlan {
     /// # Errors
     /// The client's route is stale, or the region cannot ingest files now.
     pub fn new(directory: &RegionDirectory, header: IngestHeader) -> Result<Self, RegionError> {
+        // `OPERATIONS_SINCE` is the version that added roles, restore and unsafe recovery.
         if directory.version() < OPERATIONS_SINCE {
             return Err(RegionError::Busy("`cluster_version` is too low for file ingestion"));
         }

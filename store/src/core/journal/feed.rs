@@ -29,7 +29,7 @@ const SEGMENT_DIVISOR: u64 = 12;
 const SUBSCRIPTION_MS: u64 = RETENTION_MS + RETENTION_MS / SEGMENT_DIVISOR;
 /// Maximum number of segments, which merges accumulate. The oldest are dropped first.
 const MAX_SEGMENTS: usize = 128;
-const RECORD: u8 = b'f';
+const RECORD_KEY_TAG: u8 = b'f';
 
 /// A region's change feed.
 pub(in crate::core) struct Feed {
@@ -91,7 +91,8 @@ impl Feed {
     }
 
     /// Starts recording changes to `keys`. Returns a cursor for the part in this region, and an
-    /// unsubscribed cursor for any part beyond it.
+    /// unsubscribed cursor for any part beyond it. If `keeps_holes` is set, keys that lie between
+    /// the watched ranges are not recorded.
     pub(in crate::core) fn subscribe(
         &mut self,
         keys: &KeyRange,
@@ -122,6 +123,7 @@ impl Feed {
         }
     }
 
+    /// Returns when the subscription is due for renewal, or `NEVER` if there is none.
     pub(super) fn renew_ms(&self) -> u64 {
         self.watched.as_ref().map_or(NEVER, |watched| watched.until_ms - RETENTION_MS)
     }
@@ -194,7 +196,7 @@ impl Feed {
     fn write(&mut self, record: &FeedRecord, time_ms: u64, batch: &mut WriteBatch) {
         let (feed_start, last_revision) = (self.region.start.clone(), self.revision);
         let (key, record) =
-            (super::key(&feed_start, RECORD, last_revision), record.encode_to_vec());
+            (super::key(&feed_start, RECORD_KEY_TAG, last_revision), record.encode_to_vec());
         let open_segment = self.segments.pop_if(|last| {
             last.feed_start == feed_start
                 && last.bytes < RETENTION_BYTES / SEGMENT_DIVISOR
@@ -207,6 +209,7 @@ impl Feed {
         batch.put(Cf::Journal, key, record);
     }
 
+    /// Returns when the oldest segment's retention ends, or `NEVER` if there are no records.
     pub(super) fn trim_ms(&self) -> u64 {
         self.segments.first().map_or(NEVER, |oldest| oldest.time_ms + RETENTION_MS)
     }
@@ -222,11 +225,12 @@ impl Feed {
             || self.segments.iter().map(|segment| segment.bytes).sum::<u64>() > RETENTION_BYTES
         {
             let oldest = self.segments.remove(0);
-            let key = |revision| super::key(&oldest.feed_start, RECORD, revision);
+            let key = |revision| super::key(&oldest.feed_start, RECORD_KEY_TAG, revision);
             batch.delete_range(Cf::Journal, key(0), key(oldest.last_revision + 1));
         }
     }
 
+    /// Ends the feeds `before` for a split or a merge, and returns one for each range in `after`.
     pub(super) fn repartition(
         before: &mut [&mut Self],
         after: &[KeyRange],
@@ -293,7 +297,7 @@ pub(in crate::core) fn read(
     from: &Cursor,
     bytes: usize,
 ) -> Result<FeedRecord, EngineError> {
-    let key = |revision| super::key(&from.feed_start, RECORD, revision);
+    let key = |revision| super::key(&from.feed_start, RECORD_KEY_TAG, revision);
     let (mut all, mut next, mut size, mut bad) = (FeedRecord::default(), from.revision, 0, None);
     reader.scan(
         Cf::Journal,

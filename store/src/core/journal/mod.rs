@@ -45,7 +45,7 @@ impl RegionJournal {
             operations: Operations::new(range.start.clone(), operations),
             feed: Feed::new(range.clone(), feed),
             has_ttl,
-            // The earliest expiry is unknown, so force a sweep.
+            // The earliest expiry is unknown, so force a scan for expired keys.
             expires_ms: if has_ttl { 0 } else { NEVER },
         }
     }

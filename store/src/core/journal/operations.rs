@@ -37,14 +37,15 @@ const TRIM_INTERVAL_MS: u64 = 5 * MINUTE_MS;
 /// Table size at which operations with a user-chosen id are rejected. Operations with an
 /// SDK-generated id are rejected at twice this size, unless they acknowledge earlier records.
 const MAX_TABLE_BYTES: usize = 32 << 20;
-/// Size at which the tail is written out as a chunk.
+/// Size at which the log's tail is written out as a *chunk*, a value under its own engine key.
 const TAIL_BYTES: usize = 768;
 /// Chunk size when the log is rewritten.
 const CHUNK_BYTES: usize = 64 << 10;
-const CHUNK: u8 = b'o';
+const CHUNK_KEY_TAG: u8 = b'o';
 
 /// A region's deduplication table.
 pub(in crate::core) struct Operations {
+    /// The region's start key.
     start: Bytes,
     chunks: u64,
     tail: Vec<u8>,
@@ -57,6 +58,7 @@ pub(in crate::core) struct Operations {
 }
 
 struct ClientSession {
+    /// The client has acknowledged the responses to all lower sequence numbers.
     acked_below: u64,
     /// Ordered by sequence. An operation has several records if its keys were written by several
     /// commands, as when it is retried after a split or merge.
@@ -94,8 +96,8 @@ pub(in crate::core) fn replay(
     mut visit: impl FnMut(OperationRecord),
 ) -> Result<(), EngineError> {
     let what = "a region's operation log";
-    let chunks =
-        (0..log.chunks).map(|chunk| reader.get(Cf::Journal, &super::key(start, CHUNK, chunk)));
+    let chunks = (0..log.chunks)
+        .map(|chunk| reader.get(Cf::Journal, &super::key(start, CHUNK_KEY_TAG, chunk)));
     for chunk in chunks.chain([Ok(Some(log.tail.clone()))]) {
         let mut chunk = chunk?.ok_or_else(|| corrupt(what, &"a chunk is missing"))?;
         while !chunk.is_empty() {
@@ -160,6 +162,7 @@ impl Operations {
         {
             return Err(RegionError::OperationIdOutOfWindow { time_ms });
         }
+        // Sequence 0 marks a user-chosen id.
         let capacity = if id.sequence == 0 { MAX_TABLE_BYTES } else { 2 * MAX_TABLE_BYTES };
         let frees_space = session
             .is_some_and(|it| id.acked_below > it.acked_below || id.sequence == it.acked_below);
@@ -219,9 +222,9 @@ impl Operations {
         self.live_bytes -= records.drain(..acked).map(|stored| stored.encoded.len()).sum::<usize>();
     }
 
-    fn spill(&mut self, from_bytes: usize, batch: &mut WriteBatch) {
-        if self.tail.len() >= from_bytes {
-            let key = super::key(&self.start, CHUNK, self.chunks);
+    fn spill(&mut self, min_bytes: usize, batch: &mut WriteBatch) {
+        if self.tail.len() >= min_bytes {
+            let key = super::key(&self.start, CHUNK_KEY_TAG, self.chunks);
             batch.put(Cf::Journal, key, std::mem::take(&mut self.tail));
             self.chunks += 1;
         }
@@ -230,7 +233,7 @@ impl Operations {
     /// Deletes the log and returns the table, leaving it empty.
     fn clear(&mut self, batch: &mut WriteBatch) -> BTreeMap<Box<[u8]>, ClientSession> {
         for chunk in 0..self.chunks {
-            batch.delete(Cf::Journal, super::key(&self.start, CHUNK, chunk));
+            batch.delete(Cf::Journal, super::key(&self.start, CHUNK_KEY_TAG, chunk));
         }
         self.tail.clear();
         (self.chunks, self.oldest_ms, self.live_bytes, self.log_bytes) = (0, NEVER, 0, 0);
@@ -250,6 +253,7 @@ impl Operations {
         (self.sessions, self.log_bytes) = (sessions, self.live_bytes);
     }
 
+    /// Returns the time from which [`Self::trim`] drops records.
     pub(super) fn trim_ms(&self) -> u64 {
         self.oldest_ms.saturating_add(RETENTION_MS + TRIM_INTERVAL_MS)
     }
@@ -283,8 +287,8 @@ impl Operations {
     ) -> Result<(), EngineError> {
         for old in before {
             replay(reader, &old.start, &old.state().unwrap_or_default(), |record| {
-                let is_of_session = record.id.as_ref().is_some_and(|id| id.sequence != 0);
-                if is_of_session || range.overlaps(&covered_range(&record)) {
+                let is_sdk_generated = record.id.as_ref().is_some_and(|id| id.sequence != 0);
+                if is_sdk_generated || range.overlaps(&covered_range(&record)) {
                     self.insert(&record);
                 }
             })?;

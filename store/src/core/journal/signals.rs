@@ -17,8 +17,11 @@ use crate::core::value::NEVER;
 pub struct RawRegionState {
     time_ms: AtomicU64,
     revision: AtomicU64,
+    /// When the journal's oldest records are due for removal.
     trim_ms: AtomicU64,
+    /// When the watchers' subscription is due for renewal, or `NEVER` if there is none.
     renew_ms: AtomicU64,
+    /// The earliest time at which a key's TTL may end.
     expires_ms: AtomicU64,
     is_polled: AtomicBool,
     watchers: Mutex<Option<Waker>>,
@@ -74,7 +77,8 @@ impl RawRegionState {
         self.is_polled.store(true, Relaxed);
     }
 
-    /// Returns true if the feed is due for renewal at `time_ms` and was polled since the last call.
+    /// Returns true if the watchers' subscription is due for renewal at `time_ms` and a watcher has
+    /// polled since the last call.
     pub(in crate::core) fn take_renewal(&self, time_ms: u64) -> bool {
         self.is_polled.swap(false, Relaxed) && self.renew_ms.load(Relaxed) <= time_ms
     }

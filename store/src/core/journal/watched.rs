@@ -17,7 +17,7 @@ use crate::core::keys::corrupt;
 
 /// Maximum ranges and key bytes in the log. Beyond either, the whole covering range is watched.
 pub const LOG_LIMITS: (u64, usize) = (4_096, 1 << 20);
-const RANGE: u8 = b'w';
+const RANGE_KEY_TAG: u8 = b'w';
 
 /// The watched ranges of a region and their expiry time.
 pub(super) struct WatchedKeys {
@@ -159,6 +159,6 @@ impl WatchedKeys {
     }
 
     fn key(&self, number: u64) -> Vec<u8> {
-        super::key(&self.start, RANGE, number)
+        super::key(&self.start, RANGE_KEY_TAG, number)
     }
 }

@@ -53,7 +53,8 @@ struct KeyProgress {
     key: Key,
     /// The newest version up to the safe point was found, so all older ones are obsolete.
     found_newest: bool,
-    /// Set if that version is a deletion. It is deleted last, or an older value would reappear.
+    /// The engine key of that version, if it is a deletion. It is removed last, or an older value
+    /// would reappear.
     deleted: Option<Bytes>,
 }
 

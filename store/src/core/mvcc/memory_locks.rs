@@ -24,8 +24,9 @@ pub struct MemoryLockId(u64);
 #[derive(Debug, Default)]
 pub struct MemoryLocks {
     next: u64,
-    /// A commit timestamp, and the id of the memory lock after which it was fetched. It is above
-    /// all reads under earlier leaders.
+    /// The bound that a commit timestamp proposed by a client must exceed: the commit timestamp of
+    /// an earlier prewrite, with that prewrite's memory lock id. It was fetched in this term, so it
+    /// is above all reads under earlier leaders.
     floor: Option<(MemoryLockId, Tso)>,
     /// The value of `next` at the time of the last read at [`Tso::MAX`].
     newest_read: AtomicU64,

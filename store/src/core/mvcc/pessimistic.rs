@@ -127,7 +127,7 @@ impl KeyLocker<'_> {
         if must_not_exist && newest.is_some() {
             // Prefer the conflict: the key may no longer exist when the client reads again.
             return Err(match conflict {
-                Some(with) => self.conflict(with),
+                Some(other_txn) => self.conflict(other_txn),
                 None => MvccError::AlreadyExists { key: self.user_key.clone() }.into(),
             });
         }
@@ -136,7 +136,7 @@ impl KeyLocker<'_> {
         let locked = self.describe(newest, conflict_ts)?;
         if self.request.only_if_exists && !exists {
             return match conflict {
-                Some(with) if held.is_none() => Err(self.conflict(with)),
+                Some(other_txn) if held.is_none() => Err(self.conflict(other_txn)),
                 Some(_) | None => Ok((locked, None)),
             };
         }
@@ -156,9 +156,10 @@ impl KeyLocker<'_> {
             return Err(MvccError::RolledBack { start_ts, key: self.user_key.clone() }.into());
         }
         let later_commit = since.newest.filter(|(commit_ts, _)| *commit_ts > for_update_ts);
-        let later_commit = later_commit.map(|(commit_ts, by)| (by, commit_ts));
+        let later_commit =
+            later_commit.map(|(commit_ts, other_start_ts)| (other_start_ts, commit_ts));
         match later_commit {
-            Some(with) if !force => Err(self.conflict(with)),
+            Some(other_txn) if !force => Err(self.conflict(other_txn)),
             later_commit => Ok(later_commit),
         }
     }
@@ -203,10 +204,10 @@ impl KeyLocker<'_> {
         })
     }
 
-    fn conflict(&self, (by, commit_ts): (Tso, Tso)) -> TxnFailure {
+    fn conflict(&self, (other_start_ts, commit_ts): (Tso, Tso)) -> TxnFailure {
         MvccError::WriteConflict {
             start_ts: self.request.start_ts,
-            conflict_start_ts: by,
+            conflict_start_ts: other_start_ts,
             conflict_commit_ts: commit_ts,
             key: self.user_key.clone(),
             primary: self.request.primary.clone(),

@@ -153,7 +153,7 @@ pub struct PendingPrewrite {
     request: Prewrite,
     planned_locks: Vec<PlannedLock>,
     /// The highest `min_commit_ts` of the locks from earlier attempts of this request.
-    floor: Tso,
+    prior_min_commit_ts: Tso,
 }
 
 /// Checks all keys of a prewrite and returns its next step. The caller must hold their latches
@@ -167,7 +167,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
     let mut locked_bytes = 0;
     // Track the locks of earlier attempts: their highest `min_commit_ts`, and whether all are
     // async.
-    let (mut floor, mut repeated, mut all_async) = (Tso::ZERO, false, true);
+    let (mut prior_min_commit_ts, mut repeated, mut all_async) = (Tso::ZERO, false, true);
     for mutation in &request.mutations {
         let checked = check(view, &request, mutation);
         // A retry gets the original response even if it is behind the safe point. Otherwise its
@@ -186,7 +186,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
             KeyCheckResult::Repeated(lock) => {
                 repeated = true;
                 all_async &= lock.async_commit.is_some();
-                floor = floor.max(lock.min_commit_ts);
+                prior_min_commit_ts = prior_min_commit_ts.max(lock.min_commit_ts);
             }
             KeyCheckResult::Locked(lock) if locked_bytes < REPORTED_LOCK_BYTES => {
                 locked_bytes += lock.wire_bytes();
@@ -219,7 +219,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
         }
         CommitMode::OnePhase { .. } => repeated,
     };
-    let pending = PendingPrewrite { request, planned_locks, floor };
+    let pending = PendingPrewrite { request, planned_locks, prior_min_commit_ts };
     if two_phases {
         return Ok(PrewriteStep::Ready(pending.lock(None)));
     }
@@ -228,7 +228,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
     }
     // Nothing is written. The response must match the existing locks exactly, so that a client that
     // resolves the transaction computes the same commit timestamp.
-    let at = if repeated { floor } else { pending.min_commit_ts() };
+    let at = if repeated { prior_min_commit_ts } else { pending.min_commit_ts() };
     Ok(PrewriteStep::Ready(TxnEffect::none(repeated_outcome(&pending.request.mode, at))))
 }
 
@@ -266,8 +266,8 @@ impl PendingPrewrite {
     /// by its `max_commit_ts`, is ignored: placement may not have allocated that timestamp yet.
     pub(in crate::core) fn offered(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
-        let is_plain = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
-        (is_plain && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
+        let is_unbounded_1pc = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
+        (is_unbounded_1pc && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
             .then_some(*min_commit_ts)
     }
 
@@ -276,19 +276,22 @@ impl PendingPrewrite {
         let request = &self.request;
         let after = request.start_ts.max(request.for_update_ts.unwrap_or_default()).next();
         let highest = self.planned_locks.iter().map(|planned| planned.min_commit_ts).max();
-        after.max(request.min_commit_ts).max(self.floor).max(highest.unwrap_or_default())
+        after
+            .max(request.min_commit_ts)
+            .max(self.prior_min_commit_ts)
+            .max(highest.unwrap_or_default())
     }
 
     /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such
     /// as one fetched from placement after they were added.
     pub fn at(self, fresh: Tso) -> TxnEffect<PrewriteOutcome> {
         let commit_ts = self.min_commit_ts().max(fresh);
-        let in_time = |max: Tso| max.is_zero() || commit_ts <= max;
+        let is_within = |max: Tso| max.is_zero() || commit_ts <= max;
         match self.request.mode {
-            CommitMode::Async { max_commit_ts, .. } if in_time(max_commit_ts) => {
+            CommitMode::Async { max_commit_ts, .. } if is_within(max_commit_ts) => {
                 self.lock(Some(commit_ts))
             }
-            CommitMode::OnePhase { max_commit_ts } if in_time(max_commit_ts) => {
+            CommitMode::OnePhase { max_commit_ts } if is_within(max_commit_ts) => {
                 self.commit(commit_ts)
             }
             CommitMode::TwoPhase | CommitMode::Async { .. } | CommitMode::OnePhase { .. } => {
@@ -302,9 +305,9 @@ impl PendingPrewrite {
         let request = self.request;
         let mut writes = WriteBatch::with_capacity(self.planned_locks.len());
         for planned in self.planned_locks {
-            let min_commit_ts_floor = planned.min_commit_ts.max(self.floor);
+            let lowest_allowed = planned.min_commit_ts.max(self.prior_min_commit_ts);
             assert!(
-                async_ts.is_none_or(|at| at >= min_commit_ts_floor),
+                async_ts.is_none_or(|at| at >= lowest_allowed),
                 "min_commit_ts must not decrease"
             );
             let async_commit = async_ts.map(|_| match &request.mode {
@@ -332,7 +335,10 @@ impl PendingPrewrite {
 
     fn commit(self, commit_ts: Tso) -> TxnEffect<PrewriteOutcome> {
         assert!(commit_ts > self.request.start_ts, "commit_ts must be above start_ts");
-        assert!(self.floor.is_zero(), "1PC would leave an earlier attempt's locks behind");
+        assert!(
+            self.prior_min_commit_ts.is_zero(),
+            "1PC would leave an earlier attempt's locks behind"
+        );
         let at = (self.request.start_ts, commit_ts);
         let mut writes = WriteBatch::with_capacity(self.planned_locks.len());
         for planned in self.planned_locks {

@@ -31,6 +31,7 @@ pub(super) struct PlannedLock {
 
 /// The result of checking one key.
 pub(super) enum KeyCheckResult {
+    /// The key has no conflict and can be locked.
     Free(PlannedLock),
     /// The key was only checked and needs no lock.
     CheckedOnly,
@@ -57,7 +58,7 @@ pub(super) fn check(
     };
     match own {
         Some(lock) if !lock.is_pessimistic() => Ok(KeyCheckResult::Repeated(lock)),
-        own => check.take(own, other),
+        own => check.check_new_key(own, other),
     }
 }
 
@@ -69,13 +70,18 @@ struct KeyCheck<'a> {
 }
 
 impl KeyCheck<'_> {
-    /// Checks a key that is not prewritten yet. `own` is the transaction's pessimistic lock on it.
-    fn take(self, own: Option<Lock>, other: Option<Lock>) -> Result<KeyCheckResult, TxnFailure> {
-        let is_locked = self.mutation.pessimistic == PessimisticAction::Locked;
+    /// Checks a key that is not prewritten yet. `own` is the transaction's pessimistic lock on it,
+    /// and `other` is another transaction's lock.
+    fn check_new_key(
+        self,
+        own: Option<Lock>,
+        other: Option<Lock>,
+    ) -> Result<KeyCheckResult, TxnFailure> {
+        let expects_own_lock = self.mutation.pessimistic == PessimisticAction::Locked;
         if let Some(lock) = &own {
             self.check_held(lock)?;
             // No other transaction can have committed since the lock was taken.
-            if is_locked {
+            if expects_own_lock {
                 let strict = self.request.assertion_level == AssertionLevel::Strict;
                 return self.plan_lock(own, strict);
             }
@@ -86,7 +92,7 @@ impl KeyCheck<'_> {
         }
         if let Some(lock) = other {
             let key = self.mutation.key.clone();
-            return match is_locked {
+            return match expects_own_lock {
                 true => Err(self.lock_not_found()),
                 false => Ok(KeyCheckResult::Locked(LockInfo { key, lock: Box::new(lock) })),
             };
@@ -98,7 +104,7 @@ impl KeyCheck<'_> {
         }
         let checks_assertion = match self.request.assertion_level {
             AssertionLevel::Off => false,
-            AssertionLevel::Fast => checks || is_locked,
+            AssertionLevel::Fast => checks || expects_own_lock,
             AssertionLevel::Strict => true,
         };
         self.plan_lock(own, checks_assertion)
@@ -120,9 +126,9 @@ impl KeyCheck<'_> {
     fn check_history(&self, since: CommitHistory) -> Result<(), TxnFailure> {
         let Prewrite { start_ts, for_update_ts, is_retry, .. } = *self.request;
         let action = self.mutation.pessimistic;
-        let is_locked = action == PessimisticAction::Locked;
+        let expects_own_lock = action == PessimisticAction::Locked;
         if self.view.is_rolled_back(&self.key, start_ts)? {
-            return Err(match is_locked {
+            return Err(match expects_own_lock {
                 true => self.lock_not_found(),
                 false => self.conflict((start_ts, start_ts), ConflictReason::SelfRolledBack),
             });

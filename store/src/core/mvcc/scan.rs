@@ -90,12 +90,14 @@ pub fn visit_rows(
     {
         let wanted = PAGE_ROWS.min((scan.limit - rows).saturating_mul(step));
         let (page, last) = page(view, at, scan, &range, wanted)?;
-        for (key, raw) in page {
+        for (key, unread) in page {
             if rows == scan.limit {
                 break;
             }
             let is_skipped = seen % step != 0;
-            let Some(row) = read(view, scan.key_only || is_skipped, &key, raw)? else { continue };
+            let Some(row) = read(view, scan.key_only || is_skipped, &key, unread)? else {
+                continue;
+            };
             seen += usize::from(row.is_ok());
             if is_skipped && row.is_ok() {
                 continue;
@@ -163,11 +165,11 @@ fn page(
     let locked: BTreeSet<&Key> = found.locks.iter().map(|(key, _)| key).collect();
     page.retain(|(key, _)| !locked.contains(key));
     page.extend(found.locks.into_iter().map(|(key, lock)| {
-        let raw = match at.check_lock(&key.user_key(), &lock) {
+        let unread = match at.check_lock(&key.user_key(), &lock) {
             LockEffect::Committed => UnreadRow::CommittedLock(lock),
             LockEffect::None | LockEffect::Blocks => UnreadRow::Blocked(lock),
         };
-        (key, raw)
+        (key, unread)
     }));
     page.sort_by(|(left, _), (right, _)| left.cmp(right));
     if scan.reverse {
@@ -196,9 +198,9 @@ fn read(
     view: &MvccReader<'_>,
     key_only: bool,
     key: &Key,
-    raw: UnreadRow,
+    unread: UnreadRow,
 ) -> Result<Option<Result<FoundValue, LockInfo>>, TxnFailure> {
-    let found = match raw {
+    let found = match unread {
         UnreadRow::Blocked(lock) => {
             return Ok(Some(Err(LockInfo { key: key.user_key(), lock: Box::new(lock) })));
         }

@@ -5,8 +5,8 @@
 //! watcher costs at most one pending request, and catches up from the journal when it returns.
 //!
 //! The feed contains only committed changes, so no lease is needed. Still, only leaders serve it,
-//! because a partitioned replica would keep its watchers waiting. A timed poll also learns whether
-//! it has caught up, and that does need the lease.
+//! because a partitioned replica would keep its watchers waiting. A *timed* poll asks for each
+//! change's time and expiry. It also learns whether it has caught up, and that does need the lease.
 
 use std::time::Duration;
 
@@ -199,6 +199,8 @@ impl FeedPoll {
         response
     }
 
+    /// Moves the cursor through `page`. Returns a response if the page has changes to the watched
+    /// keys, or if the watcher must resubscribe or continue in other regions.
     fn take(&mut self, page: &FeedPage) -> Option<WatchResponse> {
         let keys = KeyRange::new(self.cursor.start.clone(), self.cursor.end.clone());
         let (mut update, mut bytes) = (WatchResponse::default(), 0);

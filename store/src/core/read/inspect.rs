@@ -39,8 +39,8 @@ impl ReadPath {
             snapshot.sweep(Cf::Data, &range.start, &range.end, &mut |key, stored| {
                 result = permit.live(stored).map(|live| {
                     let Some((value, _)) = live else { return };
-                    let plain = if is_v2 { memcomparable::decode(key).ok() } else { None };
-                    sum += Checksum::of(plain.as_deref().unwrap_or(key), value);
+                    let user_key = if is_v2 { memcomparable::decode(key).ok() } else { None };
+                    sum += Checksum::of(user_key.as_deref().unwrap_or(key), value);
                 });
                 if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
@@ -91,9 +91,9 @@ fn status(
     let stored =
         RegionState::decode(stored).map_err(|error| keys::corrupt("a region's state", &error))?;
     let applied = reader.get(Cf::Meta, &keys::apply_state(region))?;
-    let is_same = stored.installing.is_none()
+    let matches_directory = stored.installing.is_none()
         && stored.region.is_some_and(|it| it.start_key == permit.range().start);
-    let applied = applied.filter(|_| is_same).ok_or(RegionError::ReadNotReady(region))?;
+    let applied = applied.filter(|_| matches_directory).ok_or(RegionError::ReadNotReady(region))?;
     let applied = ApplyState::decode(applied).map_err(|error| keys::corrupt(what, &error))?;
 
     let mut outcome = None;

@@ -18,7 +18,7 @@
 //! A scan must start inside the region and stops at its end; the client continues in the next
 //! region. If clients get fewer rows than requested, they assume that the region has no more. So an
 //! oversized response is rejected ([`RegionError::ResponseTooLarge`]), never truncated. It can then
-//! be read page by page from a `snapshot`.
+//! be read page by page from an engine snapshot (module `snapshot`).
 
 mod collect;
 mod expiry;

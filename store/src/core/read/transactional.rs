@@ -48,6 +48,7 @@ impl TxnRead {
         }
     }
 
+    /// Returns the maximum number of keys that the read may touch.
     pub(in crate::core) fn items(&self) -> u64 {
         match self {
             TxnRead::Get(..) => 1,
@@ -89,13 +90,13 @@ impl ReadPath {
         let admitted = &permit.admitted;
         self.record_read_ts(permit, read)?;
         let response = match read {
-            TxnRead::Get(at, plain) => {
-                let key = Key::new(plain);
+            TxnRead::Get(at, requested) => {
+                let key = Key::new(requested);
                 admitted.check_key(key.encoded())?;
 
                 // No snapshot needed: a commit applied between two engine reads is ordered after
                 // this read.
-                let get = |view: &MvccReader<'_>| mvcc::get(view, at, plain);
+                let get = |view: &MvccReader<'_>| mvcc::get(view, at, requested);
                 let found = match self.view(admitted, at, &*self.engine, mode, get) {
                     // A range deletion may have come between reading the commit record and its
                     // value.
@@ -106,8 +107,8 @@ impl ReadPath {
                 };
                 ResponseCmd::Get(Box::new(get_response(found)))
             }
-            TxnRead::BatchGet(at, plain) => {
-                let keys: Vec<Key> = plain.iter().map(|key| Key::new(key)).collect();
+            TxnRead::BatchGet(at, requested) => {
+                let keys: Vec<Key> = requested.iter().map(|key| Key::new(key)).collect();
                 admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref()))?;
 
                 let snapshot = self.engine.snapshot();
@@ -115,7 +116,7 @@ impl ReadPath {
                     let (mut rows, mut bytes) = (Vec::new(), 0);
                     // Read key by key, to detect an oversized response before all of it is in
                     // memory.
-                    for key in plain.chunks(1) {
+                    for key in requested.chunks(1) {
                         for row in mvcc::batch_get(view, at, key)? {
                             bytes += mvcc::row_bytes(&row)
                                 + usize::from(at.needs_commit_ts) * COMMIT_TS_BYTES;
@@ -191,6 +192,7 @@ impl ReadPath {
         })
     }
 
+    /// Runs `read` on an MVCC view of `reader`. The inner error is returned to the client.
     fn view<T>(
         &self,
         admitted: &AdmittedRegion,

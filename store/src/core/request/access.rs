@@ -109,6 +109,7 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         RequestCmd::RawDeleteRange(req) => {
             write.raw(req.context).range(&req.start_key, &req.end_key)
         }
+        // `Once` wraps a raw write and adds an operation id.
         RequestCmd::Once(req) => {
             let inner = req.write.as_mut().and_then(|write| write.cmd.as_mut());
             inner.map_or(Ok(()), |inner| authorize(inner, permissions))
@@ -155,6 +156,7 @@ struct RoleCheck<'a> {
 }
 
 impl RoleCheck<'_> {
+    /// Adapts the check to the key encoding of a raw request with this context.
     fn raw(self, context: Option<Context>) -> Self {
         Self { is_encoded: context.is_some_and(|it| it.api_version == API_V2), ..self }
     }

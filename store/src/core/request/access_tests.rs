@@ -16,6 +16,8 @@ macro_rules! request {
     };
 }
 
+/// Returns the permissions of a client that may write the prefix `w`, and read the prefix `p` and
+/// raw keyspace 0.
 fn app() -> Permissions {
     let grants = ["app=write:w", "app=read:p", r"app=read:r\x00\x00\x00"];
     let bindings = grants.map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).to_vec();

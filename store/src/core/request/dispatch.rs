@@ -26,13 +26,15 @@ pub enum FirstStep {
 pub enum PendingOp {
     /// Replication of this command.
     Propose(Bytes),
-    /// Replication of this command, which advances the region's time before the read.
+    /// Replication of this command, which advances the region's clock past the expiry of a key that
+    /// the read has found.
     Tick(Bytes, Box<ReadRequest>),
     /// Changes to watched keys.
     Watch(Box<FeedPoll>),
     /// A ReadIndex round.
     ReadIndex(Box<ReadRequest>),
-    /// The response of the leader's store to this read barrier.
+    /// The response of the leader's store to this read barrier: an empty scan by which a follower
+    /// waits for the leader's commits in flight.
     ReadBarrier(StoreId, Box<ScanRequest>, Box<ReadRequest>),
     /// A read on a blocking thread.
     BlockingRead(Box<ReadRequest>),

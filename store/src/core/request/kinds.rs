@@ -43,6 +43,7 @@ macro_rules! kinds {
     };
 }
 
+// The columns are the variant, its metric label, and whether it is read-only.
 kinds! {
     Get "raw_get" true,
     BatchGet "raw_batch_get" true,
@@ -147,6 +148,7 @@ impl ClientRequest {
                 (RequestKind::Operation, read(req.context, "", ReadOp::Operation(id)))
             }
             RequestCmd::Watch(req) => (RequestKind::Watch, watch(*req)),
+            // `Once` wraps a raw write and adds an operation id.
             RequestCmd::Once(req) => {
                 let OnceRequest { id, write } = *req;
                 let (kind, write) = Self::parse(write?.cmd?)?;
@@ -205,6 +207,7 @@ fn watch(req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
     for bound in [&cursor.start, &cursor.end, &cursor.feed_start, &cursor.feed_end] {
         limits::check_bound(bound).map_err(CommandError::from)?;
     }
+    // A tag in the upper 32 bits of the limit asks for each change's time and expiry.
     let is_timed = req.limit_bytes >> 32 == limits::TIMED_WATCH_TAG >> 32;
     let limit_bytes = req.limit_bytes - if is_timed { limits::TIMED_WATCH_TAG } else { 0 };
     if context.api_version != 0 {

@@ -54,8 +54,8 @@ pub enum ReadStep {
     /// Send this read barrier to the leader's store. Then [`ReadRequest::on_barrier_response`] and
     /// [`ReadRequest::next`].
     SendBarrier(StoreId, Box<ScanRequest>),
-    /// The read found a key that has expired, but not yet by the region's log time. Propose this
-    /// command to advance that time, and call [`ReadRequest::next`] once it is applied.
+    /// The read found a key that has expired, but not yet by the time in the region's log. Propose
+    /// this command to advance that time, and call [`ReadRequest::next`] once it is applied.
     Tick(RegionId, Bytes),
     /// Read the clocks and call [`ReadRequest::stale`].
     Stale,
@@ -310,10 +310,15 @@ pub(super) enum ReadOp {
     Get(Bytes),
     BatchGet(Vec<Bytes>),
     Scan(RawScan),
+    /// A scan that appends each value's expiry time.
     ExpiryScan(RawScan),
     BatchScan(Vec<RawScan>),
     Ttl(Bytes),
-    Checksum { ranges: Vec<KeyRange>, is_v2: bool },
+    Checksum {
+        ranges: Vec<KeyRange>,
+        is_v2: bool,
+    },
+    /// The status of the raw write with this operation id.
     Operation(OperationId),
     Transactional(TxnRead),
     Locks(LockScan),

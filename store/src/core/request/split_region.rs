@@ -24,7 +24,7 @@ pub struct RequestedSplit {
     pub region: Region,
     /// The new boundaries, ascending. Empty if the region already starts at the only key.
     pub boundaries: Vec<Bytes>,
-    /// True if the client decodes boundaries.
+    /// True if the client expects region boundaries in memcomparable form.
     decodes: bool,
 }
 

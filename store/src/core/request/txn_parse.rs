@@ -115,7 +115,7 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
         RequestCmd::ResolveLock(mut req) => {
             let context = req.context.take();
             let resolve = parse_outcomes(&req)
-                .map(|outcomes| TxnCommand::Resolve(outcomes, locked(&req.keys)));
+                .map(|outcomes| TxnCommand::Resolve(outcomes, select_locks(&req.keys)));
             (RequestKind::ResolveLock, write(context, resolve))
         }
         RequestCmd::PessimisticLock(mut req) => {
@@ -134,7 +134,7 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
                 check_txn_keys(req.start_version, &req.keys).map(|start_ts| TxnCommand::Unlock {
                     start_ts,
                     for_update_ts: Tso(req.for_update_ts),
-                    locked: locked(&req.keys),
+                    locked: select_locks(&req.keys),
                 });
             (RequestKind::PessimisticRollback, write(req.context, unlock))
         }
@@ -172,7 +172,7 @@ fn range_of(start: &[u8], end: &[u8]) -> Result<KeyRange, MvccError> {
     Ok(encoded_range(start, end))
 }
 
-fn locked(keys: &[Bytes]) -> LockSelection {
+fn select_locks(keys: &[Bytes]) -> LockSelection {
     match keys {
         [] => LockSelection::all(),
         keys => LockSelection::Keys(keys.iter().map(|key| Key::new(key)).collect()),

@@ -89,7 +89,7 @@ impl WriteRequest {
         time_ms: u64,
         region_ms: u64,
     ) -> Result<(), RequestFailure> {
-        let is_named = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
+        let has_user_chosen_id = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
         // `WHOLE_RAW_SINCE` is the version that added operation ids, CAS, TTLs and watches.
         let is_version_too_low = version < WHOLE_RAW_SINCE;
         let since = match self.change {
@@ -103,7 +103,7 @@ impl WriteRequest {
             |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS;
         let refuses_id =
             self.operation.as_ref().is_some_and(|id| is_version_too_low || cannot_check_age(id));
-        match self.change.feature().or(is_named.then_some("a named operation")) {
+        match self.change.feature().or(has_user_chosen_id.then_some("a named operation")) {
             Some(_) if time_ms == 0 => {
                 Err(RegionError::Busy("this store is waiting for placement's time").into())
             }

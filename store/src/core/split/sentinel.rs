@@ -21,14 +21,15 @@ pub(super) fn next_sentinel_start(
     reader: &dyn Reader,
     range: &KeyRange,
 ) -> Result<Option<Bytes>, EngineError> {
-    let mut last = None;
+    let mut longest_ff_prefix = None;
     for (cf, range) in Cf::contents(&range.start, &range.end) {
         reader.scan(cf, &range.start, &range.end, Direction::Reverse, &mut |key, _| {
-            last = last.max(Some(key.iter().take_while(|byte| **byte == 0xff).count()));
+            longest_ff_prefix =
+                longest_ff_prefix.max(Some(key.iter().take_while(|byte| **byte == 0xff).count()));
             ControlFlow::Break(())
         })?;
     }
-    let encoded = last.map(|highest| boundary(highest + 1));
+    let encoded = longest_ff_prefix.map(|highest| boundary(highest + 1));
     Ok(encoded.filter(|encoded| encoded.len() <= MAX_KEY_BYTES))
 }
 

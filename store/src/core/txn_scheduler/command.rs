@@ -66,6 +66,7 @@ pub(in crate::core) enum TxnCommand {
     },
     Resolve(BTreeMap<Tso, Option<Tso>>, LockSelection),
     Lock(PessimisticLock),
+    /// TiKV's `PessimisticRollback`.
     Unlock {
         start_ts: Tso,
         for_update_ts: Tso,
@@ -118,8 +119,8 @@ impl LockSelection {
 }
 
 fn is_within(key: &Key, ranges: &[KeyRange]) -> bool {
-    let plain = key.user_key();
-    ranges.iter().any(|range| range.contains(&plain))
+    let user_key = key.user_key();
+    ranges.iter().any(|range| range.contains(&user_key))
 }
 
 /// The result of evaluating a command.
@@ -197,7 +198,7 @@ impl TxnCommand {
     }
 
     /// Returns the keys or range to latch, or `None` if nothing is left to do. `region` is the
-    /// region's memcomparable range.
+    /// region's memcomparable range, and `named` is the result of [`Self::keys`].
     pub(super) fn scope(
         &mut self,
         reader: &dyn Reader,

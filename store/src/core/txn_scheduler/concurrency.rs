@@ -48,6 +48,7 @@ impl ConcurrencyManager {
         }
     }
 
+    /// Replaces the region's memory locks with an empty set for this term and version.
     pub(super) fn open(&self, region: RegionId, leadership: Leadership) {
         self.regions.write().insert(region, (leadership, MemoryLocks::default()));
     }
@@ -67,6 +68,8 @@ impl ConcurrencyManager {
         let mut added = None;
         self.change(region, leadership, |locks| {
             let memory_lock = locks.add(prewrite);
+            // `floor` is above the reads that `self.reads` lacks: those under earlier leaders and
+            // those at the maximum timestamp.
             let accepted = prewrite.offered().filter(|at| {
                 locks.floor().is_some_and(|floor| *at > floor)
                     && *at > self.reads.latest(region, prewrite.user_keys())

@@ -80,9 +80,11 @@ pub(super) struct TxnScheduler<W> {
 
 #[derive(Debug)]
 struct LatchTable<W> {
+    /// Distinguishes this table from earlier and later ones of the same region.
     number: u64,
     leadership: Leadership,
     latches: Latches,
+    /// The requests that wait for their latches.
     waiting: BTreeMap<Ticket, W>,
     /// The requests that hold their latches.
     holders: BTreeSet<Ticket>,

@@ -59,6 +59,7 @@ struct ParsedOrder {
     /// The regions of the retired replicas, in key order.
     retired_regions: Vec<Region>,
     create: Vec<Region>,
+    /// Replicas without data here, which get a tombstone so that they are never initialized.
     bar: Vec<(RegionId, PeerId)>,
     time_ms: u64,
 }

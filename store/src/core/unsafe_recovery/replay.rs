@@ -68,6 +68,7 @@ pub(super) fn finish(
         erase(region, &order.create, &mut batch);
     }
     let erased: BTreeSet<RegionId> = regions.iter().map(|region| region.id).collect();
+    // `bar` lists replicas that have no data here and must never be initialized.
     for (id, peer) in order.retire.iter().chain(&order.bar) {
         let known = keys::read_region_state(engine.as_ref(), *id)?.map_or(0, |it| it.peer_id);
         if known <= peer.0 || erased.contains(id) {

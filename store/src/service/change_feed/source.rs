@@ -28,7 +28,8 @@ use crate::service::{Delivery, RequestHandler};
 
 /// Maximum number of reads on blocking threads.
 const CONCURRENT_READS: usize = 4;
-/// Maximum number of regions in which one read runs a task at the same time.
+/// Maximum number of regions in which one read runs a task at the same time. A task confirms
+/// leadership or closes history gaps.
 const CONCURRENT_TASKS: usize = 256;
 /// How long a `Wait` call waits for changes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -133,7 +133,7 @@ pub fn parse_prewrite(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
         (false, false) => CommitMode::TwoPhase,
     };
     Ok(Prewrite {
-        start_ts: start(request.start_version)?,
+        start_ts: parse_start_ts(request.start_version)?,
         primary: request.primary_lock,
         ttl_ms: parse_lock_ttl(request.lock_ttl)?,
         txn_size: request.txn_size,
@@ -189,7 +189,7 @@ fn check_key_len(key: &[u8]) -> Result<(), OutOfBounds> {
     if key.len() > MAX_KEY_BYTES { Err(OutOfBounds::LongKey(key.len())) } else { Ok(()) }
 }
 
-fn start(version: u64) -> Result<Tso, MvccError> {
+fn parse_start_ts(version: u64) -> Result<Tso, MvccError> {
     match Tso(version) {
         Tso::ZERO | Tso::MAX => {
             Err(MvccError::Invalid("invalid start_ts: use a timestamp from placement"))
@@ -237,7 +237,7 @@ pub fn parse_pessimistic_lock(
         (false, false) => ReturnMode::Nothing,
     };
     Ok(PessimisticLock {
-        start_ts: start(request.start_version)?,
+        start_ts: parse_start_ts(request.start_version)?,
         primary: request.primary_lock,
         keys,
         ttl_ms: parse_lock_ttl(request.lock_ttl)?,
@@ -257,7 +257,7 @@ pub fn parse_check_txn_status(request: CheckTxnStatusRequest) -> Result<CheckTxn
     check_bound(&request.primary_key)?;
     Ok(CheckTxnStatus {
         primary: request.primary_key,
-        start_ts: start(request.lock_ts)?,
+        start_ts: parse_start_ts(request.lock_ts)?,
         caller_start_ts: Tso(request.caller_start_ts),
         current_ts: Tso(request.current_ts),
         rollback_if_not_exist: request.rollback_if_not_exist,
@@ -273,7 +273,7 @@ pub fn parse_check_txn_status(request: CheckTxnStatusRequest) -> Result<CheckTxn
 /// As [`parse_check_txn_status`].
 pub fn check_txn_keys(start_version: u64, keys: &[Bytes]) -> Result<Tso, MvccError> {
     keys.iter().try_for_each(|key| check_bound(key))?;
-    start(start_version)
+    parse_start_ts(start_version)
 }
 
 /// Returns the outcomes to resolve: each start timestamp's commit timestamp, or `None` to roll
@@ -286,8 +286,12 @@ pub fn parse_outcomes(
 ) -> Result<BTreeMap<Tso, Option<Tso>>, MvccError> {
     let committed = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
     if request.txn_infos.is_empty() {
-        let outcome = (start(request.start_version)?, committed(request.commit_version));
+        let outcome = (parse_start_ts(request.start_version)?, committed(request.commit_version));
         return Ok(BTreeMap::from([outcome]));
     }
-    request.txn_infos.iter().map(|info| Ok((start(info.txn)?, committed(info.status)))).collect()
+    request
+        .txn_infos
+        .iter()
+        .map(|info| Ok((parse_start_ts(info.txn)?, committed(info.status))))
+        .collect()
 }

@@ -340,14 +340,14 @@ impl TxnTask {
             Ok(Evaluation::NeedsTimestamp(pending_prewrite)) => {
                 let added = runtime.scheduler.lock().add_memory_lock(handle, &pending_prewrite);
                 // Start over if the latch table has just been closed.
-                let Some((memory_lock, offered)) = added else {
+                let Some((memory_lock, client_commit_ts)) = added else {
                     runtime.scheduler.lock().release(handle, false, to_wake);
                     return TxnStep::Continue;
                 };
                 self.phase =
                     TxnPhase::AwaitingTimestamp(admission, handle, memory_lock, pending_prewrite);
-                return match offered {
-                    Some(_) => self.on_timestamp(runtime, offered, time_ms, to_wake),
+                return match client_commit_ts {
+                    Some(_) => self.on_timestamp(runtime, client_commit_ts, time_ms, to_wake),
                     None => TxnStep::FetchTimestamp,
                 };
             }
