@@ -46,7 +46,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Returns the top-level types that have a server-only line or contain a type that has one.
+/// Returns the top-level types that have a line marked `// [server]` in their `.proto` file, or
+/// contain a type that has one.
 fn extended_types(public: &FileDescriptorSet, full: &FileDescriptorSet) -> BTreeSet<String> {
     let mut extended = BTreeSet::new();
     loop {

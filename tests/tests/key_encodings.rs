@@ -54,15 +54,21 @@ struct Tally {
     refused: u64,
 }
 
-fn run(kind: ClientKind, connection: Connection, tags: bool) -> Tally {
+fn run(kind: ClientKind, connection: Connection, route_tags: bool) -> Tally {
     let mut tally = Tally::default();
     for seed in 0..SEEDS {
-        run_seed(seed, kind, connection, tags, &mut tally);
+        run_seed(seed, kind, connection, route_tags, &mut tally);
     }
     tally
 }
 
-fn run_seed(seed: u64, kind: ClientKind, connection: Connection, tags: bool, tally: &mut Tally) {
+fn run_seed(
+    seed: u64,
+    kind: ClientKind,
+    connection: Connection,
+    route_tags: bool,
+    tally: &mut Tally,
+) {
     let rng = &mut SmallRng::seed_from_u64(seed);
     let mut keys: BTreeSet<Key> = (0..60).map(|_| random_key(rng)).collect();
     let mut cluster = ModelCluster::new(kind, &keys);
@@ -70,11 +76,11 @@ fn run_seed(seed: u64, kind: ClientKind, connection: Connection, tags: bool, tal
         cluster.split(&random_key(rng));
     }
     let language = *[Language::Go, Language::Java, Language::Rust].choose(rng).unwrap();
-    let mut client = ModelClient::new(kind, language, connection, tags, seed);
+    let mut client = ModelClient::new(kind, language, connection, route_tags, seed);
     for step in 0..OPERATIONS {
         match rng.random_range(0..10) {
             0 => cluster.split(&random_key(rng)),
-            1..4 => client = ModelClient::new(kind, language, connection, tags, rng.random()),
+            1..4 => client = ModelClient::new(kind, language, connection, route_tags, rng.random()),
             _ => {}
         }
         let mut bound = || match rng.random_range(0..4) {
@@ -174,7 +180,7 @@ fn no_sequence_of_key_encoding_guesses_gives_a_wrong_result() {
 
 /// Shows that the client models detect the wrong results that route tags prevent.
 #[test]
-fn without_tags_wrong_guesses_give_wrong_results() {
+fn without_route_tags_wrong_encoding_guesses_give_wrong_results() {
     let tally = run(ClientKind::RawV1, Connection::Own, false);
     for operation in [" scan", "checksum"] {
         assert!(tally.wrong.iter().any(|case| case.contains(operation)), "{operation}");

@@ -20,7 +20,7 @@ use rand::rngs::SmallRng;
 
 use generate::{KeyOperation, Simulated, arbitrary, brute_force};
 
-const BUSY: Simulated =
+const CONTENDED: Simulated =
     Simulated { clients: 6, operations: 60, latency: 12, unknown: 0, all_kinds: true };
 
 #[test]
@@ -30,7 +30,10 @@ fn agrees_with_brute_force_on_arbitrary_histories() {
         let history = arbitrary(&mut SmallRng::seed_from_u64(seed));
         tally[usize::from(assert_agreement(seed, &history))] += 1;
     }
-    assert!(tally.iter().all(|&count| count > 2_000), "lopsided verdicts: {tally:?}");
+    assert!(
+        tally.iter().all(|&count| count > 2_000),
+        "too few [illegal, linearizable] histories: {tally:?}"
+    );
 }
 
 #[test]
@@ -44,7 +47,10 @@ fn agrees_with_brute_force_when_one_response_is_changed() {
         mutate::any_read(&mut history, &mut rng);
         tally[usize::from(assert_agreement(seed, &history))] += 1;
     }
-    assert!(tally.iter().all(|&count| count > 1_000), "lopsided verdicts: {tally:?}");
+    assert!(
+        tally.iter().all(|&count| count > 1_000),
+        "too few [illegal, linearizable] histories: {tally:?}"
+    );
 }
 
 fn assert_agreement(seed: u64, history: &[KeyOperation]) -> bool {
@@ -64,7 +70,7 @@ fn assert_agreement(seed: u64, history: &[KeyOperation]) -> bool {
 #[test]
 fn accepts_linearizable_histories() {
     for seed in 0..500 {
-        let history = BUSY.run(&mut SmallRng::seed_from_u64(seed));
+        let history = CONTENDED.run(&mut SmallRng::seed_from_u64(seed));
         let outcome = check(&KvModel::default(), &history);
         assert!(outcome.is_linearizable(), "seed {seed}: {outcome:?}");
     }
@@ -72,7 +78,7 @@ fn accepts_linearizable_histories() {
 
 #[test]
 fn accepts_linearizable_histories_with_unknown_outcomes() {
-    let lossy = Simulated { unknown: 15, ..BUSY };
+    let lossy = Simulated { unknown: 15, ..CONTENDED };
     for seed in 0..500 {
         let history = lossy.run(&mut SmallRng::seed_from_u64(seed));
         assert!(history.iter().any(|op| op.output.is_none()), "seed {seed} has no unknown outcome");
@@ -88,7 +94,7 @@ fn refuses_every_mutation() {
         for seed in 0..400 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let unknown = if seed % 2 == 0 { 0 } else { 8 };
-            let mut history = Simulated { unknown, ..BUSY }.run(&mut rng);
+            let mut history = Simulated { unknown, ..CONTENDED }.run(&mut rng);
             if !(mutation.apply)(&mut history, &mut rng) {
                 continue;
             }
@@ -104,7 +110,7 @@ fn refuses_every_mutation() {
 fn names_the_operations_of_a_violation() {
     for seed in 0..100 {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut history = BUSY.run(&mut rng);
+        let mut history = CONTENDED.run(&mut rng);
         assert!((mutate::NEVER_WRITTEN.apply)(&mut history, &mut rng), "seed {seed} has no read");
         let Verdict::Illegal(why) = check(&KvModel::default(), &history) else {
             panic!("seed {seed}: accepted");
@@ -145,14 +151,14 @@ fn a_big_history_takes_few_steps() {
 
 #[test]
 fn a_long_history_of_one_key_takes_few_steps() {
-    let long = Simulated { operations: 20_000, clients: 8, ..BUSY };
+    let long = Simulated { operations: 20_000, clients: 8, ..CONTENDED };
     let history = long.run(&mut SmallRng::seed_from_u64(1));
     assert_eq!(check_within(&KvModel::default(), &history, 1_000_000), Verdict::Linearizable);
 }
 
 #[test]
 fn thousands_of_writes_with_unknown_outcomes_do_not_hide_a_violation() {
-    let one_at_a_time = Simulated { clients: 1, operations: 1_000, ..BUSY };
+    let one_at_a_time = Simulated { clients: 1, operations: 1_000, ..CONTENDED };
     let mut history = one_at_a_time.run(&mut SmallRng::seed_from_u64(3));
     let lost = |i: usize| KeyOperation {
         client: 2 + i as u64,

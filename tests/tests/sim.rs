@@ -373,8 +373,10 @@ const RARELY_DETECTED: [Mutant; 8] = [
 #[test]
 fn mutants_are_noticed() {
     const MAX_SEEDS: u64 = 250;
-    let shown: Vec<_> = pinned().into_iter().filter_map(|(_, case)| case.bug_mutant).collect();
-    let unpinned: Vec<_> = RARELY_DETECTED.iter().filter(|rare| !shown.contains(rare)).collect();
+    let pinned_mutants: Vec<_> =
+        pinned().into_iter().filter_map(|(_, case)| case.bug_mutant).collect();
+    let unpinned: Vec<_> =
+        RARELY_DETECTED.iter().filter(|rare| !pinned_mutants.contains(rare)).collect();
     assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
     let mutants: Vec<Mutant> =
         Mutant::ALL.into_iter().filter(|mutant| !RARELY_DETECTED.contains(mutant)).collect();

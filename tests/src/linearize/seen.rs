@@ -1,4 +1,4 @@
-//! The set of placed operations, and the cache of visited search nodes.
+//! State of the linearizability search: the operations ordered so far, and the visited nodes.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -44,10 +44,10 @@ impl Timeline {
         let completed = ops.iter().filter(|op| op.output.is_some()).count();
 
         // The second field makes calls precede returns at an equal time.
-        let mut timed = Vec::with_capacity(ops.len() + completed);
+        let mut by_time = Vec::with_capacity(ops.len() + completed);
         for (id, &i) in index.iter().enumerate() {
             let op = &ops[i];
-            timed.push((op.invoke, 0u8, TimelineEvent::Call(OpId(id))));
+            by_time.push((op.invoke, 0u8, TimelineEvent::Call(OpId(id))));
             if op.output.is_some() {
                 assert!(
                     op.invoke <= op.ret,
@@ -57,12 +57,12 @@ impl Timeline {
                     op.ret,
                     op.invoke,
                 );
-                timed.push((op.ret, 1u8, TimelineEvent::Return(OpId(id))));
+                by_time.push((op.ret, 1u8, TimelineEvent::Return(OpId(id))));
             }
         }
-        timed.sort_by_key(|&(time, kind, _)| (time, kind));
+        by_time.sort_by_key(|&(time, kind, _)| (time, kind));
 
-        let events: Vec<TimelineEvent> = timed.into_iter().map(|(_, _, event)| event).collect();
+        let events: Vec<TimelineEvent> = by_time.into_iter().map(|(_, _, event)| event).collect();
         let mut returns = vec![None; ops.len()];
         for (node, event) in events.iter().enumerate() {
             if let TimelineEvent::Return(id) = event {

@@ -233,11 +233,11 @@ impl Cluster {
         self.split(&placement, split_keys()).await;
         self.wait_healthy().await;
         let ids = self.store_ids();
-        let enough = key_prefixes().count() / ids.len() / 2;
+        let min_leaders = key_prefixes().count() / ids.len() / 2;
         eventually("every store leads some regions", HEALTH_TIMEOUT, || async {
             let leaders = leaders(&placement).await?;
             let led = |id| leaders.values().filter(|leader| **leader == id).count();
-            if ids.iter().all(|id| led(*id) >= enough) {
+            if ids.iter().all(|id| led(*id) >= min_leaders) {
                 return Ok(leaders);
             }
             for (number, letter) in key_prefixes().enumerate() {

@@ -26,21 +26,14 @@ pub struct LoadReport {
 
 impl LoadReport {
     /// Asserts that no write was lost or corrupted and that the history is linearizable. To rule
-    /// out a vacuous pass, requires `floor` acknowledged writes and a quarter as many completed
-    /// contended operations.
+    /// out a vacuous pass, requires `min_writes` acknowledged writes and a quarter as many
+    /// completed contended operations.
     ///
     /// # Panics
     /// If any of these checks fails.
-    pub fn check(&self, floor: u64) {
-        let LoadTally {
-            acknowledged,
-            lost,
-            violated,
-            violations: message,
-            undetermined,
-            failures,
-            ..
-        } = &self.tally;
+    pub fn check(&self, min_writes: u64) {
+        let LoadTally { acknowledged, lost, violated, violations, undetermined, failures, .. } =
+            &self.tally;
         let completed = self.history.iter().filter(|op| op.output.is_some()).count() as u64;
         let (gap, _) = self.timeline.longest_gap_of(|_| true, Duration::ZERO, self.duration);
         println!(
@@ -49,11 +42,11 @@ impl LoadReport {
             self.history.len(),
             self.duration.as_secs_f64()
         );
-        assert!(*acknowledged >= floor, "only {acknowledged} writes were acknowledged");
-        assert!(completed >= floor / 4, "only {completed} contended operations completed");
+        assert!(*acknowledged >= min_writes, "only {acknowledged} writes were acknowledged");
+        assert!(completed >= min_writes / 4, "only {completed} contended operations completed");
         assert!(
             (*lost, *violated) == (0, 0),
-            "{lost} writes are lost, {violated} wrong: {message:?}"
+            "{lost} writes are lost, {violated} wrong: {violations:?}"
         );
         let unexpected = failures.keys().find(|kind| !EXPECTED_ERRORS.contains(kind));
         assert_eq!(unexpected, None, "unexpected error kind in the workload: {failures:?}");

@@ -7,8 +7,8 @@ use std::net::TcpListener;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-const FIRST: u16 = 22_000;
-const COUNT: u16 = 10_000;
+const FIRST_PORT: u16 = 22_000;
+const PORT_COUNT: u16 = 10_000;
 /// Number of extra stores to reserve ports for: `quorate store add` uses the next ones.
 const EXTRA_STORES: u16 = 3;
 /// Number of ports tried so far.
@@ -41,17 +41,18 @@ pub fn free_ports(processes: u16) -> u16 {
 
 /// Reserves `width` consecutive free ports and returns the first.
 fn reserve(width: u16) -> u16 {
-    let own = std::process::id() * 61;
-    let next = |_| port_range(own + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
+    let process_offset = std::process::id() * 61;
+    let next =
+        |_| port_range(process_offset + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
     let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let found = (0..COUNT / width).filter_map(next).find(|ports| ports.clone().all(is_free));
-    found.unwrap_or_else(|| panic!("no {width} ports in a row are free from {FIRST} on")).start
+    let found = (0..PORT_COUNT / width).filter_map(next).find(|ports| ports.clone().all(is_free));
+    found.unwrap_or_else(|| panic!("no {width} ports in a row are free from {FIRST_PORT} on")).start
 }
 
 /// Returns `width` ports at offset `offset`, or `None` if they would exceed the range.
 fn port_range(offset: u32, width: u16) -> Option<Range<u16>> {
-    let first = u16::try_from(offset % u32::from(COUNT)).ok()?;
-    (first + width <= COUNT).then(|| FIRST + first..FIRST + first + width)
+    let first = u16::try_from(offset % u32::from(PORT_COUNT)).ok()?;
+    (first + width <= PORT_COUNT).then(|| FIRST_PORT + first..FIRST_PORT + first + width)
 }
 
 #[cfg(test)]
@@ -62,10 +63,13 @@ mod tests {
 
     #[test]
     fn no_port_is_reused_when_the_search_wraps_around() {
-        let (mut offset, mut given) = (u32::from(COUNT) - 100, BTreeSet::new());
+        let (mut offset, mut given) = (u32::from(PORT_COUNT) - 100, BTreeSet::new());
         for width in [40, 1, 1, 60, 1, 40, 1, 1, 60, 1] {
             for port in port_range(offset, width).into_iter().flatten() {
-                assert!((FIRST..FIRST + COUNT).contains(&port) && given.insert(port), "{port}");
+                assert!(
+                    (FIRST_PORT..FIRST_PORT + PORT_COUNT).contains(&port) && given.insert(port),
+                    "{port}"
+                );
             }
             offset += u32::from(width);
         }

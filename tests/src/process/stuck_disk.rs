@@ -40,7 +40,8 @@ int fsync(int file) { return once_free(SYS_fsync, file); }
 int fdatasync(int file) { return once_free(SYS_fdatasync, file); }
 "#;
 
-/// Controls the fsync faults of one process.
+/// Controls the fsync faults of one process. Holds the path of the marker file that blocks fsync;
+/// the other markers add an extension to it.
 pub struct StuckDisk(PathBuf);
 
 impl StuckDisk {

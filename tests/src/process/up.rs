@@ -45,12 +45,12 @@ impl UpCluster {
     /// Creates the cluster on free ports and waits until it is healthy.
     #[track_caller]
     pub fn first(&self, placements: u16, stores: u16) -> CommandOutput {
-        let (first, second) = (free_ports(placements), free_ports(stores));
+        let (placement_port, store_port) = (free_ports(placements), free_ports(stores));
         let flags = [
             format!("--placements={placements}"),
             format!("--stores={stores}"),
-            format!("--placement-port={first}"),
-            format!("--store-port={second}"),
+            format!("--placement-port={placement_port}"),
+            format!("--store-port={store_port}"),
         ];
         self.up(&flags.each_ref().map(String::as_str))
     }

@@ -25,12 +25,12 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &SimContext) {
                 return;
             };
             let (context, id) = (write.context.unwrap_or_default(), req.id.get_or_insert_default());
-            let mut only_within =
+            let mut scope_id_to =
                 |scope: u64| id.client = [&id.client, &scope.to_be_bytes()[..]].concat().into();
             if cx.has_mutant(Mutant::OperationIdsLostInSplit) {
-                only_within(context.region_epoch.unwrap_or_default().version);
+                scope_id_to(context.region_epoch.unwrap_or_default().version);
             } else if cx.has_mutant(Mutant::OperationIdsNotReplicated) {
-                only_within(context.peer.unwrap_or_default().store_id);
+                scope_id_to(context.peer.unwrap_or_default().store_id);
             } else if cx.has_mutant(Mutant::OperationIdIgnored) {
                 *request = RequestCmd::Increment(write);
             }
@@ -126,7 +126,7 @@ pub(super) fn mutate_response(mut response: ResponseCmd, cx: &SimContext) -> Res
 
 /// Mutates the commands that a transactional request proposes.
 pub(super) fn command(data: Bytes, cx: &SimContext) -> Bytes {
-    let changes = [
+    let command_mutants = [
         Mutant::RollbackRecordNotWritten,
         Mutant::CommitWithoutStartTs,
         Mutant::PessimisticLockLost,
@@ -134,18 +134,18 @@ pub(super) fn command(data: Bytes, cx: &SimContext) -> Bytes {
         Mutant::SafePointNotEnforced,
         Mutant::GcResurrectsDeletedValue,
     ];
-    if !changes.into_iter().any(|mutant| cx.has_mutant(mutant)) {
+    if !command_mutants.into_iter().any(|mutant| cx.has_mutant(mutant)) {
         return data;
     }
     let mut changed = BytesMut::new();
     for mut command in Commands::new(data).flatten() {
-        change(&mut command, cx);
+        mutate_command(&mut command, cx);
         command.encode_length_delimited(&mut changed).expect("the buffer grows as needed");
     }
     changed.freeze()
 }
 
-fn change(command: &mut Command, cx: &SimContext) {
+fn mutate_command(command: &mut Command, cx: &SimContext) {
     if cx.has_mutant(Mutant::RollbackRecordNotWritten) {
         command.writes.retain(|write| !is_in(write, Cf::Rollback));
     }

@@ -35,7 +35,8 @@ impl Case {
         self.settings.txn_clients > 0
     }
 
-    /// Returns whether the case has clients that use operation ids, TTLs and watches.
+    /// Returns whether the case has single writers: raw clients that each write their own keys,
+    /// with operation ids, TTLs and watches.
     pub fn has_single_writers(&self) -> bool {
         self.settings.single_writers > 0
     }

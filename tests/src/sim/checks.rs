@@ -33,6 +33,7 @@ pub(crate) struct Checks {
     pub(crate) violation: Option<String>,
     leaders: BTreeMap<(RegionId, Term), PeerId>,
     entries: BTreeMap<(RegionId, u64), AppliedEntry>,
+    /// The state hash at each applied index, and the first process that reached it.
     states: BTreeMap<(RegionId, u64), (u64, NodeId)>,
     /// Keyed by region id, `version` and `conf_ver`.
     regions: BTreeMap<(RegionId, u64, u64), (KeyRange, Vec<Peer>)>,
@@ -46,8 +47,9 @@ pub(crate) struct Checks {
     newest: BTreeMap<RegionId, Arc<Region>>,
     /// The contents of snapshots, by snapshot id.
     snapshots: BTreeMap<String, SnapshotContent>,
+    /// Every issued timestamp, with the node id of the placement member that issued it.
     timestamps: BTreeMap<u64, u64>,
-    highest_returned: u64,
+    highest_timestamp: u64,
     /// Entries applied over all replicas.
     pub(crate) applied: u64,
     /// Number of regions created by splits.
@@ -73,6 +75,7 @@ pub(crate) struct Checks {
     pub(crate) lifecycle: Lifecycle,
     /// All committed MVCC versions, including those removed by GC.
     pub(crate) versions: BTreeSet<Version>,
+    /// What stores have guaranteed about rollbacks and GC.
     pub(crate) promises: TxnGuarantees,
     pub(crate) clock: ClockReadings,
     acknowledged: Acknowledged,
@@ -314,7 +317,7 @@ impl Checks {
         }
     }
 
-    /// Checks that both halves of a configuration are odd and have a live quorum, and that no
+    /// Checks that the old and new voter sets each have an odd size and a live quorum, and that no
     /// removed peer is reused.
     fn configuration(&mut self, region: &Region) {
         self.configurations += 1;
@@ -359,7 +362,7 @@ impl Checks {
 
     /// Returns the highest timestamp issued so far. Later requests must get a higher one.
     pub(crate) fn timestamp_floor(&self) -> u64 {
-        self.highest_returned
+        self.highest_timestamp
     }
 
     /// Checks that a timestamp is unique and above `floor`, the highest one at request time.
@@ -372,7 +375,7 @@ impl Checks {
         if let Some(other) = self.timestamps.insert(timestamp, member.0) {
             self.fail(|| format!("n{other} and {member} both issued the timestamp {timestamp}"));
         }
-        self.highest_returned = self.highest_returned.max(timestamp);
+        self.highest_timestamp = self.highest_timestamp.max(timestamp);
     }
 }
 

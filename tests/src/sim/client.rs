@@ -36,6 +36,7 @@ pub(crate) struct SimClient {
     routes: BTreeMap<RegionId, SimRoute>,
     current: Option<CurrentOp>,
     operations: u64,
+    /// Number of requests sent, which is also the id of the latest one.
     calls: u64,
     /// The placement member that requests go to.
     placement: NodeId,
@@ -122,13 +123,13 @@ impl SimClient {
     pub(crate) fn wake(&mut self, wake: ClientWake, history: &ClientHistory, cx: &mut SimContext) {
         match wake {
             ClientWake::Next if self.current.is_none() => self.begin(history, cx),
-            ClientWake::Retry(number) if self.is_at(number) => self.attempt(cx),
-            ClientWake::Deadline(number) if self.is_at(number) => self.give_up(cx),
+            ClientWake::Retry(number) if self.is_current_op(number) => self.attempt(cx),
+            ClientWake::Deadline(number) if self.is_current_op(number) => self.give_up(cx),
             ClientWake::Next | ClientWake::Retry(_) | ClientWake::Deadline(_) => {}
         }
     }
 
-    fn is_at(&self, number: u64) -> bool {
+    fn is_current_op(&self, number: u64) -> bool {
         self.current.as_ref().is_some_and(|current| current.number == number)
     }
 

@@ -23,7 +23,7 @@ use super::random::{LinkLane, RandomStreams, Span, StreamId, happens, random_in}
 use super::settings::SimSettings;
 use super::trace::Trace;
 
-/// When each process last campaigned. The nemesis uses this to time its faults.
+/// When each process last campaigned. The nemesis (fault injector) times its faults by this.
 #[derive(Debug, Default)]
 pub(crate) struct Campaigns {
     times: BTreeMap<(RegionId, NodeId), (u64, u64)>,
@@ -207,8 +207,8 @@ impl SimContext {
         self.trace.note(self.events.now(), message);
     }
 
-    pub(crate) fn random_bool(&mut self, stream_id: StreamId, share: f64) -> bool {
-        happens(self.streams.of(stream_id), share)
+    pub(crate) fn random_bool(&mut self, stream_id: StreamId, probability: f64) -> bool {
+        happens(self.streams.of(stream_id), probability)
     }
 
     pub(crate) fn random_in(&mut self, stream_id: StreamId, span: Span) -> u64 {
@@ -282,7 +282,7 @@ impl SimContext {
         }
     }
 
-    fn transmit(&mut self, packet: Packet, may_repeat: bool) -> SendResult {
+    fn transmit(&mut self, packet: Packet, may_duplicate: bool) -> SendResult {
         let now = self.now();
         let rng = self.streams.of(packet.stream_id());
         let delivery = self.net.send(packet.link(), now, &self.settings, rng);
@@ -293,7 +293,7 @@ impl SimContext {
         }
         let mut arrivals = delivery.arrivals.into_iter();
         let Some(first) = arrivals.next() else { return SendResult { broken, lost: true } };
-        if may_repeat && let Some(again) = arrivals.next() {
+        if may_duplicate && let Some(again) = arrivals.next() {
             self.at(again, SimEvent::Packet(Box::new(packet.clone())));
         }
         self.at(first, SimEvent::Packet(Box::new(packet)));

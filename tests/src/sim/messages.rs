@@ -136,7 +136,9 @@ impl Packet {
 
 #[derive(Debug, Clone)]
 pub(crate) enum Body {
+    /// A batch of Raft messages.
     Frame(Vec<Envelope>),
+    /// A liveness heartbeat.
     Beat(Box<Beat>),
     SnapshotPacket(Box<SnapshotPacket>),
     /// A raw request to a store.
@@ -186,7 +188,7 @@ pub(crate) enum PdRequest {
     Report(StoreReport, u64),
     /// The heartbeat stream closed. Has no response.
     EndOfStream(StoreId, u64),
-    /// Fences these stores permanently.
+    /// Permanently bars these stores from the cluster, for an unsafe recovery.
     Fence(Vec<u64>),
     /// Fetches the input for an unsafe recovery plan into the given cell.
     PrepareRecovery(Arc<OnceLock<PrepareResponse>>),

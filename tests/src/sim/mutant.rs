@@ -35,7 +35,7 @@ mutants! {
     PersistedBeforeSync,
     /// Every fifth fsync is skipped, so a crash loses those writes.
     SkippedSync,
-    /// A Raft worker runs no turn while a disk job is running.
+    /// A Raft worker handles no messages or ticks while a log write is running.
     TurnsWaitForDisk,
     /// A Raft worker keeps sending heartbeats although its disk hangs.
     HungLeaderKeepsLeading,

@@ -14,7 +14,7 @@ use super::random::{LinkLane, Span, happens, random_in};
 use super::settings::SimSettings;
 
 /// The delay of a packet that gets through a cut link.
-const LATE: Span = (200 * MS, 3_000 * MS);
+const LATE_DELAY: Span = (200 * MS, 3_000 * MS);
 /// Maximum number of packets held per lane (class of messages) of a cut link. Further ones are
 /// dropped.
 const MAX_HELD: usize = 64;
@@ -37,6 +37,7 @@ pub(crate) struct FrameDelivery {
 #[derive(Debug, Default)]
 pub(crate) struct Network {
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// The arrival time of the last in-order packet on each link.
     last: BTreeMap<Link, u64>,
     held: BTreeMap<Link, Vec<Packet>>,
     /// The arrival time of the last late packet.
@@ -114,7 +115,7 @@ impl Network {
             }
             let mut arrivals = Vec::new();
             if happens(rng, settings.late) {
-                let at = now + random_in(rng, LATE);
+                let at = now + random_in(rng, LATE_DELAY);
                 self.late_until = self.late_until.max(at);
                 arrivals.push(at);
             }

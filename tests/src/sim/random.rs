@@ -28,11 +28,17 @@ pub(crate) enum StreamId {
     Services(NodeId),
     /// The delay and loss of messages from one process to another.
     Link(NodeId, NodeId, LinkLane),
+    /// A raw client.
     Client(u64),
+    /// A timestamp client.
     Stamper(u64),
+    /// A transactional client.
     Transactor(u64),
+    /// The choice and timing of faults.
     Nemesis,
+    /// The simulator's own replica moves.
     Mover,
+    /// The simulator's own region merges.
     Merger,
     /// A process's delays in reading and writing snapshots and in detecting a broken transfer.
     Transfers(NodeId),
@@ -42,7 +48,9 @@ pub(crate) enum StreamId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LinkLane {
     Raft(Plane),
+    /// Liveness heartbeats.
     Beats,
+    /// Requests and responses of clients, stores and placement.
     Services,
 }
 

@@ -19,6 +19,7 @@ use super::random::{Span, pick, stream};
 #[serde(default)]
 pub(crate) struct SimSettings {
     pub(crate) stores: u64,
+    /// The initial number of placement members.
     pub(crate) members: u64,
     pub(crate) replicas: u32,
     pub(crate) workers: usize,
@@ -32,6 +33,7 @@ pub(crate) struct SimSettings {
     /// The interval between nemesis faults.
     pub(crate) nemesis: Span,
     pub(crate) fault_weights: FaultWeights,
+    /// The one-way network delay.
     pub(crate) delay: Span,
     pub(crate) loss: f64,
     pub(crate) duplicate: f64,
@@ -41,13 +43,17 @@ pub(crate) struct SimSettings {
     pub(crate) late: f64,
     /// Fraction of frames that a cut link holds until it heals.
     pub(crate) held: f64,
+    /// The latency of a Raft log fsync.
     pub(crate) sync: Span,
+    /// Fraction of those fsyncs that take up to two seconds longer.
     pub(crate) stall: f64,
     pub(crate) sync_failure: f64,
+    /// The latency of applying a batch or installing a snapshot.
     pub(crate) apply: Span,
     /// Slowest and fastest clock, in millionths of real time.
     pub(crate) rates: Span,
     pub(crate) think_time: Span,
+    /// The timeout of a raw client's operation.
     pub(crate) deadline: u64,
     /// Fraction of operations that write.
     pub(crate) writes: f64,
@@ -159,9 +165,12 @@ impl Default for SnapshotSettings {
 pub(crate) struct FaultWeights {
     pub(crate) kill: u64,
     pub(crate) pause: u64,
+    /// One link is cut in one direction.
     pub(crate) cut: u64,
+    /// All links of one process are cut.
     pub(crate) cut_off: u64,
     pub(crate) heal: u64,
+    /// A region's leadership is transferred.
     pub(crate) transfer: u64,
     pub(crate) placement_transfer: u64,
     pub(crate) split: u64,
@@ -203,6 +212,7 @@ pub(crate) struct FaultWeights {
 
 impl SimSettings {
     pub(crate) fn draw(seed: u64) -> Self {
+        // The names seed the streams, so they stay as they are when a field is renamed.
         let rng_for = |name: &str| stream(seed, name);
         let tick_ms = pick(&mut rng_for("tick"), &[50, 100, 100]);
         // With a short log, a replica that misses a few entries needs a snapshot.
@@ -362,8 +372,9 @@ impl SimSettings {
 
     /// Returns the key with this number.
     pub(crate) fn key(&self, number: u64) -> Bytes {
-        let is_beyond = self.tail_key_interval > 0 && number.is_multiple_of(self.tail_key_interval);
-        let prefix: &[u8] = match is_beyond {
+        let is_tail_key =
+            self.tail_key_interval > 0 && number.is_multiple_of(self.tail_key_interval);
+        let prefix: &[u8] = match is_tail_key {
             true => &[0xff; 3][..1 + number as usize % 3],
             false => b"",
         };

@@ -17,7 +17,7 @@ pub(crate) struct TimestampClient {
     number: u64,
     call: u64,
     /// The highest timestamp that any client had when the current request was sent.
-    floor: u64,
+    highest_at_send: u64,
     /// Whether a request is in flight.
     in_flight: bool,
     placement: NodeId,
@@ -30,7 +30,15 @@ impl TimestampClient {
     pub(crate) fn new(number: u64, pinned_to: Option<u64>) -> Self {
         let (placement, is_pinned) =
             (NodeId(MEMBERS + pinned_to.unwrap_or(1)), pinned_to.is_some());
-        Self { number, call: 0, floor: 0, in_flight: false, placement, is_pinned, received: 0 }
+        Self {
+            number,
+            call: 0,
+            highest_at_send: 0,
+            in_flight: false,
+            placement,
+            is_pinned,
+            received: 0,
+        }
     }
 
     /// Returns false if the client is pinned to one member and so may never make progress.
@@ -48,7 +56,7 @@ impl TimestampClient {
     pub(crate) fn send_request(&mut self, cx: &mut SimContext) {
         self.call += 1;
         self.in_flight = true;
-        self.floor = cx.checks.timestamp_floor();
+        self.highest_at_send = cx.checks.timestamp_floor();
         let body = Body::PdRequest { call: self.call, request: Box::new(PdRequest::Timestamps(1)) };
         cx.send(
             NodeId(FIRST_TIMESTAMP_CLIENT + self.number),
@@ -82,7 +90,7 @@ impl TimestampClient {
         }
         match placement_reply {
             PdReply::Timestamp(timestamp) => {
-                cx.checks.timestamp(from, self.floor, *timestamp);
+                cx.checks.timestamp(from, self.highest_at_send, *timestamp);
                 self.received += 1;
             }
             PdReply::NotLeader(hint) => self.switch_member(*hint, cx),

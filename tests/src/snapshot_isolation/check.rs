@@ -6,6 +6,7 @@ use super::{Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, sh
 
 /// One committed write to a key.
 struct Commit<'a> {
+    /// The index of the writing transaction.
     by: usize,
     /// The start of the conflict window; see [`Step::Write`].
     since: u64,
@@ -26,7 +27,7 @@ type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
 /// [`resolve_unknown`]: super::resolve_unknown()
 pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
     let mut violations = Vec::new();
-    let commits = sort(transactions, &mut violations);
+    let commits = commits_by_key(transactions, &mut violations);
     for (key, commits) in &commits {
         check_writers(transactions, key, commits, &mut violations);
     }
@@ -37,7 +38,10 @@ pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
-fn sort<'a>(transactions: &'a [Transaction], violations: &mut Vec<Violation>) -> Commits<'a> {
+fn commits_by_key<'a>(
+    transactions: &'a [Transaction],
+    violations: &mut Vec<Violation>,
+) -> Commits<'a> {
     let mut commits = Commits::new();
     for (by, transaction) in transactions.iter().enumerate() {
         let commit_ts = match transaction.outcome {

@@ -42,6 +42,7 @@ fn resolve_one(
             puts.insert(key, value);
         }
     }
+    // Each commit timestamp of the puts (`None` if not committed), with one key as an example.
     let mut seen: BTreeMap<Option<u64>, &Key> = BTreeMap::new();
     for (key, value) in puts {
         let Some(value) = value else { continue };
@@ -50,9 +51,9 @@ fn resolve_one(
             Some(times) => seen.extend(times.iter().map(|ts| (Some(*ts), key))),
         }
     }
-    let mut kinds = seen.iter();
-    let first = kinds.next();
-    if let (Some((one, one_key)), Some((other, other_key))) = (first, kinds.next()) {
+    let mut commit_times = seen.iter();
+    let first = commit_times.next();
+    if let (Some((one, one_key)), Some((other, other_key))) = (first, commit_times.next()) {
         let at = |ts: &Option<u64>| ts.map_or("never".to_owned(), |ts| format!("at {ts}"));
         let (one_key, other_key) = (show(one_key), show(other_key));
         let message = format!("{name} wrote {one_key} {}, and {other_key} {}", at(one), at(other));

@@ -123,8 +123,8 @@ impl ModelCluster {
                 let now = Instant::from_millis(1);
                 read.read_index_applied();
                 match read.next(&reads, now) {
-                    ReadStep::Execute(pass) => {
-                        read.execute(&reads, &pass, ReadMode::Blocking).map_err(Into::into)
+                    ReadStep::Execute(admitted) => {
+                        read.execute(&reads, &admitted, ReadMode::Blocking).map_err(Into::into)
                     }
                     ReadStep::Respond(result) => result,
                     step => panic!("{step:?}"),
@@ -166,10 +166,10 @@ impl ModelCluster {
             is_retry: false,
         };
         let view = MvccReader { reader: &self.engine, safe_point: Tso::ZERO };
-        let PrewriteStep::NeedsTimestamp(undated) = prewrite(&view, request).unwrap() else {
+        let PrewriteStep::NeedsTimestamp(pending) = prewrite(&view, request).unwrap() else {
             panic!("a one-phase commit needs a timestamp")
         };
-        let (writes, region) = (undated.at(Tso(20)).writes, self.region_at(b""));
+        let (writes, region) = (pending.at(Tso(20)).writes, self.region_at(b""));
         let command = command::txn_writes(Stamp::of(&region, 0), Term(0), &writes, Tso::ZERO);
         self.apply(region.id, command.unwrap());
     }

@@ -26,7 +26,7 @@ fn read(value: impl Into<Option<i64>>, invoke: u64, ret: u64) -> Op {
     Op { client: 1, input: RegisterInput::Read, output, invoke, ret }
 }
 
-fn lost_swap(from: i64, to: i64, invoke: u64) -> Op {
+fn unknown_cas(from: i64, to: i64, invoke: u64) -> Op {
     let input = RegisterInput::Cas { from, to };
     Op { client: 2, input, output: None, invoke, ret: NEVER }
 }
@@ -47,7 +47,7 @@ fn an_empty_history_is_linearizable() {
 }
 
 #[test]
-fn the_order_of_the_slice_does_not_matter() {
+fn operations_may_be_listed_in_any_order() {
     accepts(&[read(1, 5, 6), write(1, 1, 2)]);
     refuses(&[write(1, 5, 6), read(1, 1, 2)]);
 }
@@ -80,16 +80,16 @@ fn an_unknown_write_takes_effect_once_and_not_early() {
 
 #[test]
 fn an_unknown_swap_takes_effect_at_its_linearization_point() {
-    accepts(&[write(1, 0, 1), lost_swap(1, 2, 2), read(1, 3, 4), read(2, 5, 6)]);
-    accepts(&[write(1, 0, 1), lost_swap(7, 2, 2), read(1, 3, 4)]);
-    refuses(&[write(1, 0, 1), lost_swap(7, 2, 2), read(2, 3, 4)]);
+    accepts(&[write(1, 0, 1), unknown_cas(1, 2, 2), read(1, 3, 4), read(2, 5, 6)]);
+    accepts(&[write(1, 0, 1), unknown_cas(7, 2, 2), read(1, 3, 4)]);
+    refuses(&[write(1, 0, 1), unknown_cas(7, 2, 2), read(2, 3, 4)]);
     // Both outcomes are unknown. The swap can succeed only if the write of 7 took effect.
-    accepts(&[write(1, 0, 1), lost_swap(7, 2, 2), write(7, 2, NEVER), read(2, 3, 4)]);
+    accepts(&[write(1, 0, 1), unknown_cas(7, 2, 2), write(7, 2, NEVER), read(2, 3, 4)]);
 }
 
 #[test]
 fn a_history_of_unknown_outcomes_only_is_linearizable() {
-    accepts(&[write(1, 0, NEVER), lost_swap(3, 4, 0), write(2, 1, NEVER)]);
+    accepts(&[write(1, 0, NEVER), unknown_cas(3, 4, 0), write(2, 1, NEVER)]);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn many_unknown_writes_take_few_steps() {
 }
 
 #[test]
-fn unknown_writes_beyond_one_word_of_bits_count_once_each() {
+fn each_of_more_than_64_unknown_writes_takes_effect_only_once() {
     let mut history: Vec<Op> = (0..70).map(|i| write(i, 10, NEVER)).collect();
     history.extend((0..70).map(|i| read(i, 20 * i as u64 + 20, 20 * i as u64 + 25)));
     assert_eq!(check_within(&Register, &history, 100_000), Verdict::Linearizable);

@@ -138,22 +138,22 @@ pub(crate) fn arbitrary(rng: &mut SmallRng) -> Vec<KeyOperation> {
 
 /// Returns whether `ops` is linearizable, by trying every order.
 pub(crate) fn brute_force(ops: &[KeyOperation]) -> bool {
-    let left: Vec<&KeyOperation> = ops.iter().collect();
-    orders(&KvModel::default(), &KvModel::default().initial(), &left)
+    let remaining: Vec<&KeyOperation> = ops.iter().collect();
+    has_valid_order(&KvModel::default(), &KvModel::default().initial(), &remaining)
 }
 
-fn orders<M: Model>(model: &M, state: &M::State, left: &[&OperationOf<M>]) -> bool {
-    if left.iter().all(|op| op.output.is_none()) {
+fn has_valid_order<M: Model>(model: &M, state: &M::State, remaining: &[&OperationOf<M>]) -> bool {
+    if remaining.iter().all(|op| op.output.is_none()) {
         return true;
     }
-    (0..left.len()).any(|i| {
-        let next = left[i];
-        let too_early = left.iter().any(|op| op.output.is_some() && op.ret < next.invoke);
+    (0..remaining.len()).any(|i| {
+        let next = remaining[i];
+        let too_early = remaining.iter().any(|op| op.output.is_some() && op.ret < next.invoke);
         let Some(after) = model.step(state, &next.input, next.output.as_ref()) else {
             return false;
         };
-        let mut rest = left.to_vec();
+        let mut rest = remaining.to_vec();
         rest.remove(i);
-        !too_early && orders(model, &after, &rest)
+        !too_early && has_valid_order(model, &after, &rest)
     })
 }

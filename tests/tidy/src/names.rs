@@ -46,8 +46,9 @@ impl CliCommand {
         self.flags.iter().map(String::as_str).chain(below).collect()
     }
 
-    /// Checks the words after the program name. If `run` is set, they must form a runnable command.
-    fn check(&self, words: &[String], run: bool) -> Result<(), String> {
+    /// Checks the words after the program name. If `must_be_runnable` is set, they may not stop at
+    /// a command that needs a subcommand.
+    fn check(&self, words: &[String], must_be_runnable: bool) -> Result<(), String> {
         let mut command = self;
         let mut rest = words.iter().peekable();
         while let Some(word) = rest.peek() {
@@ -69,7 +70,7 @@ impl CliCommand {
             }
             rest.next();
         }
-        if run && !command.runs && rest.peek().is_none() {
+        if must_be_runnable && !command.runs && rest.peek().is_none() {
             return Err(format!("`{}` alone does nothing", command.name));
         }
         for word in rest.take_while(|word| *word != "--").filter(|word| word.starts_with('-')) {
@@ -92,8 +93,8 @@ pub fn commands(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
         let script = invocation_args(line.trim_start_matches(['$', ' '])).filter(|_| is_script);
         for words in spans(line).filter_map(invocation_args).chain(script) {
             // A comment may refer to a command group.
-            let run = !line.starts_with(COMMENT);
-            wrong.extend(root.check(&words_of(words), run).err());
+            let must_be_runnable = !line.starts_with(COMMENT);
+            wrong.extend(root.check(&words_of(words), must_be_runnable).err());
         }
     }
     wrong

@@ -99,6 +99,7 @@ impl BenchKeys {
         self.inserts.lock().1.remove(&record);
     }
 
+    /// Returns the number of records below the first insert in flight.
     fn records(&self) -> u64 {
         let (next, pending) = &*self.inserts.lock();
         *pending.first().unwrap_or(next)

@@ -89,14 +89,14 @@ pub(super) async fn run(
     let running: JoinSet<_> = clients.drain(..).map(work).collect();
     tokio::select! {
         ended = running.join_all() => *clients = ended,
-        () = show(&schedule, until) => {}
+        () = show_progress(&schedule, until) => {}
     }
     let (elapsed, usage) = (schedule.started_at.elapsed(), monitored.read().since(&before));
     Ok(BenchResult { elapsed, usage, unsent: schedule.unsent(), ..tally.lock().clone() })
 }
 
 /// Shows a progress bar until this future is dropped.
-async fn show(schedule: &Schedule, until: StopCondition) {
+async fn show_progress(schedule: &Schedule, until: StopCondition) {
     let bar = ProgressBar::new(100).with_finish(ProgressFinish::AndClear);
     if let Ok(style) = ProgressStyle::with_template("[{bar:30}] {msg}") {
         bar.set_style(style.progress_chars("=> "));
@@ -117,12 +117,12 @@ async fn work(
     mut client: BenchClient,
     schedule: Arc<Schedule>,
     tally: Arc<Mutex<BenchResult>>,
-    open: bool,
+    is_open_loop: bool,
 ) -> BenchClient {
     let micros = |since: Instant| (since.elapsed().as_micros() as u64).max(1);
     while let Some(due) = schedule.next().await {
         let reads = client.generator.below(100) < usize::from(client.reads_percent);
-        let sent = open.then(Instant::now);
+        let sent = is_open_loop.then(Instant::now);
         let result = if reads { client.read().await } else { client.write().await };
         match result {
             Ok(found) => {

@@ -165,15 +165,16 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     check(&args).map_err(CliFailure::error)?;
     let (workload, reads, default_distribution) = args.workload.shape(args.reads);
     let distribution = args.distribution.unwrap_or(default_distribution);
-    let length = |seconds: f64, flag: &str| {
+    let to_duration = |seconds: f64, flag: &str| {
         if seconds > MAX_SECONDS {
             return Err(CliFailure::error(format!("--{flag} is at most {MAX_SECONDS}, a year")));
         }
         Duration::try_from_secs_f64(seconds)
             .map_err(|error| CliFailure::error(format!("--{flag} {seconds}: {error}")))
     };
-    let (warm_up, time) = (length(args.warm_up, "warm-up")?, length(args.seconds, "seconds")?);
-    let watched = monitored(&args)?;
+    let (warm_up, time) =
+        (to_duration(args.warm_up, "warm-up")?, to_duration(args.seconds, "seconds")?);
+    let processes = monitored(&args)?;
     let targets = BenchTarget::connect(
         args.target,
         &args.connection,
@@ -190,7 +191,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         return Ok(());
     }
     let until = args.ops.map_or(StopCondition::Elapsed(time), StopCondition::Operations);
-    let measured = measure(&args, targets, &generator, warm_up, until, &watched).await?;
+    let measured = measure(&args, targets, &generator, warm_up, until, &processes).await?;
     let mut requested = vec![
         ("system", json!(args.target.name())),
         ("workload", json!(workload)),
@@ -338,26 +339,26 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], generator: &KeyGener
 
 /// Returns the processes whose CPU time and fsyncs are measured.
 fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
-    let mut watched =
+    let mut processes =
         MonitoredProcesses { pids: args.pids.clone(), ..MonitoredProcesses::default() };
     match args.target {
         System::Etcd | System::EtcdTransactions => {
-            watched.status = args.endpoints.clone();
-            watched.sync_metric = ETCD_SYNCS.to_owned();
+            processes.status = args.endpoints.clone();
+            processes.sync_metric = ETCD_SYNCS.to_owned();
         }
         System::Quorate | System::Transactions | System::Snapshots => {
-            watched.sync_metric = QUORATE_SYNCS.to_owned();
-            watched.dialer = args.connection.dialer()?;
+            processes.sync_metric = QUORATE_SYNCS.to_owned();
+            processes.dialer = args.connection.dialer()?;
             if args.connection.placement.is_empty() {
                 let (_, cluster) = find::local()?;
                 for member in &cluster.members {
-                    watched.status.push(member.status_address.clone());
+                    processes.status.push(member.status_address.clone());
                     if args.pids.is_empty() {
-                        watched.pids.extend(member.running().map(|process| process.pid));
+                        processes.pids.extend(member.running().map(|process| process.pid));
                     }
                 }
             }
         }
     }
-    Ok(watched)
+    Ok(processes)
 }

@@ -50,7 +50,7 @@ impl WatchShape {
 pub(super) struct WatcherSet {
     /// The watched ranges, sorted and disjoint.
     ranges: Vec<Range<Bytes>>,
-    due: AtomicU64,
+    expected: AtomicU64,
     delivered: AtomicU64,
     first_error: Mutex<Option<String>>,
     /// Set if the watchers are change feeds.
@@ -122,7 +122,7 @@ impl WatcherSet {
     pub(super) fn expect_write(&self, key: &Bytes) {
         let at = self.ranges.partition_point(|range| range.end <= key);
         if self.ranges.get(at).is_some_and(|range| range.contains(key)) {
-            self.due.fetch_add(1, Relaxed);
+            self.expected.fetch_add(1, Relaxed);
             if let Some(timer) = &self.feed_timer {
                 timer.lock().started.entry(key.clone()).or_default().push_back(Instant::now());
             }
@@ -134,18 +134,20 @@ impl WatcherSet {
     /// # Errors
     /// The number of deliveries differs from the number of writes.
     pub(super) async fn deliveries(&self, timeout: Duration) -> CliResult<u64> {
-        let (due, started_at) = (self.due.swap(0, Relaxed), Instant::now());
-        while self.delivered.load(Relaxed) < due && started_at.elapsed() < timeout {
+        let (expected, started_at) = (self.expected.swap(0, Relaxed), Instant::now());
+        while self.delivered.load(Relaxed) < expected && started_at.elapsed() < timeout {
             tokio::time::sleep(POLL).await;
         }
         let delivered = self.delivered.swap(0, Relaxed);
-        if delivered == due {
+        if delivered == expected {
             return Ok(delivered);
         }
         let why = self.first_error.lock().take().unwrap_or_else(|| {
             "allow a longer --timeout, and a --prefix that no other client writes to".to_owned()
         });
-        Err(CliFailure::error(format!("watchers got {delivered} changes for {due} writes: {why}")))
+        Err(CliFailure::error(format!(
+            "watchers got {delivered} changes for {expected} writes: {why}"
+        )))
     }
 
     /// Returns the latencies of the change feeds' deliveries since the last call.

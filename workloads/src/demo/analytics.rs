@@ -154,6 +154,7 @@ fn scans_served(cluster: &DemoCluster, name: &str) -> CliResult<u64> {
 /// Write latency and scan throughput during one measurement.
 struct WriteSample {
     p99: Duration,
+    /// Key-value pairs scanned per second.
     pairs: f64,
     /// The fewest pairs that a full scan found.
     min_pairs: Option<u64>,

@@ -51,7 +51,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     cluster.screen.println(&format!("{leaving} has left after {}", output::time(took)));
     let stores: Vec<StoreId> = ids.values().copied().map(StoreId).collect();
     let spread = Spread::of(&cluster.regions().await?, &stores);
-    let left = spread.on(leaving);
+    let remaining = spread.on(leaving);
 
     let refused = match id("store-2") {
         Some(next) => cluster.placement.remove_store(remove(next)).await,
@@ -59,8 +59,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     };
     shutdown::stop(&[cluster.local.member(LEAVING)?], false)?;
     cluster.screen.println(&format!("{LEAVING} is stopped permanently"));
-    let silent = load.elapsed();
-    while !load.stalled_ranges(silent, 5).is_empty() {
+    let stopped_at = load.elapsed();
+    while !load.stalled_ranges(stopped_at, 5).is_empty() {
         cluster.screen.rows(vec![load.line()]);
         cluster.check_deadline("all key ranges accept writes after the removal")?;
         cluster.pause().await;
@@ -78,7 +78,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         output::time(gap)
     ));
     outcome.check(
-        left.voters + left.learners == 0,
+        remaining.voters + remaining.learners == 0,
         format!("{leaving} still has replicas: {}", spread.summary()),
     );
     match refused {

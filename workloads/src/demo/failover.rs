@@ -131,9 +131,9 @@ async fn kill(cluster: &mut DemoCluster, load: &CheckedLoad, name: &str) -> CliR
     let count = led.len();
     cluster.screen.println(&format!("kill -9 {process}: {name}, which led {count} of the regions"));
     wait_until_served(cluster, load, "all key ranges accept writes again").await?;
-    let (busy, to) = (load.active_ranges(), load.elapsed());
-    let counts = |range| busy.contains(&range);
-    Ok(load.with_timeline(|timeline| timeline.longest_gap_of(counts, from, to)).0)
+    let (active, to) = (load.active_ranges(), load.elapsed());
+    let is_active = |range| active.contains(&range);
+    Ok(load.with_timeline(|timeline| timeline.longest_gap_of(is_active, from, to)).0)
 }
 
 /// Restricts the load to the regions that a store leads.
@@ -162,11 +162,11 @@ async fn led_ranges(
 async fn wait_until_served(cluster: &mut DemoCluster, load: &CheckedLoad, what: &str) -> CliResult {
     let since = load.elapsed();
     loop {
-        let silent = load.stalled_ranges(since, MIN_WRITES);
-        if silent.is_empty() {
+        let stalled = load.stalled_ranges(since, MIN_WRITES);
+        if stalled.is_empty() {
             return Ok(());
         }
-        cluster.screen.rows(vec![load.line(), format!("{} key ranges are waiting", silent.len())]);
+        cluster.screen.rows(vec![load.line(), format!("{} key ranges are waiting", stalled.len())]);
         cluster.check_deadline(what)?;
         cluster.pause().await;
     }

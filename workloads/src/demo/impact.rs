@@ -19,7 +19,7 @@ use crate::load::{CheckedLoad, WritePace};
 const KEY_RANGES: usize = 24;
 const PACE: Duration = Duration::from_millis(50);
 /// Number of replicas moved at once.
-const SWAPS: usize = 8;
+const MOVES: usize = 8;
 /// The cluster counts as idle after this long without an operator.
 const IDLE_TIME: Duration = Duration::from_secs(3);
 /// Maximum allowed ratio of the p99 during a change to the p99 before it.
@@ -51,18 +51,18 @@ pub struct ImpactArgs {
 enum ImpactKind {
     Growth,
     Removal,
-    Swap,
+    Move,
     NewStore,
 }
 
 impl ImpactKind {
-    const ALL: [Self; 4] = [Self::Growth, Self::Removal, Self::Swap, Self::NewStore];
+    const ALL: [Self; 4] = [Self::Growth, Self::Removal, Self::Move, Self::NewStore];
 
     const fn name(self) -> &'static str {
         match self {
             Self::Growth => "3→5 voters",
             Self::Removal => "5→3 voters",
-            Self::Swap => "replica moves",
+            Self::Move => "replica moves",
             Self::NewStore => "store join",
         }
     }
@@ -133,10 +133,10 @@ impl Rounds {
             self.cluster.pause().await;
         }
         let started_at = self.load.elapsed();
-        let arrived = match kind {
-            ImpactKind::Growth => self.replicas(5).await?,
-            ImpactKind::Removal => self.replicas(3).await?,
-            ImpactKind::Swap => self.swap().await?,
+        let added_store = match kind {
+            ImpactKind::Growth => self.set_replica_count(5).await?,
+            ImpactKind::Removal => self.set_replica_count(3).await?,
+            ImpactKind::Move => self.move_replicas().await?,
             ImpactKind::NewStore => Some(self.join_store().await?),
         };
         let ended = self.load.elapsed();
@@ -152,7 +152,7 @@ impl Rounds {
             output::time(during.p99),
             output::time(ended - started_at),
         ));
-        match arrived {
+        match added_store {
             Some((name, id)) => self.remove_store(&name, id).await,
             None => Ok(()),
         }
@@ -172,7 +172,7 @@ impl Rounds {
         }
     }
 
-    async fn replicas(&mut self, count: usize) -> CliResult<Option<(String, StoreId)>> {
+    async fn set_replica_count(&mut self, count: usize) -> CliResult<Option<(String, StoreId)>> {
         self.cluster.change_settings(&[("replicas", &count.to_string())]).await?;
         let what = format!("every region has {count} voters");
         let all = |regions: &[RegionInfo]| {
@@ -183,13 +183,13 @@ impl Rounds {
     }
 
     /// For several evenly spaced regions, moves one follower to a store that has no replica yet.
-    async fn swap(&mut self) -> CliResult<Option<(String, StoreId)>> {
+    async fn move_replicas(&mut self) -> CliResult<Option<(String, StoreId)>> {
         let stores = self.cluster.ids().await?;
         let regions = self.cluster.regions().await?;
         let all: Vec<&RegionInfo> = data_regions(&regions).collect();
-        let step = (all.len() / SWAPS).max(1);
+        let step = (all.len() / MOVES).max(1);
         let mut moves = Vec::new();
-        for (number, info) in all.iter().step_by(step).take(SWAPS).enumerate() {
+        for (number, info) in all.iter().step_by(step).take(MOVES).enumerate() {
             let Some((from, to)) = pick_move(info, &stores, number) else { continue };
             let request = ChangeReplicaRequest {
                 region_id: info.region.id.get(),

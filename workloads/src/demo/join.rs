@@ -66,7 +66,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 
     let mut outcome = DemoOutcome::default();
     let promoted = observer.events.promoted();
-    let ordinary_ids: BTreeSet<RegionId> =
+    let data_region_ids: BTreeSet<RegionId> =
         data_regions(&cluster.regions().await?).map(|info| info.region.id).collect();
     let pairs: BTreeSet<RegionId> = promoted
         .iter()
@@ -79,7 +79,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         output::time(took)
     ));
     let unpaired: Vec<String> =
-        ordinary_ids.difference(&pairs).map(|region| region.to_string()).collect();
+        data_region_ids.difference(&pairs).map(|region| region.to_string()).collect();
     outcome.check(unpaired.is_empty(), format!("not promoted as a pair: {}", unpaired.join(", ")));
     // Each event reports a configuration that was applied.
     let even = promoted.iter().filter(|one| one.voters % 2 == 0);

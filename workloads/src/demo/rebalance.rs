@@ -13,7 +13,8 @@ use crate::load::CheckedLoad;
 
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 24;
-/// Maximum allowed skew, in percent of the mean.
+/// Maximum skew: the largest minus the smallest replica or leader count of a store, in percent of
+/// the mean.
 const MAX_SKEW: f64 = 10.0;
 /// Rebalancing counts as finished after this long without an operator.
 const IDLE_TIME: Duration = Duration::from_secs(15);

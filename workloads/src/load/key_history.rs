@@ -81,7 +81,7 @@ impl KeyHistory {
     pub(super) fn floor(&self) -> ReadFloor {
         ReadFloor(self.acknowledged.max(self.seen))
     }
-    /// Checks the result of a read that started at `floor`.
+    /// Checks the result of a read. `floor` is what [`Self::floor`] returned when it started.
     pub(super) fn check_read(
         &mut self,
         floor: ReadFloor,

@@ -37,15 +37,15 @@ pub(super) async fn run(
     verify(&shared, &client).await
 }
 
-async fn write(shared: Arc<LoadShared>, client: Client, range: u16, at: Bytes) {
+async fn write(shared: Arc<LoadShared>, client: Client, range: u16, prefix: Bytes) {
     let histories = &shared.histories[usize::from(range)];
     let add_key = |number, generation| {
         let mut histories = histories.lock();
-        histories.push(KeyHistory::new(key(&at, number, generation)));
+        histories.push(KeyHistory::new(key(&prefix, number, generation)));
         histories.len() - 1
     };
     // The index in `histories` of each key that the writer cycles through.
-    let mut open: Vec<usize> = (0..histories.lock().len()).collect();
+    let mut current_keys: Vec<usize> = (0..histories.lock().len()).collect();
     let mut generation = 0;
     let mut due = Instant::now();
     for turn in 0.. {
@@ -56,7 +56,7 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, at: Bytes) {
         if shared.stopped() {
             return;
         }
-        let index = open.get(turn % KEYS).copied().unwrap_or_else(|| add_key(turn, 0));
+        let index = current_keys.get(turn % KEYS).copied().unwrap_or_else(|| add_key(turn, 0));
         let (key, (number, value)) = {
             let mut histories = histories.lock();
             (histories[index].key().clone(), histories[index].begin_write())
@@ -74,9 +74,9 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, at: Bytes) {
                     histories.lock()[index].refuse(number);
                 } else {
                     shared.undetermined.fetch_add(1, Ordering::Relaxed);
-                    if let Some(open) = open.get_mut(turn % KEYS) {
+                    if let Some(slot) = current_keys.get_mut(turn % KEYS) {
                         generation += 1;
-                        *open = add_key(turn % KEYS, generation);
+                        *slot = add_key(turn % KEYS, generation);
                     }
                 }
             }

@@ -146,7 +146,7 @@ impl CachingClient {
             let found: GetStoreResponse = self.placement("GetStore", request).await?;
             let address = found.store?.address;
             match tokio::time::timeout(RPC_TIMEOUT, TikvConnection::connect(&address)).await {
-                Ok(Ok(wire)) => _ = self.stores.insert(leader.store_id, wire),
+                Ok(Ok(connection)) => _ = self.stores.insert(leader.store_id, connection),
                 Ok(Err(_)) | Err(_) => {
                     self.on_rpc_failure(key, leader, format!("cannot connect to {address}"));
                     return None;
@@ -220,22 +220,22 @@ impl CachingClient {
 
     async fn find_leader(&mut self) {
         for url in self.urls.clone() {
-            let attempted = async {
-                let mut wire = TikvConnection::connect(&url).await.ok()?;
+            let get_members = async {
+                let mut connection = TikvConnection::connect(&url).await.ok()?;
                 let request = GetMembersRequest { header: None };
-                wire.pd::<_, GetMembersResponse>("GetMembers", request).await.ok()
+                connection.pd::<_, GetMembersResponse>("GetMembers", request).await.ok()
             };
-            let Ok(Some(response)) = tokio::time::timeout(RPC_TIMEOUT, attempted).await else {
+            let Ok(Some(response)) = tokio::time::timeout(RPC_TIMEOUT, get_members).await else {
                 continue;
             };
             let url = |member: &super::Member| member.client_urls.first().cloned();
             self.cluster_id = response.header.map_or(0, |header| header.cluster_id);
             self.urls = response.members.iter().filter_map(url).collect();
             let Some(leader) = response.leader.as_ref().and_then(url) else { continue };
-            if let Ok(Ok(wire)) =
+            if let Ok(Ok(connection)) =
                 tokio::time::timeout(RPC_TIMEOUT, TikvConnection::connect(&leader)).await
             {
-                self.pd = Some(wire);
+                self.pd = Some(connection);
                 return;
             }
         }

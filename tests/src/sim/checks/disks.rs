@@ -82,8 +82,9 @@ impl Checks {
         while let Some(region) = self.acknowledged.merged.pop() {
             let (id, frozen) = (region.id, self.acknowledged.frozen[&region.id]);
             // A replica without Raft state has already applied the merge.
-            let lacks_log =
-                |disk| number(disk, id, HARD_STATE).is_some() && !has_entry(disk, id, frozen.0);
+            let lacks_log = |disk| {
+                first_number(disk, id, HARD_STATE).is_some() && !has_entry(disk, id, frozen.0)
+            };
             let mut nodes = region.peers.iter().map(|peer| NodeId::from(peer.store));
             if let Some(node) = nodes.find(|node| disk_of(*node).is_some_and(lacks_log)) {
                 self.fail(|| format!("{id} is merged, and {node} lacks its log up to {frozen}"));
@@ -98,10 +99,10 @@ impl Checks {
             self.acknowledged.logs.range(all.clone()).find_map(|((_, group), reported)| {
                 let (term, last) = *reported;
                 // A replica without Raft state was destroyed, and `forget_log` will follow.
-                let now = number(disk, *group, HARD_STATE)?;
+                let term_on_disk = first_number(disk, *group, HARD_STATE)?;
                 // In a newer term, another leader may have overwritten the acknowledged entries.
-                let is_durable =
-                    now > term || (now == term && (last == 0 || has_entry(disk, *group, last)));
+                let is_durable = term_on_disk > term
+                    || (term_on_disk == term && (last == 0 || has_entry(disk, *group, last)));
                 (!is_durable).then(|| {
                     format!(
                         "{node} lost acknowledged state of {group}: index {last} in term {term}"
@@ -122,11 +123,11 @@ impl Checks {
 
 /// Returns whether a group's log contains the entry or was truncated past it.
 fn has_entry(disk: &MemoryEngine, group: RegionId, index: u64) -> bool {
-    disk.get(Cf::Raft, &record(group, ENTRY, Some(index))).is_ok_and(|entry| entry.is_some())
-        || number(disk, group, TRUNCATED).is_some_and(|truncated| truncated >= index)
+    disk.get(Cf::Raft, &raft_key(group, ENTRY, Some(index))).is_ok_and(|entry| entry.is_some())
+        || first_number(disk, group, TRUNCATED).is_some_and(|truncated| truncated >= index)
 }
 
-fn record(group: RegionId, tag: u8, index: Option<u64>) -> Bytes {
+fn raft_key(group: RegionId, tag: u8, index: Option<u64>) -> Bytes {
     let mut key = group.0.to_be_bytes().to_vec();
     key.push(tag);
     key.extend(index.into_iter().flat_map(u64::to_be_bytes));
@@ -134,7 +135,7 @@ fn record(group: RegionId, tag: u8, index: Option<u64>) -> Bytes {
 }
 
 /// Returns the first number after a record's version byte: a term or an index.
-fn number(disk: &MemoryEngine, group: RegionId, tag: u8) -> Option<u64> {
-    let value = disk.get(Cf::Raft, &record(group, tag, None)).ok()??;
+fn first_number(disk: &MemoryEngine, group: RegionId, tag: u8) -> Option<u64> {
+    let value = disk.get(Cf::Raft, &raft_key(group, tag, None)).ok()??;
     Some(u64::from_be_bytes(value.get(1..9)?.try_into().ok()?))
 }

@@ -22,7 +22,7 @@ pub(crate) struct Lifecycle {
     /// Whether the run loses majorities on purpose and fences stores that regions still list.
     pub(crate) is_disaster: bool,
     /// The newest entry of placement's log that any member has applied.
-    placement: u64,
+    placement_applied: u64,
     /// Permanently lost processes.
     lost: BTreeSet<NodeId>,
     /// Stores that may not rejoin.
@@ -84,8 +84,8 @@ impl Checks {
 
     /// Returns whether this is the first time any member applies this entry of placement's log.
     pub(crate) fn is_new_to_placement(&mut self, index: u64) -> bool {
-        let is_new = index > self.lifecycle.placement;
-        self.lifecycle.placement = self.lifecycle.placement.max(index);
+        let is_new = index > self.lifecycle.placement_applied;
+        self.lifecycle.placement_applied = self.lifecycle.placement_applied.max(index);
         is_new
     }
 
@@ -155,10 +155,10 @@ impl Checks {
             let peer = *peer;
             self.fail(|| format!("{id} at {epoch:?} has {peer:?}, on a store that has left"));
         }
-        self.has_quorum(&format!("{id} at {epoch:?}"), &members(region));
+        self.check_quorum(&format!("{id} at {epoch:?}"), &members(region));
     }
 
-    fn has_quorum(&mut self, what: &str, members: &[GroupMember]) {
+    fn check_quorum(&mut self, what: &str, members: &[GroupMember]) {
         let sides: [fn(&GroupMember) -> bool; 2] =
             [GroupMember::is_incoming, GroupMember::is_outgoing];
         for votes in sides {
@@ -193,6 +193,6 @@ impl Checks {
             self.fail(|| format!("removed member {member} is in placement's group again"));
         }
         self.lifecycle.members = nodes;
-        self.has_quorum("placement", members);
+        self.check_quorum("placement", members);
     }
 }

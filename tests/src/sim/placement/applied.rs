@@ -22,10 +22,10 @@ impl MemberRole {
         host: &mut Host<'_>,
     ) -> Result<ApplyOutcome, EngineError> {
         // Commands that no member has applied before.
-        let mut event = Vec::new();
+        let mut new_commands = Vec::new();
         for entry in tasks.iter().flat_map(|task| &task.entries) {
             if host.cx.checks.is_new_to_placement(entry.index.0) {
-                event.extend(decode(entry.data.clone()));
+                new_commands.extend(decode(entry.data.clone()));
             }
         }
         let mut applied = self.applied.apply(&mut self.state, tasks)?;
@@ -36,7 +36,7 @@ impl MemberRole {
         for members in &changes {
             host.cx.checks.check_placement_voters(host.node, members);
         }
-        for command in event {
+        for command in new_commands {
             match command {
                 Command::SavePlan(plan) => {
                     for event in &plan.events.content {
@@ -54,13 +54,13 @@ impl MemberRole {
                 }
                 Command::ChangeMembers { members, .. } => {
                     // A rejected change has no matching reconfiguration.
-                    let wanted = |now: &&Vec<GroupMember>| -> bool {
+                    let matches_command = |now: &&Vec<GroupMember>| -> bool {
                         now.len() == members.len()
                             && members.iter().all(|(id, role)| {
                                 now.iter().any(|member| member.node == *id && member.role == *role)
                             })
                     };
-                    if let Some(at) = changes.iter().position(wanted) {
+                    if let Some(at) = changes.iter().position(matches_command) {
                         host.cx.checks.placement_changed(changes[at]);
                         changes.drain(..=at);
                     }
@@ -95,9 +95,9 @@ impl MemberRole {
             if let Command::ChangeStore { store, persisted_state: PersistedStoreState::Left } =
                 command
                 && let Some(known) = self.state.stores().get(&store)
-                && let Some(planner) = self.driver.leader_state()
+                && let Some(leader) = self.driver.leader_state()
             {
-                let declared_dead = planner.stores().is_lost(known, host.now);
+                let declared_dead = leader.stores().is_lost(known, host.now);
                 host.cx.checks.record_removal(store, declared_dead);
             }
         }

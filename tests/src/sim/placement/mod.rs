@@ -55,6 +55,7 @@ pub(crate) struct MemberRole {
     waiting: BTreeMap<u64, PlacementWaiter>,
     /// Requests that resume after a delay or on the next state change.
     pending: BTreeMap<u64, PendingCall>,
+    /// The last number given to a token or a pending request.
     next: u64,
     /// The offset of the wall clock from the monotonic clock, in milliseconds.
     wall_offset: u64,
@@ -96,7 +97,7 @@ fn data_id(node: NodeId, cx: &SimContext) -> u64 {
 }
 
 impl MemberRole {
-    fn at(&self, host: &Host<'_>) -> ClockReading {
+    fn read_clocks(&self, host: &Host<'_>) -> ClockReading {
         ClockReading { now: host.now, wall_ms: self.wall_offset + host.now.0 / MS }
     }
 
@@ -117,7 +118,7 @@ impl MemberRole {
 
     /// Steps the driver with an event and executes its effects.
     pub(crate) fn step_driver(&mut self, event: DriverEvent, host: &mut Host<'_>) {
-        let effects = self.driver.step(event, &self.state, self.at(host));
+        let effects = self.driver.step(event, &self.state, self.read_clocks(host));
         self.execute(effects, host);
     }
 
@@ -280,7 +281,7 @@ impl MemberRole {
     /// Runs the next step of a request.
     pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(mut pending) = self.pending.remove(&job) else { return };
-        let at = self.at(host);
+        let at = self.read_clocks(host);
         let step = pending.call.step(&mut self.driver, &self.state, at);
         let effects = self.driver.effects();
         match step {
@@ -308,6 +309,7 @@ impl MemberRole {
         self.execute(effects, host);
     }
 
+    /// Passes the outcome of a proposal or ReadIndex request to its waiter.
     fn ended(&mut self, waiting: PlacementWaiter, ended: RaftOutcome, host: &mut Host<'_>) {
         let ended = match ended {
             RaftOutcome::Applied(CommandOutcome::Time { .. })

@@ -121,11 +121,11 @@ impl PendingCall {
             }
             PdRequest::Region(region_key) => {
                 let request = pdpb::GetRegionRequest { header: None, region_key };
-                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, found)
+                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, region_reply)
             }
             PdRequest::RegionById(id) => {
                 let request = pdpb::GetRegionByIdRequest { header: None, region_id: id.0 };
-                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, found)
+                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, region_reply)
             }
             PdRequest::Split(key) => {
                 let request = wire::SplitRegionRequest { keys: vec![key], region_id: 0 };
@@ -176,7 +176,7 @@ impl PendingCall {
     }
 }
 
-fn found(response: pdpb::GetRegionResponse) -> PdReply {
+fn region_reply(response: pdpb::GetRegionResponse) -> PdReply {
     let region = response.region.and_then(|region| Region::try_from(region).ok());
     let leader = response.leader.and_then(|leader| Peer::try_from(leader).ok());
     PdReply::Region(region.map(|region| (region, leader)))

@@ -32,28 +32,29 @@ impl MemberRole {
         disk: &MemoryEngine,
         cx: &mut SimContext,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
-        let known = |node: &NodeId| command::PlacementMember {
+        let member_info = |node: &NodeId| command::PlacementMember {
             id: *node,
             name: format!("n{}", node.0),
             address: address(*node, data_id(*node, cx)),
             role: Role::Voter,
         };
-        let (me, data_id) = (known(&id), data_id(id, cx));
+        let (me, data_id) = (member_info(&id), data_id(id, cx));
         let found = AppliedStatus::load(disk)?;
+        // Only members that joined after bootstrap have a nonzero data directory id.
         let origin = match (data_id, run_number) {
             (0, _) => MemberOrigin::Initial,
             (_, 1) => MemberOrigin::JustJoined,
             (_, _) => MemberOrigin::JoinedBefore,
         };
-        let first: Vec<command::PlacementMember> = match data_id {
+        let known_members: Vec<command::PlacementMember> = match data_id {
             0 => initial_members(cx.settings.members)
                 .iter()
-                .map(|member| known(&member.node))
+                .map(|member| member_info(&member.node))
                 .collect(),
-            _ => cx.members.iter().filter(|node| **node != id).map(known).collect(),
+            _ => cx.members.iter().filter(|node| **node != id).map(member_info).collect(),
         };
         let (applied, state) = found.unwrap_or_else(|| match data_id {
-            0 => (AppliedStatus::bootstrapped(first.clone()), ClusterState::default()),
+            0 => (AppliedStatus::bootstrapped(known_members.clone()), ClusterState::default()),
             _ => (AppliedStatus::empty(), ClusterState::default()),
         });
         let view = GroupView::new(GROUP, PeerId(id.0));
@@ -75,7 +76,7 @@ impl MemberRole {
             fingerprint: 1,
             data_id,
             seeds: Vec::new(),
-            initial_members: first,
+            initial_members: known_members,
             view: Arc::clone(&view),
             options,
         };

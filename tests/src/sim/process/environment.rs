@@ -172,7 +172,7 @@ impl StateMachine for SimEnvironment<'_> {
         if self.cx.has_mutant(Mutant::ConfChangeNotPassedToRaft) {
             outcome.reconfigured.clear();
         }
-        outcome.merged = self.gone(outcome.merged);
+        outcome.merged = self.groups_to_stop(outcome.merged);
         Ok(outcome)
     }
 
@@ -199,7 +199,7 @@ impl StateMachine for SimEnvironment<'_> {
     fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
         let (group, index, id) = (install.group, install.index, install.id.clone());
         let (node, disk) = (self.process.id, self.process.disk.clone());
-        let before = disk.unsynced();
+        let unsynced = disk.unsynced();
         if self.cx.net.faulty
             && self.cx.random_bool(StreamId::Disk(node), self.cx.settings.sync_failure * 20.0)
         {
@@ -210,14 +210,16 @@ impl StateMachine for SimEnvironment<'_> {
             SimRole::Store(store) => store.install(install, host),
             SimRole::Member(member) => member.install(install, host),
         })?;
-        self.cx.note(format_args!("{node} installed {group} at {index} after {before}"));
+        self.cx.note(format_args!(
+            "{node} installed {group} at {index}; {unsynced} batches were unsynced"
+        ));
         let known = self.cx.checks.snapshot(&id);
         let range = known.map(|snapshot| snapshot.range.clone()).unwrap_or_default();
         if let Some(hash) = checks::ignore_damage(data_hash(&disk, &range))? {
             let found = checks::SnapshotContent { group, index: index.0, range, hash };
             self.cx.checks.installed(node, &id, &found);
         }
-        installed.merged = self.gone(installed.merged);
+        installed.merged = self.groups_to_stop(installed.merged);
         Ok(installed)
     }
 
@@ -225,7 +227,7 @@ impl StateMachine for SimEnvironment<'_> {
         let gone = self
             .process
             .with_store(self.cx, |store, _| store.applier.on_merge_notification(notice));
-        Ok(self.gone(gone.flatten().into_iter().collect()))
+        Ok(self.groups_to_stop(gone.flatten().into_iter().collect()))
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {
@@ -243,7 +245,7 @@ impl StateMachine for SimEnvironment<'_> {
 
 impl SimEnvironment<'_> {
     /// Traces the replicas removed by a merge and returns those whose groups are to be stopped.
-    fn gone(&mut self, merged: Vec<(RegionId, PeerId)>) -> Vec<(RegionId, PeerId)> {
+    fn groups_to_stop(&mut self, merged: Vec<(RegionId, PeerId)>) -> Vec<(RegionId, PeerId)> {
         for (group, peer) in &merged {
             let node = self.process.id;
             self.cx.note(format_args!("{node} has no {peer} of {group} any more"));
@@ -263,9 +265,9 @@ impl SimEnvironment<'_> {
     fn keep_leases(&mut self, messages: &[OutgoingMessage]) {
         let half = self.cx.settings.raft.lease_ms / 2 * MS;
         let until = Instant(self.now().0 + half);
-        let offers =
+        let is_transfer =
             |message: &&OutgoingMessage| message.envelope.kind == MessageType::MsgTimeoutNow as u32;
-        for message in messages.iter().filter(offers) {
+        for message in messages.iter().filter(is_transfer) {
             let view = self.process.running().role.view(RegionId(message.envelope.group));
             if let Some(view) = view {
                 view.grant(until, until);

@@ -102,6 +102,7 @@ impl Process {
         }
     }
 
+    /// Returns the current time on this process's clock.
     pub(crate) fn local(&self, cx: &SimContext) -> Instant {
         self.clock.read(cx.now())
     }

@@ -55,13 +55,13 @@ impl Process {
             return;
         }
         let space = Some(Space { capacity: CAPACITY, available });
-        let moved = up.threads.iter().map(|thread| thread.last_progress(now)).min();
+        let last_progress = up.threads.iter().map(|thread| thread.last_progress(now)).min();
         let monitor = &mut up.monitor;
         monitor.due = now + SAMPLE_INTERVAL;
         monitor.detector.observe(MachineSample {
             now,
             space,
-            last_progress: moved,
+            last_progress,
             ..MachineSample::default()
         });
         monitor.full.update(node, monitor.is_full(), now);

@@ -34,15 +34,16 @@ const DOWNTIME: (u64, u64) = (5 * MS, 800 * MS);
 pub(crate) struct IncomingSnapshots {
     registry: ReceiveRegistry,
     limiter: ByteLimiter,
+    /// The open streams.
     calls: BTreeMap<SnapshotCall, SnapshotReceiving>,
     /// Streams that wait for an earlier stream of the same transfer to close.
     waiting: Vec<(SnapshotCall, TransferRequest, Envelope)>,
     /// Partial transfers from an earlier incarnation that have not been resumed yet.
-    found: BTreeSet<String>,
+    restored_ids: BTreeSet<String>,
 }
 
 struct SnapshotReceiving {
-    arrival: TransferRequest,
+    transfer: TransferRequest,
     message: Envelope,
     staging: ChunkWriter,
     reorder_buffer: ReorderBuffer,
@@ -60,12 +61,12 @@ impl IncomingSnapshots {
         let mut registry =
             ReceiveRegistry::new(settings.receiving, Duration::from_nanos(settings.resume));
         let unfinished = disk.unfinished()?;
-        let found = unfinished.iter().map(|(id, _)| id.clone()).collect();
+        let restored_ids = unfinished.iter().map(|(id, _)| id.clone()).collect();
         for id in registry.restore_all(unfinished, now) {
             disk.discard_staged(&id)?;
         }
         let limiter = ByteLimiter::new(settings.rate);
-        Ok(Self { registry, limiter, calls: BTreeMap::new(), waiting: Vec::new(), found })
+        Ok(Self { registry, limiter, calls: BTreeMap::new(), waiting: Vec::new(), restored_ids })
     }
 
     pub(super) fn reorder_buffer(&mut self, call: SnapshotCall) -> Option<&mut ReorderBuffer> {
@@ -102,8 +103,8 @@ impl Process {
             .has_space_for(up.receiving.registry.space_needed(header.total_bytes));
         let reason = match TransferRequest::of(from, header) {
             Ok(_) if !has_space => "not enough disk space".to_owned(),
-            Ok((arrival, message)) if self.admits(&message) => {
-                return self.admit(call, arrival, message, cx);
+            Ok((transfer, message)) if self.admits(&message) => {
+                return self.admit(call, transfer, message, cx);
             }
             Ok(_) => "the snapshot was not admitted".to_owned(),
             Err(reason) => reason,
@@ -129,22 +130,22 @@ impl Process {
     fn admit(
         &mut self,
         call: SnapshotCall,
-        arrival: TransferRequest,
+        transfer: TransferRequest,
         message: Envelope,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let now = self.local(cx);
-        let response = match self.running().receiving.registry.admit(arrival.clone(), now) {
-            Admission::Resume { from, superseded: gone } => {
-                for id in gone {
+        let response = match self.running().receiving.registry.admit(transfer.clone(), now) {
+            Admission::Resume { from, superseded } => {
+                for id in superseded {
                     self.cancel(&id, cx);
                     self.disk.discard_staged(&id)?;
                 }
-                resume_at(self.open(call, arrival, from, message, cx)?)
+                resume_at(self.open(call, transfer, from, message, cx)?)
             }
             Admission::TakeOver => {
-                self.cancel(&arrival.id, cx);
-                self.running().receiving.waiting.push((call, arrival, message));
+                self.cancel(&transfer.id, cx);
+                self.running().receiving.waiting.push((call, transfer, message));
                 return Ok(());
             }
             Admission::Busy(wait) => {
@@ -161,14 +162,14 @@ impl Process {
     fn open(
         &mut self,
         call: SnapshotCall,
-        arrival: TransferRequest,
+        transfer: TransferRequest,
         expected: TransferPosition,
         message: Envelope,
         cx: &mut SimContext,
     ) -> Result<u64, EngineError> {
-        let (id, now) = (arrival.id.clone(), self.local(cx));
+        let (id, now) = (transfer.id.clone(), self.local(cx));
         let bytes = cx.settings.snapshots.checkpoint_bytes;
-        let mut staging = ChunkWriter::open(&self.disk, arrival.clone(), expected, bytes)?;
+        let mut staging = ChunkWriter::open(&self.disk, transfer.clone(), expected, bytes)?;
         let at = staging.position();
         if cx.has_mutant(Mutant::CheckpointBeforeChunkSync) {
             let stage = match self.disk.resume_stage(&id)? {
@@ -176,7 +177,7 @@ impl Process {
                 None => self.disk.stage(&id)?,
             };
             staging = ChunkWriter::new(
-                arrival.clone(),
+                transfer.clone(),
                 Box::new(EarlyCheckpointStage::new(stage)),
                 at,
                 bytes,
@@ -184,13 +185,13 @@ impl Process {
         }
         let receiving = &mut self.running().receiving;
         receiving.registry.record_progress(&id, at, now);
-        if receiving.found.remove(&id) && at.next > 0 {
+        if receiving.restored_ids.remove(&id) && at.next > 0 {
             cx.checks.transfers.restored += 1;
         }
         let (reorder_buffer, chunks) = (ReorderBuffer::open(), VecDeque::new());
         receiving
             .calls
-            .insert(call, SnapshotReceiving { arrival, message, staging, reorder_buffer, chunks });
+            .insert(call, SnapshotReceiving { transfer, message, staging, reorder_buffer, chunks });
         Ok(at.next)
     }
 
@@ -233,7 +234,7 @@ impl Process {
             Err(ended) => return self.finish(call, Err(ended), cx),
         };
         cx.checks.transfers.chunks += 1;
-        receiving.registry.record_progress(&incoming.arrival.id, incoming.staging.position(), now);
+        receiving.registry.record_progress(&incoming.transfer.id, incoming.staging.position(), now);
         if cx.net.faulty && cx.random_bool(StreamId::Transfers(node), cx.settings.snapshots.crashes)
         {
             let down = cx.random_in(StreamId::Transfers(node), DOWNTIME);
@@ -262,7 +263,7 @@ impl Process {
     /// Cancels the open stream of transfer `id` after a short delay.
     fn cancel(&mut self, id: &str, cx: &mut SimContext) {
         let matching_call = |(call, incoming): (&SnapshotCall, &SnapshotReceiving)| {
-            (incoming.arrival.id == id).then_some(*call)
+            (incoming.transfer.id == id).then_some(*call)
         };
         if let Some(call) = self.running().receiving.calls.iter().find_map(matching_call) {
             let duration = cx.random_in(StreamId::Transfers(self.id), WRITE_DELAY);
@@ -280,7 +281,7 @@ impl Process {
         let receiving = &mut self.running().receiving;
         let Some(incoming) = receiving.calls.remove(&call) else { return Ok(()) };
         let SnapshotReceiving {
-            arrival: TransferRequest { id, from, .. }, message, staging, ..
+            transfer: TransferRequest { id, from, .. }, message, staging, ..
         } = incoming;
         let (durable, ended) = staging.end(taken, &disk);
         cx.note(format_args!("{node} has staged {id} up to {}: {ended:?}", durable.next));
@@ -311,7 +312,7 @@ impl Process {
         let waiting = std::mem::take(&mut self.running().receiving.waiting);
         waiting
             .into_iter()
-            .try_for_each(|(call, arrival, message)| self.admit(call, arrival, message, cx))
+            .try_for_each(|(call, transfer, message)| self.admit(call, transfer, message, cx))
     }
 
     /// Removes expired partial snapshots.

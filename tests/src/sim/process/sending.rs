@@ -33,6 +33,7 @@ const LONG_LOG: u64 = 1 << 20;
 pub(crate) struct OutgoingSnapshots {
     pub(super) queue: SendQueue,
     limiter: ByteLimiter,
+    /// The open streams.
     calls: BTreeMap<SnapshotCall, SnapshotSending>,
     /// Number of streams opened so far.
     streams_opened: u64,
@@ -102,7 +103,7 @@ impl Process {
                     );
                 }
                 SendTask::Call(ticket, request, snapshot) => {
-                    self.call(ticket, request, snapshot, cx)?
+                    self.open_stream(ticket, request, snapshot, cx)?
                 }
                 SendTask::Stop(ticket) => self.stop(ticket, cx),
                 SendTask::Report(request, delivered, wait) => {
@@ -117,7 +118,7 @@ impl Process {
         Ok(())
     }
 
-    fn call(
+    fn open_stream(
         &mut self,
         ticket: SendTicket,
         request: SnapshotRequest,
@@ -278,8 +279,8 @@ impl Process {
         let view = self.running().role.view(request.group).filter(|_| wanted);
         let applied = view.map_or(index, |view| view.applied());
         let behind = applied.0.saturating_sub(index.0);
-        let bounded = behind > options.max_log_entries || options.max_log_bytes < LONG_LOG;
-        if behind == 0 || bounded {
+        let may_truncate = behind > options.max_log_entries || options.max_log_bytes < LONG_LOG;
+        if behind == 0 || may_truncate {
             return Ok(());
         }
         let next = LogIndex(index.0 + 1);

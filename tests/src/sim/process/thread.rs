@@ -1,5 +1,7 @@
 //! The simulated threads of a Raft worker, which model the latency of its steps and disk jobs.
 //!
+//! A *turn* is one iteration of the worker's loop, and consists of several steps.
+//!
 //! Each step and each job is atomic. Time passes between steps, and before and after a job runs.
 //! Meanwhile the process may crash or pause, other workers and jobs run, and requests are served.
 

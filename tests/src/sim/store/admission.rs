@@ -22,7 +22,9 @@ pub(super) struct PendingWrite {
     pub(super) kind: RequestKind,
     pub(super) region: RegionId,
     pub(super) op: PendingOp,
+    /// What earlier responses require of this response.
     pub(super) expected: Expected,
+    /// The commit timestamp that the client offered.
     pub(super) offered: Option<Tso>,
 }
 

@@ -51,7 +51,7 @@ pub(super) enum RequestPurpose {
 
 /// Returns agent options with shorter intervals than in production.
 pub(super) fn options(cx: &SimContext) -> AgentOptions {
-    let ignored = cx.has_mutant(Mutant::LeaderlessReplicaNeverChecked);
+    let never_checks = cx.has_mutant(Mutant::LeaderlessReplicaNeverChecked);
     AgentOptions {
         report_interval: Duration::from_millis(200),
         reconnect_backoff: Backoff::new(Duration::from_millis(50), Duration::from_millis(200)),
@@ -59,7 +59,7 @@ pub(super) fn options(cx: &SimContext) -> AgentOptions {
         split_interval: Duration::from_millis(150),
         split_pause: Duration::from_millis(500),
         collect_interval: Duration::from_millis(200),
-        leader_silence: if ignored { Duration::MAX } else { Duration::from_secs(2) },
+        leader_silence: if never_checks { Duration::MAX } else { Duration::from_secs(2) },
         ..AgentOptions::default()
     }
 }
@@ -207,9 +207,9 @@ impl StoreRole {
     }
 
     fn send_report(&mut self, host: &mut Host<'_>) {
-        let waits =
+        let has_report_in_flight =
             self.placement_requests.values().any(|(purpose, _)| *purpose == RequestPurpose::Report);
-        if !waits && let Some(report) = self.reports.pop_front() {
+        if !has_report_in_flight && let Some(report) = self.reports.pop_front() {
             self.reports_to = self.placement;
             self.ask_placement(
                 PdRequest::Report(report, self.stream),
@@ -248,9 +248,9 @@ impl StoreRole {
     }
 
     /// Handles a response from placement, or pushed orders (call 0).
-    pub(crate) fn on_placement_reply(&mut self, call: u64, reported: PdReply, host: &mut Host<'_>) {
+    pub(crate) fn on_placement_reply(&mut self, call: u64, reply: PdReply, host: &mut Host<'_>) {
         let purpose = self.placement_requests.remove(&call).map(|(purpose, _)| purpose);
-        let event = match (purpose, reported) {
+        let event = match (purpose, reply) {
             (Some(RequestPurpose::Report), PdReply::Orders(orders)) => {
                 self.send_report(host);
                 self.on_orders(orders, host)
@@ -288,8 +288,8 @@ impl StoreRole {
                 self.placement = hint.unwrap_or_else(|| host.cx.next_member(self.placement));
                 return self.on_placement_failure(purpose, "another member leads", host);
             }
-            (Some(purpose), reported) => {
-                return self.on_placement_failure(purpose, &format!("{reported:?}"), host);
+            (Some(purpose), reply) => {
+                return self.on_placement_failure(purpose, &format!("{reply:?}"), host);
             }
         };
         self.step_agent(event, host);
@@ -329,8 +329,8 @@ impl StoreRole {
             // A disk that has failed stops the process at its next write.
             let _ = self.known.persist(event, &self.directory);
         }
-        let reported = &mut host.cx.checks.promises.collected_up_to;
-        *reported = orders.safe_points.map_or(0, |points| points.gc).max(*reported);
+        let gc_safe_point = &mut host.cx.checks.promises.collected_up_to;
+        *gc_safe_point = orders.safe_points.map_or(0, |points| points.gc).max(*gc_safe_point);
         let steps = orders.orders.iter().filter_map(|order| order.step.as_ref());
         steps.for_each(|step| host.cx.ordered(host.node, step));
         AgentEvent::Orders(self.commit_merges_unchecked(orders, host))

@@ -26,7 +26,8 @@ pub(super) struct PendingFeedRead {
     running_tasks: usize,
 }
 
-/// Returns a store's limits. Every second store evicts entries and needs several reads per scan.
+/// Returns a store's change feed limits. On every second store they are so small that entries are
+/// evicted from the feeds' in-memory indexes, and a scan needs several reads.
 pub(super) fn limits(node: NodeId) -> FeedLimits {
     match node.0 % 2 {
         0 => FeedLimits { index_bytes: 2_000, scan_bytes: 4_000 },

@@ -52,11 +52,11 @@ impl StoreRole {
                 applier.attach(detached);
                 Ok(outcome)
             },
-            |applier, check, index| found = sum(applier, check, Some(index)),
+            |applier, check, index| found = checksum_region(applier, check, Some(index)),
         )?;
         if let (Some(check), Some(mut found)) = (pending, found) {
             if host.cx.has_mutant(Mutant::ChecksumAfterBatch) {
-                let late = sum(&self.applier, check, None).unwrap_or(found);
+                let late = checksum_region(&self.applier, check, None).unwrap_or(found);
                 found = StateChecksum { index: found.index, ..late };
             }
             if host.cx.has_mutant(Mutant::ChecksumOfRawOnly) {
@@ -68,7 +68,11 @@ impl StoreRole {
     }
 }
 
-fn sum(applier: &Applier, check: PendingCheck, at: Option<LogIndex>) -> Option<StateChecksum> {
+fn checksum_region(
+    applier: &Applier,
+    check: PendingCheck,
+    at: Option<LogIndex>,
+) -> Option<StateChecksum> {
     let source = applier.snapshot(check.group).ok()??;
     let source = at.is_none_or(|index| index == source.index).then_some(source)?;
     checksum(&source, |_| true, &mut |_| ControlFlow::Continue(())).ok()?

@@ -64,6 +64,7 @@ pub(crate) struct StoreRole {
     jobs: BTreeMap<u64, ServingJob>,
     transactions: TxnRuntime<u64>,
     tasks: BTreeMap<u64, Task>,
+    /// The waiting watch polls of each region.
     polls: BTreeMap<RegionId, FeedPolls<SimCaller>>,
     feeds: ChangeFeeds,
     feed_reads: BTreeMap<u64, PendingFeedRead>,
@@ -71,6 +72,7 @@ pub(crate) struct StoreRole {
     pub(crate) is_stopping: bool,
     /// For a mutant: the previous timestamp fetched for a transaction.
     previous_timestamp: Option<Tso>,
+    /// The last number given to a token, job, task or call.
     next: u64,
     /// The last region epochs seen in this incarnation.
     epochs: BTreeMap<RegionId, Epoch>,
@@ -85,6 +87,7 @@ pub(crate) struct StoreRole {
     /// The agent's proposals, by token.
     proposed: BTreeMap<u64, u64>,
     identity: StoreIdentity,
+    /// What the store has learned from placement, such as addresses and the cluster version.
     pub(crate) known: ClusterCache,
     /// Whether the store has bootstrapped its first regions.
     is_bootstrapped: bool,
@@ -128,7 +131,7 @@ impl StoreRole {
         let time = Arc::new(PlacementTime::default());
         let agent = Agent::new(Arc::clone(&directory), Arc::clone(&time), background::options(cx));
         let reads = ReadPath::new(Arc::clone(&directory), engine.clone());
-        let published = Arc::clone(reads.concurrency());
+        let concurrency_state = Arc::clone(reads.concurrency());
         let role = Self {
             id,
             reads,
@@ -139,7 +142,7 @@ impl StoreRole {
                 change_feed::limits(node),
             ),
             feed_reads: BTreeMap::new(),
-            transactions: TxnRuntime::new(Arc::clone(&directory), engine, published),
+            transactions: TxnRuntime::new(Arc::clone(&directory), engine, concurrency_state),
             tasks: BTreeMap::new(),
             polls: BTreeMap::new(),
             previous_timestamp: None,
@@ -246,6 +249,8 @@ impl StoreRole {
         Ok(outcome)
     }
 
+    /// Compares a replica's state with that of the others at `index`, and checks that `index` is
+    /// committed. `is_new` skips the latter for a replica that a split or snapshot has just set up.
     fn check(
         &self,
         (group, index, is_new): (RegionId, u64, bool),

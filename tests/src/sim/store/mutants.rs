@@ -19,13 +19,13 @@ pub(super) fn report(report: &mut StoreReport, cx: &SimContext) {
         merging.for_each(|merging| merging.everywhere = true);
     }
     // `hosted` also reveals stale replicas. Clear it, or it would mask these mutants.
-    let closed = [
+    let masked_by_hosted = [
         Mutant::FollowerReplicasNotReported,
         Mutant::MergeNotNotifiedOnProbe,
         Mutant::LeaderlessReplicaNeverChecked,
         Mutant::MergeNotNotified,
     ];
-    if closed.into_iter().any(|mutant| cx.has_mutant(mutant)) {
+    if masked_by_hosted.into_iter().any(|mutant| cx.has_mutant(mutant)) {
         report.hosted.clear();
     }
     if cx.has_mutant(Mutant::UnknownRegionNotReported) {

@@ -21,11 +21,12 @@ pub(crate) struct PendingRead {
     arrived_after_merge: bool,
     /// Whether ReadIndex has completed.
     pub(super) has_read_index: bool,
+    /// Whether it has had to wait before. Only the first wait checks for a stalled disk.
     pub(super) has_waited: bool,
     /// Whether it has sent a read barrier.
     pub(super) is_on_follower: bool,
     /// For a stale read: it must see all writes acknowledged before this virtual time.
-    since: Option<u64>,
+    fresh_as_of: Option<u64>,
 }
 
 impl PendingRead {
@@ -48,7 +49,7 @@ impl PendingRead {
             has_read_index: false,
             has_waited: false,
             is_on_follower: false,
-            since: None,
+            fresh_as_of: None,
         })
     }
 
@@ -61,7 +62,7 @@ impl PendingRead {
     /// Otherwise it could miss writes to the key's current region.
     pub(super) fn check_result(&self, host: &mut Host<'_>) {
         let (node, region, key) = (host.node, self.read.region(), self.request.operation.key());
-        if self.arrived_after_merge && self.since.is_none() {
+        if self.arrived_after_merge && self.fresh_as_of.is_none() {
             host.cx.checks.fail(|| format!("{node} served a read from {region}, which was merged"));
         }
         if self.range_at_read.as_ref().is_none_or(|range| !range.contains(key)) {
@@ -72,8 +73,8 @@ impl PendingRead {
     pub(super) fn output(self, found: request::RequestOutput) -> OpOutput {
         match found {
             request::RequestOutput::Done => OpOutput::Done,
-            request::RequestOutput::Value(value) => match self.since {
-                Some(since) => OpOutput::Stale(value, since),
+            request::RequestOutput::Value(value) => match self.fresh_as_of {
+                Some(fresh_as_of) => OpOutput::Stale(value, fresh_as_of),
                 None => OpOutput::Value(value),
             },
             request::RequestOutput::Pairs(mut pairs) => {
@@ -97,8 +98,9 @@ impl StoreRole {
         let latest_ms = self.time.latest(host.now);
         let clock = StaleClock { now: host.now, latest_ms, quiescence_proof: &quiescence_proof };
         let bound_ms = pending.request.context.stale_ms;
-        let since = host.cx.checks.clock.reached(latest_ms.saturating_sub(bound_ms));
-        pending.since = since.into_iter().chain(pending.since).min().or(Some(host.cx.now()));
+        let fresh_as_of = host.cx.checks.clock.reached(latest_ms.saturating_sub(bound_ms));
+        pending.fresh_as_of =
+            fresh_as_of.into_iter().chain(pending.fresh_as_of).min().or(Some(host.cx.now()));
         pending.read.stale(&self.reads, bound_ms, &clock)
     }
 }

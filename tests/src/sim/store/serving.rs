@@ -25,9 +25,9 @@ use crate::sim::process::role::Host;
 use crate::sim::random::{LinkLane, Span, StreamId};
 
 /// The usual maximum delay between two steps of a request.
-const STEP: u64 = MS / 20;
+const STEP_DELAY: u64 = MS / 20;
 /// The maximum delay if the thread waits for a CPU.
-const SLOW_STEP: u64 = 20 * MS;
+const SLOW_STEP_DELAY: u64 = 20 * MS;
 /// The maximum delay if all read threads are busy.
 const STALL: u64 = 1_000 * MS;
 /// A process pause in the middle of a request, long enough to elect another leader.
@@ -55,8 +55,10 @@ pub(crate) enum TokenWaiter {
 
 /// A scheduled step of a request.
 pub(super) enum ServingJob {
+    /// Asks the core for a read's next step.
     Next(Box<PendingRead>),
     Execute(Box<PendingRead>, AdmittedRead),
+    /// Rechecks the lease and the region after the engine read.
     Validate(Box<PendingRead>, AdmittedRead, Result<request::RequestOutput, ReadError>),
     /// The read is blocked by a commit in flight.
     AwaitCommit(Box<PendingRead>),
@@ -87,7 +89,7 @@ impl StoreRole {
         let may_stall =
             host.cx.net.faulty && matches!(job, ServingJob::Execute(..) | ServingJob::FeedRead(_));
         let stalls = may_stall && host.cx.random_bool(services, host.cx.settings.stall_in_read);
-        let step = if host.cx.random_bool(services, 0.05) { SLOW_STEP } else { STEP };
+        let step = if host.cx.random_bool(services, 0.05) { SLOW_STEP_DELAY } else { STEP_DELAY };
         let after = host.cx.random_in(services, (0, if stalls { STALL } else { step }));
         self.schedule_after(after, job, host);
     }

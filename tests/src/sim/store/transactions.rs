@@ -61,7 +61,9 @@ pub(super) enum TaskOrigin {
 enum TaskWait {
     /// A wake-up from another task or a timer.
     Wakeup,
+    /// Its scheduled next step.
     Advance,
+    /// Its scheduled check of the leader lease.
     Confirm,
     /// A timestamp or the result of a proposal.
     Completion,
@@ -121,16 +123,17 @@ impl StoreRole {
         let Some(task) = self.tasks.get(&number) else { return };
         let clock = (host.now, self.time_ms(host.now));
         match task.next {
-            TaskWait::Advance => self.step(number, host, |transaction, all, woken| {
-                transaction.advance(all, clock, ReadMode::Blocking, &number, woken)
+            TaskWait::Advance => self.step(number, host, |transaction, runtime, woken| {
+                transaction.advance(runtime, clock, ReadMode::Blocking, &number, woken)
             }),
-            TaskWait::Confirm => self.step(number, host, |transaction, all, woken| {
-                transaction.on_lease_checked(all, clock, woken)
+            TaskWait::Confirm => self.step(number, host, |transaction, runtime, woken| {
+                transaction.on_lease_checked(runtime, clock, woken)
             }),
             TaskWait::Wakeup | TaskWait::Completion => {}
         }
     }
 
+    /// Wakes the blocked read or the task with this number.
     pub(super) fn call(&mut self, number: u64, host: &mut Host<'_>) {
         if self.jobs.contains_key(&number) {
             return host.job(0, number);
@@ -163,8 +166,8 @@ impl StoreRole {
         }
         let is_mutated = host.cx.has_mutant(Mutant::ReadersNotWoken) && timestamp.is_none();
         let lost_wakeups: Vec<u64> = self.jobs.keys().copied().filter(|_| is_mutated).collect();
-        self.step(number, host, |transaction, all, woken| {
-            let step = transaction.on_timestamp(all, timestamp, time_ms, woken);
+        self.step(number, host, |transaction, runtime, woken| {
+            let step = transaction.on_timestamp(runtime, timestamp, time_ms, woken);
             woken.retain(|woken_job| !lost_wakeups.contains(woken_job));
             step
         });
@@ -183,7 +186,9 @@ impl StoreRole {
             return;
         };
         let cycle = cycle.into_iter().map(WaitFor::from).collect();
-        self.step(number, host, |transaction, all, _| transaction.deadlocked(all, wait, cycle));
+        self.step(number, host, |transaction, runtime, _| {
+            transaction.deadlocked(runtime, wait, cycle)
+        });
     }
 
     pub(super) fn propose_for(
@@ -214,8 +219,8 @@ impl StoreRole {
         if result.is_ok() && self.tasks.get(&number).is_some_and(|task| task.is_outdated) {
             host.cx.checks.fail(|| "a command evaluated in an old term was applied".to_owned());
         }
-        self.step(number, host, |transaction, all, woken| {
-            transaction.on_proposal_done(all, result, woken)
+        self.step(number, host, |transaction, runtime, woken| {
+            transaction.on_proposal_done(runtime, result, woken)
         });
     }
 
@@ -292,7 +297,7 @@ impl StoreRole {
                     TaskOrigin::Agent(call) => {
                         self.step_agent(AgentEvent::Maintenance(call, response), host)
                     }
-                    TaskOrigin::Read(read) => self.on_maintenance_done(read, response, host),
+                    TaskOrigin::Read(read) => self.on_barrier_task_done(read, response, host),
                     TaskOrigin::Feed(read) => {
                         let succeeded = response.is_ok().then(|| task.transaction.region());
                         self.on_feed_task_done(read, succeeded, host)
@@ -345,8 +350,8 @@ impl StoreRole {
         self.jobs.values().any(|job| matches!(job, ServingJob::AwaitCommit(_)))
     }
 
-    /// Resumes a read after the maintenance task that it waited for.
-    fn on_maintenance_done(
+    /// Resumes a read after the task that determines the outcome of the commit that blocks it.
+    fn on_barrier_task_done(
         &mut self,
         read: u64,
         response: request::RequestResult,

@@ -11,7 +11,7 @@ use crate::sim::process::role::Host;
 
 /// The interval between passes over a region's waiting polls, long enough for several polls to
 /// share one.
-const ROUND: u64 = 60 * MS;
+const PASS_INTERVAL: u64 = 60 * MS;
 
 impl StoreRole {
     pub(super) fn poll_feed(
@@ -34,7 +34,7 @@ impl StoreRole {
         });
         if next.latest.is_some() {
             self.polls.insert(region, polls);
-            self.schedule_after(ROUND, ServingJob::WatchRound(region), host);
+            self.schedule_after(PASS_INTERVAL, ServingJob::WatchRound(region), host);
         }
     }
 }

@@ -34,6 +34,7 @@ pub(super) struct TxnClient {
 pub(super) struct OpenTxn {
     pub(super) name: String,
     pub(super) started_at: u64,
+    /// The start timestamp.
     pub(super) start: u64,
     /// The `for_update_ts` of a pessimistic transaction, else 0.
     pub(super) for_update: u64,
@@ -62,7 +63,7 @@ impl TxnClient {
 
     pub(super) async fn run(self) {
         // A long-running reader, whose versions GC may remove in the meantime.
-        let mut slow: Option<OpenTxn> = None;
+        let mut long_reader: Option<OpenTxn> = None;
         for number in 0.. {
             if self.sim.0.borrow().stopped {
                 return;
@@ -71,7 +72,7 @@ impl TxnClient {
             match self.sim.below(9) {
                 0 => drop(self.sum(self.begin(name).await).await),
                 8 => {
-                    if let Some(txn) = slow.replace(self.begin(name).await) {
+                    if let Some(txn) = long_reader.replace(self.begin(name).await) {
                         self.sum(txn).await;
                     }
                 }
@@ -128,10 +129,10 @@ impl TxnClient {
 
     /// Checks that the total balance in a snapshot is unchanged. Returns false if the read failed.
     async fn sum(&self, mut txn: OpenTxn) -> bool {
-        // The final read must also resolve the locks on the index-like `note` keys.
-        let is_last = self.sim.0.borrow().stopped;
+        // The final read must also resolve the locks on `note` keys, which `read_all` skips.
+        let is_final_read = self.sim.0.borrow().stopped;
         let read = match self.sim.below(3) {
-            0 if !is_last => self.read_all(&mut txn).await,
+            0 if !is_final_read => self.read_all(&mut txn).await,
             way => self.read_regions(&mut txn, way == 1).await,
         };
         let outcome = match read {
@@ -164,10 +165,10 @@ impl TxnClient {
         txn: &mut OpenTxn,
         key: &Bytes,
     ) -> Result<Option<Vec<u8>>, Undetermined> {
-        let mut passed = Vec::new();
+        let mut bypassed_txns = Vec::new();
         loop {
             let request = self.routes.read(&self.sim, key, |_, mut context| {
-                context.resolved_locks.clone_from(&passed);
+                context.resolved_locks.clone_from(&bypassed_txns);
                 let (key, version) = (key.clone(), txn.start);
                 RequestCmd::Get(Box::new(GetRequest {
                     context: Some(context),
@@ -187,7 +188,7 @@ impl TxnClient {
                 return Ok(value);
             };
             match error.locked {
-                Some(lock) => passed.extend(self.resolve_for_read(&lock, txn.start).await),
+                Some(lock) => bypassed_txns.extend(self.resolve_for_read(&lock, txn.start).await),
                 None if is_too_old(&error) => return Err(Undetermined),
                 None => {
                     self.fail(format!("{} cannot read: {error:?}", txn.name));
@@ -260,15 +261,15 @@ impl TxnClient {
         let mut accounts: Vec<u64> = (0..count).map(|_| self.sim.below(self.accounts)).collect();
         accounts.sort_unstable();
         accounts.dedup();
-        let locks = self.sim.once_in(3);
-        if locks && self.sim.once_in(2) {
+        let is_pessimistic = self.sim.once_in(3);
+        if is_pessimistic && self.sim.once_in(2) {
             // Lock in the opposite order, to provoke deadlocks.
             accounts.reverse();
         }
         let keys: Vec<Bytes> = accounts.iter().map(|account| self.key(*account)).collect();
         let (mut puts, amount) = (Vec::new(), 1 + self.sim.below(9) as i64);
         let others = accounts.len() as i64 - 1;
-        if locks
+        if is_pessimistic
             && changes_primary(txn.start)
             && let [_, .., last] = &keys[..]
             && let Some(spare) = (0..self.accounts).find(|account| !accounts.contains(account))
@@ -276,25 +277,25 @@ impl TxnClient {
         {
             return Outcome::Aborted;
         }
-        for (place, key) in keys.iter().enumerate() {
-            let before = match locks {
+        for (index, key) in keys.iter().enumerate() {
+            let before = match is_pessimistic {
                 true => self.lock(txn, &keys[0], key).await,
                 false => self.read(txn, key).await,
             };
             let Ok(before) = before else {
-                if locks {
-                    self.unlock(txn, &keys[..=place]).await;
+                if is_pessimistic {
+                    self.unlock(txn, &keys[..=index]).await;
                 }
                 return Outcome::Aborted;
             };
-            let after = if place == 0 { before - amount * others } else { before + amount };
+            let after = if index == 0 { before - amount * others } else { before + amount };
             // Sometimes too long to be inlined in the write record.
             let tail =
                 if self.sim.once_in(6) { "-".repeat(SHORT_VALUE_BYTES) } else { String::new() };
             let value = format!("{after}:{}{tail}", txn.name).into();
             puts.push(Mutation { key: key.clone(), value, ..Mutation::default() });
         }
-        if locks && self.sim.once_in(2) {
+        if is_pessimistic && self.sim.once_in(2) {
             let (key, value) = (note(accounts[0]), txn.name.clone().into());
             puts.push(Mutation { key, value, ..Mutation::default() });
         }

@@ -14,7 +14,7 @@ use super::routes::Undetermined;
 use crate::snapshot_isolation::Outcome;
 
 /// The distance of `max_commit_ts` from the start timestamp, in milliseconds.
-const BOUND_MS: u64 = 100;
+const MAX_COMMIT_WINDOW_MS: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CommitProtocol {
@@ -128,7 +128,7 @@ impl TxnClient {
         // Like the Go client: readers may push `min_commit_ts`, and a commit beyond `max_commit_ts`
         // falls back to 2PC.
         let (min_commit_ts, max_commit_ts) = match txn.sets_bounds {
-            true => (txn.start + 1, txn.start + (BOUND_MS << 18)),
+            true => (txn.start + 1, txn.start + (MAX_COMMIT_WINDOW_MS << 18)),
             // Like the SDK: offer a commit timestamp, possibly with a delay before sending.
             false
                 if protocol == CommitProtocol::OnePhase

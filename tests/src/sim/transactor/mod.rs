@@ -70,6 +70,7 @@ struct SharedState {
     rng: SmallRng,
     now: u64,
     io_requests: Vec<(u64, IoRequest)>,
+    /// The numbers of the IO requests that have not completed.
     waits: BTreeSet<u64>,
     completed: BTreeMap<u64, IoResult>,
     next: u64,
@@ -142,10 +143,12 @@ impl SimHandle {
         self.0.borrow().now
     }
 
+    /// Returns a random number below `end`.
     fn below(&self, end: u64) -> u64 {
         random_in(&mut self.0.borrow_mut().rng, (0, end - 1))
     }
 
+    /// Returns true with probability 1 / `times`.
     fn once_in(&self, times: u32) -> bool {
         happens(&mut self.0.borrow_mut().rng, 1.0 / f64::from(times))
     }

@@ -30,11 +30,11 @@ impl TxnClient {
         self.resolve_for_read(lock, 0).await;
     }
 
-    /// Like `resolve`, for a read at `reader`. Returns the transaction's start timestamp if its
+    /// Like `resolve`, for a read at `read_ts`. Returns the transaction's start timestamp if its
     /// locks can be bypassed.
-    pub(super) async fn resolve_for_read(&self, lock: &LockInfo, reader: u64) -> Option<u64> {
+    pub(super) async fn resolve_for_read(&self, lock: &LockInfo, read_ts: u64) -> Option<u64> {
         let now = self.sim.timestamp().await;
-        self.resolve_at(lock, reader, now).await
+        self.resolve_at(lock, read_ts, now).await
     }
 
     /// Resolves the transactions of these locks, regardless of their TTL.
@@ -44,8 +44,8 @@ impl TxnClient {
         }
     }
 
-    async fn resolve_at(&self, lock: &LockInfo, reader: u64, now: u64) -> Option<u64> {
-        match self.txn_status(lock, reader, now).await {
+    async fn resolve_at(&self, lock: &LockInfo, read_ts: u64, now: u64) -> Option<u64> {
+        match self.txn_status(lock, read_ts, now).await {
             Ok(TxnStatus::Pushed) => return Some(lock.lock_version),
             Ok(TxnStatus::StalePessimisticLock) => {
                 self.unlock_key(&lock.key, lock.lock_version, lock.lock_for_update_ts).await;
@@ -102,15 +102,15 @@ impl TxnClient {
         current_ts: u64,
     ) -> Result<TxnStatus, Undetermined> {
         let mut force_sync_commit = false;
-        let is_old = (current_ts >> 18).saturating_sub(lock.lock_version >> 18) > lock.lock_ttl;
-        let is_last = current_ts == u64::MAX;
+        let is_expired = (current_ts >> 18).saturating_sub(lock.lock_version >> 18) > lock.lock_ttl;
+        let ignores_ttl = current_ts == u64::MAX;
         let verify_is_primary = changes_primary(lock.lock_version);
         let resolving_pessimistic_lock = lock.lock_type() == Op::PessimisticLock;
-        if is_old && !is_last && !verify_is_primary && self.sim.once_in(4) {
+        if is_expired && !ignores_ttl && !verify_is_primary && self.sim.once_in(4) {
             return self.clean_up(lock).await;
         }
         // Some clients neither roll back missing primaries nor check secondaries.
-        let checks_secondaries = is_last || self.sim.once_in(2);
+        let checks_secondaries = ignores_ttl || self.sim.once_in(2);
         loop {
             let request = self.routes.call(&self.sim, &lock.primary_lock, |_, context| {
                 RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
@@ -119,7 +119,7 @@ impl TxnClient {
                     lock_ts: lock.lock_version,
                     caller_start_ts,
                     current_ts,
-                    rollback_if_not_exist: is_old && checks_secondaries,
+                    rollback_if_not_exist: is_expired && checks_secondaries,
                     force_sync_commit,
                     resolving_pessimistic_lock,
                     verify_is_primary,

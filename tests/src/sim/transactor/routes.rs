@@ -23,8 +23,8 @@ pub(super) struct CachedRegion {
 }
 
 impl CachedRegion {
-    pub(super) fn has(&self, plain: &[u8]) -> bool {
-        self.region.range.contains(&memcomparable::encode(plain))
+    pub(super) fn has(&self, user_key: &[u8]) -> bool {
+        self.region.range.contains(&memcomparable::encode(user_key))
     }
 
     /// Returns the leader, or a random peer if it is unknown.
@@ -60,8 +60,8 @@ impl RegionCache {
         Self { is_raw: true, ..Self::default() }
     }
 
-    pub(super) async fn find(&self, sim: &SimHandle, plain: &[u8]) -> CachedRegion {
-        let key = if self.is_raw { plain.to_vec() } else { memcomparable::encode(plain) };
+    pub(super) async fn find(&self, sim: &SimHandle, user_key: &[u8]) -> CachedRegion {
+        let key = if self.is_raw { user_key.to_vec() } else { memcomparable::encode(user_key) };
         loop {
             let known =
                 self.known.borrow().iter().find(|route| route.region.range.contains(&key)).cloned();
@@ -88,21 +88,21 @@ impl RegionCache {
     pub(super) async fn call(
         &self,
         sim: &SimHandle,
-        plain: &[u8],
+        user_key: &[u8],
         make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
     ) -> Result<ResponseCmd, Undetermined> {
         // Occasionally set `replica_read`, to check that a follower still rejects writes.
-        self.send(sim, plain, 16, make).await
+        self.send(sim, user_key, 16, make).await
     }
 
     /// Like [`Self::call`], but often asks a follower first.
     pub(super) async fn read(
         &self,
         sim: &SimHandle,
-        plain: &[u8],
+        user_key: &[u8],
         make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
     ) -> Result<ResponseCmd, Undetermined> {
-        self.send(sim, plain, 3, make).await
+        self.send(sim, user_key, 3, make).await
     }
 
     /// Sends a request with retries. The first attempt goes to a random replica with probability
@@ -110,17 +110,17 @@ impl RegionCache {
     async fn send(
         &self,
         sim: &SimHandle,
-        plain: &[u8],
+        user_key: &[u8],
         replica_odds: u32,
         make: impl Fn(&CachedRegion, TxnContext) -> RequestCmd,
     ) -> Result<ResponseCmd, Undetermined> {
         let (until, mut is_retry_request) = (sim.now() + RETRY_TIMEOUT, false);
         while sim.now() < until {
-            let route = self.find(sim, plain).await;
+            let route = self.find(sim, user_key).await;
             let peers = &route.region.peers;
-            let some = peers[sim.below(peers.len() as u64) as usize];
+            let random_peer = peers[sim.below(peers.len() as u64) as usize];
             let replica_read = !self.is_raw && !is_retry_request && sim.once_in(replica_odds);
-            let peer = route.leader.filter(|_| !replica_read).unwrap_or(some);
+            let peer = route.leader.filter(|_| !replica_read).unwrap_or(random_peer);
             let context = TxnContext {
                 region_id: route.region.id.0,
                 region_epoch: Some(route.region.epoch.into()),

@@ -27,7 +27,7 @@ pub(super) struct SingleWriter {
     routes: RegionCache,
     counters: Vec<Bytes>,
     /// The key that is written with a TTL.
-    lease: Bytes,
+    ttl_key: Bytes,
     /// For each key, the written values that the watch has yet to deliver.
     undelivered: RefCell<BTreeMap<Bytes, VecDeque<Option<Bytes>>>>,
     is_done: Cell<bool>,
@@ -58,29 +58,29 @@ impl SingleWriter {
     pub(super) async fn run(number: u64, sim: SimHandle) {
         let key =
             |at: u64| Bytes::from(format!("k{at:03}{}{number}", SINGLE_WRITER_MARKER as char));
-        let (counters, lease) = ([0, 1, 3, 9].map(key).to_vec(), key(2));
-        let owner = Self {
+        let (counters, ttl_key) = ([0, 1, 3, 9].map(key).to_vec(), key(2));
+        let writer = Self {
             sim,
             routes: RegionCache::raw(),
             counters,
-            lease,
+            ttl_key,
             undelivered: RefCell::default(),
             is_done: Cell::new(false),
             time_ms: Cell::new(0),
         };
         // The ranges have gaps in which other clients write.
-        let lease = quorate_client::only(&owner.lease);
+        let ttl_range = quorate_client::only(&writer.ttl_key);
         let mut watches = Vec::new();
-        for keys in [KeyRange::new("k", "k002"), lease, KeyRange::new("k003", "k010")] {
+        for keys in [KeyRange::new("k", "k002"), ttl_range, KeyRange::new("k003", "k010")] {
             let mut cursors = Cursors::new(keys.clone());
             while let Some(rest) = { cursors.positions().find(|it| it.revision == 0).cloned() } {
-                cursors.handle_response(&rest, convert(&owner.poll(&rest).await));
+                cursors.handle_response(&rest, convert(&writer.poll(&rest).await));
                 cursors.next_event();
             }
-            watches.push(owner.watch(keys, cursors));
+            watches.push(writer.watch(keys, cursors));
         }
-        if let Err(message) = try_join(owner.write(number), try_join_all(watches)).await {
-            owner.sim.0.borrow_mut().violation = Some(message);
+        if let Err(message) = try_join(writer.write(number), try_join_all(watches)).await {
+            writer.sim.0.borrow_mut().violation = Some(message);
         }
     }
 
@@ -218,10 +218,10 @@ impl SingleWriter {
                     }
                 }
                 // Once a read has seen the key as expired, no later leader may return it.
-                4 | 5 if self.get(&self.lease).await.is_none() => {
-                    self.expect_event(&self.lease, Some(fresh));
-                    let taken = self.swap(&id, &self.lease, (None, text(fresh)), 1).await?;
-                    expect("taking the free lease", &self.lease, taken, true)?;
+                4 | 5 if self.get(&self.ttl_key).await.is_none() => {
+                    self.expect_event(&self.ttl_key, Some(fresh));
+                    let taken = self.swap(&id, &self.ttl_key, (None, text(fresh)), 1).await?;
+                    expect("a put-if-absent", &self.ttl_key, taken, true)?;
                 }
                 _ => {
                     let value = before.unwrap_or(0) + 1;
@@ -259,9 +259,9 @@ impl SingleWriter {
 
     /// Watches `keys` until all writes are delivered and the last TTL key has expired.
     async fn watch(&self, keys: KeyRange, mut cursors: Cursors) -> Result<(), String> {
-        let mut is_leased = false;
+        let mut awaits_expiry = false;
         while !self.is_done.get()
-            || is_leased
+            || awaits_expiry
             || self
                 .undelivered
                 .borrow()
@@ -278,8 +278,8 @@ impl SingleWriter {
                     let (key, value) = match event {
                         WatchEvent::Put { key, value } => (key, Some(value)),
                         WatchEvent::Delete { key } => (key, None),
-                        WatchEvent::Expire { key } if key == self.lease && is_leased => {
-                            is_leased = false;
+                        WatchEvent::Expire { key } if key == self.ttl_key && awaits_expiry => {
+                            awaits_expiry = false;
                             continue;
                         }
                         WatchEvent::Expire { key }
@@ -299,7 +299,7 @@ impl SingleWriter {
                         continue;
                     };
                     expect("a watch", &key, Some(value), wanted)?;
-                    is_leased |= key == self.lease;
+                    awaits_expiry |= key == self.ttl_key;
                     if self.sim.once_in(20) {
                         // Simulate a client restart in the middle of a response.
                         cursors = Cursors::resume(cursors.positions().cloned().collect::<Vec<_>>());

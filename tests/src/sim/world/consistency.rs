@@ -97,7 +97,7 @@ impl World {
         self.cx.note(format_args!("{} of {} diverges in {family:?}", victim.id, region.id));
         self.cx.consistency.injected = Some((node, region.id));
         self.processes[&node].disk.write_synced(put).expect("a healed disk accepts writes");
-        match self.check_at_rest(region.id) {
+        match self.check_until_complete(region.id) {
             Some(ConsistencyVerdict::Divergent { minority, .. }) if minority == [victim.id] => {
                 self.cx.consistency.found += 1;
             }
@@ -109,13 +109,13 @@ impl World {
             world.stores().all(|store| rebuilding(&store.directory).is_empty())
         });
         self.cx.consistency.injected = None;
-        let outcome = self.check_at_rest(region.id);
+        let outcome = self.check_until_complete(region.id);
         if outcome != Some(ConsistencyVerdict::Consistent) {
             self.cx.checks.fail(|| format!("{} is repaired; found {outcome:?}", region.id));
         }
     }
 
-    fn check_at_rest(&mut self, id: RegionId) -> Option<ConsistencyVerdict> {
+    fn check_until_complete(&mut self, id: RegionId) -> Option<ConsistencyVerdict> {
         for _ in 0..ATTEMPTS {
             match self.led_regions().into_iter().find(|(_, region)| region.id == id) {
                 Some((node, region)) => self.begin_check(node, &region),

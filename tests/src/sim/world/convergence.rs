@@ -78,12 +78,15 @@ impl World {
         // Quiescent regions must wake on demand.
         let starts: Vec<Bytes> =
             self.cx.checks.regions().map(|region| region.range.start.clone()).collect();
-        let user = |start: &Bytes| {
+        let is_raw_client_key = |start: &Bytes| {
             start.is_empty() || (start.contains(&b'k') && !start.contains(&SINGLE_WRITER_MARKER))
         };
         // Keys cannot be empty, so use the smallest valid key.
         let first = |key: Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key };
-        let gets = starts.into_iter().filter(user).map(|key| ClientOp::Get { key: first(key) });
+        let gets = starts
+            .into_iter()
+            .filter(is_raw_client_key)
+            .map(|key| ClientOp::Get { key: first(key) });
         self.run_scripted_ops(gets);
     }
 

@@ -61,16 +61,19 @@ impl World {
         self.run_for(self.cx.net.late_until.saturating_sub(self.cx.now()) + 4_000 * MS);
         self.until(10_000 * MS, "the end of all operations", World::is_idle);
 
-        let mut left = String::new();
+        let mut remaining_problem = String::new();
         for _ in 0..MAX_PLANS {
             self.run_for(1_000 * MS);
-            left = self.recover(&lost).err().unwrap_or_default();
-            if left.is_empty() {
+            remaining_problem = self.recover(&lost).err().unwrap_or_default();
+            if remaining_problem.is_empty() {
                 break;
             }
         }
-        if !left.is_empty() {
-            return self.cx.checks.fail(|| format!("the recovery does not end: {left}"));
+        if !remaining_problem.is_empty() {
+            return self
+                .cx
+                .checks
+                .fail(|| format!("the recovery does not end: {remaining_problem}"));
         }
         self.converge();
         self.read_all_keys();
@@ -105,20 +108,22 @@ impl World {
         Err(format!("the plan was not empty: {plan:?}"))
     }
 
+    /// Bars the lost stores from the cluster, and fetches the input for a plan from placement.
     fn fence(&mut self, lost: &[u64]) -> Option<PrepareResponse> {
         let response = Arc::new(OnceLock::new());
         self.ask_placement(&PdRequest::Fence(lost.to_vec()));
         self.ask_placement(&PdRequest::PrepareRecovery(Arc::clone(&response)));
         self.run_for(500 * MS);
         let stores = self.placement_state()?.stores();
-        let is_out = |id: &u64| {
+        let has_left = |id: &u64| {
             stores
                 .get(&StoreId(*id))
                 .is_some_and(|it| it.persisted_state == PersistedStoreState::Left)
         };
-        response.get().filter(|_| lost.iter().all(is_out)).cloned()
+        response.get().filter(|_| lost.iter().all(has_left)).cloned()
     }
 
+    /// Returns each store's description of its replicas, or `None` if one cannot give it.
     fn surveys(&self) -> Option<Vec<StoreSurvey>> {
         let of = |node| {
             let process = &self.processes[&node];
@@ -130,12 +135,12 @@ impl World {
     /// Retires the regions that the plan replaces, and records whether any of them loses entries.
     fn record_plan(&mut self, plan: &RecoveryPlan, surveys: &[StoreSurvey]) {
         let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
-        let is_over =
+        let is_replaced =
             |it: &&Arc<Region>| plan.ranges.iter().any(|new| new.keys().overlaps(&it.range));
-        for region in self.cx.checks.regions().filter(is_over).cloned().collect::<Vec<_>>() {
-            let best =
+        for region in self.cx.checks.regions().filter(is_replaced).cloned().collect::<Vec<_>>() {
+            let newest_log_end =
                 replicas().filter(|it| it.region_id() == region.id).map(|it| it.log_end()).max();
-            self.recovered.lossy |= best < Some(self.cx.checks.last_applied(region.id));
+            self.recovered.lossy |= newest_log_end < Some(self.cx.checks.last_applied(region.id));
             self.cx.checks.retire(region.id);
         }
         for range in &plan.ranges {

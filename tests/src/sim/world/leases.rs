@@ -24,8 +24,8 @@ impl World {
         for process in self.processes.values() {
             let Some(up) = &process.up else { continue };
             let now = process.local(&self.cx);
-            let stores = up.role.store().into_iter().flat_map(|store| store.directory.all());
-            let mut views: Vec<_> = stores.map(|local| local.view().clone()).collect();
+            let replicas = up.role.store().into_iter().flat_map(|store| store.directory.all());
+            let mut views: Vec<_> = replicas.map(|local| local.view().clone()).collect();
             views.extend(up.role.member().and_then(|_| up.role.view(GROUP)));
             for view in views.iter().filter(|view| view.is_leader()) {
                 let (group, leads) = (view.group(), (view.term(), process.id));

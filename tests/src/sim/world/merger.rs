@@ -36,7 +36,7 @@ const MAX_MERGES: usize = 2;
 pub(crate) struct PlannedMerge {
     source: RegionId,
     /// The source's epoch when the merge was planned.
-    at: Epoch,
+    source_epoch: Epoch,
     target: RegionId,
     target_epoch: Epoch,
     since: u64,
@@ -84,7 +84,7 @@ impl World {
         let since = self.cx.now();
         self.planned_merges.push(PlannedMerge {
             source: source.id,
-            at: source.epoch,
+            source_epoch: source.epoch,
             target: target.id,
             target_epoch: target.epoch,
             since,
@@ -102,7 +102,7 @@ impl World {
             return true;
         }
         let Some(region) = local.region() else { return true };
-        if merge.at.is_stale_against(region.epoch) {
+        if merge.source_epoch.is_stale_against(region.epoch) {
             return false;
         }
         let (region_id, epoch) = (region.id.0, Some(region.epoch.into()));
@@ -135,17 +135,17 @@ impl World {
         if faulty && self.cx.random_bool(StreamId::Merger, 0.1) {
             self.roll_back_with_random_proof(store, region, merging);
         }
-        let Some((at, target)) = self.local_at_leader(merging.target) else { return };
+        let Some((target_leader, target)) = self.local_at_leader(merging.target) else { return };
         let Some(target) = target.replicated() else { return };
         let (region_id, epoch) = (target.id.0, Some(target.epoch.into()));
         if target.epoch != merging.target_epoch {
             self.roll_back(store, region, merging, &target);
         } else if faulty && self.cx.random_bool(StreamId::Merger, 0.1) {
-            self.order(at, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
+            self.order(target_leader, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
         } else if source.view().lowest_match() >= merging.frozen {
             let (source, frozen_index) = (Some(region.into()), merging.frozen.0);
             let step = CommitMergeStep { region_id, epoch, source, frozen_index };
-            self.order(at, Step::CommitMerge(step));
+            self.order(target_leader, Step::CommitMerge(step));
         }
     }
 
@@ -180,6 +180,7 @@ impl World {
         self.order(store, Step::RollbackMerge(step));
     }
 
+    /// Returns the store that leads a region, and that store's replica.
     pub(super) fn local_at_leader(&self, id: RegionId) -> Option<(StoreId, Arc<LocalRegion>)> {
         let leader = self.leader_of(id)?;
         Some((leader.into(), self.store(leader)?.directory.get(id)?))

@@ -281,13 +281,13 @@ impl World {
     /// Kills or isolates the leader of a merge's frozen source or of its target.
     fn disrupt_merge(&mut self) {
         let locals = self.stores().flat_map(|store| store.directory.all());
-        let stopped = locals.filter_map(|local| local.merging());
-        let stopped: BTreeSet<_> = stopped.map(|(region, it)| (region.id, it.target)).collect();
-        let stopped = Vec::from_iter(stopped);
-        if stopped.is_empty() {
+        let frozen = locals.filter_map(|local| local.merging());
+        let frozen: BTreeSet<_> = frozen.map(|(region, it)| (region.id, it.target)).collect();
+        let frozen = Vec::from_iter(frozen);
+        if frozen.is_empty() {
             return self.merge_random_region();
         }
-        let (source, target) = self.one_of(&stopped);
+        let (source, target) = self.one_of(&frozen);
         let group = self.one_of(&[source, target]);
         let (kills, down) = (self.draw((0, 2)) > 0, self.draw((5 * MS, 2_500 * MS)));
         match self.leader_of(group) {

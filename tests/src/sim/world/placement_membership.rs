@@ -75,8 +75,11 @@ impl World {
             self.processes.get(node).is_some_and(|process| process.up.is_some())
         };
         // Keep a quorum, and replace one member at a time.
-        let is_whole = voters.len() == TARGET_MEMBERS && members.iter().all(is_up);
-        if !is_whole || !self.candidates.is_empty() || self.added_processes >= MAX_ADDED_PROCESSES {
+        let is_at_full_strength = voters.len() == TARGET_MEMBERS && members.iter().all(is_up);
+        if !is_at_full_strength
+            || !self.candidates.is_empty()
+            || self.added_processes >= MAX_ADDED_PROCESSES
+        {
             return;
         }
         let node = self.one_of(&voters);

@@ -18,9 +18,9 @@ const POLL_INTERVAL: u64 = 20 * MS;
 /// A downtime too short for failure detection to notice.
 const UNDETECTED_ABSENCE: u64 = 400 * MS;
 /// The time for a store to move all its replicas away.
-const DRAIN: u64 = 20_000 * MS;
+const DRAIN_TIME: u64 = 20_000 * MS;
 /// A downtime long enough for the others to proceed without the process.
-const DOWN: u64 = 4_000 * MS;
+const LONG_DOWNTIME: u64 = 4_000 * MS;
 /// Scenarios that force log truncation by writing run only if `max_log_entries` is at most this.
 const MAX_WRITES: u64 = 60;
 
@@ -41,10 +41,10 @@ impl World {
     /// Runs a scenario that suits the settings, then repeats the final checks.
     pub(super) fn run_final_scenario(&mut self) {
         let settings = &self.cx.settings;
-        let is_short = settings.raft.max_log_entries <= MAX_WRITES;
+        let has_short_log = settings.raft.max_log_entries <= MAX_WRITES;
         let scenarios: [(u64, Action); 6] = [
             (1, World::restart_undetected),
-            (u64::from(settings.replaces_stores() && is_short), World::miss_a_split),
+            (u64::from(settings.replaces_stores() && has_short_log), World::miss_a_split),
             (2 * u64::from(settings.placement_grows), World::miss_a_promotion),
             (4 * u64::from(!settings.schedulers_run), World::miss_a_removal),
             (2 * u64::from(settings.fault_weights.leave > 0), World::leave_with_a_hung_disk),
@@ -111,7 +111,7 @@ impl World {
         self.isolate(store.into());
         let is_brief = removed == Removed::Quiescent;
         let halves = if is_brief { &[region.id][..] } else { &[region.id, other] };
-        let is_out =
+        let is_removed =
             self.repeat_until(if is_brief { UNDETECTED_ABSENCE } else { STEP_TIMEOUT }, |it| {
                 let if_on_store =
                     |id: &RegionId| it.cx.checks.newest(*id)?.peer_on(store).map(|_| *id);
@@ -120,7 +120,7 @@ impl World {
                 still_on_store.is_empty()
             });
         self.run_for(UNDETECTED_ABSENCE / 4);
-        if is_out && !is_brief {
+        if is_removed && !is_brief {
             self.merge_into(region.id, other);
             self.kill_placement(POLL_INTERVAL);
         }
@@ -170,7 +170,7 @@ impl World {
         let Some(&node) = self.followers(id).first() else { return };
         self.ask_placement(&PdRequest::Merge(id));
         self.isolate(node);
-        self.run_for(DOWN / 2);
+        self.run_for(LONG_DOWNTIME / 2);
     }
 
     /// Returns the region's voters other than its leader.
@@ -183,10 +183,10 @@ impl World {
     /// Removes a store whose disk hangs: it still sends heartbeats but cannot delete replicas.
     fn leave_with_a_hung_disk(&mut self) {
         let node = self.one_of(&self.store_nodes());
-        let until = self.cx.now() + DRAIN;
+        let until = self.cx.now() + DRAIN_TIME;
         self.hang(node, until);
         let store = StoreId::from(node);
-        self.repeat_until(DRAIN, |it| {
+        self.repeat_until(DRAIN_TIME, |it| {
             let leaves = it.leaving().contains(&store) || it.cx.checks.lifecycle.is_fenced(store);
             (!leaves).then(|| it.decommission_store(store));
             leaves
@@ -205,12 +205,12 @@ impl World {
         let values = 0..self.cx.settings.raft.max_log_entries + 2;
         let put = |value| ClientOp::Put { key: key.clone(), value: format!("last.{value}").into() };
         self.queue_scripted_ops(values.map(put));
-        self.wait(DRAIN, World::is_idle);
+        self.wait(DRAIN_TIME, World::is_idle);
         self.clients[0].scripted_ops.clear();
         self.split_after(&key);
-        self.kill_placement(DOWN);
+        self.kill_placement(LONG_DOWNTIME);
         self.cx.heal_all();
-        self.run_for(DOWN / 2);
+        self.run_for(LONG_DOWNTIME / 2);
         self.cx.settings.allow_uninitialized_voters = true;
         if self.may_lose_a_store() {
             self.replace(lost);

@@ -19,7 +19,7 @@ use crate::sim::placement::GROUP;
 use crate::sim::random::StreamId;
 
 /// The base of the data directory ids of stores and members added during the run.
-const FIRST_DATA: u64 = 1_000;
+const FIRST_DATA_ID: u64 = 1_000;
 /// Maximum number of stores and members added during the run.
 pub(super) const MAX_ADDED_PROCESSES: u64 = 16;
 /// The interval of the simulated administrator's checks.
@@ -52,7 +52,7 @@ impl World {
     /// Allocates the data directory id of a new process.
     pub(super) fn next_data_id(&mut self) -> u64 {
         self.added_processes += 1;
-        FIRST_DATA + self.added_processes
+        FIRST_DATA_ID + self.added_processes
     }
 
     /// Adds a store, unless one is already joining.
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// Returns the stores that are not fenced.
+    /// Returns the stores that are not fenced (barred from rejoining).
     fn unfenced_stores(&self) -> Vec<StoreId> {
         let stores = self.store_nodes().into_iter().map(StoreId::from);
         stores.filter(|store| !self.cx.checks.lifecycle.is_fenced(*store)).collect()
@@ -178,7 +178,7 @@ impl World {
         let hosted = self.store(store.into()).into_iter().flat_map(|role| role.directory.hosted());
         let hosted: Vec<RegionId> = hosted.map(|local| local.id()).collect();
         let listed =
-            self.placement_leader_state().into_iter().flat_map(|planner| planner.tree().iter());
+            self.placement_leader_state().into_iter().flat_map(|leader| leader.tree().iter());
         let listed = listed.filter(|info| info.region.peer_on(store).is_some());
         let listed: Vec<RegionId> = listed.map(|info| info.region.id).collect();
         let decision = listed.first().map(|region| self.last_decision(*region)).unwrap_or_default();
@@ -190,7 +190,7 @@ impl World {
     /// Describes placement's last decision for a region.
     fn last_decision(&self, region: RegionId) -> String {
         let last =
-            self.placement_leader_state().and_then(|planner| planner.history().of(region).last());
+            self.placement_leader_state().and_then(|leader| leader.history().of(region).last());
         last.map(|last| format!("; {}: {}", last.by, last.what)).unwrap_or_default()
     }
 

@@ -1,4 +1,5 @@
-//! Targeted faults, injected while a store executes a critical step.
+//! Targeted faults, injected while a store executes a critical step: a step of a merge or of a
+//! membership change that is dangerous to interrupt.
 //!
 //! An undisturbed merge or joint configuration lasts only tens of milliseconds, so random faults
 //! rarely hit one.

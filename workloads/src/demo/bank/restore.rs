@@ -19,7 +19,7 @@ use crate::demo::{DemoArgs, DemoOutcome};
 
 const STREAM: [&str; 5] = ["backup", "stream", "backups", "--interval", "1s"];
 const PREFIX: &str = "restored/";
-/// Minimum time from the start of the window to the mistake, in milliseconds.
+/// Minimum time from the earliest restorable time to the deletion, in milliseconds.
 const HISTORY_MS: u64 = 3_000;
 
 /// Runs the demo.
@@ -38,12 +38,12 @@ pub(in crate::demo) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 
     fs::create_dir_all(cluster.dir().join("backups")).map_err(io_failure)?;
     let mut stream = Subprocess::announced(&cluster, &STREAM)?;
-    let opened = wait_for_window(&cluster, &mut stream, Timestamp::from_u64(0)).await?;
+    let window_start = wait_for_window(&cluster, &mut stream, Timestamp::from_u64(0)).await?;
     cluster.screen.println(&format!("kill -9 {}: the backup stream", stream.child.id()));
     drop(stream);
     split(&cluster, &accounts, 0, 1).await?;
     let mut stream = Subprocess::announced(&cluster, &STREAM)?;
-    while cluster.placement.timestamp().await?.physical_ms < opened.physical_ms + HISTORY_MS {
+    while cluster.placement.timestamp().await?.physical_ms < window_start.physical_ms + HISTORY_MS {
         wait_for_transfers(&mut cluster, &bank, "all tellers transfer").await?;
     }
     cluster.screen.clear();
@@ -82,7 +82,7 @@ pub(in crate::demo) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     Ok(outcome)
 }
 
-/// Waits until the restorable window reaches `at`, and returns its start.
+/// Waits until the backup's window of restorable times reaches `at`, and returns its start.
 async fn wait_for_window(
     cluster: &DemoCluster,
     stream: &mut Subprocess,
