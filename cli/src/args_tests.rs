@@ -58,9 +58,9 @@ fn docs_name_only_existing_commands_flags_and_settings() {
     let scripts = workspace.texts("sh").unwrap();
     let mut wrong = Vec::new();
     let mut checked = 0;
-    for ending in ["md", "sh", "rs", "yml", "proto"] {
-        for (path, text) in workspace.texts(ending).unwrap() {
-            let product = !(path.contains("/tests/")
+    for extension in ["md", "sh", "rs", "yml", "proto"] {
+        for (path, text) in workspace.texts(extension).unwrap() {
+            let is_product_file = !(path.contains("/tests/")
                 || path.starts_with("tests/process/")
                 || path.contains("/examples/"));
             // These files contain deliberately invalid examples.
@@ -68,7 +68,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
                 continue;
             }
             let mut found = names::commands(&path, &text, &program);
-            if product && ending != "sh" && !path.ends_with("tests.rs") {
+            if is_product_file && extension != "sh" && !path.ends_with("tests.rs") {
                 // Also accept the flags documented in the help of any script that this text names.
                 let helps = scripts.iter().filter(|(script, _)| text.contains(script.as_str()));
                 let lines = helps.flat_map(|(_, script)| script.lines());
@@ -77,7 +77,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
                 found.extend(names::flags(&path, &text, &program));
                 program.flags.clone_from(&own_flags);
                 // Protobuf field names look like setting keys.
-                if ending != "proto" {
+                if extension != "proto" {
                     found.extend(names::settings(&path, &text, &known));
                 }
             }

@@ -46,7 +46,7 @@ struct StubCluster {
 fn main() {
     let seconds = std::env::args().nth(1).and_then(|text| text.parse().ok()).unwrap_or(2);
     let only = std::env::args().nth(2).and_then(|text| text.parse().ok());
-    let numbers = only.map_or(vec![1, 16, 64, 256], |clients| vec![clients]);
+    let client_counts = only.map_or(vec![1, 16, 64, 256], |clients| vec![clients]);
     let messages = Arc::new(AtomicU64::new(0));
     let (started, starting) = mpsc::channel();
     let counted = Arc::clone(&messages);
@@ -65,7 +65,7 @@ fn main() {
     };
     println!("operation  clients   ops/s  client µs/op  server µs/op  requests/message");
     for write in [false, true] {
-        for clients in numbers.clone() {
+        for clients in client_counts.clone() {
             let before = (messages.load(Ordering::Relaxed), cpu("self"), cpu(&server));
             let started_at = Instant::now();
             let operations =
@@ -132,13 +132,13 @@ fn serve(messages: Arc<AtomicU64>, started: &mpsc::Sender<(String, String)>) {
         let me = fs::read_link("/proc/thread-self").ok();
         let thread = me.and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
         let _ = started.send((address.clone(), thread.unwrap_or_default()));
-        let echo = StubCluster { address, messages };
+        let stub = StubCluster { address, messages };
         let served = Server::builder()
             .tcp_nodelay(true)
             .initial_stream_window_size(8 * 1024 * 1024)
             .initial_connection_window_size(16 * 1024 * 1024)
-            .add_service(pd_server::PdServer::new(echo.clone()))
-            .add_service(tikv_server::TikvServer::new(echo))
+            .add_service(pd_server::PdServer::new(stub.clone()))
+            .add_service(tikv_server::TikvServer::new(stub))
             .serve_with_incoming(TcpListenerStream::new(listener))
             .await;
         if let Err(error) = served {
@@ -195,8 +195,8 @@ impl tikv_server::Tikv for StubCluster {
         &self,
         request: Request<Streaming<BatchCommandsRequest>>,
     ) -> Reply<Self::BatchCommandsStream> {
-        let echo = self.clone();
-        let responses = request.into_inner().map(move |message| Ok(echo.respond(message?)));
+        let stub = self.clone();
+        let responses = request.into_inner().map(move |message| Ok(stub.respond(message?)));
         Ok(Response::new(Box::pin(responses)))
     }
 

@@ -30,8 +30,8 @@ impl RetryDelays {
         Self { retries: 0, random: SmallRng::seed_from_u64(seed) }
     }
 
-    /// Returns the next delay, which is at least `floor` (the backoff that a store requested).
-    pub(crate) fn next(&mut self, kind: BackoffKind, floor: Duration) -> Duration {
+    /// Returns the next delay, which is at least `min_delay` (the backoff that a store requested).
+    pub(crate) fn next(&mut self, kind: BackoffKind, min_delay: Duration) -> Duration {
         let max_ms = match kind {
             BackoffKind::Election => 20,
             BackoffKind::Ordinary => 200,
@@ -39,7 +39,7 @@ impl RetryDelays {
         let backoff = Backoff::new(FIRST_DELAY, Duration::from_millis(max_ms));
         let delay = backoff.jittered_delay(self.retries, self.random.random());
         self.retries += 1;
-        delay.max(floor)
+        delay.max(min_delay)
     }
 }
 

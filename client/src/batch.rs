@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Maximum keys per read request. A part whose response is still too large is halved.
-const READ_ITEMS: usize = 256;
+const MAX_READ_KEYS: usize = 256;
 /// Maximum items per call.
 const MAX_ITEMS: usize = 10_000_000;
 
@@ -52,7 +52,7 @@ impl Client {
         let spec = BatchSpec {
             key: |key| key,
             bytes: Bytes::len,
-            max_items: READ_ITEMS,
+            max_items: MAX_READ_KEYS,
             make: |keys: &[Bytes], context| {
                 RequestCmd::RawBatchGet(kvrpcpb::RawBatchGetRequest {
                     context: Some(context),
@@ -169,7 +169,7 @@ impl Inner {
         let attempt = self.write(operation);
         let total = items.len();
         let parts = self.run_parts(&attempt, items, spec).await;
-        let only = parts.len() == 1;
+        let is_single_part = parts.len() == 1;
         let mut done = 0;
         let mut failures = Vec::new();
         for part in parts {
@@ -182,7 +182,7 @@ impl Inner {
         let most_severe = failures.iter().position(Error::is_undetermined).unwrap_or(0);
         match failures.into_iter().nth(most_severe) {
             None => Ok(()),
-            Some(error) if only || (done == 0 && !error.is_undetermined()) => Err(error),
+            Some(error) if is_single_part || (done == 0 && !error.is_undetermined()) => Err(error),
             Some(error) => Err(Error::Partial { operation, done, total, first: Box::new(error) }),
         }
     }

@@ -98,6 +98,7 @@ impl BulkScan {
         if !inner.read_next_page(&mut inner.read("scan", inner.reads), paging, &mut pairs).await? {
             return Ok(None);
         }
+        // With `EXPIRY_CF`, each value ends with its 8-byte expiry time, or `u64::MAX` for none.
         let records = pairs.into_iter().map(|(key, mut value)| {
             let expires_ms = value.split_off(value.len().checked_sub(8)?).get_u64();
             Some(BulkRecord {

@@ -110,11 +110,13 @@ impl Inner {
         self.round_robin.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Returns the retry state for a raw read that starts now.
     pub(crate) fn read(&self, operation: &'static str, options: ReadOptions) -> RetryState {
         let allowed = options.deadline.unwrap_or(self.options.deadline);
         RetryState::new(operation, OperationKind::Read(options.from), allowed)
     }
 
+    /// Returns the retry state for a raw write that starts now.
     pub(crate) fn write(&self, operation: &'static str) -> RetryState {
         RetryState::new(operation, OperationKind::Write, self.options.deadline)
     }
@@ -250,6 +252,7 @@ impl Client {
         })
     }
 
+    /// Returns a clone with `change` applied to it.
     pub(crate) fn with(&self, change: impl FnOnce(&mut Inner)) -> Client {
         let mut inner = Inner::clone(&self.inner);
         change(&mut inner);
@@ -302,10 +305,10 @@ pub(crate) fn check_pair(key: &[u8], value: &[u8]) -> Result<()> {
 
 /// Builds an error that names the key, since a batch has many.
 fn invalid(key: &[u8], why: OutOfBounds) -> Error {
-    let begin = key::display(&key[..key.len().min(64)]);
+    let key_prefix = key::display(&key[..key.len().min(64)]);
     Error::InvalidArgument(match key {
         [] => why.to_string(),
-        _ => format!("{begin}: {why}"),
+        _ => format!("{key_prefix}: {why}"),
     })
 }
 

@@ -102,6 +102,7 @@ pub(crate) enum StoreResponse {
 }
 
 impl StoreResponse {
+    /// Returns the protobuf response, if this is [`Self::Other`].
     pub(crate) fn other(&self) -> Option<&ResponseCmd> {
         if let Self::Other(wire) = self { Some(wire) } else { None }
     }

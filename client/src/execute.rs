@@ -157,8 +157,12 @@ impl RetryState {
     }
 
     /// Waits before the next attempt.
-    pub(crate) async fn pause(&mut self, pace: BackoffKind, floor: Duration) -> Result<()> {
-        self.pause_before(self.deadline, pace, floor).await
+    pub(crate) async fn pause(
+        &mut self,
+        backoff_kind: BackoffKind,
+        min_delay: Duration,
+    ) -> Result<()> {
+        self.pause_before(self.deadline, backoff_kind, min_delay).await
     }
 
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
@@ -171,13 +175,13 @@ impl RetryState {
     async fn pause_before(
         &mut self,
         end: Instant,
-        pace: BackoffKind,
-        floor: Duration,
+        backoff_kind: BackoffKind,
+        min_delay: Duration,
     ) -> Result<()> {
         self.hops = 0;
         let backoff =
             self.backoff.get_or_insert_with(|| Box::new(RetryDelays::new(rand::random())));
-        let wait = backoff.next(pace, floor);
+        let wait = backoff.next(backoff_kind, min_delay);
         if Instant::now() + wait >= end {
             return Err(self.timeout());
         }
@@ -259,13 +263,13 @@ impl Inner {
                 Some(route) => route,
                 None => self.fetch_route(attempt, lookup).await?,
             };
-            let Some((peer, req)) = self.choose(attempt, &route) else {
+            let Some((peer, mode)) = self.choose(attempt, &route) else {
                 attempt.last_error = format!("{} has no peers", route.region.id);
                 self.routers.of(attempt.keys()).write().invalidate(&route.region);
                 Box::pin(attempt.pause(BackoffKind::Ordinary, Duration::ZERO)).await?;
                 continue;
             };
-            let context = command::context(&route, peer, req);
+            let context = command::context(&route, peer, mode);
             let Some(request) = make(&route.region, context) else { return Ok(Exchange::Moved) };
             if attempt.kind == OperationKind::Write
                 && attempt.operation_id.is_none()
@@ -277,8 +281,8 @@ impl Inner {
                 Some(operation_id) => idempotency::wrap(&operation_id.id, request),
                 None => request,
             };
-            let timed_read =
-                (req != RequestMode::Leader).then(|| self.replica_selector.begin(peer.store));
+            let latency_timer =
+                (mode != RequestMode::Leader).then(|| self.replica_selector.begin(peer.store));
             let bytes = command::size(&request);
             let outcome = match self.stores.lane(peer.store, bytes) {
                 Ok(lane) => {
@@ -288,13 +292,13 @@ impl Inner {
                     };
                     match lane.send(request, bytes, deadline) {
                         Ok(outcome) => outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
-                        Err(held) => lane.send_later(held).await,
+                        Err(deferred) => lane.send_later(deferred).await,
                     }
                 }
                 Err(why) => Outcome::NotSent(why),
             };
-            if let Some(timed_read) = timed_read {
-                timed_read.end(matches!(outcome, Outcome::Response(_)));
+            if let Some(latency_timer) = latency_timer {
+                latency_timer.end(matches!(outcome, Outcome::Response(_)));
             }
             match outcome {
                 Outcome::Response(StoreResponse::Refused(refusal)) => {
@@ -303,7 +307,7 @@ impl Inner {
                     {
                         return Ok(Exchange::TooLarge(message.clone()));
                     }
-                    Box::pin(self.on_region_error(attempt, &route, peer, req, *refusal)).await?;
+                    Box::pin(self.on_region_error(attempt, &route, peer, mode, *refusal)).await?;
                 }
                 Outcome::Response(StoreResponse::Unsupported) => {
                     let refusal = match (&attempt.operation_id, &attempt.name) {
@@ -313,10 +317,10 @@ impl Inner {
                             peer.store
                         )),
                     };
-                    Box::pin(self.on_region_error(attempt, &route, peer, req, refusal)).await?;
+                    Box::pin(self.on_region_error(attempt, &route, peer, mode, refusal)).await?;
                 }
                 Outcome::Response(response) => {
-                    if req == RequestMode::Leader && route.known_leader() != Some(peer) {
+                    if mode == RequestMode::Leader && route.known_leader() != Some(peer) {
                         self.routers
                             .of(attempt.keys())
                             .write()
@@ -325,7 +329,7 @@ impl Inner {
                     return Ok(Exchange::Response(response, route));
                 }
                 Outcome::NotSent(_) | Outcome::Lost(_) | Outcome::Expired { .. } => {
-                    Box::pin(self.on_no_response(attempt, &route, peer, req, outcome)).await?;
+                    Box::pin(self.on_no_response(attempt, &route, peer, mode, outcome)).await?;
                 }
             }
         }

@@ -46,13 +46,13 @@ pub(crate) async fn monitor(
     store: StoreId,
     directory: Arc<StoreDirectory>,
 ) {
-    let mut before = 0;
+    let mut previous_messages = 0;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(lane) = lane.upgrade().filter(|lane| !lane.is_closed()) else { return };
         let (waiting, messages) = lane.progress();
-        let is_silent = waiting > 0 && messages == before;
-        before = messages;
+        let is_silent = waiting > 0 && messages == previous_messages;
+        previous_messages = messages;
         if !lane.accepts_requests() {
             if waiting == 0 {
                 lane.close("the store was unresponsive");

@@ -33,7 +33,7 @@ const SUSPEND_DURATION: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct WriteSession {
     client: Bytes,
-    last: u64,
+    last_sequence: u64,
     in_flight: BTreeSet<u64>,
 }
 
@@ -41,13 +41,13 @@ impl WriteSession {
     /// Creates a session. `random` must be unique among all clients.
     pub fn new(random: u64) -> Self {
         let client = [&b"c"[..], &random.to_be_bytes()].concat().into();
-        Self { client, last: 0, in_flight: BTreeSet::new() }
+        Self { client, last_sequence: 0, in_flight: BTreeSet::new() }
     }
 
     /// Returns the id for a new write. `issued_ms` is the current time by placement's clock.
     pub fn begin(&mut self, issued_ms: u64) -> OperationId {
-        self.last += 1;
-        let sequence = self.last;
+        self.last_sequence += 1;
+        let sequence = self.last_sequence;
         self.in_flight.insert(sequence);
         let acked_below = self
             .in_flight
@@ -69,7 +69,8 @@ impl WriteSession {
     }
 }
 
-/// Returns the id of the operation with a user-chosen name.
+/// Returns the id of the operation with a user-chosen name. `fingerprint` is a checksum of the
+/// write, by which a region detects that the name is reused for a different write.
 pub fn named(name: &str, fingerprint: u64) -> OperationId {
     OperationId { client: format!("n{name}").into(), fingerprint, ..OperationId::default() }
 }
@@ -123,10 +124,12 @@ impl OperationIdIssuer {
         Some(OperationIdGuard { id, issuer: Arc::clone(self) })
     }
 
+    /// Corrects the issue time of later ids, given placement's current time.
     pub(crate) fn set_time(&self, time_ms: u64) {
         self.origin_ms.store(time_ms.wrapping_sub(self.elapsed_ms()), Relaxed);
     }
 
+    /// Makes unnamed writes omit their ids for [`SUSPEND_DURATION`].
     pub(crate) fn suspend(&self) {
         self.suspended_until_ms
             .store(self.elapsed_ms() + SUSPEND_DURATION.as_millis() as u64, Relaxed);

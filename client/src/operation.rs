@@ -132,6 +132,7 @@ impl Operation {
     }
 
     async fn status_in(&self, keys: KeyRange) -> Result<OperationStatus> {
+        // The id of a named operation carries the name in its `client` field.
         let client = idempotency::named(self.name()?, 0).client;
         let make_request = |context| {
             RequestCmd::Operation(OperationRequest {
@@ -176,7 +177,7 @@ impl Operation {
             let end = Some(route.region.range.end.clone()).filter(|end| keys.can_split_at(end));
             Ok(Some((route, end)))
         });
-        let known = routes.map_ok(|route| async move {
+        let region_statuses = routes.map_ok(|route| async move {
             let wait =
                 inner.options.read_attempt.min(inner.options.deadline).min(Duration::from_secs(1));
             let responses = route.region.peers.iter().map(|peer| {
@@ -197,11 +198,12 @@ impl Operation {
                 .flatten()
                 .fold(OperationStatus::Unknown, Ord::max))
         });
-        let mut known =
-            std::pin::pin!(known.try_buffer_unordered(inner.options.batch_concurrency.max(1)));
+        let mut region_statuses = std::pin::pin!(
+            region_statuses.try_buffer_unordered(inner.options.batch_concurrency.max(1))
+        );
         let mut max = OperationStatus::Unknown;
         while max < OperationStatus::Failed
-            && let Some(status) = known.next().await
+            && let Some(status) = region_statuses.next().await
         {
             max = max.max(status?);
         }

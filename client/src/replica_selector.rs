@@ -129,23 +129,25 @@ mod tests {
     #[test]
     fn slower_replicas_are_probed_periodically() {
         let costs = [(1, 1), (2, 1_000_000)];
-        let request: Vec<u64> = (0..64).map(|round_robin| stores(&costs, round_robin)[0]).collect();
-        assert_eq!(request.iter().filter(|store| **store == 2).count(), 4);
+        let first_choices: Vec<u64> =
+            (0..64).map(|round_robin| stores(&costs, round_robin)[0]).collect();
+        assert_eq!(first_choices.iter().filter(|store| **store == 2).count(), 4);
     }
 
     #[test]
     fn latency_is_smoothed_and_failures_are_penalized() {
         let selector = ReplicaSelector::default();
-        let near = |round_robin| selector.order(&[peer(1), peer(2)], round_robin)[0].store.0;
+        let preferred_store =
+            |round_robin| selector.order(&[peer(1), peer(2)], round_robin)[0].store.0;
         selector.begin(StoreId(1)).end(true);
-        assert_eq!(near(0), 2, "an unmeasured store comes first");
+        assert_eq!(preferred_store(0), 2, "an unmeasured store comes first");
         selector.begin(StoreId(2)).end(false);
-        assert_eq!((near(0), near(1)), (1, 1));
+        assert_eq!((preferred_store(0), preferred_store(1)), (1, 1));
         // More than a second's worth of requests in flight makes the fast store the costlier one.
         selector.0.read()[&StoreId(1)].micros.store(1_000, Ordering::Relaxed);
         let in_flight: Vec<TimedRead> = (0..1_500).map(|_| selector.begin(StoreId(1))).collect();
-        assert_eq!(near(0), 2);
+        assert_eq!(preferred_store(0), 2);
         drop(in_flight);
-        assert_eq!(near(0), 1);
+        assert_eq!(preferred_store(0), 1);
     }
 }

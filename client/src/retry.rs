@@ -140,11 +140,13 @@ impl Inner {
                 self.operation_ids.suspend();
                 attempt.drop_operation_id()?
             }
-            RegionError::Busy(floor, _) => {
-                return attempt.pause(BackoffKind::Ordinary, floor).await;
+            RegionError::Busy(min_delay, _) => {
+                return attempt.pause(BackoffKind::Ordinary, min_delay).await;
             }
-            RegionError::NoQuorum { reason, unreachable_stores: silent } => {
-                return self.without_quorum(attempt, route, (peer, mode), reason, &silent).await;
+            RegionError::NoQuorum { reason, unreachable_stores } => {
+                return self
+                    .without_quorum(attempt, route, (peer, mode), reason, &unreachable_stores)
+                    .await;
             }
             RegionError::NotReady(_) | RegionError::StaleCommand => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
@@ -158,7 +160,7 @@ impl Inner {
                 return Err(Error::Refused { operation: attempt.operation, reason });
             }
         };
-        self.follow(attempt, action, &route.region).await
+        self.prepare_retry(attempt, action, &route.region).await
     }
 
     /// Handles a store's report that the region has lost its quorum. That store may itself be
@@ -170,14 +172,14 @@ impl Inner {
         route: &Route,
         (peer, mode): (Peer, RequestMode),
         reason: String,
-        silent: &[StoreId],
+        unreachable_stores: &[StoreId],
     ) -> Result<()> {
         attempt.without_quorum += 1;
         attempt.replicas_tried +=
             usize::from(attempt.is_stale_read() || mode != RequestMode::Leader);
         if attempt.is_stale_read() && attempt.replicas_tried <= route.region.peers.len() + 1 {
             // Another replica may be fresh enough, so try the remaining ones.
-            return self.follow(attempt, RetryAction::Now, &route.region).await;
+            return self.prepare_retry(attempt, RetryAction::Now, &route.region).await;
         }
         if attempt.without_quorum > 1 {
             return Err(Error::NoQuorum { operation: attempt.operation, reason });
@@ -188,7 +190,7 @@ impl Inner {
             let mut router = self.routers.of(attempt.keys()).write();
             let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
             let is_other_reachable_peer =
-                |leader: &Peer| leader.id != peer.id && !silent.contains(&leader.store);
+                |leader: &Peer| leader.id != peer.id && !unreachable_stores.contains(&leader.store);
             if !leader.is_some_and(|leader| is_other_reachable_peer(&leader)) {
                 // Avoid stores that are known to be unreachable: a write sent there could end with
                 // an unknown outcome.
@@ -207,7 +209,7 @@ impl Inner {
         mode: RequestMode,
         outcome: Outcome,
     ) -> Result<()> {
-        let (sent, silent, cause) = match outcome {
+        let (sent, timed_out, cause) = match outcome {
             Outcome::NotSent(reason) => (false, false, reason.to_string()),
             Outcome::Lost(reason) => (true, false, reason.to_string()),
             Outcome::Expired { sent } => {
@@ -222,7 +224,7 @@ impl Inner {
             return Err(attempt.undetermined(&cause));
         }
         attempt.last_error = cause;
-        if silent {
+        if timed_out {
             attempt.expired += 1;
             if Instant::now() >= attempt.deadline {
                 return Err(attempt.timeout());
@@ -251,10 +253,11 @@ impl Inner {
         } else {
             self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer)
         };
-        self.follow(attempt, action, &route.region).await
+        self.prepare_retry(attempt, action, &route.region).await
     }
 
-    async fn follow(
+    /// Backs off and refreshes the route, as far as `action` requires it.
+    async fn prepare_retry(
         &self,
         attempt: &mut RetryState,
         action: RetryAction,

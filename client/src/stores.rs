@@ -49,7 +49,7 @@ pub(crate) struct StoreDirectory {
     runtime: Handle,
     /// See [`Client::in_background`](crate::Client::in_background).
     pub(crate) background_percent: Option<u8>,
-    fresh: Cache<StoreId, Arc<str>>,
+    address_cache: Cache<StoreId, Arc<str>>,
     last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
     backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
     /// The connections that change feeds share.
@@ -70,7 +70,7 @@ impl StoreDirectory {
         routers: Arc<Routers>,
         runtime: Handle,
     ) -> Self {
-        let fresh =
+        let address_cache =
             Cache::builder().max_capacity(MAX_STORES).time_to_live(options.address_ttl).build();
         Self {
             options,
@@ -78,7 +78,7 @@ impl StoreDirectory {
             routers,
             runtime,
             background_percent: None,
-            fresh,
+            address_cache,
             last_known: Mutex::default(),
             backoffs: Mutex::default(),
             channels: Mutex::default(),
@@ -106,7 +106,7 @@ impl StoreDirectory {
     /// # Errors
     /// Returns a message if the address is unknown or the store was removed.
     pub(crate) async fn address(&self, store: StoreId) -> Result<Arc<str>, String> {
-        if let Some(address) = self.fresh.get(&store) {
+        if let Some(address) = self.address_cache.get(&store) {
             return Ok(address);
         }
         let deadline = Instant::now() + self.options.connect_timeout;
@@ -116,7 +116,7 @@ impl StoreDirectory {
             }
             Ok(found) => {
                 let address: Arc<str> = Arc::from(strip_scheme(&found.address));
-                self.fresh.insert(store, Arc::clone(&address));
+                self.address_cache.insert(store, Arc::clone(&address));
                 self.last_known.lock().insert(store, Arc::clone(&address));
                 Ok(address)
             }
@@ -170,13 +170,13 @@ impl StoreDirectory {
 
     /// Records that `store` is unreachable or unresponsive, and extends its backoff.
     pub(crate) fn failed(&self, store: StoreId, why: &str) {
-        self.fresh.invalidate(&store);
+        self.address_cache.invalidate(&store);
         let now = Instant::now();
         let why = Arc::from(why);
         let first = {
             let mut backoffs = self.backoffs.lock();
-            let fresh = ReconnectBackoff { failures: 0, until: now, why: Arc::clone(&why) };
-            let backoff = backoffs.entry(store).or_insert(fresh);
+            let initial = ReconnectBackoff { failures: 0, until: now, why: Arc::clone(&why) };
+            let backoff = backoffs.entry(store).or_insert(initial);
             backoff.until = now + RECONNECT_BACKOFF.delay(backoff.failures);
             backoff.failures += 1;
             backoff.why = why;
@@ -190,7 +190,7 @@ impl StoreDirectory {
 
     /// Evicts the cached address of `store`, which now belongs to another store.
     pub(crate) fn forget_address(&self, store: StoreId) {
-        self.fresh.invalidate(&store);
+        self.address_cache.invalidate(&store);
         self.forget_channel(store);
     }
 

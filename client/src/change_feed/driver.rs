@@ -1,4 +1,8 @@
 //! The background task of a change feed: routing, reads, lock resolution and pacing.
+//!
+//! The task works in *rounds*: it gets a fresh timestamp, and reads from each store one page of the
+//! commits up to it. A store serves the pages from an *index*, a cache of this feed's unread
+//! commits, which expires if the feed stops reading.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +44,7 @@ const OPERATION: &str = "change_feed";
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 /// Slow rounds indicate busy stores. The interval then grows to this multiple of a round's average
 /// duration, up to [`BUSY_INTERVAL`], which leaves more CPU to writers.
-const INTERVAL_IN_ROUNDS: u32 = 6;
+const ROUND_TIME_MULTIPLIER: u32 = 6;
 const BUSY_INTERVAL: Duration = Duration::from_millis(35);
 /// Added to the interval for each region, because a round checks them all.
 const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
@@ -197,7 +201,7 @@ impl FeedDriver {
     }
 
     fn interval(&self) -> Duration {
-        (self.round_time * INTERVAL_IN_ROUNDS).clamp(ROUND_INTERVAL, BUSY_INTERVAL)
+        (self.round_time * ROUND_TIME_MULTIPLIER).clamp(ROUND_INTERVAL, BUSY_INTERVAL)
             + INTERVAL_PER_REGION * self.first_keys.len() as u32
     }
 
@@ -305,8 +309,8 @@ impl FeedDriver {
         (store, result)
     }
 
-    /// Releases the locks of finished or abandoned transactions, and pushes running ones past
-    /// `to_ts`.
+    /// Releases the locks of finished or abandoned transactions, and pushes the `min_commit_ts` of
+    /// running ones past `to_ts`.
     async fn resolve(&mut self, locks: Vec<LockInfo>, to_ts: Tso) -> RoundOutcome {
         let mut outcome = RoundOutcome::Read;
         for (lock, result) in self.client.resolve_or_push(locks, to_ts).await {

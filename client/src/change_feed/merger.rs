@@ -1,9 +1,9 @@
 //! Merges the pages of several stores into one ordered feed, as a state machine without IO.
 //!
-//! Each store's pages are complete up to a position. Changes below the lowest of these positions
-//! are delivered, and the others stay buffered. If a route changes, the buffers are dropped and all
-//! stores are read again from the delivered position, so splits, merges and elections need no
-//! further handling.
+//! Each store's pages are complete up to a position (a commit timestamp and a key). Changes below
+//! the lowest of these positions are delivered, and the others stay buffered. If a route changes,
+//! the buffers are dropped and all stores are read again from the delivered position, so splits,
+//! merges and elections need no further handling.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -96,8 +96,9 @@ impl FeedMerger {
         }
     }
 
-    /// Starts a round at a fresh timestamp. Returns a request for each store. If its buffer is
-    /// full, the request asks for no changes and only keeps the store's index from expiring.
+    /// Starts a round of reads at a fresh timestamp. Returns a request for each store. If its
+    /// buffer is full, the request asks for no changes and only keeps the store's index of this
+    /// feed's unread commits from expiring.
     pub fn start_round(&mut self, to_ts: Tso, wants_locks: bool) -> Vec<ReadRequest> {
         self.to_ts = to_ts;
         self.pushed.retain(|_, min_commit_ts| min_commit_ts.0 >= self.delivered.commit_ts);

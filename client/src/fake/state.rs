@@ -140,12 +140,12 @@ impl FakeState {
 }
 
 fn history_size(change: &WatchEvent) -> usize {
-    let held = match change {
+    let payload_bytes = match change {
         WatchEvent::Put { key, value } => key.len() + value.len(),
         WatchEvent::Delete { key } | WatchEvent::Expire { key } => key.len(),
         WatchEvent::DeleteRange { range } | WatchEvent::Missed { range } => {
             range.start.len() + range.end.len()
         }
     };
-    held + size_of::<WatchEvent>()
+    payload_bytes + size_of::<WatchEvent>()
 }

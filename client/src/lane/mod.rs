@@ -260,8 +260,8 @@ impl Lane {
         &self,
         call: LaneRequest<Request, ReplySender>,
     ) -> Result<(), NotQueued<Request, ReplySender>> {
-        let first = self.queue.lock().push(call)?;
-        if first {
+        let was_empty = self.queue.lock().push(call)?;
+        if was_empty {
             self.sender.wake();
         }
         Ok(())
@@ -271,7 +271,7 @@ impl Lane {
     fn deliver(&self, message: BatchCommandsResponse) {
         self.messages_received.fetch_add(1, Ordering::Relaxed);
         let mut ready = Vec::with_capacity(message.responses.len());
-        let blocked = {
+        let can_send_more = {
             let mut queue = self.queue.lock();
             for (response, id) in message.responses.into_iter().zip(message.request_ids) {
                 if let Some(reply) = queue.complete(id) {
@@ -286,11 +286,12 @@ impl Lane {
         for (reply, result) in ready {
             let _ = reply.send(Outcome::Response(result));
         }
-        if blocked {
+        if can_send_more {
             self.sender.wake();
         }
     }
 
+    /// Fails the requests whose deadline has passed.
     fn sweep(&self, now: Instant) {
         let received = self.activity.get().map_or(0, |activity| activity.received());
         let mut transfer = self.transfer.lock();

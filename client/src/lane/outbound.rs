@@ -18,12 +18,12 @@ pub(super) struct Outbound {
     /// True if the stream has already yielded to other tasks since the last message.
     yielded: bool,
     /// Number of requests in the last message.
-    last: usize,
+    last_batch_len: usize,
 }
 
 impl Outbound {
     pub(super) fn new(lane: Arc<Lane>) -> Self {
-        Self { lane, yielded: false, last: 0 }
+        Self { lane, yielded: false, last_batch_len: 0 }
     }
 }
 
@@ -45,7 +45,7 @@ impl Stream for Outbound {
             }
             // With several callers, those woken by the same response are about to send too. Yield
             // once, so that one message carries all their requests.
-            if !this.yielded && (this.last > 1 || queue.in_flight() > 0) {
+            if !this.yielded && (this.last_batch_len > 1 || queue.in_flight() > 0) {
                 this.yielded = true;
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -55,7 +55,7 @@ impl Stream for Outbound {
             queue.drain(|reply| reply.is_closed(), &mut requests, &mut request_ids);
         }
         this.yielded = false;
-        this.last = request_ids.len();
+        this.last_batch_len = request_ids.len();
         this.lane.queue_space.notify_waiters();
         if request_ids.is_empty() {
             // All drained requests were cancelled, so poll again.

@@ -59,92 +59,92 @@ async fn dispatch(
     command: RequestCmd,
     left: Duration,
 ) -> Result<StoreResponse, Status> {
-    fn timed<T>(message: T, left: Duration) -> Request<T> {
+    fn with_timeout<T>(message: T, left: Duration) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(left + Duration::from_secs(1));
         request
     }
     Ok(StoreResponse::from(match command {
         RequestCmd::RawGet(m) => {
-            ResponseCmd::RawGet(client.raw_get(timed(m, left)).await?.into_inner())
+            ResponseCmd::RawGet(client.raw_get(with_timeout(m, left)).await?.into_inner())
         }
-        RequestCmd::RawBatchGet(m) => {
-            ResponseCmd::RawBatchGet(client.raw_batch_get(timed(m, left)).await?.into_inner())
-        }
+        RequestCmd::RawBatchGet(m) => ResponseCmd::RawBatchGet(
+            client.raw_batch_get(with_timeout(m, left)).await?.into_inner(),
+        ),
         RequestCmd::RawPut(m) => {
-            ResponseCmd::RawPut(client.raw_put(timed(m, left)).await?.into_inner())
+            ResponseCmd::RawPut(client.raw_put(with_timeout(m, left)).await?.into_inner())
         }
-        RequestCmd::RawBatchPut(m) => {
-            ResponseCmd::RawBatchPut(client.raw_batch_put(timed(m, left)).await?.into_inner())
-        }
+        RequestCmd::RawBatchPut(m) => ResponseCmd::RawBatchPut(
+            client.raw_batch_put(with_timeout(m, left)).await?.into_inner(),
+        ),
         RequestCmd::RawDelete(m) => {
-            ResponseCmd::RawDelete(client.raw_delete(timed(m, left)).await?.into_inner())
+            ResponseCmd::RawDelete(client.raw_delete(with_timeout(m, left)).await?.into_inner())
         }
-        RequestCmd::RawBatchDelete(m) => {
-            ResponseCmd::RawBatchDelete(client.raw_batch_delete(timed(m, left)).await?.into_inner())
-        }
+        RequestCmd::RawBatchDelete(m) => ResponseCmd::RawBatchDelete(
+            client.raw_batch_delete(with_timeout(m, left)).await?.into_inner(),
+        ),
         RequestCmd::RawScan(m) => {
-            ResponseCmd::RawScan(client.raw_scan(timed(m, left)).await?.into_inner())
+            ResponseCmd::RawScan(client.raw_scan(with_timeout(m, left)).await?.into_inner())
         }
-        RequestCmd::RawDeleteRange(m) => {
-            ResponseCmd::RawDeleteRange(client.raw_delete_range(timed(m, left)).await?.into_inner())
-        }
-        RequestCmd::RawBatchScan(m) => {
-            ResponseCmd::RawBatchScan(client.raw_batch_scan(timed(m, left)).await?.into_inner())
-        }
+        RequestCmd::RawDeleteRange(m) => ResponseCmd::RawDeleteRange(
+            client.raw_delete_range(with_timeout(m, left)).await?.into_inner(),
+        ),
+        RequestCmd::RawBatchScan(m) => ResponseCmd::RawBatchScan(
+            client.raw_batch_scan(with_timeout(m, left)).await?.into_inner(),
+        ),
         RequestCmd::Get(m) => {
-            ResponseCmd::Get(client.kv_get(timed(*m, left)).await?.into_inner().into())
+            ResponseCmd::Get(client.kv_get(with_timeout(*m, left)).await?.into_inner().into())
         }
         RequestCmd::Scan(m) => {
-            ResponseCmd::Scan(client.kv_scan(timed(*m, left)).await?.into_inner().into())
+            ResponseCmd::Scan(client.kv_scan(with_timeout(*m, left)).await?.into_inner().into())
         }
-        RequestCmd::Prewrite(m) => {
-            ResponseCmd::Prewrite(client.kv_prewrite(timed(*m, left)).await?.into_inner().into())
-        }
-        RequestCmd::Commit(m) => {
-            ResponseCmd::Commit(client.kv_commit(timed(*m, left)).await?.into_inner().into())
-        }
-        RequestCmd::Cleanup(m) => {
-            ResponseCmd::Cleanup(client.kv_cleanup(timed(*m, left)).await?.into_inner().into())
-        }
-        RequestCmd::BatchGet(m) => {
-            ResponseCmd::BatchGet(client.kv_batch_get(timed(*m, left)).await?.into_inner().into())
-        }
-        RequestCmd::BatchRollback(m) => ResponseCmd::BatchRollback(
-            client.kv_batch_rollback(timed(*m, left)).await?.into_inner().into(),
+        RequestCmd::Prewrite(m) => ResponseCmd::Prewrite(
+            client.kv_prewrite(with_timeout(*m, left)).await?.into_inner().into(),
         ),
-        RequestCmd::ScanLock(m) => {
-            ResponseCmd::ScanLock(client.kv_scan_lock(timed(*m, left)).await?.into_inner().into())
+        RequestCmd::Commit(m) => {
+            ResponseCmd::Commit(client.kv_commit(with_timeout(*m, left)).await?.into_inner().into())
         }
+        RequestCmd::Cleanup(m) => ResponseCmd::Cleanup(
+            client.kv_cleanup(with_timeout(*m, left)).await?.into_inner().into(),
+        ),
+        RequestCmd::BatchGet(m) => ResponseCmd::BatchGet(
+            client.kv_batch_get(with_timeout(*m, left)).await?.into_inner().into(),
+        ),
+        RequestCmd::BatchRollback(m) => ResponseCmd::BatchRollback(
+            client.kv_batch_rollback(with_timeout(*m, left)).await?.into_inner().into(),
+        ),
+        RequestCmd::ScanLock(m) => ResponseCmd::ScanLock(
+            client.kv_scan_lock(with_timeout(*m, left)).await?.into_inner().into(),
+        ),
         RequestCmd::ResolveLock(m) => ResponseCmd::ResolveLock(
-            client.kv_resolve_lock(timed(*m, left)).await?.into_inner().into(),
+            client.kv_resolve_lock(with_timeout(*m, left)).await?.into_inner().into(),
         ),
         RequestCmd::DeleteRange(m) => ResponseCmd::DeleteRange(
-            client.kv_delete_range(timed(*m, left)).await?.into_inner().into(),
+            client.kv_delete_range(with_timeout(*m, left)).await?.into_inner().into(),
         ),
         RequestCmd::PessimisticLock(m) => ResponseCmd::PessimisticLock(
-            client.kv_pessimistic_lock(timed(*m, left)).await?.into_inner().into(),
+            client.kv_pessimistic_lock(with_timeout(*m, left)).await?.into_inner().into(),
         ),
         RequestCmd::PessimisticRollback(m) => ResponseCmd::PessimisticRollback(
-            client.kv_pessimistic_rollback(timed(*m, left)).await?.into_inner().into(),
+            client.kv_pessimistic_rollback(with_timeout(*m, left)).await?.into_inner().into(),
         ),
         RequestCmd::CheckTxnStatus(m) => ResponseCmd::CheckTxnStatus(
-            client.kv_check_txn_status(timed(*m, left)).await?.into_inner().into(),
+            client.kv_check_txn_status(with_timeout(*m, left)).await?.into_inner().into(),
         ),
         RequestCmd::TxnHeartBeat(m) => ResponseCmd::TxnHeartBeat(
-            client.kv_txn_heart_beat(timed(*m, left)).await?.into_inner().into(),
+            client.kv_txn_heart_beat(with_timeout(*m, left)).await?.into_inner().into(),
         ),
         RequestCmd::CheckSecondaryLocks(m) => ResponseCmd::CheckSecondaryLocks(
-            client.kv_check_secondary_locks(timed(*m, left)).await?.into_inner().into(),
+            client.kv_check_secondary_locks(with_timeout(*m, left)).await?.into_inner().into(),
         ),
         RequestCmd::RawCas(m) => ResponseCmd::RawCas(
-            client.raw_compare_and_swap(timed(*m, left)).await?.into_inner().into(),
+            client.raw_compare_and_swap(with_timeout(*m, left)).await?.into_inner().into(),
         ),
-        RequestCmd::RawGetKeyTtl(m) => {
-            ResponseCmd::RawGetKeyTtl(client.raw_get_key_ttl(timed(m, left)).await?.into_inner())
-        }
+        RequestCmd::RawGetKeyTtl(m) => ResponseCmd::RawGetKeyTtl(
+            client.raw_get_key_ttl(with_timeout(m, left)).await?.into_inner(),
+        ),
         RequestCmd::RawChecksum(m) => {
-            ResponseCmd::RawChecksum(client.raw_checksum(timed(m, left)).await?.into_inner())
+            ResponseCmd::RawChecksum(client.raw_checksum(with_timeout(m, left)).await?.into_inner())
         }
         RequestCmd::Empty(_)
         | RequestCmd::Increment(_)

@@ -58,7 +58,7 @@ impl LeaderClient {
         Box::pin(async move {
             let mut backoff = RetryDelays::new(rand::random());
             loop {
-                let last = match self.query_members(deadline, CONFIRMATION_WAIT).await {
+                let last_error = match self.query_members(deadline, CONFIRMATION_WAIT).await {
                     Ok(()) => return Ok(()),
                     Err(error @ (Error::WrongCluster { .. } | Error::Refused { .. })) => {
                         return Err(error);
@@ -67,7 +67,7 @@ impl LeaderClient {
                 };
                 let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
                 if Instant::now() + wait >= deadline {
-                    return Err(last);
+                    return Err(last_error);
                 }
                 tokio::time::sleep(wait).await;
             }
@@ -84,8 +84,8 @@ impl LeaderClient {
     /// responses. After the initial discovery, that wait is zero and members of other clusters are
     /// ignored.
     async fn query_members(&self, deadline: Instant, confirmation_wait: Duration) -> Result<()> {
-        let before = self.leader();
-        let is_known = self.cluster_id() != 0;
+        let cached_leader = self.leader();
+        let knows_cluster_id = self.cluster_id() != 0;
         let deadline = deadline.min(Instant::now() + GET_MEMBERS_TIMEOUT);
         let channels: Vec<_> =
             self.channels.lock().iter().map(|(a, c)| (Arc::clone(a), c.clone())).collect();
@@ -119,7 +119,7 @@ impl LeaderClient {
                 }
             };
             if let Err(error) = self.check_cluster(&address, &members) {
-                if !confirmation_wait.is_zero() && !is_known {
+                if !confirmation_wait.is_zero() && !knows_cluster_id {
                     return Err(error);
                 }
                 // Another cluster now uses a former member's address. Try the other members.
@@ -128,7 +128,9 @@ impl LeaderClient {
             }
             self.update_members(&members);
             match members.leader.as_ref().and_then(address_of) {
-                Some(leader) if found.is_none() && before.as_deref() != Some(leader.as_str()) => {
+                Some(leader)
+                    if found.is_none() && cached_leader.as_deref() != Some(leader.as_str()) =>
+                {
                     self.set_leader(&Arc::from(leader));
                     found = Some(Instant::now());
                     if confirmation_wait.is_zero() {

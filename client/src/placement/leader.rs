@@ -135,7 +135,7 @@ impl LeaderClient {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let mut backoff = RetryDelays::new(rand::random());
-        let mut hops = 0;
+        let mut redirects = 0;
         loop {
             let attempt = (Instant::now() + timeout).min(deadline);
             let failure = match self.attempt(operation, attempt, &call).await {
@@ -146,9 +146,9 @@ impl LeaderClient {
                 PlacementFailure::Final(error) => return Err(error),
                 PlacementFailure::Redirect(leader, last) => {
                     self.set_leader(&leader);
-                    hops += 1;
+                    redirects += 1;
                     // Back off after every third redirect, in case two members name each other.
-                    if hops % 3 != 0 && Instant::now() < deadline {
+                    if redirects % 3 != 0 && Instant::now() < deadline {
                         continue;
                     }
                     last

@@ -21,7 +21,7 @@ impl PlacementClient {
     pub async fn prepare_recovery(&self, lost: &[u64], ids: u64) -> Result<wire::PrepareResponse> {
         let call = |channel| {
             let request = wire::PrepareRequest { lost: lost.to_vec(), ids };
-            async move { leader(channel).prepare(request).await }
+            async move { recovery_client(channel).prepare(request).await }
         };
         self.core.call("recover", self.deadline(), call).await
     }
@@ -31,7 +31,7 @@ impl PlacementClient {
     /// # Errors
     /// As [`Self::prepare_recovery`].
     pub async fn fence(&self, request: &wire::FenceRequest) -> Result<()> {
-        let call = |channel| async move { leader(channel).fence(request.clone()).await };
+        let call = |channel| async move { recovery_client(channel).fence(request.clone()).await };
         self.core.call("fence", self.deadline(), call).await.map(drop)
     }
 
@@ -42,13 +42,13 @@ impl PlacementClient {
     pub async fn announce_recovery(&self, ranges: &[wire::RecoveredRange]) -> Result<()> {
         let call = |channel| {
             let request = wire::AnnounceRequest { ranges: ranges.to_vec() };
-            async move { leader(channel).announce(request).await }
+            async move { recovery_client(channel).announce(request).await }
         };
         self.core.call("announce", self.deadline(), call).await.map(drop)
     }
 }
 
-fn leader(channel: Channel) -> PlacementRecoveryClient<Channel> {
+fn recovery_client(channel: Channel) -> PlacementRecoveryClient<Channel> {
     PlacementRecoveryClient::new(channel).max_decoding_message_size(MAX_RECOVERY_BYTES)
 }
 

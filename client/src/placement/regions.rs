@@ -54,7 +54,7 @@ impl PlacementClient {
                 if error_type(response.header.as_ref()) == Some(pdpb::ErrorType::RegionNotFound) {
                     return Ok(Response::new(None));
                 }
-                checked(response.header.as_ref())?;
+                check_header(response.header.as_ref())?;
                 match response.region {
                     Some(region) => Ok(Response::new(Some(parse(region, response.leader)?))),
                     None => Ok(Response::new(None)),
@@ -113,7 +113,7 @@ impl PlacementClient {
             };
             async move {
                 let response = pd(channel).get_all_stores(request).await?.into_inner();
-                checked(response.header.as_ref())?;
+                check_header(response.header.as_ref())?;
                 Ok(Response::new(response.stores))
             }
         };
@@ -131,7 +131,7 @@ impl PlacementClient {
                 pdpb::GetGcStateRequest { header: self.core.header(), keyspace_scope: None };
             async move {
                 let response = pd(channel).get_gc_state(request).await?.into_inner();
-                checked(response.header.as_ref())?;
+                check_header(response.header.as_ref())?;
                 let safe_point = response.gc_state.map_or(0, |state| state.txn_safe_point);
                 Ok(Response::new(Timestamp::from_u64(safe_point)))
             }
@@ -161,13 +161,14 @@ impl PlacementClient {
             async move {
                 let response =
                     pd(channel).update_service_gc_safe_point(request).await?.into_inner();
-                checked(response.header.as_ref())?;
+                check_header(response.header.as_ref())?;
                 Ok(Response::new(Timestamp::from_u64(response.min_safe_point)))
             }
         };
         self.core.call("hold_safe_point", self.deadline(), call).await
     }
 
+    /// Like [`Self::get_region`], but retries until `deadline`.
     pub(crate) async fn region_until(&self, key: Bytes, deadline: Instant) -> Result<RegionInfo> {
         let call = |channel| {
             let request =
@@ -218,7 +219,7 @@ impl PlacementClient {
             };
             async move {
                 let response = pd(channel).scan_regions(request).await?.into_inner();
-                checked(response.header.as_ref())?;
+                check_header(response.header.as_ref())?;
                 let parsed: Result<Vec<_>, Status> = if response.regions.is_empty() {
                     let leaders =
                         response.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
@@ -237,6 +238,7 @@ impl PlacementClient {
         self.core.call("scan_regions", deadline, call).await
     }
 
+    /// Like [`Self::get_store`], but retries until `deadline`.
     pub(crate) async fn store_until(
         &self,
         id: StoreId,
@@ -246,7 +248,7 @@ impl PlacementClient {
             let request = pdpb::GetStoreRequest { header: self.core.header(), store_id: id.0 };
             async move {
                 let response = pd(channel).get_store(request).await?.into_inner();
-                checked(response.header.as_ref())?;
+                check_header(response.header.as_ref())?;
                 let store = response.store.filter(|store| store.id == id.0);
                 store
                     .map(Response::new)
@@ -280,7 +282,7 @@ fn error_type(header: Option<&pdpb::ResponseHeader>) -> Option<pdpb::ErrorType> 
 
 /// Converts the error in a response header to a gRPC status, so that all failures are classified
 /// alike.
-fn checked(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
+fn check_header(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
     let message = || {
         let error = header.and_then(|header| header.error.as_ref());
         error.map_or_else(String::new, |error| error.message.clone())
@@ -303,7 +305,7 @@ fn checked(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
 }
 
 fn region(response: pdpb::GetRegionResponse) -> Result<Response<RegionInfo>, Status> {
-    checked(response.header.as_ref())?;
+    check_header(response.header.as_ref())?;
     let region =
         response.region.ok_or_else(|| Status::aborted("placement has no region for the key"))?;
     parse(region, response.leader).map(Response::new)

@@ -1,4 +1,5 @@
-//! A cache-friendly sorted map from start keys to routes, with floor lookup.
+//! A cache-friendly sorted map from start keys to routes, with floor lookup: it finds the greatest
+//! start key at or below a given key.
 //!
 //! A tree search follows a pointer, and misses the CPU cache, for nearly every key comparison. This
 //! map compares **abbreviated keys** instead: the 16 bytes after a prefix that most start keys
@@ -36,14 +37,14 @@ impl FloorMap {
     /// Returns the region that contains `key`.
     pub(super) fn containing(&self, key: &[u8]) -> Option<&Arc<Route>> {
         let abbreviated = abbreviate(&self.prefix, key);
-        let at = self.up_to(key, abbreviated).checked_sub(1)?;
+        let at = self.count_up_to(key, abbreviated).checked_sub(1)?;
         let route = &self.routes[at];
         (abbreviated < self.ends[at] || is_below(key, &route.region.range.end)).then_some(route)
     }
 
     /// Returns the region with the greatest start key below `end`. An empty `end` is unbounded.
     pub(super) fn last_below(&self, end: &[u8]) -> Option<&Arc<Route>> {
-        self.routes[..self.below(end)].last()
+        self.routes[..self.count_below(end)].last()
     }
 
     /// Returns the region that starts exactly at `start`.
@@ -58,7 +59,7 @@ impl FloorMap {
 
     /// Returns the regions that overlap `range`, in descending order.
     pub(super) fn overlapping(&self, range: &KeyRange) -> Vec<Arc<Route>> {
-        let before = self.routes[..self.below(&range.end)].iter().rev();
+        let before = self.routes[..self.count_below(&range.end)].iter().rev();
         before.take_while(|route| route.region.range.overlaps(range)).cloned().collect()
     }
 
@@ -70,7 +71,7 @@ impl FloorMap {
         match self.position(&range.start) {
             Some(at) => (self.ends[at], self.routes[at]) = (end, route),
             None => {
-                let at = self.up_to(&range.start, start);
+                let at = self.count_up_to(&range.start, start);
                 self.starts.insert(at, start);
                 self.ends.insert(at, end);
                 self.routes.insert(at, route);
@@ -96,12 +97,12 @@ impl FloorMap {
     }
 
     fn position(&self, start: &[u8]) -> Option<usize> {
-        let at = self.up_to(start, abbreviate(&self.prefix, start)).checked_sub(1)?;
+        let at = self.count_up_to(start, abbreviate(&self.prefix, start)).checked_sub(1)?;
         (self.routes[at].region.range.start == start).then_some(at)
     }
 
     /// Returns the number of regions that start at or below `key`.
-    fn up_to(&self, key: &[u8], abbreviated: u128) -> usize {
+    fn count_up_to(&self, key: &[u8], abbreviated: u128) -> usize {
         let low = self.starts.partition_point(|start| *start < abbreviated);
         let equal = self.starts[low..].partition_point(|start| *start == abbreviated);
         let tied = &self.routes[low..low + equal];
@@ -109,13 +110,15 @@ impl FloorMap {
     }
 
     /// Returns the number of regions that start below `end`. An empty `end` is unbounded.
-    fn below(&self, end: &[u8]) -> usize {
+    fn count_below(&self, end: &[u8]) -> usize {
         if end.is_empty() {
             return self.routes.len();
         }
-        let up_to = self.up_to(end, abbreviate(&self.prefix, end));
-        up_to
-            - usize::from(self.routes[..up_to].last().is_some_and(|r| r.region.range.start == end))
+        let count_up_to = self.count_up_to(end, abbreviate(&self.prefix, end));
+        count_up_to
+            - usize::from(
+                self.routes[..count_up_to].last().is_some_and(|r| r.region.range.start == end),
+            )
     }
 
     /// Picks the common prefix of the middle half of the start keys, so that outliers do not

@@ -115,6 +115,7 @@ impl Route {
             tried += 1;
         }
         self.leader = RegionLeader::Unknown { next: next % voters.len(), tried };
+        // Back off after each pass over all voters, and ask placement after every fourth pass.
         let rounds = tried / voters.len();
         match (tried % voters.len(), rounds % 4) {
             (0, 0) => RetryAction::Ask,
@@ -235,7 +236,7 @@ impl Router {
         store: StoreId,
         current: Vec<Region>,
     ) -> RetryAction {
-        let named =
+        let reported_epoch =
             current.iter().find(|region| region.id == refused.id).map(|region| region.epoch);
         for region in current {
             let id = region.id;
@@ -244,11 +245,11 @@ impl Router {
                 self.try_first(id, store);
             }
         }
-        match (self.by_id(refused.id), named) {
+        match (self.by_id(refused.id), reported_epoch) {
             // This response or an earlier one has updated the cache.
             (Some(cached), Some(_)) if cached.region.epoch != refused.epoch => RetryAction::Now,
             // The store is lagging: it has not applied a change that is already cached.
-            (Some(_), Some(named)) if named.is_stale_against(refused.epoch) => RetryAction::Pause,
+            (Some(_), Some(epoch)) if epoch.is_stale_against(refused.epoch) => RetryAction::Pause,
             (Some(_), _) => {
                 self.remove(refused.id);
                 RetryAction::Ask

@@ -64,19 +64,19 @@ pub(super) struct Committer {
     start: Tso,
     primary: Bytes,
     /// Keys that were locked pessimistically, at the start timestamp.
-    held: BTreeSet<Bytes>,
+    pessimistic_keys: BTreeSet<Bytes>,
     keys: usize,
     protocol: CommitProtocol,
-    /// The earliest commit timestamp that its locks allow.
+    /// The earliest commit timestamp that the transaction's locks allow.
     min_commit_ts: Tso,
     /// The commit timestamp that the client proposes for 1PC (see [`Committer::offer`]).
-    offered: Option<Tso>,
+    proposed_commit_ts: Option<Tso>,
     committed: Option<Tso>,
     /// True if a request that may have committed the transaction got no response.
     maybe_applied: bool,
-    /// True if some of its keys may be locked.
+    /// True if some of the transaction's keys may be locked.
     locked: bool,
-    /// Start timestamps of the transactions whose locks it has already encountered.
+    /// Start timestamps of the transactions whose locks this commit has already encountered.
     seen_txns: BTreeSet<u64>,
     failure: Option<TxnError>,
 }
@@ -93,11 +93,11 @@ impl Committer {
         Self {
             start,
             primary: mutations[0].key.clone(),
-            held: BTreeSet::new(),
+            pessimistic_keys: BTreeSet::new(),
             keys: mutations.len(),
             protocol,
             min_commit_ts: start.next(),
-            offered: None,
+            proposed_commit_ts: None,
             committed: None,
             maybe_applied: false,
             locked: false,
@@ -107,20 +107,24 @@ impl Committer {
     }
 
     /// Records the pessimistic locks that the transaction holds, and the primary that they name.
-    pub(super) fn with_pessimistic_locks(self, primary: Bytes, held: BTreeSet<Bytes>) -> Self {
-        Self { primary, locked: !held.is_empty(), held, ..self }
+    pub(super) fn with_pessimistic_locks(
+        self,
+        primary: Bytes,
+        pessimistic_keys: BTreeSet<Bytes>,
+    ) -> Self {
+        Self { primary, locked: !pessimistic_keys.is_empty(), pessimistic_keys, ..self }
     }
 
     /// Returns true if the store can use a commit timestamp that the client proposes.
     pub(super) fn can_propose_commit_ts(&self) -> bool {
-        self.protocol == CommitProtocol::OnePhase && self.held.is_empty()
+        self.protocol == CommitProtocol::OnePhase && self.pessimistic_keys.is_empty()
     }
 
     /// Proposes a commit timestamp for 1PC. The store fetches its own only if the keys were read at
     /// a later timestamp. This saves the store a round trip to the TSO; the client's own TSO
     /// requests are batched.
     pub(super) fn offer(&mut self, at: Tso) {
-        self.offered = Some(at);
+        self.proposed_commit_ts = Some(at);
     }
 
     /// Builds the prewrite request for `mutations`, a subset of `all`, under the current protocol.
@@ -131,7 +135,7 @@ impl Committer {
             && mutations.iter().any(|one| one.key == *primary);
         let secondaries = all.iter().filter(|one| lists_secondaries && one.key != *primary);
         let mut mutations = mutations.to_vec();
-        for one in mutations.iter_mut().filter(|one| self.held.contains(&one.key)) {
+        for one in mutations.iter_mut().filter(|one| self.pessimistic_keys.contains(&one.key)) {
             // For a pessimistically locked key, the store checks only explicit assertions.
             if one.op() == Op::Insert {
                 one.set_assertion(Assertion::NotExist);
@@ -141,18 +145,22 @@ impl Committer {
             true => AssertionLevel::Strict,
             false => AssertionLevel::Off,
         };
-        let action = |one: &Mutation| match self.held.contains(&one.key) {
+        let action = |one: &Mutation| match self.pessimistic_keys.contains(&one.key) {
             true => PessimisticAction::DoPessimisticCheck.into(),
             false => PessimisticAction::DoConstraintCheck.into(),
         };
-        let has_held = !self.held.is_empty();
+        let is_pessimistic_txn = !self.pessimistic_keys.is_empty();
         PrewriteRequest {
-            pessimistic_actions: mutations.iter().filter(|_| has_held).map(action).collect(),
-            for_update_ts: if has_held { self.start.0 } else { 0 },
+            pessimistic_actions: mutations
+                .iter()
+                .filter(|_| is_pessimistic_txn)
+                .map(action)
+                .collect(),
+            for_update_ts: if is_pessimistic_txn { self.start.0 } else { 0 },
             primary_lock: primary.clone(),
             start_version: self.start.0,
             txn_size: all.len() as u64,
-            min_commit_ts: self.offered.unwrap_or(self.start.next()).0,
+            min_commit_ts: self.proposed_commit_ts.unwrap_or(self.start.next()).0,
             use_async_commit: self.protocol == CommitProtocol::Async,
             secondaries: secondaries.map(|one| one.key.clone()).collect(),
             // The region may have split since the protocol was chosen.

@@ -181,8 +181,8 @@ impl CommitDriver {
                 None => Tso(inner.placement.timestamps(1, inner.options.deadline).await?.as_u64()),
             });
         }
-        let mut left = self.mutations.clone();
-        while !left.is_empty() {
+        let mut to_prewrite = self.mutations.clone();
+        while !to_prewrite.is_empty() {
             let parts = {
                 let make = |mutations: &[Mutation], context| {
                     let lock_ttl = lock_ttl_ms(self.txn_start.at);
@@ -190,7 +190,7 @@ impl CommitDriver {
                     PrewriteRequest { lock_ttl, ..request }.command(context)
                 };
                 let spec = BatchSpec { key, bytes, max_items, make };
-                inner.run_parts(&attempt, std::mem::take(&mut left), &spec).await
+                inner.run_parts(&attempt, std::mem::take(&mut to_prewrite), &spec).await
             };
             let mut locks = Vec::new();
             for part in parts {
@@ -200,7 +200,7 @@ impl CommitDriver {
                 let conflicts =
                     commit.on_prewrite_result(part.items.len(), part.maybe_applied, response);
                 if !conflicts.is_empty() {
-                    left.extend(part.items);
+                    to_prewrite.extend(part.items);
                     locks.extend(conflicts);
                 }
             }
@@ -208,7 +208,7 @@ impl CommitDriver {
             if commit.has_failed() {
                 break;
             }
-            left.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+            to_prewrite.sort_unstable_by(|a, b| a.key.cmp(&b.key));
             if !locks.is_empty()
                 && let Err(error) =
                     Box::pin(self.client.resolve_locks(&mut attempt, locks, LockResolver::Writer))

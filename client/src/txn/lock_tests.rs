@@ -65,9 +65,9 @@ fn only_a_pessimistic_lock_may_have_a_mismatched_primary() {
         failed(KeyError { primary_mismatch, ..KeyError::default() })
     };
     assert!(interpret_status(&lock(0, false), AFTER_EXPIRY, mismatch()).is_err());
-    let taken = LockInfo { lock_type: Op::PessimisticLock.into(), ..lock(0, false) };
+    let pessimistic_lock = LockInfo { lock_type: Op::PessimisticLock.into(), ..lock(0, false) };
     assert_eq!(
-        interpret_status(&taken, AFTER_EXPIRY, mismatch()).unwrap(),
+        interpret_status(&pessimistic_lock, AFTER_EXPIRY, mismatch()).unwrap(),
         StatusDecision::Known(TxnOutcome::RolledBack)
     );
 }

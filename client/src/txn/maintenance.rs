@@ -140,7 +140,7 @@ impl Client {
     }
 
     /// Releases the locks of one transaction, as grouped by [`by_transaction`], unless it is alive
-    /// at `now`. In that case, tries to push its commit past `reader`.
+    /// at `now`. In that case, tries to push its commit past the read timestamp `reader`.
     fn end_transaction(
         &self,
         locks: Vec<LockInfo>,

@@ -358,6 +358,7 @@ impl Transaction {
 }
 
 impl TxnShared {
+    /// Runs `update` on the buffered writes and locks. Fails if the transaction has ended.
     fn with<T>(&self, update: impl FnOnce(&mut PendingTxn) -> T) -> TxnResult<T> {
         self.open.lock().as_mut().map(update).ok_or(TxnError::Ended)
     }

@@ -38,7 +38,7 @@ pub(super) struct PessimisticLocks {
     pub(super) primary: Option<Bytes>,
     pub(super) keys: BTreeSet<Bytes>,
     /// True once the heartbeat task is running.
-    is_alive: bool,
+    has_heartbeat_task: bool,
 }
 
 /// The start of a transaction.
@@ -59,7 +59,7 @@ impl TxnShared {
     ) -> BoxFuture<'a, TxnResult<Option<Bytes>>> {
         Box::pin(async move {
             // Serialize lock requests, because the first may still move the start timestamp.
-            let _turn = self.lock_requests.lock().await;
+            let _guard = self.lock_requests.lock().await;
             let client = &self.client;
             let mut attempt = client.inner.transactional("get_for_update");
             loop {
@@ -91,8 +91,9 @@ impl TxnShared {
                 match response.errors.pop() {
                     None => {
                         self.txn_start.lock().is_fixed = true;
-                        let had_heartbeat_task = self
-                            .with(|pending| std::mem::replace(&mut pending.held.is_alive, true));
+                        let had_heartbeat_task = self.with(|pending| {
+                            std::mem::replace(&mut pending.held.has_heartbeat_task, true)
+                        });
                         match had_heartbeat_task {
                             Ok(true) => {}
                             Ok(false) => self.keep_alive(start, at, primary),

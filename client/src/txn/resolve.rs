@@ -46,16 +46,16 @@ impl ResolvedLocks {
         self.0.lock().clone()
     }
 
-    /// Records a transaction's status for a read at `reader`. Returns false if the read must wait
+    /// Records a transaction's status for a read at `read_ts`. Returns false if the read must wait
     /// for it.
-    fn add(&self, start: u64, outcome: TxnOutcome, reader: Tso) -> bool {
+    fn add(&self, start: u64, outcome: TxnOutcome, read_ts: Tso) -> bool {
         let mut context = self.0.lock();
         if context.resolved_locks.len() + context.committed_locks.len() >= MAX_RESOLVED_LOCKS {
             // Reset the lists. A lock that is encountered again is checked again.
             *context = TxnContext::default();
         }
         match outcome {
-            TxnOutcome::Committed(at) if at <= reader => context.committed_locks.push(start),
+            TxnOutcome::Committed(at) if at <= read_ts => context.committed_locks.push(start),
             TxnOutcome::Committed(_)
             | TxnOutcome::RolledBack
             | TxnOutcome::Alive { pushed: true } => {
@@ -93,11 +93,11 @@ impl Client {
             let mut waits_for = None;
             for locks in by_transaction(locks) {
                 let start = locks[0].lock_version;
-                let reader = match caller {
+                let read_ts = match caller {
                     LockResolver::Reader(at, _) => at,
                     LockResolver::Writer => Tso::ZERO,
                 };
-                let outcome = self.outcome(attempt, &locks[0], reader, now).await?;
+                let outcome = self.outcome(attempt, &locks[0], read_ts, now).await?;
                 let can_bypass = match caller {
                     LockResolver::Reader(at, resolved_locks) => {
                         resolved_locks.add(start, outcome, at)
@@ -124,12 +124,14 @@ impl Client {
         })
     }
 
-    /// Returns the status of the lock's transaction, and resolves it if it has expired at `now`.
+    /// Returns the status of the lock's transaction, and resolves it if it has expired at `now`. If
+    /// it is alive, tries to push its commit past `read_ts`, which is zero unless the caller is a
+    /// read.
     pub(super) async fn outcome(
         &self,
         attempt: &mut RetryState,
         lock: &LockInfo,
-        reader: Tso,
+        read_ts: Tso,
         now: Tso,
     ) -> TxnResult<TxnOutcome> {
         let (mut rollback_if_not_exist, mut force_sync_commit) = (false, false);
@@ -145,7 +147,7 @@ impl Client {
             let request = CheckTxnStatusRequest {
                 primary_key: primary.clone(),
                 lock_ts: lock.lock_version,
-                caller_start_ts: reader.0,
+                caller_start_ts: read_ts.0,
                 current_ts: now.0,
                 rollback_if_not_exist,
                 force_sync_commit,

@@ -128,6 +128,8 @@ impl WriteBuffer {
 mod tests {
     use super::*;
 
+    /// Builds a buffer from steps: `+k=v` puts, `-k` deletes, `&k` locks, `!k=v` inserts, and
+    /// `?k=v` is an insert that must be rejected.
     fn script(steps: &str) -> WriteBuffer {
         let mut writes = WriteBuffer::default();
         for step in steps.split_whitespace() {

@@ -1,4 +1,8 @@
 //! The position of a watch in each part of its range, as a state machine without IO.
+//!
+//! A region records the changes of watched keys in a *feed*, numbered by revision. A cursor reads
+//! the keys `[start, end)` from the feed of the region `[feed_start, feed_end)`. Its `revision` is
+//! the next one to read, or 0 if it has yet to subscribe.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -63,7 +67,7 @@ impl Cursors {
         assert!(self.reading.is_none(), "the previous response still has events");
         if self.all.get(&polled.start) == Some(polled) {
             // Do not advance past an adjacent cursor that waits further ahead in the same region's
-            // change feed, or the two cursors might never merge.
+            // feed, or the two cursors might never merge.
             let is_ahead_of_polled = |it: &Cursor| {
                 (&it.feed_start, &it.feed_end) == (&polled.feed_start, &polled.feed_end)
                     && it.revision > polled.revision

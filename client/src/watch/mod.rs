@@ -109,7 +109,8 @@ impl Client {
         Ok(Watcher::new(self, self.subscribe(range.into_key_range(), 0).await?))
     }
 
-    /// Makes every region of `keys` record changes. `tag` is 0, or marks the watch as timed.
+    /// Makes every region of `keys` record changes. `tag` is 0, or `TIMED_WATCH_TAG` to record the
+    /// time of each change too.
     async fn subscribe(&self, keys: KeyRange, tag: u64) -> Result<Cursors> {
         check_range(&keys.start, &keys.end)?;
         let mut cursors = Cursors::new(keys);
@@ -137,6 +138,8 @@ impl Client {
         })
     }
 
+    /// Polls for the changes at `cursor`. The upper half of `limit_bytes` may hold
+    /// `TIMED_WATCH_TAG`.
     async fn changes(&self, cursor: &Cursor, limit_bytes: u64) -> Result<WatchResponse> {
         let mut attempt = self.inner.read("watch", ReadOptions::default());
         let make = |context| {
@@ -178,7 +181,7 @@ impl Watcher {
     fn spawn_poll(&mut self, cursor: Cursor) {
         let (client, limit) = (self.client.clone(), BUFFER_BYTES / self.cursors.positions().len());
         let poll = async move {
-            let _turn = client.inner.poll_permits.acquire().await;
+            let _permit = client.inner.poll_permits.acquire().await;
             let response = client.changes(&cursor, limit as u64).await;
             (cursor, response)
         };

@@ -1,4 +1,5 @@
-//! The time up to which a watch is complete, for each part of its range. Does no IO.
+//! The time up to which a watch has delivered all changes (is *complete*), for each part of its
+//! range. Does no IO.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,9 @@
 //! Timed watches, on which continuous backup is built: raw changes with their time and expiry, and
 //! the time up to which all changes have been delivered.
 //!
-//! Each poll first gets a timestamp. If the poll then reaches the end of the region's feed, every
-//! write that was acknowledged before that timestamp has been delivered.
+//! Each poll first gets a timestamp. If the poll then reaches the end of the region's *feed* (its
+//! record of changes to watched keys), every write that was acknowledged before that timestamp has
+//! been delivered.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -24,7 +25,7 @@ use super::{
 use crate::{Client, Error, IntoKeyRange, Result, Timestamp};
 
 /// A leader without a lease cannot confirm the end of its feed. After this many milliseconds
-/// without progress, a poll finds the end with a log entry instead.
+/// without progress, a poll finds the end by subscribing again, which goes through the Raft log.
 const CONFIRM_BY_LOG_MS: u64 = 10_000;
 /// The page size for a cursor with a backlog. A store reads about this much for each poll.
 const BACKLOG_PAGE_BYTES: usize = 2 << 20;
@@ -104,11 +105,12 @@ impl Client {
                 is_current: false,
             });
         }
-        let asked = Tso(self.placement().timestamp().await?.as_u64());
+        let poll_ts = Tso(self.placement().timestamp().await?.as_u64());
         let is_overdue =
-            progress.is_some_and(|at| asked.physical_ms() > at.physical_ms() + CONFIRM_BY_LOG_MS);
+            progress.is_some_and(|at| poll_ts.physical_ms() > at.physical_ms() + CONFIRM_BY_LOG_MS);
         let end = if is_overdue { self.next_revision(cursor).await } else { None };
         let mut response = self.changes(cursor, TIMED_WATCH_TAG | limit).await?;
+        // The times arrive in an extra last change, which has revision 0.
         let trailer = response.changes.pop_if(|last| last.revision == 0);
         let WatchTimes { mut times, is_current } = trailer
             .and_then(|trailer| WatchTimes::decode(trailer.value).ok())
@@ -121,9 +123,9 @@ impl Client {
         let last_ms = times.last().map(|last| last.time_ms);
         let is_current = is_current || end.is_some_and(has_reached);
         let complete_until = match is_current {
-            true => asked,
+            true => poll_ts,
             // The times in a feed never decrease.
-            false => Tso::of_ms(last_ms.unwrap_or(0)).prev().min(asked),
+            false => Tso::of_ms(last_ms.unwrap_or(0)).prev().min(poll_ts),
         };
         // Replace each unknown time with the next known one, so that no change is dated too early.
         let mut later_ms = match last_ms {

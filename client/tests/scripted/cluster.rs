@@ -72,6 +72,7 @@ pub(crate) struct State {
     /// The addresses of placement's members, and the index of their leader.
     pub(crate) members: Vec<String>,
     pub(crate) leader_index: usize,
+    /// The logical part of the last allocated timestamp.
     pub(crate) timestamp: u64,
     /// Milliseconds by which placement's clock has advanced.
     pub(crate) clock_ms: i64,
@@ -194,8 +195,8 @@ impl MockCluster {
 
     pub(crate) fn set_leader(&self, region: u64, store: Option<u64>) {
         let mut state = self.state();
-        let led = state.regions.iter_mut().find(|led| led.region.id.0 == region).unwrap();
-        led.leader = store.map(StoreId);
+        let entry = state.regions.iter_mut().find(|entry| entry.region.id.0 == region).unwrap();
+        entry.leader = store.map(StoreId);
     }
 
     pub(crate) fn kill(&mut self, store: u64) {
@@ -206,11 +207,11 @@ impl MockCluster {
 impl State {
     /// Splits the region that contains `key` at that key. The new region takes the upper part.
     pub(crate) fn split(&mut self, key: &str) {
-        let id = self.regions.iter().map(|led| led.region.id.0).max().unwrap() + 1;
+        let id = self.regions.iter().map(|entry| entry.region.id.0).max().unwrap() + 1;
         let parent = self
             .regions
             .iter_mut()
-            .find(|led| led.region.range.can_split_at(key.as_bytes()))
+            .find(|entry| entry.region.range.can_split_at(key.as_bytes()))
             .unwrap();
         let version = parent.region.epoch.version + 1;
         let upper = KeyRange::new(key.to_owned(), parent.region.range.end.clone());
@@ -224,7 +225,7 @@ impl State {
     /// Merges the preceding region into the one that starts at `key`, with a real store's epoch
     /// rules.
     pub(crate) fn merge(&mut self, key: &str) {
-        let at = self.regions.iter().position(|led| led.region.range.start == key).unwrap();
+        let at = self.regions.iter().position(|entry| entry.region.range.start == key).unwrap();
         let source = self.regions.remove(at - 1).region;
         let target = &mut self.regions[at - 1].region;
         target.range.start = source.range.start;
@@ -239,7 +240,8 @@ impl State {
 
     /// Returns the regions as placement would report them.
     pub(crate) fn known_regions(&self) -> Vec<(Region, Option<StoreId>)> {
-        let now = || self.regions.iter().map(|led| (led.region.clone(), led.leader)).collect();
+        let now =
+            || self.regions.iter().map(|entry| (entry.region.clone(), entry.leader)).collect();
         self.placement_is_behind.clone().unwrap_or_else(now)
     }
 }

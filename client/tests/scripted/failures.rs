@@ -1,4 +1,7 @@
 //! Tests of which requests are retried after region errors, broken connections and lost responses.
+//!
+//! The mock stores do not support operation ids, so the client cannot retry a write that may have
+//! been applied.
 
 use std::time::{Duration, Instant};
 

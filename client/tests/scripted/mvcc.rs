@@ -45,9 +45,13 @@ impl Key {
     fn blocks(&self, at: u64, context: &TxnContext) -> Option<&LockInfo> {
         let (lock, _) = self.lock.as_ref()?;
         let changes = matches!(lock.lock_type(), Op::Put | Op::Del);
-        let known = context.resolved_locks.contains(&lock.lock_version);
-        let read = context.isolation_level() == kv::IsolationLevel::Si;
-        (read && changes && !known && lock.lock_version <= at && lock.min_commit_ts <= at)
+        let is_resolved = context.resolved_locks.contains(&lock.lock_version);
+        let checks_locks = context.isolation_level() == kv::IsolationLevel::Si;
+        (checks_locks
+            && changes
+            && !is_resolved
+            && lock.lock_version <= at
+            && lock.min_commit_ts <= at)
             .then_some(lock)
     }
 
@@ -63,6 +67,7 @@ impl Key {
         Err(KeyError { locked: Some(lock.clone()), ..KeyError::default() })
     }
 
+    /// Commits the lock of the transaction `start` at `commit`, or rolls it back if that is 0.
     fn end(&mut self, start: u64, commit: u64) {
         let Some((lock, value)) = self.lock.take_if(|(lock, _)| lock.lock_version == start) else {
             return;
@@ -135,8 +140,8 @@ impl Mvcc {
             RequestCmd::Scan(m) => {
                 let (context, range) = (m.context.unwrap(), KeyRange::new(m.start_key, m.end_key));
                 let inside = self.keys.iter().filter(|(key, _)| range.contains(key));
-                let found = inside.filter_map(|(key, held)| {
-                    let (error, value) = match held.get(m.version, &context) {
+                let found = inside.filter_map(|(key, state)| {
+                    let (error, value) = match state.get(m.version, &context) {
                         Ok(found) => (None, found?.1),
                         Err(error) => (Some(error), Bytes::new()),
                     };
@@ -256,12 +261,13 @@ impl Mvcc {
     /// Locks a single key pessimistically and returns its value.
     fn pessimistic_lock(&mut self, m: &kv::PessimisticLockRequest) -> kv::PessimisticLockResponse {
         let key = &m.mutations[0].key;
-        let held = self.key(key);
-        let other = held.lock.as_ref().filter(|(lock, _)| lock.lock_version != m.start_version);
+        let state = self.key(key);
+        let other = state.lock.as_ref().filter(|(lock, _)| lock.lock_version != m.start_version);
         let locked = other.map(|(lock, _)| lock.clone());
-        let is_old = held.commits.last_key_value().is_some_and(|(at, _)| *at > m.for_update_ts);
-        let conflict = is_old.then(kv::WriteConflict::default);
-        if locked.is_some() || is_old {
+        let has_newer_commit =
+            state.commits.last_key_value().is_some_and(|(at, _)| *at > m.for_update_ts);
+        let conflict = has_newer_commit.then(kv::WriteConflict::default);
+        if locked.is_some() || has_newer_commit {
             let errors = vec![KeyError { locked, conflict, ..KeyError::default() }];
             return kv::PessimisticLockResponse { errors, ..Default::default() };
         }
@@ -273,8 +279,8 @@ impl Mvcc {
             lock_type: Op::PessimisticLock.into(),
             ..LockInfo::default()
         };
-        held.lock = Some((lock, Bytes::new()));
-        let value = held.read(u64::MAX).map(|(_, value)| value.clone());
+        state.lock = Some((lock, Bytes::new()));
+        let value = state.read(u64::MAX).map(|(_, value)| value.clone());
         let (not_founds, values) = (vec![value.is_none()], vec![value.unwrap_or_default()]);
         kv::PessimisticLockResponse { values, not_founds, ..Default::default() }
     }
@@ -282,15 +288,15 @@ impl Mvcc {
     fn commit(&mut self, m: &kv::CommitRequest) -> kv::CommitResponse {
         let mut commit_version = m.commit_version;
         for key in &m.keys {
-            let held = self.key(key);
-            let error = match &held.lock {
+            let state = self.key(key);
+            let error = match &state.lock {
                 Some((lock, _)) if lock.lock_version == m.start_version => {
                     (lock.min_commit_ts > m.commit_version).then(|| KeyError {
                         commit_ts_expired: Some(kv::CommitTsExpired::default()),
                         ..KeyError::default()
                     })
                 }
-                _ => match held.own_commit(m.start_version) {
+                _ => match state.own_commit(m.start_version) {
                     Some(at) => {
                         commit_version = at;
                         None
@@ -328,13 +334,13 @@ impl Mvcc {
             }
             return response;
         };
-        let untouched = lock.use_async_commit && !m.force_sync_commit;
-        if !untouched && (lock.lock_version >> 18) + lock.lock_ttl < m.current_ts >> 18 {
+        let is_async_commit = lock.use_async_commit && !m.force_sync_commit;
+        if !is_async_commit && (lock.lock_version >> 18) + lock.lock_ttl < m.current_ts >> 18 {
             key.end(m.lock_ts, 0);
             response.action = kv::Action::TtlExpireRollback.into();
             return response;
         }
-        if !untouched && m.caller_start_ts > 0 {
+        if !is_async_commit && m.caller_start_ts > 0 {
             lock.min_commit_ts = lock.min_commit_ts.max(m.caller_start_ts + 1);
             response.action = kv::Action::MinCommitTsPushed.into();
         }

@@ -12,7 +12,7 @@ use quorate_proto::{
             pd_server::{Pd, PdServer},
         },
         placement::{
-            self as own,
+            self as wire,
             placement_server::{Placement, PlacementServer},
         },
     },
@@ -28,12 +28,12 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[derive(Clone)]
 struct Member {
-    at: usize,
+    index: usize,
     state: Shared,
 }
 
-pub(crate) async fn serve(at: usize, state: Shared, listener: TcpListener) {
-    let member = Member { at, state };
+pub(crate) async fn serve(index: usize, state: Shared, listener: TcpListener) {
+    let member = Member { index, state };
     transport::Server::builder()
         .add_service(PdServer::new(member.clone()))
         .add_service(PlacementServer::new(member))
@@ -51,7 +51,7 @@ impl Member {
     /// Returns an error with a leader hint, unless this member is the leader.
     fn check_leader(&self) -> Result<(), Status> {
         let state = self.state.lock().unwrap();
-        if state.leader_index == self.at {
+        if state.leader_index == self.index {
             return Ok(());
         }
         let mut status = Status::unavailable("not the leader");
@@ -82,9 +82,9 @@ impl Pd for Member {
         assert!(request.into_inner().header.is_none() || self.check_leader().is_ok());
         let header = self.header();
         let state = self.state.lock().unwrap();
-        let member = |(at, address): (usize, &String)| pdpb::Member {
-            name: format!("placement-{at}"),
-            member_id: at as u64 + 1,
+        let member = |(index, address): (usize, &String)| pdpb::Member {
+            name: format!("placement-{index}"),
+            member_id: index as u64 + 1,
             peer_urls: Vec::new(),
             client_urls: vec![format!("http://{address}")],
         };
@@ -137,8 +137,8 @@ impl Pd for Member {
         self.check_leader()?;
         let key = request.into_inner().region_key;
         let known = self.state.lock().unwrap().known_regions();
-        let at = known.iter().position(|(region, _)| region.range.contains(&key));
-        let found = at.and_then(|at| at.checked_sub(1)).map(|at| known[at].clone());
+        let index = known.iter().position(|(region, _)| region.range.contains(&key));
+        let found = index.and_then(|index| index.checked_sub(1)).map(|index| known[index].clone());
         self.response(found)
     }
 
@@ -263,7 +263,7 @@ impl Pd for Member {
 
 #[tonic::async_trait]
 impl Placement for Member {
-    async fn join(&self, request: Request<own::JoinRequest>) -> RpcResult<own::JoinResponse> {
+    async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
         self.check_leader()?;
         let request = request.into_inner();
         let state = self.state.lock().unwrap();
@@ -271,80 +271,80 @@ impl Placement for Member {
             return Err(Status::already_exists(format!("s{} is in use", request.store_id)));
         }
         let cluster_id = state.cluster_id;
-        Ok(Response::new(own::JoinResponse { cluster_id, store_id: 4, ..Default::default() }))
+        Ok(Response::new(wire::JoinResponse { cluster_id, store_id: 4, ..Default::default() }))
     }
 
     async fn join_placement(
         &self,
-        _: Request<own::JoinPlacementRequest>,
-    ) -> RpcResult<own::JoinPlacementResponse> {
+        _: Request<wire::JoinPlacementRequest>,
+    ) -> RpcResult<wire::JoinPlacementResponse> {
         Err(Status::unimplemented("not in this script"))
     }
 
-    type HeartbeatStream = ResponseStream<own::StoreOrders>;
+    type HeartbeatStream = ResponseStream<wire::StoreOrders>;
 
     async fn heartbeat(
         &self,
-        request: Request<Streaming<own::StoreReport>>,
+        request: Request<Streaming<wire::StoreReport>>,
     ) -> RpcResult<Self::HeartbeatStream> {
         self.check_leader()?;
         let orders = request.into_inner().map(|report| {
-            Ok(own::StoreOrders { sequence: report?.sequence, time_ms: 5, ..Default::default() })
+            Ok(wire::StoreOrders { sequence: report?.sequence, time_ms: 5, ..Default::default() })
         });
         Ok(Response::new(Box::pin(orders)))
     }
 
     async fn ask_split(
         &self,
-        _: Request<own::AskSplitRequest>,
-    ) -> RpcResult<own::AskSplitResponse> {
+        _: Request<wire::AskSplitRequest>,
+    ) -> RpcResult<wire::AskSplitResponse> {
         self.check_leader()?;
-        let ids = vec![own::SplitIds { region_id: 900, peer_ids: vec![901, 902, 903] }];
-        Ok(Response::new(own::AskSplitResponse { ids }))
+        let ids = vec![wire::SplitIds { region_id: 900, peer_ids: vec![901, 902, 903] }];
+        Ok(Response::new(wire::AskSplitResponse { ids }))
     }
 
     async fn detect_deadlock(
         &self,
-        _: Request<own::DetectDeadlockRequest>,
-    ) -> RpcResult<own::DetectDeadlockResponse> {
-        Ok(Response::new(own::DetectDeadlockResponse::default()))
+        _: Request<wire::DetectDeadlockRequest>,
+    ) -> RpcResult<wire::DetectDeadlockResponse> {
+        Ok(Response::new(wire::DetectDeadlockResponse::default()))
     }
 
-    async fn status(&self, _: Request<own::StatusRequest>) -> RpcResult<own::StatusResponse> {
+    async fn status(&self, _: Request<wire::StatusRequest>) -> RpcResult<wire::StatusResponse> {
         self.check_leader()?;
         let state = self.state.lock().unwrap();
         let (cluster_id, regions) = (state.cluster_id, state.regions.len() as u64);
-        Ok(Response::new(own::StatusResponse { cluster_id, regions, ..Default::default() }))
+        Ok(Response::new(wire::StatusResponse { cluster_id, regions, ..Default::default() }))
     }
 
     async fn split_region(
         &self,
-        request: Request<own::SplitRegionRequest>,
-    ) -> RpcResult<own::SplitRegionResponse> {
+        request: Request<wire::SplitRegionRequest>,
+    ) -> RpcResult<wire::SplitRegionResponse> {
         self.check_leader()?;
         let mut state = self.state.lock().unwrap();
         for key in request.into_inner().keys {
             state.split(std::str::from_utf8(&key).unwrap());
         }
-        let regions = state.regions.iter().map(|led| (&led.region).into()).collect();
-        Ok(Response::new(own::SplitRegionResponse { regions }))
+        let regions = state.regions.iter().map(|entry| (&entry.region).into()).collect();
+        Ok(Response::new(wire::SplitRegionResponse { regions }))
     }
 
     async fn transfer_leader(
         &self,
-        _: Request<own::TransferLeaderRequest>,
-    ) -> RpcResult<own::TransferLeaderResponse> {
+        _: Request<wire::TransferLeaderRequest>,
+    ) -> RpcResult<wire::TransferLeaderResponse> {
         self.check_leader()?;
         Err(Status::failed_precondition("s9 has no peer of r1; choose one of s1, s2, s3"))
     }
 
     async fn transfer_placement_leader(
         &self,
-        request: Request<own::TransferPlacementLeaderRequest>,
-    ) -> RpcResult<own::TransferPlacementLeaderResponse> {
+        request: Request<wire::TransferPlacementLeaderRequest>,
+    ) -> RpcResult<wire::TransferPlacementLeaderResponse> {
         self.check_leader()?;
         let leader = request.into_inner().to_member;
         self.state.lock().unwrap().leader_index = leader as usize - 1;
-        Ok(Response::new(own::TransferPlacementLeaderResponse { leader }))
+        Ok(Response::new(wire::TransferPlacementLeaderResponse { leader }))
     }
 }

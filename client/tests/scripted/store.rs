@@ -85,28 +85,31 @@ impl Store {
     /// Validates the region, epoch, leader and key range, like a real store.
     fn check(&self, state: &mut State, command: &RequestCmd) -> Result<(), errorpb::Error> {
         let (context, range) = context_and_range(command);
-        let led = state.regions.iter().find(|led| led.region.id.0 == context.region_id);
-        let Some(led) = led else {
+        let target = state.regions.iter().find(|it| it.region.id.0 == context.region_id);
+        let Some(target) = target else {
             let region_not_found = Some(errorpb::RegionNotFound { region_id: context.region_id });
             return Err(errorpb::Error { region_not_found, ..Default::default() });
         };
-        let me = led.region.peer_on(self.id).unwrap();
-        assert_eq!(context.peer.unwrap().id, me.id.0, "sent to the store of another peer");
-        if context.stale_read && led.leader != Some(self.id) {
+        let local_peer = target.region.peer_on(self.id).unwrap();
+        assert_eq!(context.peer.unwrap().id, local_peer.id.0, "sent to the store of another peer");
+        if context.stale_read && target.leader != Some(self.id) {
             let age = state.staleness_ms.get(&self.id).copied().unwrap_or(0);
             if age > context.stale_ms {
-                let region_id = led.region.id.0;
-                let data_is_not_ready =
-                    Some(errorpb::DataIsNotReady { region_id, peer_id: me.id.0, safe_ts: 0 });
+                let region_id = target.region.id.0;
+                let data_is_not_ready = Some(errorpb::DataIsNotReady {
+                    region_id,
+                    peer_id: local_peer.id.0,
+                    safe_ts: 0,
+                });
                 return Err(errorpb::Error { data_is_not_ready, ..Default::default() });
             }
-        } else if led.leader != Some(self.id) && !context.replica_read {
-            let leader = led.leader.map(|store| (*led.region.peer_on(store).unwrap()).into());
-            let not_leader = Some(errorpb::NotLeader { region_id: led.region.id.0, leader });
+        } else if target.leader != Some(self.id) && !context.replica_read {
+            let leader = target.leader.map(|store| (*target.region.peer_on(store).unwrap()).into());
+            let not_leader = Some(errorpb::NotLeader { region_id: target.region.id.0, leader });
             return Err(errorpb::Error { not_leader, ..Default::default() });
         }
-        if context.region_epoch != Some(led.region.epoch.into()) {
-            let regions = state.regions.iter().map(|led| led.region.clone());
+        if context.region_epoch != Some(target.region.epoch.into()) {
+            let regions = state.regions.iter().map(|it| it.region.clone());
             let current_regions = match mvcc::is_transactional(command) {
                 false => regions.map(|region| (&region).into()).collect(),
                 true => regions.filter_map(mvcc::round).map(|region| (&region).into()).collect(),
@@ -115,8 +118,8 @@ impl Store {
             return Err(errorpb::Error { epoch_not_match, ..Default::default() });
         }
         let region_range = match mvcc::is_transactional(command) {
-            false => led.region.range.clone(),
-            true => mvcc::round(led.region.clone()).unwrap().range,
+            false => target.region.range.clone(),
+            true => mvcc::round(target.region.clone()).unwrap().range,
         };
         assert!(region_range.covers(&range), "{range} is not in {region_range}");
         if context.stale_read {

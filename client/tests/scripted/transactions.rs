@@ -38,7 +38,7 @@ async fn all(client: &Client) -> String {
 }
 
 /// Waits until the background release of locks has finished.
-async fn unlocked(cluster: &MockCluster) {
+async fn wait_until_unlocked(cluster: &MockCluster) {
     let until = Instant::now() + Duration::from_secs(5);
     while !cluster.state().mvcc.locked().is_empty() {
         assert!(Instant::now() < until, "{:?} are left", cluster.state().mvcc.locked());
@@ -102,12 +102,12 @@ async fn one_region_uses_1pc_and_several_use_async_commit() {
     let cluster = MockCluster::new(&["g", "p"]);
     let client = cluster.client().await;
     write(&client, &KEYS, "0").await;
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     let before = cluster.state().requests;
     write(&client, &["a", "b", "c"], "1").await;
     assert_eq!(cluster.state().requests - before, 1);
     write(&client, &KEYS, "2").await;
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     assert_eq!(cluster.state().requests - before, 1 + 2 * KEYS.len());
     assert_eq!(all(&client).await, "a=2 b=1 c=1 h=2 q=2");
 }
@@ -119,7 +119,7 @@ async fn commit_falls_back_to_2pc() {
     cluster.state().mvcc.falls_back = true;
     write(&client, &["a", "b"], "1").await;
     write(&client, &KEYS, "2").await;
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=2 b=1 h=2 q=2");
 }
 
@@ -136,7 +136,7 @@ async fn write_conflict_fails_one_transaction_and_is_retried() {
     let error = first.commit().await.unwrap_err();
     assert!(matches!(&error, TxnError::Conflict { key } if key == "a"), "{error}");
     assert!(error.is_retryable());
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
 
     let add = |client: Client| async move {
         let added = client.transaction(|txn| async move {
@@ -158,7 +158,7 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
     let cluster = MockCluster::new(&["g", "p"]);
     let client = cluster.client().await;
     write(&client, &["a", "h"], "1").await;
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     let (first, second) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"1"[..]));
     assert_eq!(cluster.state().mvcc.locked(), ["a"]);
@@ -178,7 +178,7 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
     };
     let (_, seen) = tokio::join!(first.commit(), waiter);
     assert_eq!(seen.as_deref(), Some(&b"2"[..]));
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=3 h=2");
 
     let late = client.begin().await.unwrap();
@@ -192,14 +192,14 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
         txn.get_for_update("a").await.unwrap();
         txn.get_for_update("q").await.unwrap();
         end_txn(txn).unwrap();
-        unlocked(&cluster).await;
+        wait_until_unlocked(&cluster).await;
     }
     let txn = client.begin().await.unwrap();
     txn.get_for_update("a").await.unwrap();
     txn.insert("a", "5").unwrap();
     let error = txn.commit().await.unwrap_err();
     assert!(matches!(&error, TxnError::AlreadyExists { key } if key == "a"), "{error}");
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=4 h=2");
 }
 
@@ -218,7 +218,7 @@ async fn an_insert_needs_a_key_without_a_value() {
         let error = txn.commit().await.unwrap_err();
         assert!(matches!(&error, TxnError::AlreadyExists { key } if key == "a"), "{error}");
     }
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     assert_eq!(all(&client).await, "a=1");
 }
 
@@ -239,14 +239,14 @@ async fn commit_survives_lost_responses() {
     let cluster = MockCluster::new(&["g", "p"]);
     let client = cluster.client_with(short_deadline()).await;
     write(&client, &KEYS, "0").await;
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     for keys in [&["a", "b"][..], &KEYS] {
         for lost in [Fault::ApplyAndReset, Fault::Reset, Fault::NoResponse] {
             cluster.inject(1, [lost]);
             let txn = client.begin().await.unwrap();
             keys.iter().for_each(|key| txn.put(*key, "1").unwrap());
             let at = txn.commit().await.unwrap();
-            unlocked(&cluster).await;
+            wait_until_unlocked(&cluster).await;
             let version = &client.key_versions("a", 1).await.unwrap()[0];
             assert_eq!(version.committed, at, "commit returns the actual commit timestamp");
         }
@@ -265,7 +265,7 @@ async fn split_during_a_transaction_is_retried() {
     write(&client, &["a", "h", "q"], "1").await;
     cluster.state().split("g");
     write(&client, &["a", "h"], "2").await;
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     // This boundary is not a valid memcomparable encoding.
     cluster.state().split("h\u{1}");
     assert_eq!(all(&client).await, "a=2 h=2 q=1");
@@ -285,13 +285,13 @@ async fn locks_of_a_dead_client_are_resolved() {
         let cluster = MockCluster::new(&["g", "p"]);
         let client = cluster.client_with(short_deadline()).await;
         write(&client, &KEYS, "1").await;
-        unlocked(&cluster).await;
+        wait_until_unlocked(&cluster).await;
         abandon(&cluster, &KEYS, locked, async_commit);
         cluster.state().clock_ms += 3_001;
         assert_eq!(all(&client).await, expected);
         // Readers can bypass the locks of a resolved transaction, but writers must release them.
         write(&client, &KEYS, "2").await;
-        unlocked(&cluster).await;
+        wait_until_unlocked(&cluster).await;
         assert_eq!(all(&client).await, "a=2 h=2 q=2");
     }
 }
@@ -306,7 +306,7 @@ async fn a_secondary_without_its_primary_is_rolled_back_once_it_has_expired() {
     assert!(matches!(error, TxnError::Blocked { .. }), "{error}");
     cluster.state().clock_ms += 3_001;
     assert_eq!(txn.get("h").await.unwrap(), None);
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
 }
 
 #[tokio::test]
@@ -331,7 +331,7 @@ async fn only_an_unknown_outcome_is_undetermined() {
     let mut cluster = MockCluster::new(&["g", "p"]);
     let client = cluster.client_with(short_deadline()).await;
     write(&client, &KEYS, "1").await;
-    unlocked(&cluster).await;
+    wait_until_unlocked(&cluster).await;
     // The commit is applied, and then the store stops responding.
     let txn = client.begin().await.unwrap();
     txn.put("a", "2").unwrap();

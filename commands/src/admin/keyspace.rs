@@ -21,7 +21,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
 
 /// Timeout for deleting a keyspace's raw keys, as a multiple of `--timeout`.
-const DELETE_TIMEOUTS: u64 = 30;
+const DELETE_TIMEOUT_FACTOR: u64 = 30;
 /// Maximum number of bytes of a key shown in a message.
 const SHOWN_BYTES: usize = 64;
 
@@ -125,6 +125,7 @@ async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
     }
     let created = change(placement, id, name, State::Enabled).await?;
     let prefixes = keyspace::prefixes(id);
+    // Warn of grants whose prefix is shorter than the keyspace's and so includes all its keys.
     for grant in grants.iter().filter(|it| (1..prefixes[0].len()).contains(&it.prefix.len())) {
         if prefixes.iter().any(|prefix| prefix.starts_with(&grant.prefix)) {
             output::note(&format!("warning: the grant {} covers keys of {name}", shown(grant)));
@@ -174,7 +175,7 @@ async fn remove(args: &RemoveArgs) -> CliResult<KeyspaceEntry> {
     }
     change(placement, id, name, State::Removing).await?;
     let finish = async {
-        let deadline = Duration::from_secs(connection.timeout * DELETE_TIMEOUTS);
+        let deadline = Duration::from_secs(connection.timeout * DELETE_TIMEOUT_FACTOR);
         delete_data(&client.with_deadline(deadline), id).await?;
         change(placement, id, name, State::Removed).await
     };

@@ -24,7 +24,7 @@ use crate::output::{self, Format};
 /// Interval for polling placement.
 const POLL: Duration = Duration::from_millis(200);
 /// A store that has not reported for this long counts as silent; the check does not wait for it.
-const LONGEST_WAIT_MS: u64 = 5_000;
+const MAX_SILENCE_MS: u64 = 5_000;
 
 /// Checks whether one process may be stopped now.
 #[derive(Clone, Debug, clap::Args)]
@@ -108,16 +108,16 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
             return Ok(member_safety(&report, member));
         }
         let store = find_store(&report, name)?;
-        let is_awaited = |entry: &StoreStatus| {
+        let lacks_new_heartbeat = |entry: &StoreStatus| {
             health::is_serving(entry)
                 && health::store_id(entry) != store
-                && (waited_ms..LONGEST_WAIT_MS).contains(&entry.silent_ms)
+                && (waited_ms..MAX_SILENCE_MS).contains(&entry.silent_ms)
         };
         let safety = store_safety(&report, store);
         if matches!(safety, StopSafety::Unsafe(_)) {
             return Ok(safety);
         }
-        if !report.status.stores.iter().any(is_awaited) {
+        if !report.status.stores.iter().any(lacks_new_heartbeat) {
             return match report.resilience {
                 Some(_) => Ok(safety),
                 None => check_with_older_leader(placement, store).await,
@@ -191,6 +191,7 @@ fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
     region_safety(store, needed.find(|it| it.store_id == store.0), &causes)
 }
 
+/// Decides from `needed`, which names a region that has no majority without `store`, if any.
 fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> StopSafety {
     match needed {
         None => StopSafety::Safe(format!(
@@ -229,7 +230,7 @@ async fn check_with_older_leader(
         };
         let mut behind = explained.replicas.iter().filter(|replica| {
             replica.pending
-                || replica.silent_ms >= LONGEST_WAIT_MS
+                || replica.silent_ms >= MAX_SILENCE_MS
                 || replica.store_state == store_state::DOWN
         });
         if let Some(peer) = behind.find_map(|it| it.peer.filter(|peer| peer.store_id != store.0)) {

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn json_keeps_large_ids_whole() {
+    fn json_has_the_cluster_id_as_a_string_to_avoid_rounding() {
         let status = example();
         let text = render(&status, &health_of(&status), Format::Json);
         let document: Value = serde_json::from_str(&text).unwrap();

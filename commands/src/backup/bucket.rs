@@ -47,7 +47,7 @@ impl BucketArgs {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let builder = self.configure(variables)?.with_bucket_name(bucket);
-        // Fails harmlessly if a provider is already installed.
+        // Fails harmlessly if a TLS crypto provider is already installed.
         #[allow(deprecated, reason = "reqwest takes the provider of the process")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig {

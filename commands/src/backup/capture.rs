@@ -1,4 +1,5 @@
-//! Collects the next log segment from the change feed (transactional keys) and a watch (raw keys).
+//! Collects the next segment (one file of a continuous backup's change log) from the change feed
+//! (transactional keys) and a watch (raw keys).
 
 use std::time::{Duration, Instant};
 
@@ -166,6 +167,7 @@ impl ChangeCapture {
                 )));
             }
         };
+        // A raw change has no commit timestamp, so use the last timestamp of its millisecond.
         let at = Tso::of_ms(time_ms + 1).prev().0;
         let change = LoggedChange { at, key, value, expires_ms, range_end };
         self.buffered_bytes += size_of_val(&change) + change.encoded_len();

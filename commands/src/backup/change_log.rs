@@ -1,7 +1,9 @@
 //! Reads and prunes the change logs of a repository. Its only IO is the [`SharedFiles`] trait.
 //!
-//! A prune records a *floor* before it deletes the segments up to that time, and readers list the
-//! floors after the segments. A pruned segment is therefore never mistaken for a lost one.
+//! A log is a chain of files called *segments*, each the child of the one before. A restore replays
+//! them over a full backup (a *base*), and a *window* is a period that can be restored. A prune
+//! records a time, the *floor*, before it deletes the segments up to that time, and readers list
+//! the floors after the segments. A pruned segment is therefore never mistaken for a lost one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -20,10 +20,15 @@ type Contents = BTreeMap<Bytes, Bytes>;
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum LogMutant {
+    /// A stream continues its log after it has lost changes.
     GapIsIgnored,
+    /// A full backup records its start as its finish time.
     BaseIsInstantaneous,
+    /// A segment claims to be complete up to a time that only its transactional changes reach.
     ProgressIsOverstated,
+    /// Readers do not see the floors, the times up to which prunes have deleted segments.
     FloorsAreUnlisted,
+    /// A prune keeps only half of the retention period.
     PruneKeepsTooLittle,
 }
 
@@ -151,7 +156,10 @@ impl LogModel {
             let before = &logs.timelines[&0];
             let mut after = Timeline { floor: trim.floor, ..before.clone() };
             after.segments.retain(|_, segment| !trim.segments.contains(segment));
-            self.require(after.head() == before.head(), "a prune deletes the head");
+            self.require(
+                after.head() == before.head(),
+                "a prune deletes the segment from which a stream resumes",
+            );
             let end_ms = before.head().unwrap().until.physical_ms();
             let kept = (keep_ms.map_or(0, |ms| end_ms.saturating_sub(ms))..=end_ms).map(Tso::of_ms);
             let restorable = |timeline: &Timeline| {
@@ -168,7 +176,7 @@ impl LogModel {
         change_log::delete_segments(&self.files, &trims).await
     }
 
-    /// Restores both ends of each window and some random times.
+    /// Restores both ends of each restorable period and some random times.
     async fn restore_samples(&self, expects_loss: bool) -> CliResult {
         let logs = ChangeLogs::read(&self.files, &[]).await?;
         self.require(

@@ -28,10 +28,11 @@ use crate::output::{self, OutputArgs};
 
 /// How long an interrupted backup holds back the GC safe point and can be resumed.
 const HOLD_TTL: Duration = BACKUP_HOLD;
-const RENEW_EVERY: Duration = Duration::from_secs(30);
-/// Pages per second and minimum page size in bytes for a rate-limited scan. Pages are kept small
-/// because each one delays writers.
-const PAGES: (usize, usize) = (256, 64 << 10);
+const RENEW_HOLD_EVERY: Duration = Duration::from_secs(30);
+/// Pages per second of a rate-limited scan. Pages are kept small because each one delays writers.
+const PAGES_PER_SEC: usize = 256;
+/// Minimum page size of a rate-limited scan.
+const MIN_PAGE_BYTES: usize = 64 << 10;
 /// Default CPU share in percent. It barely affects writers on two cores (`docs/benchmarks.md`).
 const CPU_PERCENT: u8 = 3;
 /// Maximum number of scans in one run. A scan is repeated if one of its chunks has been deleted.
@@ -145,7 +146,7 @@ impl<'a> BackupJob<'a> {
         let released = self.hold(&manifest, Duration::ZERO).await;
         let cleaned_up = self
             .repository
-            .remove(&[&self.pending()])
+            .remove(&[&self.checkpoint_path()])
             .await
             .and(self.repository.sweep(HOLD_TTL).await);
         if let Err(failure) = released.and(cleaned_up) {
@@ -159,10 +160,12 @@ impl<'a> BackupJob<'a> {
 
     /// Resumes the unfinished backup if possible, or starts a new one. Holds its GC safe point.
     async fn begin(&self, not_before: Tso) -> CliResult<BackupManifest> {
-        let file = self.repository.decrypted(&self.pending()).await?;
+        let file = self.repository.decrypted(&self.checkpoint_path()).await?;
         match file.map(|file| BackupManifest::decode(&file?)) {
             None => {}
-            Some(Err(why)) => output::note(&format!("starting over: {} {why}", self.pending())),
+            Some(Err(why)) => {
+                output::note(&format!("starting over: {} {why}", self.checkpoint_path()))
+            }
             Some(Ok(earlier)) => {
                 let name = earlier.name();
                 let is_complete = self.repository.size(&format!("backups/{name}")).await?.is_some();
@@ -171,7 +174,9 @@ impl<'a> BackupJob<'a> {
                     self.hold(&earlier, Duration::ZERO).await?;
                 } else if earlier.at().as_u64() < not_before.0 {
                     // That backup may still be running, so its hold must stay.
-                    output::note(&format!("not resuming backup {name}: it is too old for the log"));
+                    output::note(&format!(
+                        "not resuming backup {name}: it is older than the change log"
+                    ));
                 } else if earlier.idle_for(now) > HOLD_TTL {
                     // A scheduled run must not present an earlier run's data as current.
                     output::note(&format!(
@@ -195,7 +200,9 @@ impl<'a> BackupJob<'a> {
             if !self.hold(&manifest, HOLD_TTL).await? {
                 continue;
             }
-            if let Err(failure) = self.repository.put(&self.pending(), manifest.encode()).await {
+            if let Err(failure) =
+                self.repository.put(&self.checkpoint_path(), manifest.encode()).await
+            {
                 // There is nothing to resume. If the release fails too, the hold expires.
                 let _ = self.hold(&manifest, Duration::ZERO).await;
                 return Err(failure);
@@ -216,7 +223,8 @@ impl<'a> BackupJob<'a> {
             let ((), (scanned, bytes)) =
                 scan.await.map_err(|failure| with_hint(failure, self.cluster_version))?;
             (manifest, written) = (scanned, written + bytes);
-            // If placement is unavailable, the backup is still valid, but cannot serve as a base.
+            // If placement is unavailable, the backup is still valid, but a point-in-time restore
+            // cannot start from it.
             let finished = self.client.placement().timestamp().await;
             if let Err(error) = &finished {
                 output::note(&format!(
@@ -264,7 +272,7 @@ impl<'a> BackupJob<'a> {
         let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
         let page_bytes = match self.args.mib_per_sec as usize {
             0 => usize::MAX,
-            rate => (rate.saturating_mul(1 << 20) / PAGES.0).max(PAGES.1),
+            rate => (rate.saturating_mul(1 << 20) / PAGES_PER_SEC).max(MIN_PAGE_BYTES),
         };
         for (kind, range) in initial.remaining() {
             let scan = match kind {
@@ -322,7 +330,7 @@ impl<'a> BackupJob<'a> {
             if now >= due {
                 manifest.checkpoint_ms =
                     begun_ms + now.duration_since(started_at).as_millis() as u64;
-                self.repository.put(&self.pending(), manifest.encode()).await?;
+                self.repository.put(&self.checkpoint_path(), manifest.encode()).await?;
                 // Spend at most 5 % of the time on checkpoints, however large the manifest grows.
                 due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);
             }
@@ -334,7 +342,7 @@ impl<'a> BackupJob<'a> {
     /// renewal is harmless, because many more follow before the hold expires.
     async fn renew_hold_loop(&self, manifest: &BackupManifest) -> CliFailure {
         loop {
-            tokio::time::sleep(RENEW_EVERY).await;
+            tokio::time::sleep(RENEW_HOLD_EVERY).await;
             if self.hold(manifest, HOLD_TTL).await == Ok(false) {
                 return CliFailure::error(
                     "the safe point has passed this backup: run the command again",
@@ -349,12 +357,13 @@ impl<'a> BackupJob<'a> {
         Ok(self.client.placement().hold_safe_point(&service, at, ttl).await? <= at)
     }
 
-    fn pending(&self) -> String {
+    fn checkpoint_path(&self) -> String {
         format!("pending/{}", self.client.cluster_id())
     }
 }
 
-/// Stores a chunk unless it exists, under a name that is not among the `condemned` ones.
+/// Stores a chunk unless it exists, under a name that is not among the `condemned` ones, which a
+/// prune may delete.
 async fn upload(
     to: Repository,
     condemned: Arc<ChunkPaths>,

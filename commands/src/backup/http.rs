@@ -23,7 +23,7 @@ use reqwest::StatusCode;
 use crate::output;
 
 /// How long connection errors are retried if the server has never responded.
-const FIRST_CONTACT: Duration = Duration::from_secs(10);
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the response headers of a request whose body has at most [`SMALL_BODY`] bytes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const SMALL_BODY: usize = 64 << 10;
@@ -70,11 +70,12 @@ impl HttpService for BucketService {
             }
             Err(error) => error,
         };
-        let is_known = self.has_responded.load(Ordering::Relaxed);
+        let has_responded = self.has_responded.load(Ordering::Relaxed);
         let is_final = error.kind() == HttpErrorKind::Decode
-            || (!is_known
-                && (tls_error(&error).is_some() || first_request.elapsed() > FIRST_CONTACT));
-        if is_known && !is_final {
+            || (!has_responded
+                && (tls_error(&error).is_some()
+                    || first_request.elapsed() > FIRST_CONTACT_TIMEOUT));
+        if has_responded && !is_final {
             self.warn(&describe(&error));
         }
         // Every backup request is safe to retry. object_store always retries the error kind

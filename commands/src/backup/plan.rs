@@ -9,13 +9,13 @@ use super::manifest::{ChunkEntry, DataKind};
 
 /// Minimum size charged per key. Matches the ratio of the stores' default limits on a region's
 /// bytes and keys.
-const KEY_BYTES: u64 = 100;
+const MIN_BYTES_PER_KEY: u64 = 100;
 
 /// Groups consecutive chunks of one kind (raw or transactional) into spans of about `region_bytes`.
 pub(super) fn spans(chunks: &[ChunkEntry], region_bytes: u64) -> Vec<&[ChunkEntry]> {
     let (mut spans, mut first, mut bytes) = (Vec::new(), 0, 0_u64);
     for (at, chunk) in chunks.iter().enumerate() {
-        bytes = bytes.saturating_add(chunk.bytes.max(chunk.keys.saturating_mul(KEY_BYTES)));
+        bytes = bytes.saturating_add(chunk.bytes.max(chunk.keys.saturating_mul(MIN_BYTES_PER_KEY)));
         if bytes >= region_bytes || chunks.get(at + 1).is_none_or(|next| next.kind != chunk.kind) {
             spans.push(&chunks[first..=at]);
             (first, bytes) = (at + 1, 0);

@@ -297,7 +297,7 @@ pub(super) async fn collect_garbage(
 ) -> CliResult<Collection> {
     let mut inventory = Inventory::read(files, &[]).await?;
     let mut garbage = inventory.garbage(files).await?;
-    // The first lists are small, so that they fit on a nearly full disk.
+    // The first deletion lists are small, so that they fit on a nearly full disk.
     let (mut deleted, mut batch_size) = (Vec::new(), 2);
     while !garbage.is_empty() && inventory.blockers().is_empty() {
         let mut batch = garbage.split_off(garbage.len().saturating_sub(batch_size));

@@ -1,5 +1,6 @@
-//! Runs the protocol on an in-memory repository. A seeded scheduler interleaves, pauses and crashes
-//! backups and prunes between any two file operations, and fails some of those operations.
+//! Runs the protocol between backups and prunes on an in-memory repository. A seeded scheduler
+//! interleaves, pauses and crashes backups and prunes between any two file operations, and fails
+//! some of those operations.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,7 +24,9 @@ const CHUNKS_PER_BACKUP: usize = 2;
 /// A deliberate bug that disables one of the protocol's safeguards.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Mutant {
+    /// A claim, the copy of its manifest that a backup writes before publishing, lists no chunks.
     EmptyClaims,
+    /// This directory always appears empty.
     Unlisted(&'static str),
     DeletedChunksAreListed,
     UnreadableManifestsAreEmpty,
@@ -122,6 +125,7 @@ impl Model {
         }
     }
 
+    /// Returns a random number below `bound`.
     fn below(&self, bound: usize) -> usize {
         self.rng.borrow_mut().random_range(0..bound)
     }
@@ -191,7 +195,8 @@ impl Model {
         self.remove(&["pending/0"]).await
     }
 
-    /// Backs up cluster 1 like an older release, within the documented limits.
+    /// Backs up cluster 1 like an older release. That is safe only if no prune is deleting chunks
+    /// and the cluster has no unfinished backup, so it does nothing otherwise.
     async fn back_up_without_claim(&self) -> CliResult {
         if self.has("deleting") || self.has("pending/1") {
             return Ok(());

@@ -1,6 +1,7 @@
 //! Scans transaction locks as `quorate txn locks` does, and groups them by transaction.
 //!
-//! The scan runs with the member's own certificate, so this module applies the caller's roles.
+//! The scan runs with the placement member's own certificate, so this module applies the caller's
+//! roles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,14 +14,15 @@ use serde_json::{Value, json};
 
 use crate::txn::{waiters, waits};
 
-/// Timeout for a scan, including its wait for other scans. Below the page's own timeout.
+/// Timeout for a scan, including its wait for other scans. Below the request timeout of the
+/// console's web page.
 pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum locks of a scan.
 const MAX_LOCKS: usize = 500;
 /// Maximum keys, and maximum waiters, that are listed for a transaction.
 const MAX_LISTED: usize = 5;
 /// Longer keys are truncated.
-const KEY_BYTES: usize = 256;
+const MAX_SHOWN_KEY_BYTES: usize = 256;
 
 /// The first locks of a key range, and the transactions that wait for them.
 pub(super) struct ScannedLocks {
@@ -88,6 +90,6 @@ impl ScannedLocks {
 }
 
 fn shortened(key: &[u8]) -> String {
-    let more = if key.len() > KEY_BYTES { "…" } else { "" };
-    key::display(&key[..key.len().min(KEY_BYTES)]) + more
+    let more = if key.len() > MAX_SHOWN_KEY_BYTES { "…" } else { "" };
+    key::display(&key[..key.len().min(MAX_SHOWN_KEY_BYTES)]) + more
 }

@@ -19,7 +19,8 @@ use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::transport::Channel;
 
-/// Timeout for one sample, including the connection. A round ends before the next is due.
+/// Timeout for one sample, including the connection. Shorter than the sampling interval, so that a
+/// hung store does not delay the next samples.
 const TIMEOUT: Duration = Duration::from_millis(INTERVAL_MS * 3 / 5);
 
 /// The stores to sample, and their history.

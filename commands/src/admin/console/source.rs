@@ -17,7 +17,8 @@ use crate::exit::{CliFailure, CliResult};
 
 /// Timeout for finding the leader. Long enough to cover an election.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Interval for sampling traffic. Short enough that no traffic window is missed.
+/// Interval for sampling traffic. Short enough that none of the windows over which placement sums
+/// traffic is missed.
 const SAMPLE_EVERY: Duration = Duration::from_millis(WINDOW_MS * 2 / 5);
 /// Refresh interval of the overview while no browser is open. Users tend to open the console only
 /// after a failure, when it may no longer be possible to fetch an overview.
@@ -85,8 +86,8 @@ impl ConsoleSource {
         if cached.last_fetch.is_none_or(|at| at.elapsed() >= max_age) {
             // The event stream has no deadline of its own.
             let last_fetch = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
-            let silent = |_| Err(CliFailure::unavailable("the leader stopped responding"));
-            match last_fetch.unwrap_or_else(silent) {
+            let timed_out = |_| Err(CliFailure::unavailable("the leader stopped responding"));
+            match last_fetch.unwrap_or_else(timed_out) {
                 Ok(cluster) => {
                     (cached.last_success, cached.error) = (Some((Instant::now(), cluster)), None)
                 }

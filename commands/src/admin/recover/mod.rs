@@ -117,16 +117,16 @@ async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
     let placement = connect(&admin.connection).await?;
     let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
     loop {
-        let mut known = placement.prepare_recovery(lost, 0).await?;
-        let stores = SurveyedStores::survey_all(&known, &admin.connection).await?;
-        match recovery::plan(&known, &stores.surveys) {
+        let mut placement_view = placement.prepare_recovery(lost, 0).await?;
+        let stores = SurveyedStores::survey_all(&placement_view, &admin.connection).await?;
+        match recovery::plan(&placement_view, &stores.surveys) {
             Err(RecoveryRefusal::Unsettled(..)) if Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             draft => {
                 let ids = draft?.ranges.len() as u64 * IDS_PER_RANGE;
-                known.first_id = placement.prepare_recovery(lost, ids).await?.first_id;
-                return Ok(recovery::plan(&known, &stores.surveys)?);
+                placement_view.first_id = placement.prepare_recovery(lost, ids).await?.first_id;
+                return Ok(recovery::plan(&placement_view, &stores.surveys)?);
             }
         }
     }
@@ -136,14 +136,15 @@ async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
 /// their replicas survived. Their ids are unique to this plan, so a confirmation for another plan
 /// does not match.
 fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
-    let empty: BTreeSet<RegionId> = show::lost_ranges(plan).map(|hole| hole.region_id()).collect();
+    let empty: BTreeSet<RegionId> =
+        show::lost_ranges(plan).map(|range| range.region_id()).collect();
     if empty == accepted.iter().copied().collect() {
         return Ok(());
     }
     if empty.is_empty() {
         return Err(CliFailure::error("no region of this plan is empty: omit --accept-empty"));
     }
-    let keys: Vec<String> = show::lost_ranges(plan).map(|hole| hole.keys().to_string()).collect();
+    let keys: Vec<String> = show::lost_ranges(plan).map(|range| range.keys().to_string()).collect();
     Err(CliFailure::error(format!(
         "no store has any data of {}: to accept the loss of these keys, pass --accept-empty {}",
         keys.join(", "),
@@ -168,9 +169,10 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
         stores.recover(order).await?;
         // Notify placement after each store: if this run is interrupted, the next plan omits the
         // ranges that are already recovered.
-        let is_here = |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
+        let is_recovered_by_order =
+            |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
         let ranges_to_announce: Vec<_> =
-            plan.ranges.iter().filter(|it| is_here(it.store())).cloned().collect();
+            plan.ranges.iter().filter(|it| is_recovered_by_order(it.store())).cloned().collect();
         placement.announce_recovery(&ranges_to_announce).await?;
     }
 
@@ -196,8 +198,8 @@ async fn survey_and_check(
     placement: &PlacementClient,
     admin: &AdminArgs,
 ) -> CliResult<SurveyedStores> {
-    let known = placement.prepare_recovery(&plan.lost, 0).await?;
-    let stores = SurveyedStores::survey_all(&known, &admin.connection).await?;
-    recovery::check(plan, &known, &stores.surveys)?;
+    let placement_view = placement.prepare_recovery(&plan.lost, 0).await?;
+    let stores = SurveyedStores::survey_all(&placement_view, &admin.connection).await?;
+    recovery::check(plan, &placement_view, &stores.surveys)?;
     Ok(stores)
 }

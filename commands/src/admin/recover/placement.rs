@@ -89,6 +89,7 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     }
     let dir = MemberDataDir::open_empty(&args.data).map_err(failed)?.ok_or_else(not_empty)?;
     let lost = args.lost.iter().map(|store| store.0).collect();
+    // The stores recognize the former placement group by its ids, which are below this value.
     let id_floor = rebuilt.counters.last_id;
     stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
     former.iter().try_for_each(MemberDataDir::supersede).map_err(failed)?;

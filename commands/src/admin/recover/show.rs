@@ -25,11 +25,13 @@ pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
     .with_sentences(&["at risk"]);
     for range in &plan.ranges {
         let (keys, survivor) = (range.keys(), range.survivor.as_ref());
-        let routed = range.known.as_ref().and_then(|it| Some(RegionId(it.region.as_ref()?.id)));
-        let region = survivor.map(|survivor| survivor.region_id()).or(routed);
+        let placement_region =
+            range.known.as_ref().and_then(|it| Some(RegionId(it.region.as_ref()?.id)));
+        let region = survivor.map(|survivor| survivor.region_id()).or(placement_region);
         // Show the leader's last known log index only if the surviving replica belongs to the same
         // region: log indexes of different regions are not comparable.
-        let known = range.known.as_ref().filter(|known| routed == region && known.last_index > 0);
+        let known =
+            range.known.as_ref().filter(|known| placement_region == region && known.last_index > 0);
         let leader_index = known.map(|known| known.last_index);
         table.push(vec![
             json!(region.map(|region| region.to_string())),
@@ -49,6 +51,7 @@ pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
     output::emit(&table.render(format))
 }
 
+/// Describes the writes that may be lost, and how many log entries the surviving replica lacks.
 fn risk(range: &RecoveredRange, leader_index: u64) -> String {
     let Some(survivor) = &range.survivor else { return "ALL KEYS: no replica is left".to_owned() };
     let writes = match survivor.time_ms {

@@ -107,7 +107,7 @@ impl SurveyedStores {
         let link = self
             .links
             .get(&store)
-            .ok_or_else(|| recovery_failed(store, "its replicas were not listed"))?;
+            .ok_or_else(|| recovery_failed(store, "the store did not report its replicas"))?;
         link.recover(order).await.map_err(|why| recovery_failed(store, &why))
     }
 }

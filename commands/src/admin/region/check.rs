@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use quorate_client::PlacementClient;
 use quorate_consensus::consistency::{CheckHistory, ConsistencyVerdict, differing_parts, judge};
 use quorate_consensus::node::consistency::connect;
-use quorate_placement::core::driver::applied::GROUP;
+use quorate_placement::core::driver::applied::GROUP as PLACEMENT_GROUP;
 use quorate_proto::tls::Dialer;
 use quorate_proto::wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
 use quorate_proto::{RegionId, StoreId};
@@ -71,9 +71,9 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
     let groups = match scope {
         Some(CheckScope::All) => {
             let regions = placement.scan_regions(Bytes::new(), Bytes::new(), usize::MAX).await?;
-            regions.iter().map(|info| info.region.id).chain([GROUP]).collect()
+            regions.iter().map(|info| info.region.id).chain([PLACEMENT_GROUP]).collect()
         }
-        Some(CheckScope::Placement) => vec![GROUP],
+        Some(CheckScope::Placement) => vec![PLACEMENT_GROUP],
         Some(CheckScope::Region(id)) => {
             vec![super::find(&placement, Some(id), None).await?.region.id]
         }
@@ -89,7 +89,7 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
         ["region", "verdict", "index", "entries", "bytes", "checked", "divergent", "note"];
     let mut table = Table::new(&columns).with_sentences(&["note"]);
     let (mut degraded, mut unavailable) = (0, 0);
-    for (group, end) in groups.iter().zip(&outcomes) {
+    for (group, result) in groups.iter().zip(&outcomes) {
         let name = json!(CheckHistory::group_name(*group));
         let unchecked = |outcome: &str, note: &str| {
             let (none, empty) = (|| Value::Null, || json!([]));
@@ -104,7 +104,7 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
                 json!(note),
             ]
         };
-        table.push(match end {
+        table.push(match result {
             CheckOutcome::Report(report) => {
                 degraded += usize::from(judge(report) != ConsistencyVerdict::Consistent);
                 row(report)
@@ -141,7 +141,7 @@ async fn check_group(
 ) -> CliResult<CheckOutcome> {
     let started = Instant::now();
     loop {
-        let address = if group == GROUP {
+        let address = if group == PLACEMENT_GROUP {
             let members = placement.status().await?.members;
             members.into_iter().find(|member| member.leader).map(|member| member.address)
         } else {
@@ -181,17 +181,17 @@ async fn check_group(
 fn row(report: &CheckReport) -> Vec<Value> {
     let (group, outcome) = (RegionId(report.region_id), judge(report));
     let name = |replica: &CheckedReplica| match group {
-        GROUP => format!("placement/{}", replica.node_id),
+        PLACEMENT_GROUP => format!("placement/{}", replica.node_id),
         _ => StoreId(replica.node_id).to_string(),
     };
-    let known = || report.replicas.iter().filter_map(|it| Some((name(it), it.checksum?)));
-    let (mut shown, mut divergent, mut notes) = (known().next().map(|it| it.1), vec![], vec![]);
+    let checksums = || report.replicas.iter().filter_map(|it| Some((name(it), it.checksum?)));
+    let (mut shown, mut divergent, mut notes) = (checksums().next().map(|it| it.1), vec![], vec![]);
     match &outcome {
         ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => {}
         ConsistencyVerdict::Divergent { majority, .. } => {
             shown = Some(*majority);
-            let consequence = if group == GROUP { "stops" } else { "is rebuilt" };
-            for (name, sum) in known().filter(|(_, sum)| sum != majority) {
+            let consequence = if group == PLACEMENT_GROUP { "stops" } else { "is rebuilt" };
+            for (name, sum) in checksums().filter(|(_, sum)| sum != majority) {
                 notes.push(format!(
                     "{name} differs ({}) and {consequence}",
                     differing_parts(&sum, majority)
@@ -201,7 +201,7 @@ fn row(report: &CheckReport) -> Vec<Value> {
         }
         ConsistencyVerdict::Unresolved => {
             notes.push("no majority, nothing is rebuilt".to_owned());
-            notes.extend(known().map(|(name, sum)| {
+            notes.extend(checksums().map(|(name, sum)| {
                 let all = sum.raw ^ sum.transactional ^ sum.journal ^ sum.metadata;
                 format!("{name} has checksum {all:016x} over {} entries", sum.entries)
             }));
@@ -215,7 +215,7 @@ fn row(report: &CheckReport) -> Vec<Value> {
         json!(shown.map(|sum| sum.index)),
         json!(shown.map(|sum| sum.entries)),
         json!(shown.map(|sum| sum.bytes)),
-        json!(known().map(|(name, _)| name).collect::<Vec<_>>()),
+        json!(checksums().map(|(name, _)| name).collect::<Vec<_>>()),
         json!(divergent),
         json!(notes.join("; ")),
     ]

@@ -103,10 +103,10 @@ async fn follow(
         if !status.ended.is_empty() {
             return Ok(Some(status));
         }
-        let now = step(&status);
-        if now != last_printed {
-            output::note(&now);
-            last_printed = now;
+        let current_step = step(&status);
+        if current_step != last_printed {
+            output::note(&current_step);
+            last_printed = current_step;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -202,7 +202,8 @@ pub async fn region(command: RegionCommand) -> CliResult {
     }
 }
 
-/// Requests that a replica be added, removed or moved.
+/// Requests that a replica be added, removed or moved. With `analytics`, an added replica stays a
+/// learner.
 async fn change(
     region: RegionId,
     remove: Option<StoreId>,

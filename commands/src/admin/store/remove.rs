@@ -81,7 +81,7 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
 /// The old store is alive, the new one is not up, or placement refuses.
 pub async fn replace(args: &ReplaceArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
-    let silent = check(&ClusterReport::fetch(&placement).await?.status, args.store, args.with)?;
+    let downtime = check(&ClusterReport::fetch(&placement).await?.status, args.store, args.with)?;
     let request = RemoveStoreRequest {
         store_id: args.store.get(),
         cancel: false,
@@ -89,7 +89,7 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
         with_store_id: args.with.get(),
     };
     let response = placement.replace_store(request).await?;
-    output::note(&summary(args.store, &silent, args.with, &response));
+    output::note(&summary(args.store, &downtime, args.with, &response));
     let RemoveStoreResponse { replicas, not_to_it, why } = response;
     if args.shape.format() == Format::Json {
         let report = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
@@ -98,12 +98,13 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
     if args.watch { watch(&placement, args.store, replicas).await } else { Ok(()) }
 }
 
-/// Describes where the old store's replicas will be rebuilt.
-fn summary(old: StoreId, silent: &str, new: StoreId, response: &RemoveStoreResponse) -> String {
+/// Describes where the old store's replicas will be rebuilt. `not_to_it` counts those that cannot
+/// move to the new store.
+fn summary(old: StoreId, downtime: &str, new: StoreId, response: &RemoveStoreResponse) -> String {
     let RemoveStoreResponse { replicas, not_to_it, why } = response;
     let replicas = output::plural(*replicas, "replica");
     let mut message =
-        format!("{old} has sent no heartbeat for {silent}; {replicas} to rebuild on {new}");
+        format!("{old} has sent no heartbeat for {downtime}; {replicas} to rebuild on {new}");
     if *not_to_it > 0 {
         message += &format!(", except {not_to_it} placed on other stores: {}", why.join("; "));
         if *not_to_it > why.len() as u64 {

@@ -77,7 +77,7 @@ impl TopOrder {
 pub(super) struct TopSampler {
     placement: PlacementClient,
     known: BTreeMap<RegionId, TopRegion>,
-    /// Regions not yet sampled in this round.
+    /// Regions not yet sampled in the current pass over all regions.
     waiting: Vec<TopRegion>,
 }
 
@@ -86,7 +86,7 @@ impl TopSampler {
         Self { placement, known: BTreeMap::new(), waiting: Vec::new() }
     }
 
-    /// Samples the busiest regions and the next `count` regions of the round.
+    /// Samples the busiest regions and the next `count` regions in round-robin order.
     pub(super) async fn sample(&mut self, count: usize) -> Result<TopSample> {
         let placement = &self.placement;
         let (report, operators) =

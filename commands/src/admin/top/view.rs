@@ -118,12 +118,13 @@ impl TopView {
         // Reserve three lines: a blank one, the header and the help line.
         self.page = height.saturating_sub(lines.len() + 3).min(all.len());
         self.scrolled = self.scrolled.min(all.len() - self.page);
-        let table = |keys| self.regions(&all[self.scrolled..][..self.page], Format::Table, keys);
+        let table =
+            |key_width| self.regions(&all[self.scrolled..][..self.page], Format::Table, key_width);
         let dropped = dropped(&table(KEY_WIDTH), width);
-        let fitted = |keys| table(keys).without(dropped);
+        let fitted = |key_width| table(key_width).without(dropped);
         let widths: Vec<usize> = (1..=output::MAX_WIDTH).collect();
-        let keys = widths.partition_point(|keys| fits(&fitted(*keys), width));
-        lines.extend(section(&fitted(keys.max(1)), self.page, width));
+        let key_width = widths.partition_point(|key_width| fits(&fitted(*key_width), width));
+        lines.extend(section(&fitted(key_width.max(1)), self.page, width));
 
         let order = format!("{:?}", self.order).to_lowercase();
         let (first, last) = (self.scrolled + self.page.min(1), self.scrolled + self.page);
@@ -137,7 +138,7 @@ impl TopView {
     }
 
     fn stores(&self, format: Format) -> Table {
-        let [reads, writes] = rates(format);
+        let [reads, writes] = rate_headers(format);
         let mut table = Table::new(&[
             "store", "state", reads, writes, "load", "regions", "leaders", "data", "disk",
             "address",
@@ -168,7 +169,7 @@ impl TopView {
     }
 
     fn regions(&self, regions: &[TopRegion], format: Format, key_width: usize) -> Table {
-        let [reads, writes] = rates(format);
+        let [reads, writes] = rate_headers(format);
         let mut table = Table::new(&[
             "region", "leader", reads, writes, "load", "size", "keys", "start", "end",
         ]);
@@ -195,7 +196,7 @@ impl TopView {
     }
 }
 
-fn rates(format: Format) -> [&'static str; 2] {
+fn rate_headers(format: Format) -> [&'static str; 2] {
     match format {
         Format::Table => ["reads/s", "writes/s"],
         Format::Json | Format::Plain => ["reads per second", "writes per second"],
