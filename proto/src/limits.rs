@@ -25,7 +25,8 @@ pub const SLOW_STORES_SINCE: u32 = 11;
 pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
 /// The cluster version that introduced the change feed of transactional keys.
 pub const CHANGE_FEED_SINCE: u32 = 12;
-/// The first cluster version with timed watches: older stores would not record the times.
+/// The first cluster version with timed watches, which report the time of each change: older stores
+/// would not record the times.
 pub const TIMED_WATCH_SINCE: u32 = 12;
 /// The first cluster version with roles, restore and unsafe recovery. Older stores would not check
 /// permissions, and older placement members would drop the rules.
@@ -72,7 +73,8 @@ pub const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
 pub const MAX_FEED_PAGE_BYTES: usize = 1 << 20;
 /// Maximum size of such a page, whose last change may have two values of the largest size.
 pub const MAX_FEED_RESPONSE_BYTES: usize = MAX_FEED_PAGE_BYTES + 2 * MAX_ENTRY_BYTES;
-/// Maximum number of locks in such a page, and of pushed transactions in the request for it.
+/// Maximum number of locks in such a page, and of pushed transactions (those whose `min_commit_ts`
+/// the client has raised) in the request for it.
 pub const MAX_FEED_LOCKS: usize = 1_024;
 /// Maximum size of a recovery message, which lists all regions of a store or of the cluster.
 pub const MAX_RECOVERY_BYTES: usize = 256 << 20;

@@ -28,7 +28,8 @@ const UNIT: usize = 1_024;
 pub(crate) const VALUE_BYTES: usize = 1 << 20;
 /// Size of the largest response, in units.
 const MAX_RESPONSE_UNITS: usize = units(MAX_READ_BYTES);
-/// Minimum of `limits.answer_bytes`: fits the largest response, or four full messages.
+/// Minimum of `limits.answer_bytes`: fits the largest response, or four of the 4 MiB that clients
+/// accept by default.
 pub(crate) const MIN_RESPONSE_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// A connection's quota is the response memory divided by this, but at least the largest response.
 const QUOTA_DIVISOR: usize = 8;
@@ -59,7 +60,7 @@ impl ResponseQuota {
         Self(self.0, outbox)
     }
 
-    /// Returns the outbox of the call.
+    /// Returns the outgoing side of the call, if the quota is tied to one.
     pub(crate) fn outbox(&self) -> Option<&Arc<Outbox>> {
         self.1.as_ref()
     }
@@ -74,7 +75,7 @@ pub(crate) struct Budget {
     max_bytes: u64,
     response_memory: Arc<Semaphore>,
     response_units: usize,
-    streamed: Arc<Semaphore>,
+    streaming_slots: Arc<Semaphore>,
     holders: Arc<MemoryHolders>,
 }
 
@@ -86,7 +87,7 @@ impl Budget {
         Arc::new(Self {
             response_memory: Arc::new(Semaphore::new(response_units)),
             response_units,
-            streamed: Arc::new(Semaphore::new((response_units / UNITS_PER_STREAMED).max(1))),
+            streaming_slots: Arc::new(Semaphore::new((response_units / UNITS_PER_STREAMED).max(1))),
             holders: Arc::default(),
             requests: AtomicUsize::new(0),
             bytes: AtomicU64::new(0),
@@ -158,7 +159,7 @@ impl Budget {
 
     /// Waits until one more response may be streamed.
     pub(crate) async fn streaming_slot(&self) -> Option<OwnedSemaphorePermit> {
-        self.acquire(&self.streamed, 1).await
+        self.acquire(&self.streaming_slots, 1).await
     }
 
     /// Waits for permits that all connections share, and meanwhile closes stalled connections.
@@ -171,7 +172,7 @@ impl Budget {
         };
         tokio::select! {
             biased;
-            store_permit = Arc::clone(shared).acquire_many_owned(permits) => store_permit.ok(),
+            acquired = Arc::clone(shared).acquire_many_owned(permits) => acquired.ok(),
             never = evict => never,
         }
     }
@@ -224,8 +225,8 @@ impl MemoryPermit {
             // Dropping the excess permits releases them.
             drop(permit.split(held_units.saturating_sub(needed)));
             let more = u32::try_from(needed.saturating_sub(held_units)).unwrap_or(u32::MAX);
-            let store_permit = Arc::clone(permit.semaphore()).try_acquire_many_owned(more);
-            store_permit.map(|store_permit| permit.merge(store_permit)).is_ok()
+            let extra = Arc::clone(permit.semaphore()).try_acquire_many_owned(more);
+            extra.map(|extra| permit.merge(extra)).is_ok()
         })
     }
 }

@@ -61,6 +61,8 @@ impl CheckHost for StoreCheckHost {
         Box::pin(async move {
             let current = self.handler.directory().get(region).and_then(|local| local.region());
             let current = current.ok_or_else(|| format!("{region} is not hosted on this store"))?;
+            // The marker is a no-op command with the check's id. Replicas checksum their data at
+            // its log index.
             let tick = command::tick(Stamp::of(&current, self.time.at(clock::now())));
             match self.handler.replicate(region, mark(tick, id)).await {
                 Ok(()) => Ok(()),

@@ -1,4 +1,5 @@
-//! Tests that the wire format of replicated plans stays stable.
+//! Tests that the wire format of replicated plans (batches of operators, their outcomes and member
+//! lifecycle records) stays stable.
 
 use bytes::Bytes;
 use prost::Message;

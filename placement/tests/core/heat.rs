@@ -1,4 +1,5 @@
-//! Tests of the heat map and of the paged region list.
+//! Tests of the heat map and of the paged region list. The map's rows are key ranges, and its
+//! columns are time intervals.
 
 use quorate_placement::core::cluster::heat::{
     COLUMNS, HOTTEST, HeatColumn, HeatHistory, HeatMap, HeatPeriod, KEY_BYTES, KeyTraffic,
@@ -31,7 +32,7 @@ fn regions(boundaries: &[impl AsRef<str>]) -> Vec<RegionStatus> {
         .collect()
 }
 
-fn numbered(count: u64) -> Vec<String> {
+fn numbered_boundaries(count: u64) -> Vec<String> {
     (1..count).map(|number| format!("{number:05}")).collect()
 }
 
@@ -59,6 +60,7 @@ impl Sampled {
         }
     }
 
+    /// Records `traffic` for one sampling window, and adds the sample to the history.
     fn window(&mut self, traffic: &[(RegionId, KeyTraffic)]) {
         self.windows.record(traffic, &self.tree, self.now_ms);
         self.now_ms += WINDOW_MS;
@@ -111,12 +113,12 @@ fn a_failover_leaves_a_gap_and_nothing_counts_twice() {
 
 #[test]
 fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_id() {
-    let mut heat = Sampled::new(&numbered(10_000));
+    let mut heat = Sampled::new(&numbered_boundaries(10_000));
     let mut traffic: Vec<_> = (100..10_100).map(|region| writes(region, 1)).collect();
     traffic.push(writes(7_100, 5_000));
     heat.window(&traffic);
     // Adding regions shifts the row boundaries.
-    heat.set_boundaries(&numbered(10_500));
+    heat.set_boundaries(&numbered_boundaries(10_500));
     heat.window(&traffic);
     assert!(heat.history.spans() <= 4 * (MAX_ROWS + 3 * HOTTEST));
     for HeatMap { rows, columns } in HeatPeriod::ALL.map(|period| heat.map(period)) {
@@ -146,7 +148,7 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
         let mut heat = Sampled::new(&["m"]);
         let mut written = Vec::new();
         for _ in 0..400 {
-            let (mut boundaries, share) = (numbered(400), random.random());
+            let (mut boundaries, share) = (numbered_boundaries(400), random.random());
             boundaries.retain(|_| random.random_bool(share));
             heat.set_boundaries(&boundaries);
             heat.now_ms += WINDOW_MS * [0, 0, 7, 300][random.random_range(0..4)];
@@ -175,7 +177,7 @@ fn ten_thousand_regions_are_filtered_sorted_and_paged() {
     let machine = TestState::active(3);
     let state = &machine.state;
     let mut leader = Leader::new(Term(1), state, seconds(0));
-    let mut all = regions(&numbered(10_000));
+    let mut all = regions(&numbered_boundaries(10_000));
     all[1].region.peers.pop();
     for (number, store) in (1..).zip(state.stores().values()) {
         let full_report = report(number, true, std::mem::take(&mut all));

@@ -1,4 +1,5 @@
-//! Tests that the status reports a hole in the region tree only if it lasts.
+//! Tests that the status reports a hole in the region tree (keys that no known region covers) only
+//! if it lasts.
 
 use quorate_placement::core::health::holes::{KEYS_WITHOUT_REGION, REPORT_HOLE_AFTER};
 use quorate_placement::core::leader::Leader;
@@ -7,7 +8,7 @@ use quorate_proto::{KeyRange, Region, StoreId, Term};
 
 use crate::support::{TestState, initialize, led, region, report, seconds};
 
-const LONG: u64 = REPORT_HOLE_AFTER.as_secs();
+const REPORT_AFTER_SECS: u64 = REPORT_HOLE_AFTER.as_secs();
 
 struct Placement {
     machine: TestState,
@@ -57,9 +58,9 @@ fn keys(start: &'static str, end: &'static str) -> KeyRange {
 #[test]
 fn a_lasting_hole_is_reported_until_it_is_filled() {
     let mut placement = Placement::new();
-    assert_eq!(placement.after(2 * LONG), None);
+    assert_eq!(placement.after(2 * REPORT_AFTER_SECS), None);
     placement.split("m", 2);
-    assert_eq!(placement.after(LONG), None);
+    assert_eq!(placement.after(REPORT_AFTER_SECS), None);
     let text = placement.after(1).unwrap();
     assert!(text.contains(&format!("keys {}:", keys("", "m"))), "{text}");
     assert!(text.contains("`quorate recover plan`"), "{text}");
@@ -76,7 +77,7 @@ fn a_lasting_hole_is_reported_until_it_is_filled() {
 fn transient_holes_from_splits_are_not_reported() {
     let mut placement = Placement::new();
     let mut start = String::new();
-    for version in 2..2 * LONG {
+    for version in 2..2 * REPORT_AFTER_SECS {
         let boundary = format!("k{version:03}");
         placement.split(&boundary, version);
         assert_eq!(placement.after(2), None);
@@ -92,7 +93,7 @@ fn only_the_first_holes_are_named() {
     for (id, start, end) in [(40, "a", "b"), (41, "c", "d"), (42, "e", "f"), (43, "g", "h")] {
         placement.report_region(&region(id, start, end, 2));
     }
-    let text = placement.after(LONG + 1).unwrap();
+    let text = placement.after(REPORT_AFTER_SECS + 1).unwrap();
     assert!(text.contains(&format!("{} and 2 more:", keys("d", "e"))), "{text}");
 }
 
@@ -102,7 +103,7 @@ fn a_hole_may_reach_to_the_end_of_all_keys() {
     let mut lower = region(40, "", "", 2);
     lower.range.end = [SENTINEL_START, b"m".as_slice()].concat().into();
     placement.report_region(&lower);
-    let text = placement.after(LONG + 1).unwrap();
+    let text = placement.after(REPORT_AFTER_SECS + 1).unwrap();
     assert!(text.contains(&KeyRange::new(lower.range.end, "").to_string()), "{text}");
 }
 
@@ -111,7 +112,7 @@ fn time_in_which_the_leader_did_not_run_does_not_count() {
     let mut placement = Placement::new();
     placement.split("m", 2);
     assert_eq!(placement.after(1), None);
-    placement.second += 10 * LONG;
+    placement.second += 10 * REPORT_AFTER_SECS;
     assert_eq!(placement.after(1), None);
 }
 
@@ -119,5 +120,5 @@ fn time_in_which_the_leader_did_not_run_does_not_count() {
 fn a_cluster_that_waits_for_its_stores_has_no_hole() {
     let mut machine = TestState::default();
     machine.apply(initialize(77, 3));
-    assert_eq!(Placement::of(machine).after(2 * LONG), None);
+    assert_eq!(Placement::of(machine).after(2 * REPORT_AFTER_SECS), None);
 }

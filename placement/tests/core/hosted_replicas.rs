@@ -38,6 +38,7 @@ impl Placement {
         region
     }
 
+    /// Delivers a report. Returns true if it changed a route.
     fn deliver(&mut self, report: ReceivedReport) -> bool {
         let store = self.machine.state.stores()[&report.store].clone();
         self.leader.report(&store, report, seconds(1)).routes
@@ -50,6 +51,7 @@ impl Placement {
         })
     }
 
+    /// Reports that `store` hosts this replica, and returns the resulting orders.
     fn hosts(&mut self, store: u64, region: RegionId, peer: PeerId, conf_ver: u64) -> Vec<Order> {
         let hosted = vec![HostedReplica { region, peer, conf_ver }];
         self.deliver(ReceivedReport { hosted: hosted.clone(), ..report(store, false, Vec::new()) });

@@ -1,4 +1,4 @@
-//! Tests of the store limits' token buckets.
+//! Tests of the token buckets that limit how many replicas a store gains and loses per minute.
 
 use std::time::Duration;
 

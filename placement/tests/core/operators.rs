@@ -24,6 +24,7 @@ fn transfer(id: u64, from: u64, to: u64) -> OperatorCandidate {
     }
 }
 
+/// Returns placement's time in milliseconds, `seconds` after the start of a test.
 fn ms(seconds: u64) -> u64 {
     1_000 + seconds * 1_000
 }
@@ -66,9 +67,9 @@ fn an_operator_times_out_and_the_region_backs_off() {
     operators.expire(|_| false, ms(5));
     assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::TimedOut);
     assert!(operators.busy(ms(5)).contains(&RegionId(1)));
-    let rested = ms(5) + FAILURE_BACKOFF.as_millis() as u64;
-    operators.expire(|_| false, rested);
-    assert!(operators.busy(rested).is_empty());
+    let backoff_end = ms(5) + FAILURE_BACKOFF.as_millis() as u64;
+    operators.expire(|_| false, backoff_end);
+    assert!(operators.busy(backoff_end).is_empty());
 }
 
 #[test]
@@ -86,7 +87,7 @@ fn another_change_supersedes_the_operator() {
 }
 
 #[test]
-fn a_split_is_done_when_the_region_ends_at_a_key() {
+fn a_split_is_done_when_the_region_ends_at_a_requested_key() {
     let split = |keys: &[&'static str]| OperatorCandidate {
         goal: OperatorGoal::Split { keys: keys.iter().map(|key| (*key).into()).collect() },
         ..transfer(1, 1, 1)

@@ -1,4 +1,5 @@
-//! Tests that timestamps strictly increase across clock jumps, high load and failovers.
+//! Tests that timestamps strictly increase across clock jumps, high load and failovers. The
+//! *ceiling* is the replicated upper bound of all issued timestamps.
 
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ fn take_over(machine: &mut TestState, at: ClockReading) -> TimestampOracle {
     TimestampOracle::new(previous_ms, ceiling_ms, at)
 }
 
-fn raise(machine: &mut TestState, oracle: &mut TimestampOracle, at: ClockReading) {
+fn raise_ceiling(machine: &mut TestState, oracle: &mut TimestampOracle, at: ClockReading) {
     let Some(ceiling_ms) = oracle.next_ceiling(at) else { return };
     match machine.apply(Command::ExtendTime { ceiling_ms }) {
         CommandOutcome::Time { ceiling_ms, .. } => oracle.set_ceiling(ceiling_ms),
@@ -96,7 +97,7 @@ fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
         assert!(started_at >= START_MS + hour);
         for _ in 0..10_000 {
             advance_clocks(&mut at, 1);
-            raise(&mut machine, &mut oracle, at);
+            raise_ceiling(&mut machine, &mut oracle, at);
             oracle.allocate(1, at).unwrap();
         }
         let passed = oracle.clock_ms(at) - started_at;
@@ -106,7 +107,7 @@ fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
     while oracle.clock_ms(at) > at.wall_ms {
         advance_clocks(&mut at, 1_000);
         polls += 1;
-        raise(&mut machine, &mut oracle, at);
+        raise_ceiling(&mut machine, &mut oracle, at);
         assert!(polls < 80 * 3_600, "an hour of clock skew is absorbed within 80 hours");
     }
     assert_eq!(oracle.clock_ms(at), at.wall_ms);
@@ -136,7 +137,7 @@ fn no_timestamp_is_issued_at_or_above_the_ceiling() {
         }
     };
     assert_eq!((refused, last), (TimestampError::Ceiling, ceiling - 1));
-    raise(&mut machine, &mut oracle, at(START_MS));
+    raise_ceiling(&mut machine, &mut oracle, at(START_MS));
     assert_eq!(oracle.allocate(1, at(START_MS)).unwrap().physical_ms, ceiling);
 }
 
@@ -159,10 +160,10 @@ fn a_timestamp_count_out_of_range_is_refused() {
 
 #[derive(Debug, Clone)]
 enum OracleStep {
-    Ask {
+    Allocate {
         count: u64,
     },
-    Raise,
+    RaiseCeiling,
     Clock {
         millis: i64,
     },
@@ -177,8 +178,8 @@ enum OracleStep {
 
 fn steps() -> impl Strategy<Value = OracleStep> {
     prop_oneof![
-        6 => (1u64..LOGICAL_PER_MS).prop_map(|count| OracleStep::Ask { count }),
-        3 => Just(OracleStep::Raise),
+        6 => (1u64..LOGICAL_PER_MS).prop_map(|count| OracleStep::Allocate { count }),
+        3 => Just(OracleStep::RaiseCeiling),
         3 => (-2_000_000i64..2_000_000).prop_map(|millis| OracleStep::Clock { millis }),
         3 => (-20i64..50).prop_map(|millis| OracleStep::Clock { millis }),
         1 => (-600_000i64..600_000).prop_map(|skew| OracleStep::Failover { skew }),
@@ -198,7 +199,7 @@ proptest! {
         let (mut last, mut last_clock) = (0u64, 0u64);
         for step in steps {
             match step {
-                OracleStep::Ask { count } => {
+                OracleStep::Allocate { count } => {
                     if let Ok(timestamp) = oracle.allocate(count, at) {
                         let first = timestamp.composed() - (count - 1);
                         prop_assert!(timestamp.logical + 1 >= count);
@@ -209,7 +210,7 @@ proptest! {
                     prop_assert!(clock >= last_clock);
                     last_clock = clock;
                 }
-                OracleStep::Raise => raise(&mut machine, &mut oracle, at),
+                OracleStep::RaiseCeiling => raise_ceiling(&mut machine, &mut oracle, at),
                 OracleStep::Clock { millis } => {
                     at.wall_ms = at.wall_ms.saturating_add_signed(millis);
                     at.now = Instant(at.now.0.saturating_add_signed(millis * 500_000));
@@ -231,7 +232,7 @@ proptest! {
             }
         }
         // Allocation always succeeds right after the ceiling is raised.
-        raise(&mut machine, &mut oracle, at);
+        raise_ceiling(&mut machine, &mut oracle, at);
         prop_assert!(oracle.allocate(1, at).is_ok());
     }
 }

@@ -24,7 +24,8 @@ fn steady(uptime_s: u64) -> Option<PerformanceSample> {
     sample(1, uptime_s, [100 * uptime_s, 0, 0, 0])
 }
 
-/// Returns the history of these rounds. Stores are numbered from 1.
+/// Returns the history of these rounds, each of which samples every store once. Stores are numbered
+/// from 1.
 fn history<const STORES: usize>(
     rounds: impl IntoIterator<Item = [Option<PerformanceSample>; STORES]>,
 ) -> PerformanceHistory {

@@ -1,14 +1,14 @@
 //! Scenarios of the placement group's own membership changes: growth in pairs despite leader
 //! crashes, replacement of a dead member, and refusal of changes that would lose the quorum.
 
+#[path = "placement_membership_admin.rs"]
+mod admin;
 #[path = "placement_membership_single.rs"]
 mod lone;
 #[path = "placement_membership_address.rs"]
 mod moves;
 #[path = "placement_membership_standby.rs"]
 mod standby;
-#[path = "placement_membership_admin.rs"]
-mod watched;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,9 +30,11 @@ use crate::support::{TestState, moves, removes, seconds};
 struct Group {
     machine: TestState,
     leader: Leader,
+    /// The member that leads.
     me: NodeId,
     term: u64,
     now: Instant,
+    /// The leader's last log index.
     last: u64,
     /// The dead members, and when they died.
     dead: BTreeMap<NodeId, Instant>,

@@ -12,7 +12,7 @@ use crate::support::seconds;
 fn a_manually_cancelled_join_is_not_retried() {
     let mut group = Group::bootstrapped(1);
     let second = group.request_join(2);
-    let ask_again = |group: &mut Group| {
+    let retry_join_and_tick = |group: &mut Group| {
         group.leader.retry_join(&group.machine.state, second, group.now);
         group.tick();
     };
@@ -21,16 +21,16 @@ fn a_manually_cancelled_join_is_not_retried() {
     group.change(second, MemberAction::Cancel, false).unwrap();
     // The cancellation holds an hour later, and across a failover.
     for _ in 0..20 {
-        ask_again(&mut group);
+        retry_join_and_tick(&mut group);
     }
     group.now = group.now + Duration::from_secs(3_600);
-    ask_again(&mut group);
+    retry_join_and_tick(&mut group);
     group.crash();
-    ask_again(&mut group);
+    retry_join_and_tick(&mut group);
     assert_eq!(group.state_of(second), Some("Removed"));
     assert_eq!(group.machine.state.members().len(), 1);
     group.change(second, MemberAction::Release, false).unwrap();
-    ask_again(&mut group);
+    retry_join_and_tick(&mut group);
     group.until("the learner is on standby", |group| {
         group.state_of(second) == Some("StandbyLearner")
     });

@@ -21,6 +21,7 @@ fn region(id: u64, (start, end): (&str, &str), version: u64, roles: &str) -> Reg
     }
 }
 
+/// Builds a store's survey: its replicas, each with its last log term and index.
 fn store(store_id: u64, replicas: &[(&Region, (u64, u64))]) -> StoreSurvey {
     let replica = |&(region, (last_term, last_index)): &(&Region, _)| ReplicaSurvey {
         region: Some(region.into()),
@@ -32,12 +33,12 @@ fn store(store_id: u64, replicas: &[(&Region, (u64, u64))]) -> StoreSurvey {
     StoreSurvey { store_id, replicas: replicas.iter().map(replica).collect(), ..Default::default() }
 }
 
-fn known() -> PrepareResponse {
+fn placement_state() -> PrepareResponse {
     PrepareResponse { first_id: 10_000, ..Default::default() }
 }
 
 fn describe_plan(surveys: &[StoreSurvey]) -> String {
-    let ranges = plan(&known(), surveys).unwrap().ranges.into_iter().map(|range| {
+    let ranges = plan(&placement_state(), surveys).unwrap().ranges.into_iter().map(|range| {
         let from =
             range.survivor.as_ref().map(|it| format!("{}/{}", it.region_id(), range.store()));
         let mark = if range.outdated { " outdated" } else { "" };
@@ -111,26 +112,30 @@ fn a_merge_source_is_recovered_with_its_target_or_kept_for_a_live_target() {
     let mut surveys =
         [store(1, &[(&source, (6, 12)), (&target, (6, 20))]), store(2, &[(&merged, (6, 21))])];
     surveys[1].replicas[0].merged_regions.push(2);
-    assert_eq!(plan(&known(), &surveys).unwrap().orders, []);
+    assert_eq!(plan(&placement_state(), &surveys).unwrap().orders, []);
 }
 
 #[test]
 fn a_plan_is_refused_once_a_log_has_grown_or_the_majority_is_back() {
     let r1 = region(1, ALL, 1, "VVV");
     let at = |id, index| store(id, &[(&r1, (6, index))]);
-    let planned = plan(&known(), &[at(1, 9)]).unwrap();
+    let planned = plan(&placement_state(), &[at(1, 9)]).unwrap();
     let changed = Err(RecoveryRefusal::Changed(RegionId(1), StoreId(1)));
-    assert_eq!(check(&planned, &known(), &[at(1, 9)]), Ok(()));
-    assert_eq!(check(&planned, &known(), &[at(1, 10)]), changed);
-    assert_eq!(check(&planned, &known(), &[at(1, 9), at(2, 9)]), changed);
-    assert_eq!(check(&planned, &known(), &[at(2, 9)]), Err(RecoveryRefusal::Gone(StoreId(1))));
+    assert_eq!(check(&planned, &placement_state(), &[at(1, 9)]), Ok(()));
+    assert_eq!(check(&planned, &placement_state(), &[at(1, 10)]), changed);
+    assert_eq!(check(&planned, &placement_state(), &[at(1, 9), at(2, 9)]), changed);
+    assert_eq!(
+        check(&planned, &placement_state(), &[at(2, 9)]),
+        Err(RecoveryRefusal::Gone(StoreId(1)))
+    );
 }
 
 /// Splits, merges and moves regions at random. Each of two survivors is surveyed at a random time.
 fn survivors(rng: &mut SmallRng) -> Vec<StoreSurvey> {
     let all = ["VVV", "V-VV", "-VVV", "LVVV", "LLVVV", "--VVV", "VDVI", "VVVVV"];
     let mut regions = vec![region(1, ALL, 1, all[rng.random_range(0..all.len())])];
-    let (mut surveys, moments) = (Vec::new(), [rng.random_range(2..30), rng.random_range(20..30)]);
+    let (mut surveys, survey_times) =
+        (Vec::new(), [rng.random_range(2..30), rng.random_range(20..30)]);
     for now in 2..30 {
         let (at, roles) = (rng.random_range(0..regions.len()), all[rng.random_range(0..all.len())]);
         let (old, key) = (regions[at].clone(), vec![rng.random_range(b'b'..=b'z')]);
@@ -148,7 +153,7 @@ fn survivors(rng: &mut SmallRng) -> Vec<StoreSurvey> {
             }
             _ => {}
         }
-        for (id, _) in (1..).zip(moments).filter(|(_, moment)| *moment == now) {
+        for (id, _) in (1..).zip(survey_times).filter(|(_, moment)| *moment == now) {
             let hosted = regions.iter().filter(|region| region.peer_on(StoreId(id)).is_some());
             let hosted: Vec<_> = hosted.map(|it| (it, (now, rng.random_range(5..99)))).collect();
             surveys.push(store(id, &hosted));
@@ -187,7 +192,7 @@ fn execute_plan(
             region: Some(new.clone()),
             ..Default::default()
         }));
-        assert_eq!(check(planned, &known(), &surveys), Ok(()), "seed {seed}");
+        assert_eq!(check(planned, &placement_state(), &surveys), Ok(()), "seed {seed}");
     }
     surveys
 }
@@ -197,13 +202,13 @@ fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
     let (mut plans, mut holes, mut kept) = (0, 0, 0);
     for seed in 0..2_000 {
         let before = survivors(&mut SmallRng::seed_from_u64(seed));
-        let planned = match plan(&known(), &before) {
+        let planned = match plan(&placement_state(), &before) {
             Err(RecoveryRefusal::Unsettled(..)) => continue,
             planned => planned.unwrap(),
         };
         plans += 1;
         let after = execute_plan(&planned, before.clone(), seed);
-        assert_eq!(plan(&known(), &after).unwrap().orders, [], "seed {seed}");
+        assert_eq!(plan(&placement_state(), &after).unwrap().orders, [], "seed {seed}");
         for key in (b'a'..=b'z').map(|letter| [letter]) {
             let (newest_before, mut holders_after) =
                 (holders(&before, &key).pop(), holders(&after, &key));

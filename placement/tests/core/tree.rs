@@ -32,8 +32,8 @@ fn a_split_replaces_the_parent_in_either_order() {
     }
     // Only the right half is known so far. A late report of the parent must not replace it.
     let mut tree = tree_of([parent.clone()]);
-    let offered = tree.insert(right.clone()).unwrap();
-    assert_eq!(offered.evicted, [RegionId(1)]);
+    let inserted = tree.insert(right.clone()).unwrap();
+    assert_eq!(inserted.evicted, [RegionId(1)]);
     let stale = Stale::Overlap { region: RegionId(1), known: RegionId(2) };
     assert_eq!(tree.insert(parent), Err(stale));
     assert!(tree.find(b"a").is_none(), "a hole rather than a stale route");
@@ -58,14 +58,14 @@ fn an_insertion_reports_whether_a_route_changed() {
     let mut tree = tree_of([led(&region(1, "", "", 1), 1, 6)]);
     let mut again = led(&region(1, "", "", 1), 1, 6);
     again.stats.keys = 5;
-    let offered = tree.insert(again).unwrap();
-    assert!(!offered.routes);
+    let inserted = tree.insert(again).unwrap();
+    assert!(!inserted.routes);
     assert_eq!(tree.get(RegionId(1)).unwrap().stats.keys, 5);
     assert!(tree.insert(led(&region(1, "", "", 1), 3, 7)).unwrap().routes);
 }
 
 #[test]
-fn former_regions_are_bounded() {
+fn the_number_of_remembered_replaced_regions_is_bounded() {
     let mut tree = tree_of([]);
     for version in 1..MAX_FORMER as u64 + 4 {
         // Each region replaces the previous one.

@@ -112,7 +112,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     let timestamp_load = tokio::spawn(request_timestamps(all.clone(), Arc::clone(&stop)));
 
     let second = Member::start(configs[0].clone());
-    within(CHANGE_TIMEOUT, "the second one waits for a partner", async || {
+    within(CHANGE_TIMEOUT, "the new learner waits for a second one", async || {
         let listed = members(&all).await;
         listed.iter().any(|(_, state)| state == "Pairing")
     })

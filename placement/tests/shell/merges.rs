@@ -46,9 +46,9 @@ async fn a_requested_merge_runs_to_completion() {
     assert!(busy.message().contains("is busy with operator"), "{busy}");
     assert!(matches!(store.execute_order().await, wire::order::Step::PrepareMerge(_)));
     let explain = wire::ExplainRegionRequest { region_id: right };
-    let stopped = format!("frozen for a merge into r{left}");
+    let frozen = format!("frozen for a merge into r{left}");
     eventually("the region is known to be frozen", async || {
-        admin.explain_region(explain).await.unwrap().into_inner().state == stopped
+        admin.explain_region(explain).await.unwrap().into_inner().state == frozen
     })
     .await;
     assert!(matches!(store.execute_order().await, wire::order::Step::CommitMerge(_)));

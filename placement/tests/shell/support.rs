@@ -197,6 +197,7 @@ pub fn join_request(number: u64) -> wire::JoinRequest {
 /// A store without data that executes orders.
 pub struct FakeStore {
     pub joined: wire::JoinResponse,
+    /// The regions that this store leads, each with its term.
     pub regions: BTreeMap<u64, (metapb::Region, u64)>,
     /// The regions that are frozen for a merge.
     pub merging: BTreeMap<u64, wire::MergingReport>,
@@ -262,7 +263,7 @@ impl FakeStore {
                 wire::order::Step::TransferLeader(transfer) => {
                     self.regions.remove(&transfer.region_id).unwrap();
                 }
-                wire::order::Step::PrepareMerge(step) => self.stop(step).await,
+                wire::order::Step::PrepareMerge(step) => self.prepare_merge(step).await,
                 wire::order::Step::CommitMerge(step) => self.commit_merge(step).await,
                 wire::order::Step::ChangePeers(_)
                 | wire::order::Step::DestroyPeer(_)
@@ -281,7 +282,7 @@ impl FakeStore {
         split.unwrap().into_inner()
     }
 
-    async fn stop(&mut self, step: &wire::PrepareMergeStep) {
+    async fn prepare_merge(&mut self, step: &wire::PrepareMergeStep) {
         let (source, _) = self.regions.get_mut(&step.region_id).unwrap();
         assert_eq!(step.epoch, source.region_epoch);
         let (epoch, target_epoch) = (source.region_epoch.unwrap(), step.target_epoch.unwrap());

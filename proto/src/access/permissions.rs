@@ -56,17 +56,18 @@ impl Permissions {
     /// Computes the permissions of `principal`. `rules` is `None` if the server has not received
     /// them yet.
     pub fn new(principal: Principal, rules: Option<&AccessRules>) -> Self {
-        let unknown = |message| PermissionScope::Nothing(AccessDenial::Unauthenticated(message));
+        let unauthenticated =
+            |message| PermissionScope::Nothing(AccessDenial::Unauthenticated(message));
         let scope = match (&principal, rules) {
-            (Principal::Plain, Some(rules)) if !rules.is_empty() => unknown(
+            (Principal::Plain, Some(rules)) if !rules.is_empty() => unauthenticated(
                 "this cluster has roles, so it requires TLS: give certificates to its nodes and clients",
             ),
             (Principal::Plain | Principal::Node, _) => PermissionScope::Everything,
-            (Principal::LacksTls, _) => unknown(
+            (Principal::LacksTls, _) => unauthenticated(
                 "this cluster requires TLS: connect with its CA and a client certificate \
                  (--tls-ca, --tls-cert, --tls-key)",
             ),
-            (Principal::LacksCertificate, _) => unknown(
+            (Principal::LacksCertificate, _) => unauthenticated(
                 "this cluster requires a client certificate (--tls-cert, --tls-key): \
                  create one with `quorate cert client`",
             ),

@@ -51,6 +51,7 @@ fn requirements_by_principal() {
     let all = [Connected, Authenticated, AnyRole, Reader, WriteAll, Monitor, Admin, Node];
     let roles = granted(bindings("a=admin m=monitor r=read w=write p=write:p")).unwrap();
     let none = AccessRules::default();
+    // `expected` has one character per requirement in `all`: `x` if it is met.
     for (principal, rules, expected) in [
         (Principal::Node, None, "xxxxxxxx"),
         (Principal::Plain, Some(&none), "xxxxxxxx"),

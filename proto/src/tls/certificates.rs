@@ -18,13 +18,14 @@ pub const RELOAD_EVERY: Duration = Duration::from_secs(1);
 pub struct Certificates {
     files: TlsFiles,
     node_names: Vec<String>,
-    /// Locked separately from `reading`, so that handshakes never wait for disk IO.
+    /// Locked separately from `loaded`, so that handshakes never wait for disk IO.
     current: RwLock<Arc<TlsConfigs>>,
-    reading: Mutex<LastReading>,
+    loaded: Mutex<LoadedFiles>,
 }
 
-struct LastReading {
+struct LoadedFiles {
     in_use: PemTexts,
+    /// The node's advertised address, for which reloaded certificates must be valid.
     address: Option<String>,
 }
 
@@ -48,8 +49,8 @@ impl Certificates {
     pub fn open(files: TlsFiles, node_names: Vec<String>) -> Result<Arc<Self>, CertificateError> {
         let in_use = PemTexts::read(&files)?;
         let current = RwLock::new(Arc::new(in_use.load(&files, &node_names, None)?));
-        let reading = Mutex::new(LastReading { in_use, address: None });
-        Ok(Arc::new(Self { files, node_names, current, reading }))
+        let loaded = Mutex::new(LoadedFiles { in_use, address: None });
+        Ok(Arc::new(Self { files, node_names, current, loaded }))
     }
 
     /// Sets the node's advertised `HOST:PORT`. The current certificate and all reloaded ones must
@@ -58,9 +59,9 @@ impl Certificates {
     /// # Errors
     /// Fails if the current certificate is not valid for the host.
     pub fn advertise(&self, address: &str) -> Result<(), CertificateError> {
-        let mut reading = self.reading.lock();
-        reading.in_use.load(&self.files, &self.node_names, Some(address))?;
-        reading.address = Some(address.to_owned());
+        let mut loaded = self.loaded.lock();
+        loaded.in_use.load(&self.files, &self.node_names, Some(address))?;
+        loaded.address = Some(address.to_owned());
         Ok(())
     }
 
@@ -76,14 +77,14 @@ impl Certificates {
 
     /// Reloads the files. Blocks on disk IO.
     pub fn reload(&self) -> ReloadOutcome {
-        let mut reading = self.reading.lock();
+        let mut loaded = self.loaded.lock();
         let outcome = PemTexts::read(&self.files).and_then(|texts| {
-            if texts == reading.in_use {
+            if texts == loaded.in_use {
                 return Ok(ReloadOutcome::Unchanged);
             }
-            let configs = texts.load(&self.files, &self.node_names, reading.address.as_deref())?;
+            let configs = texts.load(&self.files, &self.node_names, loaded.address.as_deref())?;
             *self.current.write() = Arc::new(configs);
-            reading.in_use = texts;
+            loaded.in_use = texts;
             Ok(ReloadOutcome::Reloaded)
         });
         outcome.unwrap_or_else(ReloadOutcome::Failed)

@@ -30,7 +30,7 @@ pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
         && algorithms.all.iter().any(|it| it.verify_signature(key, signed, &signature.data).is_ok())
 }
 
-/// Returns when the first certificate of `chain` stops being verifiable, in milliseconds since the
+/// Returns when the leaf certificate, `chain[0]`, stops being verifiable, in milliseconds since the
 /// Unix epoch: the earliest expiry on its longest-lived path to a root in `authorities`.
 ///
 /// Certificates that are not on such a path are ignored. If there is no path, for example because
@@ -38,8 +38,12 @@ pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
 /// if `chain` is empty.
 pub fn chain_expiry(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) -> u64 {
     let Some((leaf, intermediates)) = chain.split_first() else { return 0 };
-    let mut search =
-        PathSearch { intermediates, authorities, path: Vec::new(), budget: MAX_SIGNATURES };
+    let mut search = PathSearch {
+        intermediates,
+        authorities,
+        path: Vec::new(),
+        signature_checks_left: MAX_SIGNATURES,
+    };
     let earliest = || chain.iter().map(|(_, info)| info.expires_ms).min();
     search.expiry(leaf, false).or_else(earliest).unwrap_or(0)
 }
@@ -49,7 +53,7 @@ struct PathSearch<'a> {
     authorities: &'a [ParsedCertificate],
     /// The issuers on the current path; cross-signed authorities form cycles.
     path: Vec<&'a ParsedCertificate>,
-    budget: usize,
+    signature_checks_left: usize,
 }
 
 impl<'a> PathSearch<'a> {
@@ -65,10 +69,10 @@ impl<'a> PathSearch<'a> {
         let mut latest = None;
         for (issuer, trusted) in trusted.chain(untrusted.iter().map(|issuer| (issuer, false))) {
             let is_visited = self.path.iter().any(|visited| std::ptr::eq(*visited, issuer));
-            if issuer.1.subject != info.issuer || is_visited || self.budget == 0 {
+            if issuer.1.subject != info.issuer || is_visited || self.signature_checks_left == 0 {
                 continue;
             }
-            self.budget -= 1;
+            self.signature_checks_left -= 1;
             if is_signed_by(der, &issuer.0) {
                 self.path.push(issuer);
                 latest = latest.max(self.expiry(issuer, trusted));

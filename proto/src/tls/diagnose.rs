@@ -12,9 +12,9 @@ use x509_parser::public_key::PublicKey;
 
 use super::chain::{ParsedCertificate, is_signed_by};
 
-const KEYS: &str = "use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
-const DIGESTS: &str = "sign with SHA-256 or SHA-384";
-/// Size limits of RSA keys in ring, in bits.
+const KEY_ADVICE: &str = "use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
+const DIGEST_ADVICE: &str = "sign with SHA-256 or SHA-384";
+/// Size limits of RSA keys in the `ring` crate, in bits.
 const RSA_MIN: usize = 2048;
 const RSA_MAX_SIGNING: usize = 4096;
 const RSA_MAX_VERIFYING: usize = 8192;
@@ -53,8 +53,10 @@ pub(super) fn missing_key(file: &[u8]) -> &'static str {
 /// Explains why rustls cannot sign with the private key of `leaf`.
 pub(super) fn unusable_key(leaf: &[u8]) -> String {
     match parse(leaf).and_then(|leaf| unsupported_key(&leaf, RSA_MAX_SIGNING)) {
-        Some(kind) => format!("is {kind}, which is not supported; {KEYS}"),
-        None => format!("is damaged, lacks its public part or is of an unsupported type; {KEYS}"),
+        Some(kind) => format!("is {kind}, which is not supported; {KEY_ADVICE}"),
+        None => {
+            format!("is damaged, lacks its public part or is of an unsupported type; {KEY_ADVICE}")
+        }
     }
 }
 
@@ -78,7 +80,7 @@ pub(super) fn leaf_fault(leaf: &[u8]) -> Option<String> {
         Some(missing_usage("client"))
     } else {
         let digest = unsupported_signature(&leaf)?;
-        Some(format!("is signed with {digest}, which is not supported; {DIGESTS}"))
+        Some(format!("is signed with {digest}, which is not supported; {DIGEST_ADVICE}"))
     }
 }
 
@@ -110,9 +112,12 @@ fn path_fault(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) ->
         if authorities.iter().filter(has_issuer_name).any(|issuer| is_signer(&issuer)) {
             return None;
         }
-        let sent = || chain[1..].iter().filter(has_issuer_name).filter(|issuer| issuer.0 != *der);
-        let Some(issuer) = sent().find(is_signer) else {
-            let Some(same_name) = authorities.iter().find(has_issuer_name).or(sent().next()) else {
+        let issuers_in_chain =
+            || chain[1..].iter().filter(has_issuer_name).filter(|issuer| issuer.0 != *der);
+        let Some(issuer) = issuers_in_chain().find(is_signer) else {
+            let Some(same_name) =
+                authorities.iter().find(has_issuer_name).or(issuers_in_chain().next())
+            else {
                 return Some(format!(
                     "is signed by {name:?}, which tls.ca does not hold; add that authority first, or \
                      append it to this file if it is an intermediate"
@@ -120,12 +125,14 @@ fn path_fault(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) ->
             };
             return Some(match unsupported_key(&parse(&same_name.0)?, RSA_MAX_VERIFYING) {
                 Some(kind) => {
-                    format!("is signed by {name:?} with {kind}, which is not supported; {KEYS}")
+                    format!(
+                        "is signed by {name:?} with {kind}, which is not supported; {KEY_ADVICE}"
+                    )
                 }
                 None => match unsupported_signature(&parse(der)?) {
                     Some(digest) => format!(
                         "has the intermediate {:?}, signed with {digest}, which is not supported; \
-                         {DIGESTS}",
+                         {DIGEST_ADVICE}",
                         info.subject
                     ),
                     None => format!(
@@ -203,7 +210,7 @@ pub fn rejection(error: &rustls::Error) -> String {
         }
         Rejected::UnsupportedSignatureAlgorithmContext { .. }
         | Rejected::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => format!(
-            "is signed with an unsupported algorithm, such as SHA-1, P-521 or ECDSA with SHA-512; {DIGESTS}"
+            "is signed with an unsupported algorithm, such as SHA-1, P-521 or ECDSA with SHA-512; {DIGEST_ADVICE}"
         ),
         Rejected::BadEncoding => "is malformed".to_owned(),
         // rustls exports no type for these errors of webpki.

@@ -92,7 +92,7 @@ impl MonitoredStream {
     }
 
     /// Replaces a pending result with an error if the peer is dead.
-    fn checked<T>(
+    fn fail_if_dead<T>(
         &mut self,
         cx: &mut Context<'_>,
         result: Poll<io::Result<T>>,
@@ -106,7 +106,7 @@ impl MonitoredStream {
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "keepalive timed out")))
     }
 
-    fn sent(
+    fn on_write(
         &mut self,
         cx: &mut Context<'_>,
         result: Poll<io::Result<usize>>,
@@ -114,7 +114,7 @@ impl MonitoredStream {
         if let Poll::Ready(Ok(bytes)) = result {
             self.activity.backlog.fetch_add(bytes as u64, Relaxed);
         }
-        self.checked(cx, result)
+        self.fail_if_dead(cx, result)
     }
 }
 
@@ -154,7 +154,7 @@ impl AsyncRead for MonitoredStream {
         let before = buffer.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(cx, buffer);
         self.activity.received.fetch_add((buffer.filled().len() - before) as u64, Relaxed);
-        self.checked(cx, result)
+        self.fail_if_dead(cx, result)
     }
 }
 
@@ -165,7 +165,7 @@ impl AsyncWrite for MonitoredStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.sent(cx, result)
+        self.on_write(cx, result)
     }
 
     fn poll_write_vectored(
@@ -174,7 +174,7 @@ impl AsyncWrite for MonitoredStream {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.sent(cx, result)
+        self.on_write(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -183,11 +183,11 @@ impl AsyncWrite for MonitoredStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_flush(cx);
-        self.checked(cx, result)
+        self.fail_if_dead(cx, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.checked(cx, result)
+        self.fail_if_dead(cx, result)
     }
 }

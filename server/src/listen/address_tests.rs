@@ -44,7 +44,7 @@ fn a_port_in_use_is_reported() {
 }
 
 #[test]
-fn names_and_both_kinds_of_addresses_can_be_listened_on() {
+fn only_well_formed_local_addresses_can_be_bound() {
     for address in ["localhost:0", "127.0.0.1:0", "0.0.0.0:0"] {
         let (_listener, bound) = bind("listen", address).unwrap();
         assert!(bound.is_ipv4() && bound.port() > 0, "{address} became {bound}");

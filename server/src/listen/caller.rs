@@ -139,7 +139,7 @@ impl Caller {
     }
 
     /// Returns the quota for unread responses, shared by all requests of the connection. The first
-    /// call sets its size to `units`.
+    /// call sets its size to `units` semaphore permits.
     pub fn response_quota(&self, units: usize) -> Arc<Semaphore> {
         Arc::clone(self.shared.response_quota.get_or_init(|| Arc::new(Semaphore::new(units))))
     }

@@ -26,6 +26,7 @@ use audit::AuditLog;
 pub struct Security {
     config: TlsConfig,
     certificates: Option<Arc<Certificates>>,
+    /// The non-loopback listen addresses that accept plaintext.
     exposed: Vec<String>,
     rules: RwLock<Option<Arc<AccessRules>>>,
     generation: AtomicU64,

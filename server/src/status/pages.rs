@@ -122,7 +122,8 @@ async fn metrics(caller: ConnectInfo<Caller>, State(pages): State<SharedPages>) 
     .await
 }
 
-/// Builds a page, on a blocking thread only if needed: a hung disk can occupy all of a store's.
+/// Builds a page, on a blocking thread only if needed: a hung disk can occupy all of a store's
+/// blocking threads.
 async fn render(may_block: bool, page: impl FnOnce() -> Response + Send + 'static) -> Response {
     if !may_block {
         return page();

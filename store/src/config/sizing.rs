@@ -30,8 +30,8 @@ const BASE_MIB: u64 = 64;
 const MIN_CACHE_MIB: u64 = 8;
 
 impl StoreConfig {
-    /// Returns the default settings of a store that may use `memory_mib` of memory on `machine`.
-    /// The amount is raised to [`MIN_MEMORY_MIB`].
+    /// Returns the default settings of a store that may use `memory_mib` of memory on `machine`. A
+    /// smaller amount is raised to [`MIN_MEMORY_MIB`].
     pub fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
         let memory = memory_mib.clamp(MIN_MEMORY_MIB, TEBIBYTE_MIB);
         let mut config = Self::default();
@@ -66,7 +66,8 @@ impl StoreConfig {
             + 2 * mailbox * workers;
         // A fifth is left for fragmentation.
         let caches = (memory / 5 * 4).saturating_sub(reserved);
-        // The inverse of `RocksOptions::row_cache_bytes`.
+        // Size the block cache so that it and its row cache (`RocksOptions::row_cache_bytes`) add
+        // up to `caches`.
         let blocks = (caches * 2 / 3).max(caches.saturating_sub(128) * 16 / 17);
         config.engine.block_cache_mib = blocks.max(MIN_CACHE_MIB);
         config

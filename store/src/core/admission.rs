@@ -2,9 +2,9 @@
 //! compaction capacity (`docs/adr/0064-admission-control.md`).
 //!
 //! The leader keeps token buckets for each store under [pressure](quorate_consensus::pressure),
-//! including itself. Their rate falls exponentially as the pressure rises. Debt is the integral of
-//! the excess write rate, so the rate settles at what the engine sustains, without an estimate of
-//! its capacity.
+//! including itself. Their rate falls exponentially as the pressure rises. The engine's flush and
+//! compaction debt is the integral of the excess write rate, so the rate settles at what the engine
+//! sustains, without an estimate of its capacity.
 //!
 //! * A write reserves its bytes on all such stores of its region, and is delayed until the earlier
 //!   reservations are paid for. There is no queue here: the caller holds the write meanwhile.
@@ -127,8 +127,8 @@ impl Limiter {
         Duration::from_secs_f64((-self.bucket.tokens(rate, now)).max(0.0) / rate.per_second)
     }
 
-    /// Takes the tokens of a write and returns its delay. Debt beyond the maximum delay is dropped,
-    /// so that it cannot accumulate under a writer whose single writes exceed the rate.
+    /// Takes the tokens of a write and returns its delay. Token debt beyond the maximum delay is
+    /// dropped, so that it cannot accumulate under a writer whose single writes exceed the rate.
     fn reserve(&mut self, write: WriteDemand, rate: Rate, now: Instant) -> Duration {
         let backlog = self.backlog(rate, now);
         let delay = backlog.min(write.max_delay);

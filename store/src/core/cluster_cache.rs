@@ -23,8 +23,8 @@ const STORES: &[u8] = b"s";
 const PLACEMENT: &[u8] = b"p";
 /// Key of the cluster version: four bytes, big-endian.
 const VERSION: &[u8] = b"v";
-/// Keys of the first id that a rebuilt placement allocates, and of an upper bound of placement's
-/// clock: eight bytes each, big-endian.
+/// Keys of the first id that placement allocates after unsafe recovery has rebuilt it, and of an
+/// upper bound of placement's clock: eight bytes each, big-endian.
 const ID_FLOOR: &[u8] = b"floor";
 const TIME_CEILING: &[u8] = b"time";
 /// Placement's clock is persisted only if it is more than this far ahead of the local clock, and
@@ -113,13 +113,13 @@ impl ClusterCache {
         members: Vec<String>,
         wall_ms: u64,
     ) -> Option<ClusterUpdate> {
-        let remembered_ms =
+        let persist_above_ms =
             self.time_ceiling_ms.load(Ordering::Relaxed).max(wall_ms + CLOCK_MARGIN_MS);
         let pending_update = ClusterUpdate {
             stores: std::mem::take(&mut orders.stores),
             members,
             version: orders.cluster_version.unwrap_or(self.version()),
-            ahead_ms: Some(orders.time_ms).filter(|time_ms| *time_ms > remembered_ms),
+            ahead_ms: Some(orders.time_ms).filter(|time_ms| *time_ms > persist_above_ms),
         };
         let is_new = pending_update.ahead_ms.is_some()
             || !pending_update.stores.is_empty()

@@ -19,7 +19,7 @@ use crate::support::led;
 const FREEZE_VERSION_GAP: u64 = 65_536;
 
 impl ModelRegion {
-    fn is_on_all(&self, dead: &BTreeSet<u64>) -> bool {
+    fn has_only_live_replicas(&self, dead: &BTreeSet<u64>) -> bool {
         self.region.peers.iter().all(|peer| !dead.contains(&peer.store.0))
     }
 }
@@ -216,14 +216,19 @@ fn apply(hosted: &mut ModelRegion, change: ConfChange) {
     }
     let count_roles =
         |wanted: [Role; 2]| peers.iter().filter(|peer| wanted.contains(&peer.role)).count();
-    let sides = (
+    let voter_counts = (
         count_roles([Role::Voter, Role::IncomingVoter]),
         count_roles([Role::Voter, Role::DemotingVoter]),
     );
-    assert_eq!((sides.0 % 2, sides.1 % 2), (1, 1), "an even number of voters: {sides:?}");
+    assert_eq!(
+        (voter_counts.0 % 2, voter_counts.1 % 2),
+        (1, 1),
+        "an even number of voters: {voter_counts:?}"
+    );
     hosted.region.epoch.conf_ver += 1;
 }
 
+/// Returns the status that the region's leader reports while the stores in `dead` are down.
 pub fn info(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus {
     let progress = hosted.region.peers.iter().filter(|peer| peer.store != hosted.leader);
     let progress = progress.map(|peer| ReplicaProgress {
@@ -239,9 +244,10 @@ pub fn info(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus {
         down: down.map(|peer| peer.id).collect(),
         progress: progress.collect(),
         last_index: LogIndex(hosted.last),
-        merging: hosted
-            .merging
-            .map(|merging| ReportedMerge { replicated_to_all: hosted.is_on_all(dead), ..merging }),
+        merging: hosted.merging.map(|merging| ReportedMerge {
+            replicated_to_all: hosted.has_only_live_replicas(dead),
+            ..merging
+        }),
         stats: RegionStats {
             bytes: hosted.bytes,
             keys: hosted.bytes / 100,

@@ -48,11 +48,15 @@ fn operator_outcomes_survive_a_failover() {
         .map(|id| before.iter().find(|entry| entry.operator.id == *id).unwrap().clone())
         .map(|entry| (entry.end, entry.operator.by, entry.operator.reason))
         .collect();
-    let text = |end| (end, "request".to_owned(), "on request".to_owned());
+    let requested = |end| (end, "request".to_owned(), "on request".to_owned());
     let refused = OperatorOutcome::Refused("a change is pending".to_owned());
     assert_eq!(
         ends,
-        [text(OperatorOutcome::Done), text(refused), text(OperatorOutcome::Cancelled)]
+        [
+            requested(OperatorOutcome::Done),
+            requested(refused),
+            requested(OperatorOutcome::Cancelled)
+        ]
     );
     let decisions = cluster.decisions(FIRST);
     for what in [
@@ -145,9 +149,12 @@ fn backoff_survives_a_failover() {
     let (times, after_ms) = backoff(&cluster).unwrap();
     assert_eq!(times, 4, "the fifth backoff will be longer than the fourth");
     assert!((before_ms - 5_000..=before_ms).contains(&after_ms), "{before_ms}, then {after_ms}");
-    let tries = cluster.done.len();
+    let steps_before = cluster.done.len();
     cluster.seconds(after_ms / 1_000 - 5);
-    assert_eq!(cluster.done[tries..].iter().filter(|step| step.contains("r100 add")).count(), 0);
+    assert_eq!(
+        cluster.done[steps_before..].iter().filter(|step| step.contains("r100 add")).count(),
+        0
+    );
     cluster.seconds(120);
     assert_eq!(backoff(&cluster).map(|(times, _)| times), Some(5));
 }

@@ -1,4 +1,5 @@
-//! Tests that repairing a lost voter preempts its region's other changes and reuses their copies.
+//! Tests that repairing a lost voter preempts its region's other changes and reuses the learners
+//! that already have its data.
 
 use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
@@ -14,7 +15,7 @@ fn cluster(stores: u64) -> Cluster {
     cluster
 }
 
-fn set_slow(cluster: &mut Cluster, store: u64, slow: bool) {
+fn set_slow_catch_up(cluster: &mut Cluster, store: u64, slow: bool) {
     cluster.stores.get_mut(&store).unwrap().slow = slow;
 }
 
@@ -23,6 +24,7 @@ fn lose_store_3(cluster: &mut Cluster) {
     cluster.seconds(100);
 }
 
+/// Returns the stores of the voters and the stores of the learners.
 fn replicas(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
     (cluster.voters(FIRST), cluster.learners(FIRST))
 }
@@ -44,7 +46,7 @@ fn balance(cluster: &mut Cluster, from: u64, to: u64) {
 fn a_lost_voter_does_not_wait_for_a_slow_learner_that_is_being_added() {
     for role in [ReplicaRole::Standard, ReplicaRole::Analytics] {
         let mut cluster = cluster(5);
-        set_slow(&mut cluster, 4, true);
+        set_slow_catch_up(&mut cluster, 4, true);
         request(&mut cluster, MemberChange::Add { to: NodeId(4), role }).unwrap();
         lose_store_3(&mut cluster);
         assert_eq!(replicas(&cluster), (vec![1, 2, 5], vec![4]), "{role:?}");
@@ -54,32 +56,32 @@ fn a_lost_voter_does_not_wait_for_a_slow_learner_that_is_being_added() {
 #[test]
 fn a_learner_that_is_being_added_replaces_the_lost_voter_if_no_other_store_can() {
     let mut cluster = cluster(4);
-    set_slow(&mut cluster, 4, true);
+    set_slow_catch_up(&mut cluster, 4, true);
     request(&mut cluster, adds(4)).unwrap();
     lose_store_3(&mut cluster);
-    set_slow(&mut cluster, 4, false);
+    set_slow_catch_up(&mut cluster, 4, false);
     cluster.seconds(30);
     assert_eq!(replicas(&cluster), (vec![1, 2, 4], vec![]));
 }
 
 #[test]
-fn a_preempted_move_of_a_standby_keeps_its_copy() {
+fn a_preempted_move_of_a_standby_keeps_the_source_replica() {
     let mut cluster = cluster(6);
     request(&mut cluster, adds(4)).unwrap();
     cluster.seconds(400);
-    set_slow(&mut cluster, 5, true);
+    set_slow_catch_up(&mut cluster, 5, true);
     balance(&mut cluster, 4, 5);
     lose_store_3(&mut cluster);
     assert_eq!(replicas(&cluster), (vec![1, 2, 4], vec![]), "{:?}", cluster.done);
 }
 
 #[test]
-fn a_cancelled_move_of_a_learner_keeps_its_copy() {
+fn a_cancelled_move_of_a_learner_keeps_the_source_replica() {
     let mut cluster = cluster(5);
     let add = MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics };
     request(&mut cluster, add).unwrap();
     cluster.seconds(20);
-    set_slow(&mut cluster, 5, true);
+    set_slow_catch_up(&mut cluster, 5, true);
     let id = request(&mut cluster, moves(4, 5)).unwrap();
     cluster.seconds(10);
     cluster.leader.cancel(id, cluster.now).unwrap();

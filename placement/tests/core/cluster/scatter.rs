@@ -1,4 +1,5 @@
-//! Tests of scattering regions at a client's request.
+//! Tests of scattering regions at a client's request. A request names a *group*: the set of regions
+//! to spread evenly over the stores.
 
 use std::ops::Range;
 
@@ -74,7 +75,7 @@ fn scatter_spreads_its_group_and_moves_no_other_region() {
 }
 
 #[test]
-fn scattering_an_even_group_moves_nothing() {
+fn scattering_a_balanced_group_moves_nothing() {
     let mut cluster = after_split(3, 9);
     scatter(&mut cluster, 100..109, "");
     assert_eq!(counts(&cluster, 100..109).1, [3, 3, 3]);

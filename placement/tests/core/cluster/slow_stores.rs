@@ -246,7 +246,7 @@ fn failovers_neither_return_leaders_nor_repeat_the_warning() {
 }
 
 #[test]
-fn a_relapse_doubles_the_recovery_time_even_after_a_failover() {
+fn becoming_slow_again_doubles_the_recovery_time_even_after_a_failover() {
     let mut probed = ProbedCluster::with_slow_store();
     probed.run(40, first_disk_latency(1));
     probed.run(15, first_disk_latency(100));

@@ -11,6 +11,8 @@ use super::moves::move_replica;
 use super::{Cluster, FIRST, model};
 use crate::support::joining;
 
+/// Starts a store's removal, or cancels it, and returns the store's replica count. `dead` is the
+/// CLI's `--dead`: the store will not return.
 pub fn remove(cluster: &mut Cluster, store: u64, cancel: bool, dead: bool) -> Result<u64, String> {
     let (state, now) = (&cluster.machine.state, cluster.now);
     let (command, replicas) = cluster

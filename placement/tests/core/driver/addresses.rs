@@ -10,29 +10,29 @@ use super::TestMember;
 
 #[test]
 fn a_member_announces_its_address_once_the_leader_confirms_it() {
-    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
-    bench.advance(20);
-    let wanted = bench.take_effects();
-    let [DriverEffect::CheckMembership(number, ..)] = wanted[..] else { panic!("{wanted:?}") };
-    assert_eq!(bench.driver.announced_address(), None);
-    bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Accepted(LogIndex(12))));
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
+    node.advance(20);
+    let effects = node.take_effects();
+    let [DriverEffect::CheckMembership(number, ..)] = effects[..] else { panic!("{effects:?}") };
+    assert_eq!(node.driver.announced_address(), None);
+    node.deliver(DriverEvent::MemberResponse(number, MemberResponse::Accepted(LogIndex(12))));
     let at = Whereabouts { address: "m1:1".to_owned(), as_of: 12 };
-    assert_eq!(bench.driver.announced_address(), Some(at));
+    assert_eq!(node.driver.announced_address(), Some(at));
 }
 
 #[test]
 fn an_announced_address_applies_until_the_log_catches_up() {
-    let mut bench = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
-    bench.view.set_applied(LogIndex(10));
+    let mut node = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
+    node.view.set_applied(LogIndex(10));
     let mut announce = |address: &str, as_of| {
         let at = Whereabouts { address: address.to_owned(), as_of };
-        bench.deliver(DriverEvent::AddressAnnounced(NodeId(2), at));
-        bench.driver.address(NodeId(2), &bench.state).unwrap().to_owned()
+        node.deliver(DriverEvent::AddressAnnounced(NodeId(2), at));
+        node.driver.address(NodeId(2), &node.state).unwrap().to_owned()
     };
     assert_eq!(announce("old:1", 10), "m2:1", "the applied log already covers this index");
     assert_eq!(announce("new:1", 12), "new:1");
     assert_eq!(announce("old:1", 11), "new:1", "an announcement from before the move is ignored");
     assert_eq!(announce("newer:1", 15), "newer:1");
-    bench.view.set_applied(LogIndex(15));
-    assert_eq!(bench.driver.address(NodeId(2), &bench.state), Some("m2:1"));
+    node.view.set_applied(LogIndex(15));
+    assert_eq!(node.driver.address(NodeId(2), &node.state), Some("m2:1"));
 }

@@ -36,7 +36,7 @@ fn extreme() -> impl Strategy<Value = u64> {
 }
 
 /// Makes a message whose numeric fields have these values, in the order of their tags.
-fn of<M: Message + Default + Clone>(numbers: &[u64]) -> M {
+fn message_with<M: Message + Default + Clone>(numbers: &[u64]) -> M {
     let mut message = M::default();
     for (tag, number) in (1..).zip(numbers) {
         let (mut bytes, mut changed) = (Vec::new(), message.clone());
@@ -49,42 +49,42 @@ fn of<M: Message + Default + Clone>(numbers: &[u64]) -> M {
     message
 }
 
-fn set(bench: &mut TestMember, name: &str, value: &str) -> Result<(), String> {
+fn set(node: &mut TestMember, name: &str, value: &str) -> Result<(), String> {
     let setting = wire::Setting { name: name.into(), value: value.into(), ..Default::default() };
     let request = wire::ChangeSettingsRequest { settings: vec![setting] };
-    bench.request(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
+    node.request(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
 }
 
 /// Sends every client and admin request that has a numeric field, and ignores the responses.
-fn send_all_requests(bench: &mut TestMember, numbers: &[u64]) {
+fn send_all_requests(node: &mut TestMember, numbers: &[u64]) {
     macro_rules! send {
-        ($($request:expr),* $(,)?) => { $(let _ = bench.request($request);)* };
+        ($($request:expr),* $(,)?) => { $(let _ = node.request($request);)* };
     }
     let (service_id, form) = ("service".into(), KeyEncoding::Plain);
     send!(
         Timestamps(numbers.to_vec()),
-        of::<pdpb::GetStoreRequest>(numbers),
-        Lookup { request: of::<pdpb::GetRegionByIdRequest>(numbers), form },
-        Lookup { request: of::<pdpb::ScanRegionsRequest>(numbers), form },
-        Lookup { request: of::<pdpb::BatchScanRegionsRequest>(numbers), form },
-        pdpb::UpdateServiceGcSafePointRequest { service_id, ..of(numbers) },
-        of::<pdpb::UpdateGcSafePointRequest>(numbers),
-        of::<pdpb::AdvanceTxnSafePointRequest>(numbers),
-        of::<pdpb::AdvanceGcSafePointRequest>(numbers),
-        of::<wire::EventsRequest>(numbers),
-        of::<wire::TrafficRequest>(numbers),
-        of::<wire::ListRegionsRequest>(numbers),
-        of::<wire::MembersRequest>(numbers),
-        of::<wire::OperatorsRequest>(numbers),
-        of::<wire::ExplainRegionRequest>(numbers),
-        SplitRegions::from(of::<wire::SplitRegionRequest>(numbers)),
-        TransferRegionLeader::from(of::<wire::TransferLeaderRequest>(numbers)),
-        of::<wire::ChangeReplicaRequest>(numbers),
-        of::<wire::MergeRegionRequest>(numbers),
-        of::<wire::ChangeMemberRequest>(numbers),
-        of::<wire::CancelOperatorRequest>(numbers),
-        of::<wire::RemoveStoreRequest>(numbers),
-        of::<recovery::PrepareRequest>(numbers),
+        message_with::<pdpb::GetStoreRequest>(numbers),
+        Lookup { request: message_with::<pdpb::GetRegionByIdRequest>(numbers), form },
+        Lookup { request: message_with::<pdpb::ScanRegionsRequest>(numbers), form },
+        Lookup { request: message_with::<pdpb::BatchScanRegionsRequest>(numbers), form },
+        pdpb::UpdateServiceGcSafePointRequest { service_id, ..message_with(numbers) },
+        message_with::<pdpb::UpdateGcSafePointRequest>(numbers),
+        message_with::<pdpb::AdvanceTxnSafePointRequest>(numbers),
+        message_with::<pdpb::AdvanceGcSafePointRequest>(numbers),
+        message_with::<wire::EventsRequest>(numbers),
+        message_with::<wire::TrafficRequest>(numbers),
+        message_with::<wire::ListRegionsRequest>(numbers),
+        message_with::<wire::MembersRequest>(numbers),
+        message_with::<wire::OperatorsRequest>(numbers),
+        message_with::<wire::ExplainRegionRequest>(numbers),
+        SplitRegions::from(message_with::<wire::SplitRegionRequest>(numbers)),
+        TransferRegionLeader::from(message_with::<wire::TransferLeaderRequest>(numbers)),
+        message_with::<wire::ChangeReplicaRequest>(numbers),
+        message_with::<wire::MergeRegionRequest>(numbers),
+        message_with::<wire::ChangeMemberRequest>(numbers),
+        message_with::<wire::CancelOperatorRequest>(numbers),
+        message_with::<wire::RemoveStoreRequest>(numbers),
+        message_with::<recovery::PrepareRequest>(numbers),
     );
 }
 
@@ -96,19 +96,19 @@ proptest! {
         numbers in prop::collection::vec(extreme(), 8),
         picks in prop::collection::vec((0..3_usize, extreme()), DEFINITIONS.len()),
     ) {
-        let mut bench = with_boundaries(&[b"m".to_vec()]);
+        let mut node = with_boundaries(&[b"m".to_vec()]);
         for (known, (pick, number)) in DEFINITIONS.iter().zip(picks) {
             let value = match known.kind {
                 SettingKind::Number(_, max) => [known.minimum, max, number][pick].to_string(),
                 SettingKind::Text(_) => format!("{number} learners; {pick} learners"),
                 SettingKind::Odd | SettingKind::Switch => number.to_string(),
             };
-            let _ = set(&mut bench, known.name, &value);
+            let _ = set(&mut node, known.name, &value);
         }
-        send_all_requests(&mut bench, &numbers);
-        bench.advance(2_000);
-        prop_assert!(bench.request(MeasureResilience::default()).is_ok());
-        prop_assert!(bench.request(Timestamps(vec![1])).is_ok());
+        send_all_requests(&mut node, &numbers);
+        node.advance(2_000);
+        prop_assert!(node.request(MeasureResilience::default()).is_ok());
+        prop_assert!(node.request(Timestamps(vec![1])).is_ok());
     }
 
     #[test]
@@ -167,16 +167,16 @@ fn durations_and_sizes_are_converted_to_the_unit_of_the_setting() {
 
 #[test]
 fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
-    let mut bench = TestMember::leader(7);
-    set(&mut bench, "gc.retention_ms", "2h").unwrap();
-    assert_eq!(bench.state.settings().text("gc.retention_ms"), "7200000");
-    set(&mut bench, "gc.retention_ms", "1h").unwrap();
-    assert!(bench.state.settings().changed().is_empty(), "a default is not stored");
-    assert!(set(&mut bench, "schedule.paused", "balance").unwrap_err().contains("no scheduler"));
+    let mut node = TestMember::leader(7);
+    set(&mut node, "gc.retention_ms", "2h").unwrap();
+    assert_eq!(node.state.settings().text("gc.retention_ms"), "7200000");
+    set(&mut node, "gc.retention_ms", "1h").unwrap();
+    assert!(node.state.settings().changed().is_empty(), "a default is not stored");
+    assert!(set(&mut node, "schedule.paused", "balance").unwrap_err().contains("no scheduler"));
 
-    assert!(set(&mut bench, "store.suspect_ms", "20").unwrap_err().contains("from 1000 to"));
+    assert!(set(&mut node, "store.suspect_ms", "20").unwrap_err().contains("from 1000 to"));
     // An earlier release may have written this out-of-range value to the log.
-    bench.state.apply(Command::ChangeSettings(vec![("store.suspect_ms".into(), "20".into())]));
-    assert_eq!(bench.state.settings().number("store.suspect_ms"), 20);
-    set(&mut bench, "merge.max_bytes", "10MiB").unwrap();
+    node.state.apply(Command::ChangeSettings(vec![("store.suspect_ms".into(), "20".into())]));
+    assert_eq!(node.state.settings().number("store.suspect_ms"), 20);
+    set(&mut node, "merge.max_bytes", "10MiB").unwrap();
 }

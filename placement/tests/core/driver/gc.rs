@@ -11,7 +11,7 @@ use crate::support::joining;
 
 /// Reports for a store that leads all regions and has resolved their locks up to `resolved`.
 fn report(
-    bench: &mut TestMember,
+    node: &mut TestMember,
     regions: &[metapb::Region],
     resolved: &[Tso],
 ) -> Option<wire::SafePoints> {
@@ -23,54 +23,54 @@ fn report(
         ..Default::default()
     });
     let report = wire::StoreReport { regions: regions.collect(), ..leadership::report(true) };
-    bench.request(Heartbeat::new(report, 1).unwrap()).unwrap().orders.safe_points
+    node.request(Heartbeat::new(report, 1).unwrap()).unwrap().orders.safe_points
 }
 
-fn set(bench: &mut TestMember, name: &str, value: &str) {
+fn set(node: &mut TestMember, name: &str, value: &str) {
     let setting = wire::Setting { name: name.into(), value: value.into(), ..Default::default() };
-    bench.request(wire::ChangeSettingsRequest { settings: vec![setting] }).unwrap();
+    node.request(wire::ChangeSettingsRequest { settings: vec![setting] }).unwrap();
 }
 
-fn gc_status(bench: &mut TestMember) -> wire::CollectionStatus {
-    bench.request(MeasureResilience::default()).unwrap().status.unwrap().collection.unwrap()
+fn gc_status(node: &mut TestMember) -> wire::CollectionStatus {
+    node.request(MeasureResilience::default()).unwrap().status.unwrap().collection.unwrap()
 }
 
 #[test]
 fn safe_points_follow_the_retention_and_gc_waits_for_all_regions() {
-    let mut bench = TestMember::leader(7);
-    let regions = bench.request(joining(1)).unwrap().initial_regions;
-    set(&mut bench, "gc.retention_ms", "20000");
-    bench.advance(5_000);
-    assert_eq!(bench.state.safe_points().txn, Tso::ZERO, "no timestamp was issued");
-    bench.request(pdpb::GetMinTsRequest::default()).unwrap();
-    bench.advance(25_000);
-    let txn = bench.state.safe_points().txn;
-    let age = gc_status(&mut bench).now_ms - txn.physical_ms();
+    let mut node = TestMember::leader(7);
+    let regions = node.request(joining(1)).unwrap().initial_regions;
+    set(&mut node, "gc.retention_ms", "20000");
+    node.advance(5_000);
+    assert_eq!(node.state.safe_points().txn, Tso::ZERO, "no timestamp was issued");
+    node.request(pdpb::GetMinTsRequest::default()).unwrap();
+    node.advance(25_000);
+    let txn = node.state.safe_points().txn;
+    let age = gc_status(&mut node).now_ms - txn.physical_ms();
     assert!((20_000..24_000).contains(&age), "the safe point is {age} ms old");
 
     let none = [Tso::ZERO; 2];
 
-    let sent = report(&mut bench, &regions, &none).unwrap();
+    let sent = report(&mut node, &regions, &none).unwrap();
     assert_eq!((sent.txn, sent.gc), (txn.0, 0));
     // Both regions must resolve their locks, because a transaction may span them.
-    report(&mut bench, &regions, &[txn, Tso::ZERO]);
-    bench.advance(1_100);
-    assert_eq!(report(&mut bench, &regions, &[txn, txn]).unwrap().gc, 0);
-    bench.advance(1_100);
-    let sent = report(&mut bench, &regions, &[txn, txn]).unwrap();
+    report(&mut node, &regions, &[txn, Tso::ZERO]);
+    node.advance(1_100);
+    assert_eq!(report(&mut node, &regions, &[txn, txn]).unwrap().gc, 0);
+    node.advance(1_100);
+    let sent = report(&mut node, &regions, &[txn, txn]).unwrap();
     assert_eq!(sent.gc, txn.0);
-    bench.advance(10_000);
-    let sent = report(&mut bench, &regions, &[txn, txn]).unwrap();
+    node.advance(10_000);
+    let sent = report(&mut node, &regions, &[txn, txn]).unwrap();
     assert!(sent.txn > txn.0);
     assert_eq!(sent.gc, txn.0, "the GC safe point waits for regions to resolve locks again");
-    let status = gc_status(&mut bench);
+    let status = gc_status(&mut node);
     assert_eq!((status.resolved_ms, status.held_by.as_str()), (txn.physical_ms(), ""));
 }
 
 #[test]
-fn a_service_that_reads_older_versions_is_shown() {
-    let mut bench = TestMember::leader(7);
-    set(&mut bench, "gc.retention_ms", "20000");
+fn the_status_names_the_service_that_holds_back_gc() {
+    let mut node = TestMember::leader(7);
+    set(&mut node, "gc.retention_ms", "20000");
     let safe_point = Tso::of_ms(START_MS);
     let service_id = "nightly backup".into();
     let backup = pdpb::UpdateServiceGcSafePointRequest {
@@ -79,19 +79,19 @@ fn a_service_that_reads_older_versions_is_shown() {
         ttl: 60,
         safe_point: safe_point.0,
     };
-    bench.request(backup).unwrap();
-    bench.request(pdpb::GetMinTsRequest::default()).unwrap();
-    bench.advance(15_000);
-    assert_eq!(gc_status(&mut bench).held_by, "", "its versions are younger than the retention");
-    bench.advance(25_000);
+    node.request(backup).unwrap();
+    node.request(pdpb::GetMinTsRequest::default()).unwrap();
+    node.advance(15_000);
+    assert_eq!(gc_status(&mut node).held_by, "", "its versions are younger than the retention");
+    node.advance(25_000);
     // The safe point advances in steps of at least a tenth of the retention.
-    let gc_ms = bench.state.safe_points().gc.physical_ms();
+    let gc_ms = node.state.safe_points().gc.physical_ms();
     assert!((START_MS - 2_000..=START_MS).contains(&gc_ms), "{gc_ms}");
-    let status = gc_status(&mut bench);
+    let status = gc_status(&mut node);
     assert_eq!(status.held_by, "nightly backup");
     assert!((START_MS + 60_000..START_MS + 61_000).contains(&status.held_until_ms));
     assert_eq!((status.gc_safe_point_ms, status.retention_ms), (gc_ms, 20_000));
-    bench.advance(25_000);
-    assert!(bench.state.safe_points().gc > safe_point, "the service safe point has expired");
-    assert_eq!(gc_status(&mut bench).held_by, "");
+    node.advance(25_000);
+    assert!(node.state.safe_points().gc > safe_point, "the service safe point has expired");
+    assert_eq!(gc_status(&mut node).held_by, "");
 }

@@ -26,8 +26,8 @@ fn memcomparable() -> KeyEncoding {
 
 /// Returns a leader whose regions have these boundaries, with ids from 100.
 pub(super) fn with_boundaries(boundaries: &[Vec<u8>]) -> TestMember {
-    let mut bench = TestMember::leader(7);
-    let joined = bench.request(joining(1)).unwrap();
+    let mut node = TestMember::leader(7);
+    let joined = node.request(joining(1)).unwrap();
     let store_id = joined.store_id;
     let starts = [Vec::new()].into_iter().chain(boundaries.iter().cloned());
     let ends = boundaries.iter().cloned().chain([Vec::new()]);
@@ -51,19 +51,19 @@ pub(super) fn with_boundaries(boundaries: &[Vec<u8>]) -> TestMember {
         regions: regions.collect(),
         ..Default::default()
     };
-    bench.request(Heartbeat::new(report, 1).unwrap()).unwrap();
-    bench
+    node.request(Heartbeat::new(report, 1).unwrap()).unwrap();
+    node
 }
 
-fn ask<R: ByKey>(
-    bench: &mut TestMember,
+fn look_up<R: ByKey>(
+    node: &mut TestMember,
     request: R,
     form: KeyEncoding,
 ) -> <Lookup<R> as LeaderRequest>::Response
 where
     Lookup<R>: LeaderRequest,
 {
-    bench.request(Lookup::new(request, form)).unwrap()
+    node.request(Lookup::new(request, form)).unwrap()
 }
 
 fn get_region(key: &[u8]) -> pdpb::GetRegionRequest {
@@ -82,15 +82,15 @@ fn ranges(found: FoundRegions) -> Vec<(u64, Vec<u8>, Vec<u8>)> {
 }
 
 /// Returns raw and memcomparable boundaries, two of them with no transactional key in between.
-fn mixed() -> Vec<Vec<u8>> {
+fn mixed_boundaries() -> Vec<Vec<u8>> {
     vec![b"\0".to_vec(), b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec(), encode(b"d")]
 }
 
 #[test]
 fn transactional_clients_decode_every_boundary_and_miss_no_key() {
-    let mut bench = with_boundaries(&mixed());
+    let mut node = with_boundaries(&mixed_boundaries());
     let txn = new_connection();
-    let regions = ranges(ask(&mut bench, scan(&encode(b""), b"", 0), txn));
+    let regions = ranges(look_up(&mut node, scan(&encode(b""), b"", 0), txn));
     // r100 ends below the smallest transactional key, and r104 can hold no such key.
     let ids: Vec<u64> = regions.iter().map(|(id, ..)| *id).collect();
     assert_eq!(ids, [101, 102, 103, 105, 106]);
@@ -101,7 +101,7 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
     assert_eq!(regions[4].2, b"");
     for key in [&b""[..], b"a", b"a\xff", b"b", b"bb", b"c", b"c\0", b"cc", b"d", b"zz"] {
         let key = encode(key);
-        let region = ask(&mut bench, get_region(&key), txn).region.unwrap();
+        let region = look_up(&mut node, get_region(&key), txn).region.unwrap();
         let found = regions.iter().find(|(_, start, end)| {
             start.as_slice() <= &key[..] && (end.is_empty() || &key[..] < end.as_slice())
         });
@@ -110,20 +110,20 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
             (region.id, &region.start_key[..], &region.end_key[..]),
             (*id, &start[..], &end[..])
         );
-        let exact = mixed().iter().filter(|boundary| **boundary <= key).count() as u64;
+        let exact = mixed_boundaries().iter().filter(|boundary| **boundary <= key).count() as u64;
         assert_eq!(region.id, 100 + exact, "raw clients find the same region");
     }
-    let before = ask(&mut bench, Previous(get_region(&encode(b"cc"))), txn).region.unwrap();
+    let before = look_up(&mut node, Previous(get_region(&encode(b"cc"))), txn).region.unwrap();
     assert_eq!((before.id, decode(&before.end_key).unwrap()), (103, b"c".to_vec()));
-    let none = ask(&mut bench, Previous(get_region(&encode(b""))), txn);
+    let none = look_up(&mut node, Previous(get_region(&encode(b""))), txn);
     assert_eq!((none.header.unwrap().error, none.region), (None, None));
     // Newer clients use the empty key for the start of the key space.
-    let first = ask(&mut bench, get_region(b""), memcomparable()).region.unwrap();
+    let first = look_up(&mut node, get_region(b""), memcomparable()).region.unwrap();
     assert_eq!(first.id, 101);
     // The limit counts only visible regions, and the scan stops at the end of the range.
-    let limited = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"d"), 2), txn));
+    let limited = ranges(look_up(&mut node, scan(&encode(b"b"), &encode(b"d"), 2), txn));
     assert_eq!(limited.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [103, 105]);
-    let end = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"c"), 0), txn));
+    let end = ranges(look_up(&mut node, scan(&encode(b"b"), &encode(b"c"), 0), txn));
     assert_eq!(end.len(), 1);
     let range = |start: &[u8], end: &[u8]| pdpb::KeyRange {
         start_key: start.to_vec().into(),
@@ -134,7 +134,7 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
         contain_all_key_range: true,
         ..Default::default()
     };
-    let found = pdpb::BatchScanRegionsResponse::from(ask(&mut bench, batch, txn));
+    let found = pdpb::BatchScanRegionsResponse::from(look_up(&mut node, batch, txn));
     assert_eq!(found.header.unwrap().error, None);
     let ids: Vec<u64> = found.regions.into_iter().map(|it| it.region.unwrap().id).collect();
     assert_eq!(ids, [102, 105, 106]);
@@ -142,13 +142,13 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
 
 #[test]
 fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
-    let mut bench = with_boundaries(&mixed());
+    let mut node = with_boundaries(&mixed_boundaries());
     // Walk from region to region, as a scan does.
     let (mut key, mut form, mut seen) = (Vec::new(), new_connection(), Vec::new());
     loop {
         let lookup = Lookup::new(get_region(&key), form);
         form = lookup.form;
-        let region = bench.request(lookup).unwrap().region.unwrap();
+        let region = node.request(lookup).unwrap().region.unwrap();
         assert_eq!(region.start_key, key);
         seen.push(region.id);
         if region.end_key.is_empty() {
@@ -158,20 +158,21 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
     }
     assert_eq!(seen, (100..=106).collect::<Vec<u64>>());
     assert_eq!(form, KeyEncoding::Plain);
-    assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), new_connection())).len(), 7);
+    assert_eq!(ranges(look_up(&mut node, scan(b"", b"", 0), new_connection())).len(), 7);
     // A plain key always gets exact boundaries, even after memcomparable lookups.
     assert_eq!(memcomparable().after(b"k"), KeyEncoding::Plain);
     let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
     let mut start =
-        |form| bench.request(Lookup { request: by_id, form }).unwrap().region.unwrap().start_key;
+        |form| node.request(Lookup { request: by_id, form }).unwrap().region.unwrap().start_key;
     assert_eq!(start(KeyEncoding::Plain), &b"c\0"[..]);
     assert_eq!(start(memcomparable()), encode(b"c"), "the boundary must be decodable");
 }
 
 #[test]
 fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
-    let misread = [encode(b"e"), b"x".to_vec()].concat();
-    let mut bench = with_boundaries(&[b"a".to_vec(), encode(b"b"), encode(b"c"), misread]);
+    let encoding_with_suffix = [encode(b"e"), b"x".to_vec()].concat();
+    let mut node =
+        with_boundaries(&[b"a".to_vec(), encode(b"b"), encode(b"c"), encoding_with_suffix]);
     let new = EncodingHints { connection: 5, tags: true, ..EncodingHints::default() };
     let (raw, mixed) =
         (EncodingHints { raw: true, ..new }, EncodingHints { raw: true, decodes: true, ..new });
@@ -186,17 +187,18 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
         (raw, b"d".to_vec(), 103, None),
         (EncodingHints { tags: false, ..new }, encode(b"a"), 101, None),
     ] {
-        let found = ask(&mut bench, get_region(&key), KeyEncoding::Guessed(hints)).region.unwrap();
+        let found =
+            look_up(&mut node, get_region(&key), KeyEncoding::Guessed(hints)).region.unwrap();
         assert_eq!(RouteTag::detach(found.id), (region.into(), tag), "{hints:?}, {key:?}");
         if tag.is_some() {
             let request = pdpb::GetRegionByIdRequest { header: None, region_id: found.id };
             let again =
-                bench.request(Lookup { request, form: KeyEncoding::Guessed(hints) }).unwrap();
+                node.request(Lookup { request, form: KeyEncoding::Guessed(hints) }).unwrap();
             assert_eq!(again.region, Some(found));
         }
     }
     // Without tags no store detects a wrong guess, so a connection with a raw client gets exact
     // keys.
     let old = KeyEncoding::Guessed(EncodingHints { tags: false, ..mixed });
-    assert_eq!(ask(&mut bench, get_region(&encode(b"a")), old).region.unwrap().start_key, "a");
+    assert_eq!(look_up(&mut node, get_region(&encode(b"a")), old).region.unwrap().start_key, "a");
 }

@@ -12,39 +12,39 @@ fn change(name: &str, id: u32, state: State) -> KeyspaceChange {
 }
 
 /// Returns the id, or the error in the header.
-fn load(bench: &mut TestMember, name: &str) -> Result<u32, String> {
+fn load(node: &mut TestMember, name: &str) -> Result<u32, String> {
     let response =
-        bench.request(LoadKeyspaceRequest { header: None, name: name.to_owned() }).unwrap();
+        node.request(LoadKeyspaceRequest { header: None, name: name.to_owned() }).unwrap();
     response.keyspace.map(|it| it.id).ok_or_else(|| response.header.unwrap().error.unwrap().message)
 }
 
 #[test]
 fn keyspaces_wait_for_the_upgrade() {
-    let mut bench = TestMember::of_version(10, MembershipStatus::NoCheckNeeded, 0);
-    bench.elect(6);
-    let refusal = bench.request(change("shop", 1, State::Enabled)).unwrap_err();
+    let mut node = TestMember::of_version(10, MembershipStatus::NoCheckNeeded, 0);
+    node.elect(6);
+    let refusal = node.request(change("shop", 1, State::Enabled)).unwrap_err();
     assert!(refusal.message.contains("cluster_version 11"), "{refusal}");
-    assert_eq!(load(&mut bench, "DEFAULT"), Ok(0));
+    assert_eq!(load(&mut node, "DEFAULT"), Ok(0));
 }
 
 #[test]
 fn only_enabled_keyspaces_are_loaded() {
-    let bench = &mut TestMember::leader(6);
+    let node = &mut TestMember::leader(6);
     for (name, id) in [("a", 1), ("b", 2), ("c", 3), ("d", 4)] {
-        bench.request(change(name, id, State::Enabled)).unwrap();
+        node.request(change(name, id, State::Enabled)).unwrap();
     }
     for (name, id, state) in
         [("b", 2, State::Removing), ("b", 2, State::Removed), ("c", 3, State::Removing)]
     {
-        bench.request(change(name, id, state)).unwrap();
+        node.request(change(name, id, state)).unwrap();
     }
-    assert_eq!(load(bench, "a"), Ok(1));
-    assert!(load(bench, "b").unwrap_err().contains("does not exist"));
-    assert!(load(bench, "c").unwrap_err().contains("being removed"));
-    assert!(load(bench, &"n".repeat(1 << 20)).unwrap_err().len() < 200);
+    assert_eq!(load(node, "a"), Ok(1));
+    assert!(load(node, "b").unwrap_err().contains("does not exist"));
+    assert!(load(node, "c").unwrap_err().contains("being removed"));
+    assert!(load(node, &"n".repeat(1 << 20)).unwrap_err().len() < 200);
 
     let mut page = |start_id, limit| {
-        bench.request(GetAllKeyspacesRequest { header: None, start_id, limit }).unwrap().keyspaces
+        node.request(GetAllKeyspacesRequest { header: None, start_id, limit }).unwrap().keyspaces
     };
     assert_eq!(page(0, 0).iter().map(|it| it.id).collect::<Vec<_>>(), [0, 1, 3, 4]);
     assert_eq!(page(u32::MAX, u32::MAX), []);

@@ -31,127 +31,125 @@ pub(super) fn report(full: bool) -> wire::StoreReport {
 
 #[test]
 fn a_leader_initializes_the_cluster_and_serves_requests() {
-    let mut bench = TestMember::leader(6);
-    assert_eq!(bench.state.cluster().unwrap().id, 9);
+    let mut node = TestMember::leader(6);
+    assert_eq!(node.state.cluster().unwrap().id, 9);
     assert!(
-        bench
-            .take_effects()
+        node.take_effects()
             .iter()
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(Some(Term(6)))))
     );
-    let first = bench.request(Timestamps(vec![1, 5])).unwrap();
-    // The ceiling is kept ahead of the clock, even beyond its initial headroom.
-    bench.advance(4 * CEILING_AHEAD_MS);
-    let later = bench.request(Timestamps(vec![1])).unwrap();
+    let first = node.request(Timestamps(vec![1, 5])).unwrap();
+    // The timestamp ceiling is kept ahead of the clock, even beyond its initial headroom.
+    node.advance(4 * CEILING_AHEAD_MS);
+    let later = node.request(Timestamps(vec![1])).unwrap();
     assert!(first[0] < first[1] && first[1] < later[0]);
     assert!(later[0].physical_ms >= START_MS + 4 * CEILING_AHEAD_MS);
 
-    let joined = bench.request(joining(1)).unwrap();
+    let joined = node.request(joining(1)).unwrap();
     assert_eq!((joined.store_id, joined.bootstrapped, joined.initial_regions.len()), (1, true, 2));
     let again: StoreJoinRequest = joining(1);
-    assert_eq!(bench.request(again).unwrap().store_id, 1);
+    assert_eq!(node.request(again).unwrap().store_id, 1);
     let find = pdpb::GetRegionRequest { header: None, region_key: "k".into() };
-    let found = bench.request(key_lookup::Lookup::new(find, KeyEncoding::Plain)).unwrap();
+    let found = node.request(key_lookup::Lookup::new(find, KeyEncoding::Plain)).unwrap();
     assert_eq!(found.region.unwrap().id, joined.initial_regions[0].id);
     let region = joined.initial_regions[0].clone();
     let request = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };
-    let (one, other) = (bench.request(request.clone()).unwrap(), bench.request(request).unwrap());
+    let (one, other) = (node.request(request.clone()).unwrap(), node.request(request).unwrap());
     assert!(one.ids[1].peer_ids[0] < other.ids[0].region_id, "no id is allocated twice");
 }
 
 #[test]
-fn a_stream_starts_with_a_full_report_and_yields_to_a_newer_one() {
-    let mut bench = TestMember::leader(6);
-    bench.request(joining(1)).unwrap();
-    let refused = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
+fn a_heartbeat_stream_starts_with_a_full_report_and_yields_to_a_newer_one() {
+    let mut node = TestMember::leader(6);
+    node.request(joining(1)).unwrap();
+    // The second argument of `Heartbeat::new` is the number of the stream.
+    let refused = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
     assert_eq!((refused.kind, refused.leader.as_deref()), (RefusalKind::Unavailable, Some("m1:1")));
-    let outcome = bench.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
+    let outcome = node.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
     assert_eq!((outcome.orders.stores.len(), outcome.orders.cluster_version.is_some()), (1, true));
     // The store is now up, and receives the changed store list once.
     for stores in [1, 0] {
-        let outcome = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
+        let outcome = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
         assert_eq!(outcome.orders.stores.len(), stores);
     }
-    bench.request(Heartbeat::new(report(true), 5).unwrap()).unwrap();
-    let refused = bench.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
+    node.request(Heartbeat::new(report(true), 5).unwrap()).unwrap();
+    let refused = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::Superseded);
     // Closing the older stream does not affect the newer one.
-    bench.deliver(DriverEvent::Disconnected(1.into(), 4));
-    bench.request(Heartbeat::new(report(false), 5).unwrap()).unwrap();
-    bench.deliver(DriverEvent::Disconnected(1.into(), 5));
-    assert!(bench.request(Heartbeat::new(report(false), 5).unwrap()).is_err());
+    node.deliver(DriverEvent::Disconnected(1.into(), 4));
+    node.request(Heartbeat::new(report(false), 5).unwrap()).unwrap();
+    node.deliver(DriverEvent::Disconnected(1.into(), 5));
+    assert!(node.request(Heartbeat::new(report(false), 5).unwrap()).is_err());
 }
 
 #[test]
 fn a_read_under_an_expired_lease_is_repeated() {
-    let mut bench = TestMember::leader(6);
+    let mut node = TestMember::leader(6);
     let until = Instant::from_millis(60_000);
-    bench.view.grant(until, until);
-    let mut call = LeaderCall::new(Timestamps(vec![1]), bench.at.now);
-    let step = |bench: &mut TestMember, call: &mut LeaderCall<_>| {
-        call.step(&mut bench.driver, &bench.state, bench.at)
+    node.view.grant(until, until);
+    let mut call = LeaderCall::new(Timestamps(vec![1]), node.at.now);
+    let step = |node: &mut TestMember, call: &mut LeaderCall<_>| {
+        call.step(&mut node.driver, &node.state, node.at)
     };
-    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the lease is taken");
-    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the response is ready");
-    bench.view.revoke();
+    assert!(matches!(step(&mut node, &mut call), CallStep::Again), "the lease is taken");
+    assert!(matches!(step(&mut node, &mut call), CallStep::Again), "the response is ready");
+    node.view.revoke();
     assert!(
-        matches!(step(&mut bench, &mut call), CallStep::Again),
+        matches!(step(&mut node, &mut call), CallStep::Again),
         "the revoked lease holds back the response"
     );
-    assert!(matches!(step(&mut bench, &mut call), CallStep::ReadIndex));
+    assert!(matches!(step(&mut node, &mut call), CallStep::ReadIndex));
     call.raft_result(RaftOutcome::ReadAt);
-    assert!(matches!(step(&mut bench, &mut call), CallStep::Again));
-    assert!(matches!(step(&mut bench, &mut call), CallStep::Done(Ok(_))));
+    assert!(matches!(step(&mut node, &mut call), CallStep::Again));
+    assert!(matches!(step(&mut node, &mut call), CallStep::Done(Ok(_))));
 }
 
 #[test]
 fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
-    let mut bench = TestMember::leader(6);
-    bench.request(joining(1)).unwrap();
-    bench.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
-    bench.take_effects();
-    let members = |bench: &TestMember| {
-        bench.driver.get_members(&pdpb::GetMembersRequest::default(), &bench.state)
+    let mut node = TestMember::leader(6);
+    node.request(joining(1)).unwrap();
+    node.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
+    node.take_effects();
+    let members = |node: &TestMember| {
+        node.driver.get_members(&pdpb::GetMembersRequest::default(), &node.state)
     };
-    assert_eq!(members(&bench).leader.unwrap().member_id, 1);
+    assert_eq!(members(&node).leader.unwrap().member_id, 1);
 
     // The fsync hangs. Raft does not report that, because its worker is blocked.
-    bench.log_stalled = true;
-    bench.advance(2 * CEILING_AHEAD_MS);
+    node.log_stalled = true;
+    node.advance(2 * CEILING_AHEAD_MS);
     assert!(
-        bench
-            .take_effects()
+        node.take_effects()
             .iter()
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(None)))
     );
-    assert_eq!(members(&bench).leader, None, "a stalled leader names no leader");
-    let refused = bench.request(Timestamps(vec![1])).unwrap_err();
+    assert_eq!(members(&node).leader, None, "a stalled leader names no leader");
+    let refused = node.request(Timestamps(vec![1])).unwrap_err();
     assert_eq!((refused.kind, refused.leader.as_ref()), (RefusalKind::Unavailable, None));
     assert!(refused.message.contains("is stalled"), "{refused}");
 
-    bench.log_stalled = false;
-    bench.execute(Vec::new());
-    bench.advance(100);
+    node.log_stalled = false;
+    node.execute(Vec::new());
+    node.advance(100);
     assert!(
-        bench
-            .take_effects()
+        node.take_effects()
             .iter()
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(Some(Term(6)))))
     );
-    assert_eq!(members(&bench).leader.unwrap().member_id, 1);
-    bench.request(Timestamps(vec![1])).unwrap();
+    assert_eq!(members(&node).leader.unwrap().member_id, 1);
+    node.request(Timestamps(vec![1])).unwrap();
     assert!(
-        bench.request(Heartbeat::new(report(false), 4).unwrap()).is_err(),
+        node.request(Heartbeat::new(report(false), 4).unwrap()).is_err(),
         "its streams were closed"
     );
 }
 
 #[test]
 fn leader_transfer_tries_each_member_in_turn() {
-    let mut bench = TestMember::leader(6);
-    let refused = bench.request(TransferPlacementLeader::default()).unwrap_err();
+    let mut node = TestMember::leader(6);
+    let refused = node.request(TransferPlacementLeader::default()).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::DeadlineExceeded);
-    let offered: Vec<NodeId> = bench
+    let offered: Vec<NodeId> = node
         .take_effects()
         .iter()
         .filter_map(|effect| match effect {
@@ -160,16 +158,16 @@ fn leader_transfer_tries_each_member_in_turn() {
         })
         .collect();
     assert_eq!(offered, [NodeId(2), NodeId(3)]);
-    let unknown = bench.request(TransferPlacementLeader::to(Some(NodeId(7)))).unwrap_err();
+    let unknown = node.request(TransferPlacementLeader::to(Some(NodeId(7)))).unwrap_err();
     assert!(unknown.message.contains("its members are 1=m1:1,2=m2:1,3=m3:1"), "{unknown}");
 
-    let mut call = LeaderCall::new(TransferPlacementLeader::to(Some(NodeId(3))), bench.at.now);
-    assert!(matches!(call.step(&mut bench.driver, &bench.state, bench.at), CallStep::Again));
-    assert!(matches!(call.step(&mut bench.driver, &bench.state, bench.at), CallStep::Wait(_)));
-    bench.view.set_leader(Term(7), Some(PeerId(3)));
-    bench.deliver(DriverEvent::LeaderChanged);
-    let step = call.step(&mut bench.driver, &bench.state, bench.at);
+    let mut call = LeaderCall::new(TransferPlacementLeader::to(Some(NodeId(3))), node.at.now);
+    assert!(matches!(call.step(&mut node.driver, &node.state, node.at), CallStep::Again));
+    assert!(matches!(call.step(&mut node.driver, &node.state, node.at), CallStep::Wait(_)));
+    node.view.set_leader(Term(7), Some(PeerId(3)));
+    node.deliver(DriverEvent::LeaderChanged);
+    let step = call.step(&mut node.driver, &node.state, node.at);
     assert!(matches!(step, CallStep::Done(Ok(NodeId(3)))), "{step:?}");
-    let refused = bench.request(Timestamps(vec![1])).unwrap_err();
+    let refused = node.request(Timestamps(vec![1])).unwrap_err();
     assert_eq!(refused.leader.as_deref(), Some("m3:1"));
 }

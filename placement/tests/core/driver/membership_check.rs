@@ -1,4 +1,5 @@
-//! Tests of the membership check.
+//! Tests of the membership check, in which a starting placement member asks the others whether it
+//! is still a member, and at which address.
 
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
@@ -14,23 +15,23 @@ use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};
 use super::{TestMember, member};
 
 /// Waits for the next membership check request, and returns its number and target address.
-fn next_request(bench: &mut TestMember) -> (u64, String) {
+fn next_request(node: &mut TestMember) -> (u64, String) {
     loop {
-        let request = bench.take_effects().into_iter().find_map(|effect| match effect {
+        let request = node.take_effects().into_iter().find_map(|effect| match effect {
             DriverEffect::CheckMembership(number, address, _) => Some((number, address)),
             _ => None,
         });
         match request {
             Some(request) => return request,
-            None => bench.advance(20),
+            None => node.advance(20),
         }
     }
 }
 
 /// Responds to the next membership check request.
-fn respond(bench: &mut TestMember, reply: MemberResponse) {
-    let (number, _) = next_request(bench);
-    bench.deliver(DriverEvent::MemberResponse(number, reply));
+fn respond(node: &mut TestMember, reply: MemberResponse) {
+    let (number, _) = next_request(node);
+    node.deliver(DriverEvent::MemberResponse(number, reply));
 }
 
 fn no_response() -> MemberResponse {
@@ -47,17 +48,17 @@ fn follower_reply(address: &str, known_group: Option<KnownGroup>) -> MemberRespo
     })
 }
 
-fn confirmation(bench: &mut TestMember) -> Option<MembershipStatus> {
-    bench.take_effects().into_iter().find_map(|effect| match effect {
+fn confirmation(node: &mut TestMember) -> Option<MembershipStatus> {
+    node.take_effects().into_iter().find_map(|effect| match effect {
         DriverEffect::MembershipConfirmed(membership) => Some(membership),
         _ => None,
     })
 }
 
 /// Sets the member list in the member's own state.
-fn initialize(bench: &mut TestMember, members: Vec<PlacementMember>) {
+fn initialize(node: &mut TestMember, members: Vec<PlacementMember>) {
     let (cluster_id, initial_stores, replicas, version) = (9, 1, 1, CLUSTER_VERSION);
-    bench.state.apply(Command::Initialize {
+    node.state.apply(Command::Initialize {
         cluster_id,
         members,
         initial_stores,
@@ -68,53 +69,52 @@ fn initialize(bench: &mut TestMember, members: Vec<PlacementMember>) {
 
 #[test]
 fn the_leader_decides_the_membership_check() {
-    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
-    let (number, first) = next_request(&mut bench);
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
+    let (number, first) = next_request(&mut node);
     assert_eq!(first, "m2:1");
     let leader = Some("m3:1".to_owned());
     let hint = PlacementRefusal {
         leader,
         ..PlacementRefusal::new(RefusalKind::Unavailable, "not the leader")
     };
-    bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Refused(hint)));
-    let (number, leader) = next_request(&mut bench);
+    node.deliver(DriverEvent::MemberResponse(number, MemberResponse::Refused(hint)));
+    let (number, leader) = next_request(&mut node);
     assert_eq!(leader, "m3:1");
-    bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Accepted(LogIndex(12))));
-    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::Confirmed(LogIndex(12))));
+    node.deliver(DriverEvent::MemberResponse(number, MemberResponse::Accepted(LogIndex(12))));
+    assert_eq!(confirmation(&mut node), Some(MembershipStatus::Confirmed(LogIndex(12))));
 
-    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
     let message = "placement-1 has moved";
     respond(
-        &mut bench,
+        &mut node,
         MemberResponse::Refused(PlacementRefusal::new(RefusalKind::NotFound, message)),
     );
-    let wanted = bench.take_effects();
+    let effects = node.take_effects();
     let left = ExitReason::Removed(message.to_owned());
-    assert!(matches!(&wanted[..], [DriverEffect::Exit(ending)] if *ending == left), "{wanted:?}");
+    assert!(matches!(&effects[..], [DriverEffect::Exit(ending)] if *ending == left), "{effects:?}");
 }
 
 #[test]
 fn without_a_leader_a_majority_must_confirm_the_address() {
-    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
     // One member is down, and the other has a different address: the requester may have moved.
-    respond(&mut bench, no_response());
-    respond(&mut bench, follower_reply("m9:1", None));
-    bench.advance(100);
-    assert_eq!(confirmation(&mut bench), None);
+    respond(&mut node, no_response());
+    respond(&mut node, follower_reply("m9:1", None));
+    node.advance(100);
+    assert_eq!(confirmation(&mut node), None);
     // In the next round, the other member has caught up.
-    respond(&mut bench, no_response());
-    respond(&mut bench, follower_reply("m1:1", None));
-    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+    respond(&mut node, no_response());
+    respond(&mut node, follower_reply("m1:1", None));
+    assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
 
     // The check continues until a leader confirms it: a removed member would never learn of a
     // leader through Raft.
-    respond(&mut bench, no_response());
-    bench.view.set_leader(Term(7), Some(PeerId(2)));
-    respond(&mut bench, MemberResponse::Accepted(LogIndex(12)));
-    bench.advance(20_000);
+    respond(&mut node, no_response());
+    node.view.set_leader(Term(7), Some(PeerId(2)));
+    respond(&mut node, MemberResponse::Accepted(LogIndex(12)));
+    node.advance(20_000);
     assert!(
-        bench
-            .take_effects()
+        node.take_effects()
             .iter()
             .all(|effect| !matches!(effect, DriverEffect::CheckMembership(..)))
     );
@@ -128,81 +128,81 @@ fn a_member_of_another_cluster_is_ignored() {
         if !is_leader {
             foreign.view.set_leader(Term(7), Some(PeerId(2)));
         }
-        let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
-        let mut ask_foreign = |bench: &mut TestMember| {
-            let (number, request) = next_request(bench);
-            assert_eq!(request, "m2:1", "the previous response ended the round");
+        let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
+        let mut ask_foreign = |node: &mut TestMember| {
+            let (number, target) = next_request(node);
+            assert_eq!(target, "m2:1", "the previous response ended the round");
             let (cluster_id, member_id, address) = (10, 1, "m1:1".to_owned());
             let ours =
                 JoinPlacementRequest { cluster_id, member_id, address, ..Default::default() };
             let refusal = foreign.request(ours).unwrap_err();
             assert!(refusal.message.contains("belongs to cluster 10"), "{refusal}");
-            bench.deliver(DriverEvent::MemberResponse(number, MemberResponse::Refused(refusal)));
-            next_request(bench)
+            node.deliver(DriverEvent::MemberResponse(number, MemberResponse::Refused(refusal)));
+            next_request(node)
         };
-        let (number, request) = ask_foreign(&mut bench);
-        assert_eq!(request, "m3:1");
-        bench.deliver(DriverEvent::MemberResponse(number, no_response()));
-        assert_eq!(confirmation(&mut bench), None);
-        let (number, _) = ask_foreign(&mut bench);
-        bench.deliver(DriverEvent::MemberResponse(number, follower_reply("m1:1", None)));
-        assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+        let (number, target) = ask_foreign(&mut node);
+        assert_eq!(target, "m3:1");
+        node.deliver(DriverEvent::MemberResponse(number, no_response()));
+        assert_eq!(confirmation(&mut node), None);
+        let (number, _) = ask_foreign(&mut node);
+        node.deliver(DriverEvent::MemberResponse(number, follower_reply("m1:1", None)));
+        assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
     }
 }
 
 #[test]
 fn a_member_with_an_unapplied_promotion_is_confirmed_by_the_voters() {
-    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
     let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2)];
-    initialize(&mut bench, members);
-    respond(&mut bench, no_response());
-    bench.advance(100);
-    assert_eq!(confirmation(&mut bench), None);
-    respond(&mut bench, follower_reply("m1:1", None));
-    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+    initialize(&mut node, members);
+    respond(&mut node, no_response());
+    node.advance(100);
+    assert_eq!(confirmation(&mut node), None);
+    respond(&mut node, follower_reply("m1:1", None));
+    assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
 }
 
 #[test]
 fn a_member_promoted_while_down_needs_the_current_voters() {
-    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
     let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2), member(3)];
-    initialize(&mut bench, members);
+    initialize(&mut node, members);
     // The member's outdated list requires confirmations from both voters, but one is down.
     for (group, is_confirmed) in [
         (KnownGroup { version: 0, votes: true, required_confirmations: 1 }, false),
         (KnownGroup { version: 4, votes: false, required_confirmations: 1 }, false),
         (KnownGroup { version: 4, votes: true, required_confirmations: 1 }, true),
     ] {
-        respond(&mut bench, no_response());
-        respond(&mut bench, follower_reply("m1:1", Some(group)));
+        respond(&mut node, no_response());
+        respond(&mut node, follower_reply("m1:1", Some(group)));
         assert_eq!(
-            confirmation(&mut bench),
+            confirmation(&mut node),
             is_confirmed.then_some(MembershipStatus::ConfirmedByVoters),
             "{group:?}"
         );
-        bench.advance(100);
+        node.advance(100);
     }
 }
 
 #[test]
 fn a_voter_can_confirm_a_member_before_applying_its_own_promotion() {
-    let mut bench = TestMember::new(MembershipStatus::Unchecked, 5);
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
     let learner = |id| PlacementMember { role: Role::Learner, ..member(id) };
-    initialize(&mut bench, vec![member(1), learner(2), learner(3)]);
+    initialize(&mut node, vec![member(1), learner(2), learner(3)]);
     for (version, role) in [(0, Role::IncomingVoter), (1, Role::Voter)] {
         let members = vec![(NodeId(1), Role::Voter), (NodeId(2), role), (NodeId(3), role)];
-        bench.state.apply(Command::ChangeMembers { version, members });
+        node.state.apply(Command::ChangeMembers { version, members });
     }
     // The third member is permanently gone, so the second needs this one for an election.
-    respond(&mut bench, no_response());
+    respond(&mut node, no_response());
     respond(
-        &mut bench,
+        &mut node,
         follower_reply(
             "m1:1",
             Some(KnownGroup { version: 0, votes: false, required_confirmations: 1 }),
         ),
     );
-    assert_eq!(confirmation(&mut bench), Some(MembershipStatus::ConfirmedByVoters));
+    assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
 }
 
 /// Builds a join request from `address`. `known_address` is the one in its data directory, and
@@ -221,14 +221,14 @@ fn join_request(address: &str, known_address: &str, member_id: u64) -> JoinPlace
 
 #[test]
 fn only_the_old_copy_of_a_moved_member_is_refused() {
-    let mut bench = TestMember::leader(6);
-    let id = bench.request(join_request("old:1", "", 0)).unwrap().member_id;
+    let mut node = TestMember::leader(6);
+    let id = node.request(join_request("old:1", "", 0)).unwrap().member_id;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.chain([(NodeId(id), Role::Learner)]).collect();
-    bench.state.apply(Command::ChangeMembers { version: 0, members });
+    node.state.apply(Command::ChangeMembers { version: 0, members });
 
     // The member still appears to be running at its old address.
-    let refused = bench.request(join_request("new:1", "old:1", id)).unwrap_err();
+    let refused = node.request(join_request("new:1", "old:1", id)).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::Unavailable, "{refused}");
     let silent = PeerProgress {
         peer: PeerId(id),
@@ -239,33 +239,33 @@ fn only_the_old_copy_of_a_moved_member_is_refused() {
         unresponsive_since: Some(Instant::from_millis(1)),
     };
     let (last, committed) = (LogIndex(1), LogIndex(1));
-    bench.view.set_replication(Some(ReplicationStatus { last, committed, peers: vec![silent] }));
-    bench.advance(10_000);
-    assert_eq!(bench.request(join_request("new:1", "old:1", id)).unwrap().member_id, id);
-    assert_eq!(bench.state.members()[&NodeId(id)].address, "new:1");
+    node.view.set_replication(Some(ReplicationStatus { last, committed, peers: vec![silent] }));
+    node.advance(10_000);
+    assert_eq!(node.request(join_request("new:1", "old:1", id)).unwrap().member_id, id);
+    assert_eq!(node.state.members()[&NodeId(id)].address, "new:1");
 
-    let refused = bench.request(join_request("old:1", "old:1", id)).unwrap_err();
+    let refused = node.request(join_request("old:1", "old:1", id)).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::NotFound);
     assert!(refused.message.contains("has moved to new:1"), "{refused}");
     // The member may not have persisted its move yet, and may move again later.
-    bench.request(join_request("new:1", "old:1", id)).unwrap();
-    bench.request(join_request("third:1", "new:1", id)).unwrap();
-    assert_eq!(bench.state.members()[&NodeId(id)].address, "third:1");
+    node.request(join_request("new:1", "old:1", id)).unwrap();
+    node.request(join_request("third:1", "new:1", id)).unwrap();
+    assert_eq!(node.state.members()[&NodeId(id)].address, "third:1");
 }
 
 #[test]
 fn a_removed_member_has_no_registered_address() {
-    let mut bench = TestMember::leader(6);
+    let mut node = TestMember::leader(6);
     let request_join =
-        |bench: &mut TestMember, member_id| bench.request(join_request("m9:1", "", member_id));
-    let id = request_join(&mut bench, 0).unwrap().member_id;
+        |node: &mut TestMember, member_id| node.request(join_request("m9:1", "", member_id));
+    let id = request_join(&mut node, 0).unwrap().member_id;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.clone().chain([(NodeId(id), Role::Learner)]).collect();
-    bench.state.apply(Command::ChangeMembers { version: 0, members });
-    bench.view.set_leader(Term(7), Some(PeerId(2)));
-    assert_eq!(request_join(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some("m9:1"));
+    node.state.apply(Command::ChangeMembers { version: 0, members });
+    node.view.set_leader(Term(7), Some(PeerId(2)));
+    assert_eq!(request_join(&mut node, id).unwrap_err().recorded_address.as_deref(), Some("m9:1"));
     let at = Whereabouts { address: "m9:1".to_owned(), as_of: 12 };
-    bench.deliver(DriverEvent::AddressAnnounced(NodeId(id), at));
-    bench.state.apply(Command::ChangeMembers { version: 1, members: voters.collect() });
-    assert_eq!(request_join(&mut bench, id).unwrap_err().recorded_address.as_deref(), Some(""));
+    node.deliver(DriverEvent::AddressAnnounced(NodeId(id), at));
+    node.state.apply(Command::ChangeMembers { version: 1, members: voters.collect() });
+    assert_eq!(request_join(&mut node, id).unwrap_err().recorded_address.as_deref(), Some(""));
 }

@@ -87,10 +87,10 @@ impl TestMember {
 
     /// Returns a member that is the serving leader in `term`.
     fn leader(term: u64) -> Self {
-        let mut bench = Self::new(MembershipStatus::NoCheckNeeded, 0);
-        bench.elect(term);
-        assert!(bench.driver.is_leader());
-        bench
+        let mut node = Self::new(MembershipStatus::NoCheckNeeded, 0);
+        node.elect(term);
+        assert!(node.driver.is_leader());
+        node
     }
 
     fn elect(&mut self, term: u64) {

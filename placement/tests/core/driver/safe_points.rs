@@ -1,4 +1,5 @@
-//! Tests of the safe point requests of older and newer clients.
+//! Tests of the safe point requests of older clients (`UpdateGCSafePoint`) and newer clients
+//! (`AdvanceTxnSafePoint`, then `AdvanceGCSafePoint`).
 
 use quorate_placement::core::cluster::safe_points::MAX_SERVICES;
 use quorate_placement::core::driver::MembershipStatus;
@@ -30,105 +31,101 @@ fn refusal(header: Option<pdpb::ResponseHeader>) -> String {
 }
 
 /// Returns a leader that has run for ten seconds, with a retention of one hour.
-fn bench() -> TestMember {
-    let mut bench = TestMember::leader(7);
-    bench.advance(10_000);
-    bench
+fn running_leader() -> TestMember {
+    let mut node = TestMember::leader(7);
+    node.advance(10_000);
+    node
 }
 
 #[test]
 fn newer_clients_advance_the_txn_safe_point_first() {
-    let mut bench = bench();
-    let old = bench.state.safe_points().txn.0;
-    let txn = bench.request(advance_txn(at(2_000))).unwrap();
+    let mut node = running_leader();
+    let old = node.state.safe_points().txn.0;
+    let txn = node.request(advance_txn(at(2_000))).unwrap();
     assert_eq!((txn.old_txn_safe_point, txn.new_txn_safe_point), (old, at(2_000)));
-    let state = bench.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
+    let state = node.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
     assert_eq!((state.txn_safe_point, state.gc_safe_point), (at(2_000), old));
     assert!(
-        refusal(bench.request(advance_gc(at(2_001))).unwrap().header).contains("advance that one")
+        refusal(node.request(advance_gc(at(2_001))).unwrap().header).contains("advance that one")
     );
-    let gc = bench.request(advance_gc(at(1_000))).unwrap();
+    let gc = node.request(advance_gc(at(1_000))).unwrap();
     assert_eq!((gc.old_gc_safe_point, gc.new_gc_safe_point), (old, at(1_000)));
     // Placement advances both safe points itself, so a client's older target is not an error.
-    let gc = bench.request(advance_gc(at(999))).unwrap();
+    let gc = node.request(advance_gc(at(999))).unwrap();
     assert_eq!((gc.header.unwrap().error, gc.new_gc_safe_point), (None, at(1_000)));
-    let txn = bench.request(advance_txn(at(1_999))).unwrap();
+    let txn = node.request(advance_txn(at(1_999))).unwrap();
     assert_eq!((txn.header.unwrap().error, txn.new_txn_safe_point), (None, at(2_000)));
-    assert_eq!(
-        bench.request(pdpb::GetGcSafePointRequest::default()).unwrap().safe_point,
-        at(1_000)
-    );
+    assert_eq!(node.request(pdpb::GetGcSafePointRequest::default()).unwrap().safe_point, at(1_000));
     // A request for one keyspace must not move the cluster's safe points.
     let scope = |keyspace_id| Some(pdpb::KeyspaceScope { keyspace_id });
     let mut txn = advance_txn(at(3_000));
     txn.keyspace_scope = scope(0);
-    assert!(refusal(bench.request(txn).unwrap().header).contains("no safe point of its own"));
+    assert!(refusal(node.request(txn).unwrap().header).contains("no safe point of its own"));
     let mut gc = advance_gc(at(1_500));
     gc.keyspace_scope = scope(7);
-    assert!(refusal(bench.request(gc).unwrap().header).contains("no safe point of its own"));
+    assert!(refusal(node.request(gc).unwrap().header).contains("no safe point of its own"));
     gc.keyspace_scope = scope(u32::MAX);
-    assert_eq!(bench.request(gc).unwrap().new_gc_safe_point, at(1_500));
+    assert_eq!(node.request(gc).unwrap().new_gc_safe_point, at(1_500));
     // A safe point in the future would keep every transaction from starting.
-    let ahead = bench.request(advance_txn(at(60_000))).unwrap();
+    let ahead = node.request(advance_txn(at(60_000))).unwrap();
     assert!(refusal(ahead.header).contains("ahead of placement's clock"));
     let safe_point = u64::MAX;
     let ahead = pdpb::UpdateGcSafePointRequest { header: None, safe_point };
-    assert!(refusal(bench.request(ahead).unwrap().header).contains("ahead of placement's clock"));
-    assert_eq!(bench.state.safe_points().txn.0, at(2_000));
+    assert!(refusal(node.request(ahead).unwrap().header).contains("ahead of placement's clock"));
+    assert_eq!(node.state.safe_points().txn.0, at(2_000));
 }
 
 #[test]
 fn services_hold_safe_points_back_until_they_expire() {
-    let mut bench = bench();
-    let kept = bench.request(service("backup", at(1_000), 5)).unwrap();
+    let mut node = running_leader();
+    let kept = node.request(service("backup", at(1_000), 5)).unwrap();
     assert_eq!((kept.header.unwrap().error, &kept.service_id[..]), (None, &b"gc_worker"[..]));
     assert!(kept.min_safe_point <= at(1_000), "the service's versions are retained");
-    bench.request(service("cdc", at(3_000), i64::MAX)).unwrap();
+    node.request(service("cdc", at(3_000), i64::MAX)).unwrap();
 
     let update = |safe_point| pdpb::UpdateGcSafePointRequest { header: None, safe_point };
-    assert_eq!(bench.request(update(at(4_000))).unwrap().new_safe_point, at(1_000));
-    assert_eq!(bench.request(advance_txn(at(4_000))).unwrap().new_txn_safe_point, at(1_000));
-    let collector = bench.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
+    assert_eq!(node.request(update(at(4_000))).unwrap().new_safe_point, at(1_000));
+    assert_eq!(node.request(advance_txn(at(4_000))).unwrap().new_txn_safe_point, at(1_000));
+    let collector = node.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
     assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(1_000), &b"backup"[..]));
 
-    bench.advance(5_000);
-    let collector = bench.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
+    node.advance(5_000);
+    let collector = node.request(service("gc_worker", at(4_000), i64::MAX)).unwrap();
     assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(3_000), &b"cdc"[..]));
     // A service safe point below the transaction safe point is ignored.
-    let too_old = bench.request(service("backup", at(1_000), 5)).unwrap();
+    let too_old = node.request(service("backup", at(1_000), 5)).unwrap();
     assert_eq!(too_old.min_safe_point, at(3_000));
-    assert_eq!(bench.state.services().0.len(), 1);
-    bench.request(service("cdc", 0, 0)).unwrap();
-    assert_eq!(bench.request(update(at(4_000))).unwrap().new_safe_point, at(4_000));
-    assert!(bench.state.services().0.is_empty());
+    assert_eq!(node.state.services().0.len(), 1);
+    node.request(service("cdc", 0, 0)).unwrap();
+    assert_eq!(node.request(update(at(4_000))).unwrap().new_safe_point, at(4_000));
+    assert!(node.state.services().0.is_empty());
 
     for name in ["", &"x".repeat(257)] {
         assert!(
-            refusal(bench.request(service(name, at(5_000), 5)).unwrap().header).contains("bytes")
+            refusal(node.request(service(name, at(5_000), 5)).unwrap().header).contains("bytes")
         );
     }
     for number in 0..MAX_SERVICES {
-        bench.request(service(&format!("s{number}"), at(5_000), 60)).unwrap();
+        node.request(service(&format!("s{number}"), at(5_000), 60)).unwrap();
     }
-    let refused = bench.request(service("one more", at(5_000), 60)).unwrap_err();
+    let refused = node.request(service("one more", at(5_000), 60)).unwrap_err();
     assert!(refused.message.contains("remove one of them first"), "{refused}");
-    bench.request(service("s7", at(6_000), 60)).unwrap();
+    node.request(service("s7", at(6_000), 60)).unwrap();
 }
 
 #[test]
 fn an_older_cluster_version_keeps_a_single_safe_point() {
-    let mut bench = TestMember::of_version(5, MembershipStatus::NoCheckNeeded, 0);
-    bench.elect(6);
-    bench.advance(10_000);
-    assert_eq!(bench.state.safe_points().txn, Tso::ZERO);
+    let mut node = TestMember::of_version(5, MembershipStatus::NoCheckNeeded, 0);
+    node.elect(6);
+    node.advance(10_000);
+    assert_eq!(node.state.safe_points().txn, Tso::ZERO);
     let update = pdpb::UpdateGcSafePointRequest { header: None, safe_point: at(1_000) };
-    assert_eq!(bench.request(update).unwrap().new_safe_point, at(1_000));
-    let state = bench.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
+    assert_eq!(node.request(update).unwrap().new_safe_point, at(1_000));
+    let state = node.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
     assert_eq!((state.txn_safe_point, state.gc_safe_point), (at(1_000), at(1_000)));
-    let refused = bench.request(service("backup", at(2_000), 5)).unwrap();
+    let refused = node.request(service("backup", at(2_000), 5)).unwrap();
     assert!(refusal(refused.header).contains("cluster_version=7"));
     assert!(
-        refusal(bench.request(advance_txn(at(2_000))).unwrap().header)
-            .contains("cluster_version=7")
+        refusal(node.request(advance_txn(at(2_000))).unwrap().header).contains("cluster_version=7")
     );
 }

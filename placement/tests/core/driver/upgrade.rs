@@ -14,8 +14,8 @@ const NEW: u32 = CLUSTER_VERSION;
 
 #[test]
 fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
-    let mut bench = TestMember::of_version(8, MembershipStatus::NoCheckNeeded, 0);
-    bench.elect(6);
+    let mut node = TestMember::of_version(8, MembershipStatus::NoCheckNeeded, 0);
+    node.elect(6);
     let store = |known_version| wire::JoinRequest {
         address: "s1:1".to_owned(),
         incarnation: 1,
@@ -36,20 +36,20 @@ fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
         version: NEW,
         members: (2..).map(NodeId).zip(known.iter().copied()).collect(),
     };
-    bench.request(store(0)).unwrap();
-    bench.request(heartbeat(8)).unwrap();
-    let message = bench.request(raise(&[0])).unwrap_err().message;
+    node.request(store(0)).unwrap();
+    node.request(heartbeat(8)).unwrap();
+    let message = node.request(raise(&[0])).unwrap_err().message;
     let blockers =
         "placement-2 runs an older program, placement-3 does not respond, s1 runs an older";
     assert!(message.contains(blockers), "{message}");
-    bench.request(raise(&[NEW, NEW])).unwrap_err();
-    bench.request(heartbeat(NEW)).unwrap();
-    bench.request(raise(&[NEW, NEW])).unwrap();
+    node.request(raise(&[NEW, NEW])).unwrap_err();
+    node.request(heartbeat(NEW)).unwrap();
+    node.request(raise(&[NEW, NEW])).unwrap();
 
-    bench.state.apply(Command::ChangeSettings(vec![("cluster_version".into(), NEW.to_string())]));
-    for refusal in [bench.request(store(0)).unwrap_err(), bench.request(member(0)).unwrap_err()] {
+    node.state.apply(Command::ChangeSettings(vec![("cluster_version".into(), NEW.to_string())]));
+    for refusal in [node.request(store(0)).unwrap_err(), node.request(member(0)).unwrap_err()] {
         assert!(refusal.is_final() && refusal.message.contains("too old"), "{refusal}");
     }
-    bench.request(store(NEW)).unwrap();
-    bench.request(member(NEW)).unwrap();
+    node.request(store(NEW)).unwrap();
+    node.request(member(NEW)).unwrap();
 }

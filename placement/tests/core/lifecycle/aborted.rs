@@ -39,8 +39,9 @@ fn an_aborted_swap_that_is_already_logged_completes() {
     world.seconds(10);
     assert_eq!(world.voters(), [1, 3, 4]);
     assert_eq!((world.role(2), world.group.members.len()), (None, 3));
-    let open = world.records.iter().filter(|record| record.state != MemberState::Removed).count();
-    assert_eq!(open, 0, "{:?}", world.records);
+    let unfinished =
+        world.records.iter().filter(|record| record.state != MemberState::Removed).count();
+    assert_eq!(unfinished, 0, "{:?}", world.records);
 }
 
 #[test]

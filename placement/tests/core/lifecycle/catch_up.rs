@@ -7,7 +7,7 @@ use quorate_proto::LogIndex;
 
 use super::World;
 
-fn stale(world: &World) -> usize {
+fn stale_events(world: &World) -> usize {
     world.events.iter().filter(|text| text.starts_with("r7 s4 is stale, no progress for")).count()
 }
 
@@ -22,13 +22,17 @@ fn a_stalled_standby_is_reported_once() {
     world.seconds(4);
     assert!(world.record(4).stale);
     world.seconds(10 * stall);
-    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1), "recorded once");
+    assert_eq!(
+        (world.state(4), stale_events(&world)),
+        (MemberState::StandbyLearner, 1),
+        "recorded once"
+    );
     world.rates.remove(&4);
     world.seconds(5);
     assert!(!world.record(4).stale, "the learner makes progress again");
     world.rates.insert(4, 0);
     world.seconds(stall + 2);
-    assert_eq!(stale(&world), 2);
+    assert_eq!(stale_events(&world), 2);
 }
 
 #[test]
@@ -37,7 +41,7 @@ fn a_stalled_permanent_learner_recovers_once_caught_up() {
     world.with_learner(4, MemberIntent::Learn, MemberState::KeepAsLearner);
     world.rates.insert(4, 0);
     world.seconds(world.limits.stall_ms / 1_000 + 2);
-    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1));
+    assert_eq!((world.state(4), stale_events(&world)), (MemberState::StandbyLearner, 1));
     world.rates.remove(&4);
     world.seconds(6);
     assert_eq!((world.state(4), world.record(4).stale), (MemberState::KeepAsLearner, false));
@@ -57,15 +61,15 @@ fn a_burst_after_a_long_idle_period_is_no_stall() {
     world.writes = 5_000;
     world.rates.insert(4, 0);
     world.seconds(3);
-    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    assert_eq!((world.state(4), stale_events(&world)), (MemberState::Syncing, 0));
     world.writes = 100;
     world.rates.remove(&4);
     world.seconds(4);
-    assert_eq!(world.state(4), MemberState::Ready { ready_ms }, "the promotion window continues");
+    assert_eq!(world.state(4), MemberState::Ready { ready_ms }, "`ready_ms` is not reset");
 }
 
 #[test]
-fn queue_movement_counts_as_snapshot_progress() {
+fn an_advancing_snapshot_queue_counts_as_progress() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.rates.insert(4, 0);
@@ -76,10 +80,10 @@ fn queue_movement_counts_as_snapshot_progress() {
         world.member(4).queue = moved;
         world.seconds(stall - 10);
     }
-    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    assert_eq!((world.state(4), stale_events(&world)), (MemberState::Syncing, 0));
     world.seconds(12);
     assert_eq!(
-        (world.state(4), stale(&world)),
+        (world.state(4), stale_events(&world)),
         (MemberState::StandbyLearner, 1),
         "the queue has stopped"
     );
@@ -149,7 +153,7 @@ fn a_learner_that_has_the_log_is_ready_once_it_has_applied_it() {
     // Applying slowly is not a stall; not applying at all would be, even if the log grows.
     world.applies.insert(4, world.writes);
     world.seconds(2 * world.limits.stall_ms / 1_000);
-    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    assert_eq!((world.state(4), stale_events(&world)), (MemberState::Syncing, 0));
     assert!(world.record(4).reason.ends_with("behind in applying"), "{}", world.record(4).reason);
     world.applies.remove(&4);
     world.seconds(5);
@@ -163,9 +167,9 @@ fn a_learner_that_stops_applying_is_stale_though_its_log_grows() {
     world.applies.insert(4, 0);
     let stall = world.limits.stall_ms / 1_000;
     world.seconds(MAX_LAG / world.writes + stall - 1);
-    assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));
+    assert_eq!((world.state(4), stale_events(&world)), (MemberState::Syncing, 0));
     world.seconds(4);
-    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1));
+    assert_eq!((world.state(4), stale_events(&world)), (MemberState::StandbyLearner, 1));
     assert_eq!(world.record(4).catch_up.matched(), world.group.last_index);
 }
 
@@ -176,5 +180,5 @@ fn readiness_depends_only_on_the_log_if_a_learner_reports_no_applied_index() {
     world.member(4).applied = None;
     world.seconds(30);
     assert!(matches!(world.state(4), MemberState::Ready { .. }), "{:?}", world.state(4));
-    assert_eq!(stale(&world), 0);
+    assert_eq!(stale_events(&world), 0);
 }

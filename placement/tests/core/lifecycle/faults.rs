@@ -37,7 +37,7 @@ fn readiness_uses_absolute_lag() {
 }
 
 #[test]
-fn a_learner_that_makes_no_progress_is_found() {
+fn a_learner_that_makes_no_progress_is_reported_as_stale() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.rates.insert(4, 0);
@@ -201,7 +201,7 @@ fn a_replacement_for_a_removed_voter_goes_on_standby() {
 }
 
 #[test]
-fn a_held_learner_is_neither_promoted_nor_removed() {
+fn a_learner_held_by_an_administrator_is_neither_promoted_nor_removed() {
     let mut world = World::new(3, 5);
     world.add(4);
     world.seconds(8);

@@ -36,6 +36,7 @@ pub struct World {
     pub events: Vec<String>,
     /// The configuration changes executed so far.
     pub changes: Vec<ConfChange>,
+    /// The pending order: the result of the last lifecycle step.
     pub next: ConfStep,
     next_peer: u64,
 }
@@ -71,7 +72,8 @@ pub fn group(voters: u64, target: usize) -> Group {
 }
 
 impl World {
-    /// Creates a group with voters on nodes 1 to `voters`, led by node 1.
+    /// Creates a group with voters on nodes 1 to `voters`, led by node 1. `target` is the desired
+    /// number of voters.
     pub fn new(voters: u64, target: usize) -> Self {
         Self {
             group: group(voters, target),
@@ -118,6 +120,7 @@ impl World {
         self.begin(&adds(node));
     }
 
+    /// Begins moving the replica on node `from` to node `to`.
     pub fn exchange(&mut self, from: u64, to: u64) {
         self.begin(&moves(from, to));
     }

@@ -7,6 +7,7 @@ use quorate_proto::{PeerId, Role};
 
 use super::{group, member};
 
+/// `safe_batch(voters, candidates, target)` is the number of learners to promote at once.
 #[test]
 fn safe_batch_keeps_the_voter_count_odd() {
     for (voters, candidates, batch) in

@@ -1,5 +1,6 @@
-//! Property test of the lifecycle's invariants: both halves keep an odd number of voters, every
-//! step has a live majority, joint configurations are completed, and healthy learners stay.
+//! Property test of the lifecycle's invariants: both halves of a joint configuration keep an odd
+//! number of voters, every step has a live majority, joint configurations are completed, and
+//! healthy learners stay.
 
 use proptest::prelude::*;
 use quorate_placement::core::changes::lifecycle::{
@@ -16,12 +17,12 @@ enum Event {
     Begin(MemberChange, bool),
     Cancel,
     Alive(u64, bool),
-    Target(usize),
-    Rate(u64, u64),
+    TargetVoters(usize),
+    ReplicationRate(u64, u64),
     Lead(u64),
-    Lost(u64),
-    Repeat,
-    Snapshot(u64),
+    LoseOrdersForSeconds(u64),
+    PlacementFailover,
+    ResetMatchIndex(u64),
     Seconds(u64),
 }
 
@@ -47,13 +48,13 @@ fn events() -> impl Strategy<Value = Event> {
         6 => (changes(), any::<bool>()).prop_map(|(change, force)| Event::Begin(change, force)),
         1 => Just(Event::Cancel),
         3 => (1..=NODES, any::<bool>()).prop_map(|(node, alive)| Event::Alive(node, alive)),
-        1 => prop::sample::select(vec![1usize, 3, 5, 7]).prop_map(Event::Target),
+        1 => prop::sample::select(vec![1usize, 3, 5, 7]).prop_map(Event::TargetVoters),
         2 => (1..=NODES, prop::sample::select(vec![0u64, 50, 100, 100_000]))
-            .prop_map(|(node, rate)| Event::Rate(node, rate)),
+            .prop_map(|(node, rate)| Event::ReplicationRate(node, rate)),
         2 => (1..=NODES).prop_map(Event::Lead),
-        2 => (1..40u64).prop_map(Event::Lost),
-        1 => Just(Event::Repeat),
-        1 => (1..=NODES).prop_map(Event::Snapshot),
+        2 => (1..40u64).prop_map(Event::LoseOrdersForSeconds),
+        1 => Just(Event::PlacementFailover),
+        1 => (1..=NODES).prop_map(Event::ResetMatchIndex),
         8 => (1..200u64).prop_map(Event::Seconds),
     ]
 }
@@ -102,8 +103,8 @@ fn check(world: &World) {
             let record = world.records.iter().find(|record| record.peer == *peer).unwrap();
             let standby =
                 matches!(record.state, MemberState::StandbyLearner | MemberState::KeepAsLearner);
-            let wanted = matches!(record.intent, MemberIntent::Leave { .. });
-            assert!(wanted || !standby, "a healthy learner is removed: {record:?}");
+            let is_leaving = matches!(record.intent, MemberIntent::Leave { .. });
+            assert!(is_leaving || !standby, "a healthy learner is removed: {record:?}");
         }
     }
 }
@@ -162,8 +163,8 @@ proptest! {
                         world.member(node).alive = alive;
                     }
                 }
-                Event::Target(target) => world.group.target = target,
-                Event::Rate(node, rate) => {
+                Event::TargetVoters(target) => world.group.target = target,
+                Event::ReplicationRate(node, rate) => {
                     world.rates.insert(node, rate);
                 }
                 Event::Lead(node) => {
@@ -175,19 +176,19 @@ proptest! {
                         world.group.leader = Some(world.member(node).peer);
                     }
                 }
-                Event::Lost(seconds) => {
+                Event::LoseOrdersForSeconds(seconds) => {
                     world.executes_orders = false;
                     advance(&mut world, seconds);
                     world.executes_orders = true;
                 }
                 // A placement failover: the records survive, but the progress measurements do not.
-                Event::Repeat => {
+                Event::PlacementFailover => {
                     let now_ms = world.now_ms;
                     for record in &mut world.records {
                         record.catch_up = CatchUpProgress::new(now_ms);
                     }
                 }
-                Event::Snapshot(node) => {
+                Event::ResetMatchIndex(node) => {
                     if world.role(node) == Some(Role::Learner) {
                         world.member(node).matched = Some(LogIndex(0));
                     }

@@ -1,4 +1,6 @@
-//! Scenarios in which members join, wait and leave without faults.
+//! Scenarios in which members join, wait and leave without faults. The number of voters stays odd,
+//! so a member is promoted or removed together with a second one, its *partner*, unless one
+//! replaces another.
 
 use quorate_placement::core::changes::lifecycle::{
     ConfChange, ConfStep, MemberChange, MemberIntent, MemberState, ReplicaRole,
@@ -192,17 +194,21 @@ fn a_group_that_starts_with_two_voters_grows_to_three() {
 fn the_only_voter_hands_over_in_the_joint_configuration() {
     let mut world = World::new(1, 1);
     world.exchange(1, 4);
-    let mut reported = Vec::new();
+    let mut changes_before_transfer = Vec::new();
     for _ in 0..20 {
         world.second();
         if let ConfStep::TransferLeader { to, why } = &world.next {
             assert_eq!((to.0, why.as_str()), (4, "the joint configuration demotes the leader"));
             assert_eq!(world.role(1), Some(Role::DemotingVoter), "a demoting voter still votes");
-            reported.push(world.changes.len());
+            changes_before_transfer.push(world.changes.len());
         }
     }
     let peer = world.group.on(NodeId(4)).unwrap().peer;
-    assert_eq!(reported, [2], "leadership is transferred once, after the second change");
+    assert_eq!(
+        changes_before_transfer,
+        [2],
+        "leadership is transferred once, after the second change"
+    );
     assert_eq!(
         world.changes,
         [

@@ -1,4 +1,5 @@
-//! Tests that invalid membership changes are refused with the rule that they violate.
+//! Tests that invalid membership changes are refused with the rule that they violate, and of the
+//! choice of a *partner*: the second voter that a removal takes along to keep their number odd.
 
 use quorate_placement::core::changes::lifecycle::{
     MemberChange, MemberIntent, MemberState, ReplicaRole,

@@ -12,12 +12,12 @@ fn hot(number: u64) -> RegionId {
 }
 
 /// Returns the total load of the regions that each store leads.
-fn led_work(model: &Model) -> BTreeMap<StoreId, u64> {
-    let mut work: BTreeMap<StoreId, u64> = model.stores.keys().map(|id| (*id, 0)).collect();
+fn leader_loads(model: &Model) -> BTreeMap<StoreId, u64> {
+    let mut loads: BTreeMap<StoreId, u64> = model.stores.keys().map(|id| (*id, 0)).collect();
     for truth in model.truth.values() {
-        *work.get_mut(&truth.leader).unwrap() += truth.writes + truth.reads;
+        *loads.get_mut(&truth.leader).unwrap() += truth.writes + truth.reads;
     }
-    work
+    loads
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn six_hot_leaders_on_one_store_are_shared_by_three() {
         model.truth.get_mut(&hot(number * 3)).unwrap().writes = 2_000;
     }
     model.run(10, STEP);
-    assert_eq!(led_work(&model).into_values().collect::<Vec<_>>(), [4_000; 3]);
+    assert_eq!(leader_loads(&model).into_values().collect::<Vec<_>>(), [4_000; 3]);
     let (_, leaders, _) = model.skews();
     assert!(leaders <= 0.10, "cold leaders offset the hot ones: {:?}", model.counts());
     model.run(5, STEP);
@@ -52,7 +52,7 @@ fn one_hot_region_stays_where_it_is() {
 }
 
 #[test]
-fn work_spread_over_many_regions_makes_none_hot() {
+fn load_spread_over_many_regions_makes_none_hot() {
     let mut model = Model::plain(3);
     model.fill(&even(120, 24 * MIB));
     for truth in model.truth.values_mut() {
@@ -76,9 +76,9 @@ fn followers_move_if_no_leader_can() {
         model.truth.get_mut(&hot(number)).unwrap().reads = 20_000;
     }
     model.run(40, STEP);
-    let work = led_work(&model);
-    let max = *work.values().max().unwrap();
-    assert!(max <= 20_000, "each store leads one hot region: {work:?}");
+    let loads = leader_loads(&model);
+    let max = *loads.values().max().unwrap();
+    assert!(max <= 20_000, "each store leads one hot region: {loads:?}");
     let followers = model.started.iter().filter(|operator| {
         operator.candidate.by == "hot-region" && operator.candidate.goal.moves_replica().0.is_some()
     });

@@ -176,7 +176,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
 }
 
 #[test]
-fn a_fourth_zone_takes_replicas_without_reducing_isolation() {
+fn a_second_store_in_a_zone_takes_replicas_without_reducing_isolation() {
     let zones: [&[(&str, &str)]; 4] =
         [&[("zone", "a")], &[("zone", "b")], &[("zone", "c")], &[("zone", "c")]];
     let mut model = Model::new(&zones);
@@ -221,8 +221,8 @@ fn any_cluster() -> impl Strategy<Value = RandomCluster> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
-    /// In every round, the model asserts that each operator lowers the potential and keeps
-    /// isolation.
+    /// In every round, the model asserts that each operator lowers the potential (the measure of
+    /// imbalance in `potential.rs`) and keeps isolation.
     #[test]
     fn any_cluster_converges(any in any_cluster()) {
         let names: Vec<String> = any.zones.iter().map(|zone| format!("z{zone}")).collect();

@@ -47,7 +47,9 @@ pub struct ModelRegion {
 #[derive(Clone, Debug)]
 pub struct Running {
     pub goal: OperatorGoal,
+    /// The number of steps executed.
     pub done: usize,
+    /// When the next step is due.
     pub next: Instant,
 }
 
@@ -76,6 +78,7 @@ pub struct Model {
     pub running: BTreeMap<RegionId, Running>,
     cpu_us: BTreeMap<StoreId, u64>,
     reported: Instant,
+    /// Stores that have sent their full report.
     full: BTreeSet<StoreId>,
     pub next_peer: u64,
     rng_state: u64,
@@ -270,7 +273,7 @@ impl Model {
             self.reported = self.now;
         }
         let mut reports: BTreeMap<StoreId, Vec<RegionStatus>> = BTreeMap::new();
-        let mut work: BTreeMap<StoreId, u64> = BTreeMap::new();
+        let mut weighted_ops: BTreeMap<StoreId, u64> = BTreeMap::new();
         for truth in self.truth.values_mut() {
             let loaded = truth.writes + truth.reads > 0;
             if !(truth.changed || (periodic && loaded)) {
@@ -288,18 +291,19 @@ impl Model {
                 read_keys: truth.reads * counted,
                 ..RegionStats::default()
             };
-            *work.entry(truth.leader).or_default() += (truth.writes * 8 + truth.reads) * counted;
+            *weighted_ops.entry(truth.leader).or_default() +=
+                (truth.writes * 8 + truth.reads) * counted;
             reports.entry(truth.leader).or_default().push(info);
         }
         let stores: Vec<Arc<StoreInfo>> = self.stores.values().cloned().collect();
         for store in stores {
             let regions = reports.remove(&store.id).unwrap_or_default();
-            let event = !regions.is_empty() || periodic || !self.full.contains(&store.id);
-            if self.dead.contains(&store.id) || !event {
+            let is_due = !regions.is_empty() || periodic || !self.full.contains(&store.id);
+            if self.dead.contains(&store.id) || !is_due {
                 continue;
             }
             let cpu = self.cpu_us.entry(store.id).or_default();
-            *cpu += work.get(&store.id).copied().unwrap_or_default() * 5;
+            *cpu += weighted_ops.get(&store.id).copied().unwrap_or_default() * 5;
             let stats = StoreStats {
                 capacity_bytes: 1_000_000 * MIB,
                 available_bytes: 900_000 * MIB,

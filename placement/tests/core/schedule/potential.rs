@@ -43,6 +43,7 @@ type Plan = BTreeMap<RegionId, ExpectedRegion>;
 type Potential = (f64, f64, f64, f64);
 
 fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potential {
+    // The replicas, bytes and leaders of each store.
     let mut sums: BTreeMap<StoreId, [f64; 3]> =
         eligible.iter().map(|store| (*store, [0.0; 3])).collect();
     let mut hot: BTreeMap<StoreId, (f64, f64)> = BTreeMap::new();
@@ -121,7 +122,7 @@ fn decreases(before: Potential, after: Potential) -> bool {
 /// Counts the pairs of stores that are separated by zone, by rack and by host.
 pub fn separated_pairs(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> {
     let labels: Vec<_> = stores.iter().map(|store| &model.stores[store].labels).collect();
-    let mut isolation_before = Vec::new();
+    let mut pair_counts = Vec::new();
     for until in 1..=3 {
         let mut count = 0;
         for (index, a) in labels.iter().enumerate() {
@@ -134,7 +135,7 @@ pub fn separated_pairs(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> 
                 count += usize::from(differ);
             }
         }
-        isolation_before.push(count);
+        pair_counts.push(count);
     }
-    isolation_before
+    pair_counts
 }

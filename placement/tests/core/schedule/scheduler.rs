@@ -220,7 +220,7 @@ fn a_region_is_split_where_other_rules_begin() {
 }
 
 #[test]
-fn the_least_valuable_voter_is_the_surplus_one() {
+fn the_surplus_voter_is_a_dead_one_or_the_least_isolated() {
     let zones: [&[(&str, &str)]; 4] =
         [&[("zone", "a")], &[("zone", "b")], &[("zone", "c")], &[("zone", "c")]];
     let mut model = Model::new(&zones);

@@ -26,7 +26,7 @@ pub(super) struct LeaderDrain {
     /// Number of rounds started.
     round: usize,
     /// Start time of the next round.
-    next: Instant,
+    next_round: Instant,
     next_check: Instant,
 }
 
@@ -39,7 +39,7 @@ impl LeaderDrain {
 impl Agent {
     pub(super) fn stop(&mut self, deadline: Instant, now: Instant) {
         self.reports.stopping();
-        self.drain = Some(LeaderDrain { deadline, round: 0, next: now, next_check: now });
+        self.drain = Some(LeaderDrain { deadline, round: 0, next_round: now, next_check: now });
     }
 
     /// Advances the drain. Regions whose only voter is on this store are skipped.
@@ -48,7 +48,7 @@ impl Agent {
             return;
         };
         let chosen = targets(&self.directory, drain.round);
-        let rounds_exhausted = drain.round == MAX_ROUNDS && now >= drain.next;
+        let rounds_exhausted = drain.round == MAX_ROUNDS && now >= drain.next_round;
         if chosen.is_empty() || rounds_exhausted || now >= drain.deadline {
             self.drain = None;
             let all = self.directory.all();
@@ -56,8 +56,8 @@ impl Agent {
             return self.effects.push(AgentEffect::LeadersDrained(left));
         }
         drain.next_check = now + POLL_INTERVAL;
-        if now >= drain.next {
-            (drain.round, drain.next) = (drain.round + 1, now + TRANSFER_TIMEOUT);
+        if now >= drain.next_round {
+            (drain.round, drain.next_round) = (drain.round + 1, now + TRANSFER_TIMEOUT);
             let transfer = |(region, to)| AgentEffect::TransferLeader(region, to);
             self.effects.extend(chosen.into_iter().map(transfer));
         }
@@ -68,7 +68,7 @@ impl Agent {
 /// far. Ties rotate with `round`, in case a voter is down.
 fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)> {
     let local_store = directory.store();
-    let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();
+    let mut transfers: BTreeMap<StoreId, usize> = BTreeMap::new();
     let mut chosen = Vec::new();
     for local in directory.all().iter().filter(|local| local.view().is_leader()) {
         let Some(region) = local.replicated() else { continue };
@@ -85,9 +85,9 @@ fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)>
         others.sort_unstable();
         let rotation = round % others.len();
         others.rotate_left(rotation);
-        others.sort_by_key(|store| load.get(store).copied().unwrap_or(0));
+        others.sort_by_key(|store| transfers.get(store).copied().unwrap_or(0));
         let store = others[0];
-        *load.entry(store).or_default() += 1;
+        *transfers.entry(store).or_default() += 1;
         chosen.push((region.id, store.into()));
     }
     chosen

@@ -34,20 +34,23 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Safe points, per-region progress and running tasks.
 #[derive(Debug, Default)]
 pub(super) struct GcState {
+    /// The transaction safe point.
     txn: Tso,
+    /// The GC safe point, which never exceeds `txn`.
     gc: Tso,
     led: BTreeMap<RegionId, RegionGcState>,
     /// Regions still to be checked in the current pass over the store's regions.
-    round: VecDeque<RegionId>,
+    to_check: VecDeque<RegionId>,
     /// Running tasks by call id, each with its region and the region's version.
     in_flight: BTreeMap<u64, (RegionId, u64, MaintenanceTask)>,
-    paused: BTreeMap<RegionId, Instant>,
+    paused_until: BTreeMap<RegionId, Instant>,
     next_check: Instant,
 }
 
 /// GC progress of a region that this store leads.
 #[derive(Debug, Default)]
 struct RegionGcState {
+    /// The GC safe point up to which the region has been collected.
     up_to: Tso,
     /// Last observed version, term and written bytes. `seen_ms` is when they last changed, by
     /// placement's clock.
@@ -87,14 +90,14 @@ impl Agent {
         let state = &mut self.gc;
         if now >= state.due() {
             state.next_check = now + self.options.collect_interval;
-            state.paused.retain(|_, until| *until > now);
-            if state.round.is_empty() {
-                state.round.extend(self.directory.all().iter().map(|local| local.id()));
+            state.paused_until.retain(|_, until| *until > now);
+            if state.to_check.is_empty() {
+                state.to_check.extend(self.directory.all().iter().map(|local| local.id()));
                 state.led.retain(|id, _| self.directory.get(*id).is_some());
             }
         }
         while state.in_flight.len() < MAX_CONCURRENT
-            && let Some(id) = state.round.pop_front()
+            && let Some(id) = state.to_check.pop_front()
         {
             let local = self.directory.get(id).filter(|local| local.view().is_leader());
             let Some((region, local)) = local.and_then(|local| Some((local.region()?, local)))
@@ -103,7 +106,7 @@ impl Agent {
                 continue;
             };
             if state.in_flight.values().any(|(busy, ..)| *busy == id)
-                || state.paused.contains_key(&id)
+                || state.paused_until.contains_key(&id)
             {
                 continue;
             }
@@ -135,7 +138,7 @@ impl Agent {
         let Some((id, version, task)) = state.in_flight.remove(&call) else { return };
 
         let Some(locks) = found_locks(result) else {
-            state.paused.insert(id, now + RETRY_DELAY);
+            state.paused_until.insert(id, now + RETRY_DELAY);
             return;
         };
         match task {
@@ -144,7 +147,7 @@ impl Agent {
                     local.set_resolved(version, up_to);
                 }
                 // The region may be ready for GC now.
-                state.round.push_back(id);
+                state.to_check.push_back(id);
             }
             MaintenanceTask::RaiseSafePoint(_) => {
                 let led = state.led.entry(id).or_default();
@@ -153,7 +156,7 @@ impl Agent {
                 led.has_backlog = batch_end.is_some() && batch_end != led.batch_end;
                 led.batch_end = batch_end;
                 state
-                    .paused
+                    .paused_until
                     .insert(id, now + if led.has_backlog { BATCH_TIMEOUT } else { RETRY_DELAY });
                 self.effects.push(AgentEffect::ResolveLocks(id, locks));
             }
@@ -165,9 +168,9 @@ impl Agent {
     /// Schedules the next scan of a region whose batch of locks has been processed.
     pub(super) fn on_locks_resolved(&mut self, id: RegionId) {
         let state = &mut self.gc;
-        state.paused.remove(&id);
+        state.paused_until.remove(&id);
         if state.led.get_mut(&id).is_some_and(|led| std::mem::take(&mut led.has_backlog)) {
-            state.round.push_back(id);
+            state.to_check.push_back(id);
         }
     }
 }

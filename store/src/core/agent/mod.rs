@@ -132,7 +132,7 @@ pub enum AgentEffect {
     /// Check the status of the transactions that hold these expired locks, and resolve the locks.
     /// [`AgentEvent::LocksResolved`] starts the next batch, which finds any leftovers again.
     ResolveLocks(RegionId, Vec<LockInfo>),
-    /// Transfer the region's leadership to this node.
+    /// Transfer the region's leadership to the given node.
     TransferLeader(RegionId, NodeId),
     /// Start hosting a Raft group.
     Create(Box<NewGroup>),
@@ -160,7 +160,8 @@ pub struct AgentOptions {
     pub concurrent_splits: usize,
     /// Delay before a failed split is retried.
     pub split_pause: Duration,
-    /// Interval between checks for regions that need MVCC GC.
+    /// Interval between checks for regions that need MVCC GC. Checks for expired keys run twice as
+    /// often.
     pub collect_interval: Duration,
     /// Time without contact from a leader after which the store asks placement whether its replica
     /// is still a member. Also the interval between such queries.

@@ -39,7 +39,7 @@ pub(super) enum ProposalPurpose {
     Order(u64),
     /// A split into this many parts.
     Split(usize),
-    /// Key expiry, journal trimming or feed renewal.
+    /// Key expiry, journal trimming or renewal of a raw watch's subscription.
     Housekeeping,
 }
 
@@ -162,7 +162,7 @@ impl Agent {
             Step::RollbackMerge(step) => (merge::rollback(&local, &step, time_ms), false),
             Step::RefuseMerge(step) => (merge::refuse(&local, &step, time_ms), false),
         };
-        let command = checked(command)?;
+        let command = classify_merge_error(command)?;
         let call = self.propose(id, ProposalPurpose::Order(operator), now);
         self.effects.push(AgentEffect::Propose { call, region: id, command, suspends_lease });
         Ok("proposing merge step")
@@ -231,7 +231,7 @@ impl Agent {
     }
 }
 
-fn checked(command: Result<Bytes, MergeError>) -> Result<Bytes, OrderError> {
+fn classify_merge_error(command: Result<Bytes, MergeError>) -> Result<Bytes, OrderError> {
     command.map_err(|error| match error {
         // This store merely lags; placement will repeat the order.
         MergeError::NotReady { .. } => OrderError::Stale(error.to_string()),

@@ -68,18 +68,18 @@ pub(super) struct Reports {
     sent: Instant,
     /// Sequence number of the last report that placement responded to.
     acknowledged: u64,
-    expedited: BTreeSet<RegionId>,
+    urgent_regions: BTreeSet<RegionId>,
     refusals: Vec<OrderRefusal>,
     /// The store is shutting down and should receive no leaders.
     stopping: bool,
     /// True if the `stopping` flag has not been reported yet.
-    urgent: bool,
+    is_stopping_unreported: bool,
 }
 
 impl Reports {
     /// Schedules an immediate report of the region.
     pub(super) fn report_soon(&mut self, region: RegionId) {
-        self.expedited.insert(region);
+        self.urgent_regions.insert(region);
     }
 
     /// Queues a report that an order was refused or failed.
@@ -91,11 +91,11 @@ impl Reports {
     }
 
     pub(super) fn stopping(&mut self) {
-        (self.stopping, self.urgent) = (true, true);
+        (self.stopping, self.is_stopping_unreported) = (true, true);
     }
 
     fn has_urgent(&self) -> bool {
-        !self.expedited.is_empty() || !self.refusals.is_empty() || self.urgent
+        !self.urgent_regions.is_empty() || !self.refusals.is_empty() || self.is_stopping_unreported
     }
 
     pub(super) fn due(&self, options: &AgentOptions) -> Instant {
@@ -155,21 +155,21 @@ impl Agent {
     /// Sends the reports that are due, and reconnects or times out the stream if necessary.
     pub(super) fn send_reports(&mut self, now: Instant) {
         let has_urgent = self.reports.has_urgent();
-        let (silent, regular, expedited) = match &mut self.reports.stream {
+        let (silent, regular, urgent) = match &mut self.reports.stream {
             ReportStream::Broken(again) if now >= *again => {
                 self.reports.stream = ReportStream::Opening;
                 return self.effects.push(AgentEffect::Connect);
             }
             ReportStream::Broken(_) | ReportStream::Opening => return,
             ReportStream::Open { last_seen, next, earliest_urgent, .. } => {
-                let (regular, expedited) = (now >= *next, has_urgent && now >= *earliest_urgent);
+                let (regular, urgent) = (now >= *next, has_urgent && now >= *earliest_urgent);
                 if regular {
                     *next = now + self.options.report_interval;
                 }
-                if expedited {
+                if urgent {
                     *earliest_urgent = now + MIN_URGENT_INTERVAL;
                 }
-                (now.since(*last_seen), regular, expedited)
+                (now.since(*last_seen), regular, urgent)
             }
         };
         if silent >= idle_timeout(&self.options) {
@@ -180,7 +180,7 @@ impl Agent {
             let regions = self.reports.reporter.report(&self.directory, now);
             self.send(regions, now);
         }
-        if expedited {
+        if urgent {
             self.send_urgent_report(now);
         }
         if now >= self.reports.sent + KEEPALIVE {
@@ -193,12 +193,12 @@ impl Agent {
         let reports = &mut self.reports;
         let mut regions = RegionReports::default();
         // Never report a split child before its parent, whose old range overlaps it.
-        reports.expedited.extend(self.splits.changed());
-        for id in std::mem::take(&mut reports.expedited) {
+        reports.urgent_regions.extend(self.splits.changed());
+        for id in std::mem::take(&mut reports.urgent_regions) {
             let Some(local) = self.directory.get(id) else { continue };
             if awaits_merge_replication(&local) {
                 // Keep polling, so that placement learns promptly when the last replica catches up.
-                reports.expedited.insert(id);
+                reports.urgent_regions.insert(id);
                 if reports.reporter.has_sent(&local) {
                     continue;
                 }
@@ -207,7 +207,10 @@ impl Agent {
             regions.leaderless.extend(leaderless_region(&local));
             regions.hosted.extend(leaderless_replica(&local));
         }
-        if regions != RegionReports::default() || !reports.refusals.is_empty() || reports.urgent {
+        if regions != RegionReports::default()
+            || !reports.refusals.is_empty()
+            || reports.is_stopping_unreported
+        {
             self.send(regions, now);
         }
     }
@@ -222,7 +225,7 @@ impl Agent {
             self.reports.sequence += 1;
             let sequence = self.reports.sequence;
             self.time.on_request_sent(sequence, now);
-            self.reports.urgent = false;
+            self.reports.is_stopping_unreported = false;
             self.reports.sent = now;
             self.effects.push(AgentEffect::Report(Box::new(StoreReport {
                 region_count: all.len() as u32,
@@ -230,6 +233,7 @@ impl Agent {
                 regions: reports,
                 full,
                 sequence,
+                // Offset by one, because older releases send 0.
                 answered: self.reports.acknowledged + 1,
                 stopping: self.reports.stopping,
                 refusals: std::mem::take(&mut self.reports.refusals),

@@ -95,9 +95,9 @@ pub(super) struct Splits {
     pub(super) counts: SplitCounts,
     next_check: Instant,
     measuring: bool,
-    ordered: BTreeMap<RegionId, PendingSplit>,
-    busy: BTreeMap<RegionId, PendingSplit>,
-    paused: BTreeMap<RegionId, Instant>,
+    queued: BTreeMap<RegionId, PendingSplit>,
+    running: BTreeMap<RegionId, PendingSplit>,
+    paused_until: BTreeMap<RegionId, Instant>,
 }
 
 impl Splits {
@@ -107,18 +107,18 @@ impl Splits {
 
     /// Returns whether this operator's split of the region is queued or running.
     pub(super) fn is_ordered(&self, region: RegionId, operator: u64) -> bool {
-        let splits = [&self.ordered, &self.busy].map(|splits| splits.get(&region));
+        let splits = [&self.queued, &self.running].map(|splits| splits.get(&region));
         splits.into_iter().flatten().any(|split| split.operator == Some(operator))
     }
 
     /// Returns whether a split of the region is running.
     pub(super) fn is_running(&self, region: RegionId) -> bool {
-        self.busy.contains_key(&region)
+        self.running.contains_key(&region)
     }
 
     /// Returns the regions whose split is still pending although their epoch has already changed.
     pub(super) fn changed(&self) -> impl Iterator<Item = RegionId> {
-        let changed = self.busy.iter().filter(|(_, split)| !split.admitted.unchanged());
+        let changed = self.running.iter().filter(|(_, split)| !split.admitted.unchanged());
         changed.map(|(id, _)| *id)
     }
 }
@@ -151,45 +151,46 @@ impl Agent {
             split::validate_keys(&admitted.region, keys.clone())
                 .map_err(|error| error.to_string())?;
         }
-        let (id, ordered) = (admitted.region.id, &mut self.splits.ordered);
-        if ordered.len() >= MAX_QUEUED_SPLITS && !ordered.contains_key(&id) {
+        let (id, queued) = (admitted.region.id, &mut self.splits.queued);
+        if queued.len() >= MAX_QUEUED_SPLITS && !queued.contains_key(&id) {
             return Err("too many splits are queued on this store; retry later".to_owned());
         }
-        ordered.insert(id, PendingSplit { admitted, keys, operator: Some(operator) });
+        queued.insert(id, PendingSplit { admitted, keys, operator: Some(operator) });
         Ok(())
     }
 
     /// Starts queued splits and size checks, up to the concurrency limit.
     pub(super) fn schedule_splits(&mut self, now: Instant) {
-        while self.splits.busy.len() < self.options.concurrent_splits
-            && let Some((id, split)) = self.splits.ordered.pop_first()
+        while self.splits.running.len() < self.options.concurrent_splits
+            && let Some((id, split)) = self.splits.queued.pop_first()
         {
             // A running or completed split of the region makes the order stale.
-            if self.splits.busy.contains_key(&id) || !split.admitted.unchanged() {
+            if self.splits.running.contains_key(&id) || !split.admitted.unchanged() {
                 continue;
             }
             let (region, keys) = (Arc::clone(&split.admitted.region), split.keys.clone());
-            self.splits.busy.insert(id, split);
+            self.splits.running.insert(id, split);
             match keys.is_empty() {
                 true => self.effects.push(AgentEffect::Measure(Measurement::Half(region))),
                 false => self.on_split_keys(id, Ok(keys), now),
             }
         }
-        let Splits { next_check, measuring, busy, paused, .. } = &mut self.splits;
+        let Splits { next_check, measuring, running, paused_until, .. } = &mut self.splits;
         if now < *next_check {
             return;
         }
         *next_check = now + self.options.split_interval;
-        paused.retain(|_, until| *until > now);
+        paused_until.retain(|_, until| *until > now);
         let options = self.options.split;
-        let max_splits = self.options.concurrent_splits.saturating_sub(busy.len());
-        let is_busy_or_paused = |id| busy.contains_key(&id) || paused.contains_key(&id);
+        let max_splits = self.options.concurrent_splits.saturating_sub(running.len());
+        let is_running_or_paused = |id| running.contains_key(&id) || paused_until.contains_key(&id);
         if *measuring || max_splits == 0 {
             return;
         }
         let mut regions = self.directory.all();
-        regions
-            .retain(|local| !is_busy_or_paused(local.id()) && split::needs_check(local, &options));
+        regions.retain(|local| {
+            !is_running_or_paused(local.id()) && split::needs_check(local, &options)
+        });
         if !regions.is_empty() {
             *measuring = true;
             self.effects.push(AgentEffect::Measure(Measurement::SizeCheck {
@@ -212,15 +213,15 @@ impl Agent {
             Vec::new()
         });
         for (id, keys) in plans {
-            let busy = &mut self.splits.busy;
+            let running = &mut self.splits.running;
             let has_capacity =
-                busy.len() < self.options.concurrent_splits && !busy.contains_key(&id);
+                running.len() < self.options.concurrent_splits && !running.contains_key(&id);
             let local = self.directory.get(id).filter(|_| has_capacity);
             if let Some(local) = local
                 && let Some(region) = local.region()
             {
                 let admitted = AdmittedRegion { local, region };
-                busy.insert(id, PendingSplit { admitted, keys: Vec::new(), operator: None });
+                running.insert(id, PendingSplit { admitted, keys: Vec::new(), operator: None });
                 self.on_split_keys(id, Ok(keys), now);
             }
         }
@@ -233,7 +234,7 @@ impl Agent {
         keys: Result<SplitKeys, EngineError>,
         now: Instant,
     ) {
-        let Some(split) = self.splits.busy.get_mut(&id) else { return };
+        let Some(split) = self.splits.running.get_mut(&id) else { return };
         let region = &split.admitted.region;
         let keys = keys.map_err(|error| error.to_string());
         match keys
@@ -260,7 +261,7 @@ impl Agent {
         ids: Result<Vec<SplitIds>, String>,
         now: Instant,
     ) {
-        let Some(split) = self.splits.busy.get_mut(&id) else { return };
+        let Some(split) = self.splits.running.get_mut(&id) else { return };
         let (keys, time_ms) = (std::mem::take(&mut split.keys), self.time.at(now));
         let parts = keys.len() + 1;
         let command = ids.and_then(|ids| {
@@ -297,7 +298,7 @@ impl Agent {
         match result {
             Ok(()) => {
                 tracing::info!(%region, parts, "split");
-                self.splits.busy.remove(&region);
+                self.splits.running.remove(&region);
                 // A very large region may need more splits, so check again soon.
                 self.splits.next_check = now + self.options.split_interval / 10;
             }
@@ -308,7 +309,7 @@ impl Agent {
     fn on_split_failed(&mut self, region: RegionId, reason: &str, now: Instant) {
         tracing::info!(%region, reason, "split failed");
         self.splits.counts.failed += 1;
-        self.splits.busy.remove(&region);
-        self.splits.paused.insert(region, now + self.options.split_pause);
+        self.splits.running.remove(&region);
+        self.splits.paused_until.insert(region, now + self.options.split_pause);
     }
 }

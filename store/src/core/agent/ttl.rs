@@ -1,5 +1,5 @@
-//! Periodic maintenance (*upkeep*) of the regions that this store leads: removes expired keys,
-//! trims journals and renews change feeds that still have watchers.
+//! Periodic maintenance (*housekeeping*) of the regions that this store leads: removes expired
+//! keys, trims journals and renews the subscriptions of raw watches that are still polled.
 //!
 //! All changes go through Raft commands, so that replicas stay identical. Expired keys are found by
 //! a sweep of the region, which starts once its earliest expiry time has passed.
@@ -28,16 +28,16 @@ const PAUSE_PER_LIVE_KEY: Duration = Duration::from_micros(50);
 /// Minimum number of deletions that justifies a compaction.
 const MIN_DELETES_TO_COMPACT: u32 = 4_096;
 
-/// Pending and running upkeep.
+/// Pending and running housekeeping.
 #[derive(Debug, Default)]
 pub(super) struct TtlState {
     next_check: Instant,
     /// Regions still to be checked in the current pass over the regions that this store leads.
-    round: VecDeque<RegionId>,
+    to_check: VecDeque<RegionId>,
     busy: BTreeSet<RegionId>,
     /// Sweeps that wait for their command to be applied.
     sweeps: BTreeMap<RegionId, Box<ExpirySweep>>,
-    paused: BTreeMap<RegionId, Instant>,
+    paused_until: BTreeMap<RegionId, Instant>,
 }
 
 /// A scan of a region's raw keys for expired ones.
@@ -54,7 +54,7 @@ pub struct ExpirySweep {
 impl ExpirySweep {
     /// Returns the next batch of expired keys.
     pub(super) fn step(&mut self, reader: &dyn Reader) -> Result<Vec<Bytes>, EngineError> {
-        let (mut keys, mut earliest, mut bad) = (Vec::new(), value::NEVER, None);
+        let (mut keys, mut earliest, mut parse_error) = (Vec::new(), value::NEVER, None);
         let Some(from) = self.from.take() else { return Ok(keys) };
         reader.sweep(Cf::Data, &from, &self.admitted.region.range.end, &mut |key, stored| {
             match value::parse(stored) {
@@ -64,9 +64,9 @@ impl ExpirySweep {
                 }
                 Ok(_) if keys.len() < STEP_KEYS => keys.push(Bytes::copy_from_slice(key)),
                 Ok(_) => self.from = Some(Bytes::copy_from_slice(key)),
-                Err(error) => bad = Some(error),
+                Err(error) => parse_error = Some(error),
             }
-            if self.from.is_some() || bad.is_some() {
+            if self.from.is_some() || parse_error.is_some() {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
@@ -74,24 +74,24 @@ impl ExpirySweep {
         })?;
         self.admitted.local.raw().record_expiry(earliest);
         self.expired = self.expired.saturating_add(keys.len() as u32);
-        bad.map_or(Ok(keys), Err)
+        parse_error.map_or(Ok(keys), Err)
     }
 }
 
 impl Agent {
-    /// Starts upkeep of the regions that are due. Upkeep is not urgent, so it runs on other events
-    /// and has no timer of its own.
+    /// Starts housekeeping of the regions that are due. It is not urgent, so it runs on other
+    /// events and has no timer of its own.
     pub(super) fn schedule_housekeeping(&mut self, now: Instant) {
         let (state, time_ms) = (&mut self.ttl, self.time.at(now));
-        if now >= state.next_check && state.round.is_empty() && time_ms != 0 {
+        if now >= state.next_check && state.to_check.is_empty() && time_ms != 0 {
             state.next_check = now + self.options.collect_interval / 2;
-            state.paused.retain(|_, until| *until > now);
+            state.paused_until.retain(|_, until| *until > now);
             let locals = self.directory.all();
             let led = locals.iter().filter(|local| local.view().is_leader());
-            state.round.extend(led.map(|local| local.id()));
+            state.to_check.extend(led.map(|local| local.id()));
         }
         while self.ttl.busy.len() < MAX_CONCURRENT
-            && let Some(id) = self.ttl.round.pop_front()
+            && let Some(id) = self.ttl.to_check.pop_front()
         {
             let local = self.directory.get(id).filter(|_| !self.ttl.busy.contains(&id));
             let Some(admitted) =
@@ -99,16 +99,16 @@ impl Agent {
             else {
                 continue;
             };
-            let signals = admitted.local.raw();
-            let is_renewal_due = signals.take_renewal(time_ms);
-            if is_renewal_due || signals.can_trim(time_ms) {
+            let raw_state = admitted.local.raw();
+            let is_renewal_due = raw_state.take_renewal(time_ms);
+            if is_renewal_due || raw_state.can_trim(time_ms) {
                 self.propose_housekeeping(
                     &admitted,
                     is_renewal_due.then_some(Raw::RenewFeed(true)),
                     time_ms,
                     now,
                 );
-            } else if !self.ttl.paused.contains_key(&id) && signals.take_expiry(time_ms) {
+            } else if !self.ttl.paused_until.contains_key(&id) && raw_state.take_expiry(time_ms) {
                 let from = Some(admitted.region.range.start.clone());
                 let sweep =
                     Box::new(ExpirySweep { admitted, time_ms, from, live_keys: 0, expired: 0 });
@@ -178,10 +178,11 @@ impl Agent {
 
     fn end_sweep(&mut self, sweep: &ExpirySweep, is_complete: bool, now: Instant) {
         if !is_complete {
+            // Expired keys may remain, so make another sweep due.
             sweep.admitted.local.raw().record_expiry(0);
         }
         let region = sweep.admitted.region.id;
         self.ttl.busy.remove(&region);
-        self.ttl.paused.insert(region, now + PAUSE_PER_LIVE_KEY * sweep.live_keys);
+        self.ttl.paused_until.insert(region, now + PAUSE_PER_LIVE_KEY * sweep.live_keys);
     }
 }

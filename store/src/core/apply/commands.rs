@@ -44,8 +44,8 @@ impl<T> ApplyBatch<T> {
                 corrupt(&format!("entry {} of {}", entry.index, slot.region.id), &error)
             })?;
             if slot.merging.is_none() {
-                // A merge source's clock is frozen: when the merge commits, a store need not have
-                // applied the rejected commands that follow `PrepareMerge`.
+                // A merge source's clock (`time_ms`) is frozen: when the merge commits, a store
+                // need not have applied the rejected commands that follow `PrepareMerge`.
                 slot.time_ms = slot.time_ms.max(command.time_ms);
             }
             let response = match check_kind(&slot.region, &command, entry.changes_members) {
@@ -87,8 +87,8 @@ impl<T> ApplyBatch<T> {
         } else if command.refuse_merge.is_some() {
             self.raise_version(slot, conf_ver)
         } else if let Some(files) = command.ingest {
-            // Finish any earlier ingestion first. If that fails, its marker must not be
-            // overwritten, so that it is resumed at the next start.
+            // Finish any earlier ingestion first. If that fails, the stored list of its files must
+            // not be overwritten, so that it is resumed at the next start.
             ingest::complete(applier.engine.as_ref())?;
             if slot.local.view().is_quarantined() {
                 let raised = self.raise_version(slot, conf_ver);

@@ -14,16 +14,16 @@ impl Applier {
     pub(super) fn if_intact<T, R>(
         &self,
         slot: &mut AppliedRegion,
-        work: &mut ApplyBatch<T>,
+        pending: &mut ApplyBatch<T>,
         step: impl FnOnce(&mut AppliedRegion, &mut ApplyBatch<T>) -> Result<R, EngineError>,
     ) -> Result<Option<R>, EngineError> {
         if slot.local.view().is_quarantined() {
             return Ok(None);
         }
-        match step(slot, work) {
+        match step(slot, pending) {
             Err(error @ EngineError::Damaged { .. }) => {
                 tracing::error!(region = %slot.region.id, %error, "quarantined a replica");
-                self.mark_quarantined(&slot.local, &mut work.batch)?;
+                self.mark_quarantined(&slot.local, &mut pending.batch)?;
                 Ok(None)
             }
             result => result.map(Some),

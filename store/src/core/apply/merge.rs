@@ -76,8 +76,9 @@ impl<T> ApplyBatch<T> {
             return Err(bad("a membership change is in progress"));
         }
         let before = slot.region.epoch;
-        let above = before.version.max(target_epoch.version).checked_add(MERGE_VERSION_GAP);
-        let version = above.ok_or_else(|| bad("the target's version is too large"))?;
+        let frozen_version =
+            before.version.max(target_epoch.version).checked_add(MERGE_VERSION_GAP);
+        let version = frozen_version.ok_or_else(|| bad("the target's version is too large"))?;
         let epoch = Epoch { version, conf_ver: before.conf_ver + 1 };
         let merging = PendingMerge { target, target_epoch, frozen: slot.index };
         self.set_epoch(slot, epoch, Some(merging));
@@ -158,9 +159,9 @@ impl<T> ApplyBatch<T> {
         keys::delete_apply_state(&mut self.batch, source.id);
         let after = Arc::new(after);
         // The higher version is the proof that the source was merged.
-        let (above, below) = (after.epoch.version, source.epoch.version);
+        let (merged_version, source_version) = (after.epoch.version, source.epoch.version);
         assert!(
-            above > below,
+            merged_version > source_version,
             "the version of {} must exceed that of its merge source {}",
             after.id,
             source.id
@@ -172,9 +173,15 @@ impl<T> ApplyBatch<T> {
             applier.mark_quarantined(&slot.local, &mut self.batch)?;
         }
         let (range, engine) = (std::slice::from_ref(&after.range), applier.engine.as_ref());
-        let journals = applier.if_intact(slot, self, |slot, work| {
+        let journals = applier.if_intact(slot, self, |slot, pending| {
             let old_journals = &mut [&mut slot.journal, &mut source_state.journal];
-            RegionJournal::repartition(old_journals, range, slot.time_ms, engine, &mut work.batch)
+            RegionJournal::repartition(
+                old_journals,
+                range,
+                slot.time_ms,
+                engine,
+                &mut pending.batch,
+            )
         })?;
         slot.journal = journals.unwrap_or_else(|| empty_journals(range)).remove(0);
         slot.set_region(Arc::clone(&after));
@@ -206,12 +213,12 @@ impl Applier {
             .ok_or_else(|| {
                 lost_source_error(id, store, "this store has no initialized replica of it")
             })?;
-        let mut work: ApplyBatch<T> = ApplyBatch::new(0, source_writes);
+        let mut pending: ApplyBatch<T> = ApplyBatch::new(0, source_writes);
         let mut responses = Vec::new();
         while slot.index < merging.frozen {
             let (engine, from) = (Arc::clone(&self.engine), slot.index);
             let entries = durable_entries(engine.as_ref(), id, from, merging.frozen, BATCH_BYTES)?;
-            if !self.apply_entries(&mut slot, entries, &mut work, &mut responses, outcome)? {
+            if !self.apply_entries(&mut slot, entries, &mut pending, &mut responses, outcome)? {
                 return Err(lost_source_error(id, store, "the local replica was removed from it"));
             }
         }
@@ -222,7 +229,7 @@ impl Applier {
         }
         // The target inherits the source's size estimate.
         slot.local.stats().record_write(std::mem::take(&mut slot.uncounted));
-        Ok((slot, work.batch))
+        Ok((slot, pending.batch))
     }
 }
 

@@ -84,6 +84,7 @@ pub struct AppliedRequest<T> {
 pub struct Applier {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) directory: Arc<RegionDirectory>,
+    /// The apply state (*slot*) of each initialized region. It is taken out while in use.
     pub(super) slots: HashMap<RegionId, AppliedRegion, FxBuildHasher>,
     /// Damaged ranges that the engine is currently excising (dropping from its files).
     pub(super) excising: Vec<Damage>,

@@ -8,6 +8,7 @@ use quorate_engine::{Cf, EngineError, Op, Reader, WriteBatch};
 /// An index over an append-only batch. Reads update it lazily, so plain writes pay nothing.
 #[derive(Default)]
 pub(super) struct Overlay {
+    /// Number of leading operations of the batch that are indexed.
     indexed: usize,
     /// Position of each key's last change in the batch.
     keys: BTreeMap<Bytes, usize>,

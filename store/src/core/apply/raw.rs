@@ -46,6 +46,7 @@ impl From<WriteOutput> for ApplyResponse {
 
 /// Applies one command, whose keys are known to lie in its region.
 pub(super) struct DataWriter<'a, T> {
+    /// The batch that collects the writes.
     pub(super) work: &'a mut ApplyBatch<T>,
     pub(super) slot: &'a mut AppliedRegion,
     pub(super) applier: &'a Applier,
@@ -64,8 +65,9 @@ impl<T> DataWriter<'_, T> {
         if let Some(id) = &operation {
             (record.key, record.end) = key_span(&writes, ranges.first(), raw.as_ref());
             let mut known = self.slot.journal.operations.find(id, engine)?;
-            // The fingerprint comes from the client and cannot be trusted. A recorded response may
-            // contain a value, so a retry must also name the same key, for which it was authorized.
+            // The fingerprint (a hash of the write) comes from the client and cannot be trusted. A
+            // recorded response may contain a value, so a retry must also name the same key, for
+            // which it was authorized.
             let is_duplicate = |before: &OperationRecord| {
                 let has_output = raw.is_some() || before.outcome() != Outcome::Done;
                 before.id.as_ref().is_none_or(|it| it.fingerprint == id.fingerprint)
@@ -113,6 +115,7 @@ impl<T> DataWriter<'_, T> {
                 // Copy the keys, or they would keep the whole entry in memory.
                 let keys = KeyRange::new(cursor.start.to_vec(), cursor.end.to_vec());
                 let feed = &mut self.slot.journal.feed;
+                // With `keeps_holes`, keys between the watched ranges are not recorded.
                 let next = feed.subscribe(&keys, keeps_holes, time_ms, &mut self.work.batch);
                 return Ok(WriteOutput::Subscribed(next).into());
             }
@@ -242,7 +245,7 @@ impl<T> DataWriter<'_, T> {
         Ok(())
     }
 
-    /// Records a change in the feed if the region has watchers.
+    /// Records a change in the journal if the region has watchers.
     fn notify_watchers(&mut self, change: impl FnOnce() -> (Kind, Bytes, Bytes, u64)) {
         if self.slot.journal.feed.is_watched() {
             self.slot.journal.feed.record(change(), self.slot.time_ms, &mut self.work.batch);

@@ -53,9 +53,9 @@ impl<T> ApplyBatch<T> {
         assert!(ranges.windows(2).all(are_adjacent), "the parts of {id} are not contiguous");
         let spans = ranges[0].start == whole.start && parent.range.end == whole.end;
         assert!(spans, "the parts of {id} do not cover its range");
-        let journals = applier.if_intact(slot, self, |slot, work| {
+        let journals = applier.if_intact(slot, self, |slot, pending| {
             let old = &mut [&mut slot.journal];
-            RegionJournal::repartition(old, &ranges, slot.time_ms, engine, &mut work.batch)
+            RegionJournal::repartition(old, &ranges, slot.time_ms, engine, &mut pending.batch)
         })?;
         let mut journals = journals.unwrap_or_else(|| empty_journals(&ranges));
         slot.journal = journals.pop().expect("there is one journal for each range");

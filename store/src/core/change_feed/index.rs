@@ -1,7 +1,8 @@
-//! One feed's unread commits and locks in the regions that this store leads, ordered by position.
+//! One feed's unread commits and locks in the regions that this store leads, ordered by position:
+//! by commit timestamp, then by key.
 //!
-//! Invariant: once a region is scanned, the index has all of its commits from `floor` up to the
-//! region's `evicted_from`, and all of its locks below `evicted_from`. A lock's position is the
+//! Invariant: once a region is scanned, the index has all of its commits from `retained_from` up to
+//! the region's `evicted_from`, and all of its locks below `evicted_from`. A lock's position is the
 //! lowest at which it can commit.
 //!
 //! If memory is short, the highest entries are evicted. Their region is scanned again when the feed
@@ -111,13 +112,14 @@ struct IndexedRegion {
 pub(super) struct FeedIndex {
     regions: BTreeMap<RegionId, IndexedRegion>,
     /// Commits below this position are no longer needed.
-    floor: Position,
+    retained_from: Position,
     commits: BTreeMap<Position, RegionId>,
     locks: BTreeMap<Position, RegionId>,
     locks_by_key: BTreeMap<Bytes, PendingChange>,
     /// While a page of locks is being scanned: the keys whose locks have changed meanwhile.
     changed_locks: Option<BTreeSet<Bytes>>,
-    /// The `min_commit_ts` of the transactions that the client has pushed, by start timestamp.
+    /// The `min_commit_ts` to which the client has raised (*pushed*) the primary locks of running
+    /// transactions, by start timestamp.
     pushed: BTreeMap<Tso, Tso>,
     /// The timestamp of the feed's last read.
     read_ts: Tso,
@@ -129,7 +131,7 @@ impl FeedIndex {
     pub(super) fn new(memory: Arc<IndexMemory>) -> Self {
         Self {
             regions: BTreeMap::new(),
-            floor: Position::default(),
+            retained_from: Position::default(),
             commits: BTreeMap::new(),
             locks: BTreeMap::new(),
             locks_by_key: BTreeMap::new(),
@@ -149,7 +151,7 @@ impl FeedIndex {
         from: &Position,
         regions: &BTreeMap<RegionId, Leadership>,
     ) -> bool {
-        let (has_rewound, before) = (*from < self.floor, self.regions.len());
+        let (has_rewound, before) = (*from < self.retained_from, self.regions.len());
         self.regions.retain(|id, it| {
             !has_rewound && it.leadership.is_some() && it.leadership.as_ref() == regions.get(id)
         });
@@ -161,10 +163,10 @@ impl FeedIndex {
         let delivered = request.delivered.as_ref().unwrap_or(from).min(from);
         let buffered: usize = self.commits.range(delivered..from).map(|(at, _)| size(at)).sum();
         let needed = if buffered > self.memory.free() / 2 { from } else { delivered };
-        if has_rewound || *needed > self.floor {
-            self.floor = Position { key: Bytes::copy_from_slice(&needed.key), ..*needed };
+        if has_rewound || *needed > self.retained_from {
+            self.retained_from = Position { key: Bytes::copy_from_slice(&needed.key), ..*needed };
         }
-        let kept = self.commits.split_off(&self.floor);
+        let kept = self.commits.split_off(&self.retained_from);
         for at in std::mem::replace(&mut self.commits, kept).keys() {
             self.memory.remove(at);
         }
@@ -215,10 +217,10 @@ impl FeedIndex {
         from: &Position,
     ) -> bool {
         if let Some(region) = self.regions.get(&id) {
-            let is_used_up = region.evicted_from.as_ref().is_some_and(|at| at <= from);
+            let has_reached_evicted = region.evicted_from.as_ref().is_some_and(|at| at <= from);
             // While a lock blocks the feed, another scan would only evict the same entries.
             let is_blocked = self.first_lock().is_some_and(|at| at <= from);
-            if !is_used_up || is_blocked || region.leadership.is_none() {
+            if !has_reached_evicted || is_blocked || region.leadership.is_none() {
                 return false;
             }
         }
@@ -234,7 +236,7 @@ impl FeedIndex {
         let mut regions = self.regions.range(first..);
         let (id, cursor) = regions.find_map(|(id, it)| Some((*id, it.scan.clone()?)))?;
         self.changed_locks = matches!(cursor, ScanCursor::Locks { .. }).then(BTreeSet::new);
-        Some((id, cursor, self.floor.commit_ts))
+        Some((id, cursor, self.retained_from.commit_ts))
     }
 
     /// Adds what a step of a scan has found. `next` is the scan's next step.
@@ -285,9 +287,9 @@ impl FeedIndex {
         true
     }
 
-    /// Raises the bound of a lock that has just been applied. A 2PC transaction gets its commit
-    /// timestamp after all of its prewrites, so a new lock commits above the last read, however
-    /// long ago its transaction started.
+    /// Raises the `min_commit_ts` of a lock that has just been applied. A 2PC transaction gets its
+    /// commit timestamp after all of its prewrites, so a new lock commits above the last read,
+    /// however long ago its transaction started.
     fn with_tighter_bound(&self, id: RegionId, key: &Bytes, lock: PendingChange) -> PendingChange {
         let region = &self.regions[&id];
         let knows_all_locks = region.scan.is_none() && region.evicted_from.is_none();
@@ -306,7 +308,10 @@ impl FeedIndex {
     }
 
     fn add_commit(&mut self, region: RegionId, at: Position) {
-        if at >= self.floor && !self.is_evicted(region, &at) && !self.commits.contains_key(&at) {
+        if at >= self.retained_from
+            && !self.is_evicted(region, &at)
+            && !self.commits.contains_key(&at)
+        {
             self.memory.add(&at);
             self.commits.insert(at, region);
             self.evict();
@@ -358,7 +363,7 @@ impl FeedIndex {
             IndexedRegion { leadership: Some(_), scan: None, evicted_from } => {
                 evicted_from.as_ref()
             }
-            IndexedRegion { .. } => Some(&self.floor),
+            IndexedRegion { .. } => Some(&self.retained_from),
         });
         limits.min()
     }

@@ -37,6 +37,7 @@ pub struct FeedRead {
     end_ts: Tso,
     feed: Arc<CachedFeed>,
     regions: BTreeMap<RegionId, ReadRegion>,
+    /// Tasks that wait for earlier proposals (*barriers*) or that close history gaps.
     tasks: Vec<TxnTask>,
     renewals: Vec<RegionId>,
 }
@@ -142,7 +143,8 @@ impl ChangeFeeds {
             let range = clip_to_region(watched.clone(), &admitted.region.range);
             let in_flight = transactions.first_commit_in_flight(id, leadership, &range, to_ts);
             end_ts = end_ts.min(in_flight.unwrap_or(Tso::MAX));
-            // A memory lock without a latch table belongs to a proposal with an unknown outcome.
+            // A proposal with an unknown outcome closes the region's latch table. A memory lock
+            // that remains without a table belongs to such a proposal.
             let needs_barrier =
                 lease.is_none() || (in_flight.is_some() && !transactions.has_latch_table(id));
             let barrier =

@@ -27,7 +27,7 @@ pub(in crate::core) fn encode_writes<I>(
     stamp: Stamp,
     operation: Option<&OperationId>,
     items: &[I],
-    view: impl Fn(&I) -> (&[u8], Option<&[u8]>),
+    key_and_value: impl Fn(&I) -> (&[u8], Option<&[u8]>),
 ) -> Result<Bytes, CommandError> {
     if items.len() > MAX_BATCH_ITEMS {
         return Err(CommandError::TooManyItems(items.len()));
@@ -42,7 +42,7 @@ pub(in crate::core) fn encode_writes<I>(
         length += if number == 0 { 0 } else { 1 + encoded_len_varint(number) };
     }
     for item in items {
-        let (key, value) = view(item);
+        let (key, value) = key_and_value(item);
         value.map_or(Ok(()), check_value)?;
         check_key(key)?;
         length += field_len(write_len(key, value));
@@ -60,7 +60,7 @@ pub(in crate::core) fn encode_writes<I>(
         }
     }
     for item in items {
-        let (key, value) = view(item);
+        let (key, value) = key_and_value(item);
         put_len(&mut out, tag::WRITES, write_len(key, value));
         put_len(&mut out, tag::KEY, key.len());
         out.extend_from_slice(key);
@@ -68,6 +68,7 @@ pub(in crate::core) fn encode_writes<I>(
             Some(value) => {
                 put_len(&mut out, tag::VALUE, value.len() + 1);
                 out.extend_from_slice(value);
+                // The flags byte of a value without metadata.
                 out.push(PLAIN);
             }
             None => out.extend_from_slice(&[tag::DELETE, 1]),

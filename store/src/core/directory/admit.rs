@@ -76,13 +76,13 @@ impl RegionDirectory {
     /// raises the version by one per child, so these are the regions directly to its left.
     pub fn epoch_not_match(&self, region: &Arc<Region>, version: u64) -> RegionError {
         let mut current = vec![Arc::clone(region)];
-        let lost = region.epoch.version.saturating_sub(version).min(MAX_SIBLINGS);
+        let max_siblings = region.epoch.version.saturating_sub(version).min(MAX_SIBLINGS);
         let index = self.index.read();
         let mut start = region.range.start.clone();
         for (_, local) in index.ranges.range::<Bytes, _>(..&region.range.start).rev() {
             let state = local.state();
             let Some(sibling) = state.region() else { break };
-            if current.len() as u64 > lost || sibling.range.end != start {
+            if current.len() as u64 > max_siblings || sibling.range.end != start {
                 break;
             }
             start = sibling.range.start.clone();

@@ -238,8 +238,8 @@ pub struct LocalRegionStats {
     written_bytes: AtomicU64,
     written_keys: AtomicU64,
     read_keys: AtomicU64,
-    checked_bytes: AtomicU64,
-    checked_keys: AtomicU64,
+    written_bytes_at_measurement: AtomicU64,
+    written_keys_at_measurement: AtomicU64,
     removed: AtomicU64,
     measured: AtomicU64,
 }
@@ -271,11 +271,12 @@ impl LocalRegionStats {
     }
     /// Returns the bytes written since the size was last measured.
     pub fn unchecked_bytes(&self) -> u64 {
-        self.written_bytes().saturating_sub(self.checked_bytes.load(Ordering::Relaxed))
+        self.written_bytes()
+            .saturating_sub(self.written_bytes_at_measurement.load(Ordering::Relaxed))
     }
     /// Returns the number of keys written since the size was last measured.
     pub fn unchecked_keys(&self) -> u64 {
-        self.written_keys().saturating_sub(self.checked_keys.load(Ordering::Relaxed))
+        self.written_keys().saturating_sub(self.written_keys_at_measurement.load(Ordering::Relaxed))
     }
     /// Returns the number of deletes since the last measurement, including those of missing keys. A
     /// range deletion counts as all keys.
@@ -284,8 +285,8 @@ impl LocalRegionStats {
     }
     /// Replaces the estimates with a fresh measurement.
     pub fn set_measured(&self, bytes: u64, keys: u64) {
-        self.checked_bytes.store(self.written_bytes(), Ordering::Relaxed);
-        self.checked_keys.store(self.written_keys(), Ordering::Relaxed);
+        self.written_bytes_at_measurement.store(self.written_bytes(), Ordering::Relaxed);
+        self.written_keys_at_measurement.store(self.written_keys(), Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
         self.keys.store(keys, Ordering::Relaxed);
         self.removed.store(0, Ordering::Relaxed);

@@ -70,7 +70,7 @@ impl RegionDirectory {
         region: Arc<Region>,
         merging: Option<PendingMerge>,
     ) {
-        let _order = self.index.write();
+        let _index_guard = self.index.write();
         local.set(match merging {
             Some(merging) => ReplicaState::Merging(region, merging),
             None => ReplicaState::Serving(region),
@@ -111,7 +111,7 @@ impl RegionDirectory {
         region: Arc<Region>,
     ) -> Option<Arc<LocalRegion>> {
         let local = self.get(region.id)?;
-        let _order = self.index.write();
+        let _index_guard = self.index.write();
         match &*local.state() {
             ReplicaState::Serving(_) | ReplicaState::Merging(..) | ReplicaState::Installing(_) => {}
             ReplicaState::Uninitialized { .. } => return Some(Arc::clone(&local)),
@@ -175,12 +175,17 @@ pub(super) fn merged_by_snapshot(by: &Region, old: &Region) -> MergedRegion {
 
 impl RegionIndex {
     /// Returns the replicas that a snapshot of `region` makes obsolete: those merged into it before
-    /// its version, directly or transitively, according to the snapshot (`named`) or other stores.
-    fn obsolete_replicas(&self, region: &Region, named: &[RegionId]) -> Vec<Arc<LocalRegion>> {
+    /// its version, directly or transitively, according to the snapshot (`merged_regions`) or other
+    /// stores.
+    fn obsolete_replicas(
+        &self,
+        region: &Region,
+        merged_regions: &[RegionId],
+    ) -> Vec<Arc<LocalRegion>> {
         let mut known: Vec<(&Arc<LocalRegion>, &MergedRegion)> = Vec::new();
         let mut found = Vec::new();
         for local in self.ranges.values().filter(|local| local.id() != region.id) {
-            if named.contains(&local.id()) {
+            if merged_regions.contains(&local.id()) {
                 found.push(Arc::clone(local));
             } else {
                 known.extend(local.merged_into.get().map(|merged| (local, merged)));
@@ -211,13 +216,13 @@ impl RegionIndex {
     pub(super) fn check_range_for_snapshot(
         &self,
         region: &Region,
-        named: &[RegionId],
+        merged_regions: &[RegionId],
     ) -> Result<Vec<Arc<LocalRegion>>, RegionConflict> {
         let overlap_check = self.check_free(region);
-        if overlap_check.is_ok() && named.is_empty() {
+        if overlap_check.is_ok() && merged_regions.is_empty() {
             return Ok(Vec::new());
         }
-        let obsolete_replicas = self.obsolete_replicas(region, named);
+        let obsolete_replicas = self.obsolete_replicas(region, merged_regions);
         let Err(conflict) = overlap_check else { return Ok(obsolete_replicas) };
         let overlaps_snapshot = |local: &&Arc<LocalRegion>| {
             let overlaps = |other: &Arc<Region>| other.range.overlaps(&region.range);
