@@ -117,7 +117,7 @@ impl Error {
         if let Self::Partial { first, .. } = self {
             return first.is_permission_denied();
         }
-        matches!(self, Self::Refused { reason, .. } if AccessDenial::is_told_by(reason))
+        matches!(self, Self::Refused { reason, .. } if AccessDenial::is_denial_message(reason))
     }
 
     /// Returns a short label for the kind of error, for statistics.

@@ -149,7 +149,7 @@ impl RetryState {
     /// attempt of a write gets the same one. A permission error is not: an earlier attempt whose
     /// response was lost may have been applied before the permission was revoked.
     fn failed(&mut self, reason: String) -> Error {
-        if !AccessDenial::is_told_by(&reason) {
+        if !AccessDenial::is_denial_message(&reason) {
             return Error::Refused { operation: self.operation, reason };
         }
         self.last_error.clone_from(&reason);

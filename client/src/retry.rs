@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{Peer, Region, StoreId, key, limits::WHOLE_RAW_SINCE};
+use quorate_proto::{Peer, Region, StoreId, key, limits::RAW_EXTENSIONS_SINCE};
 
 use crate::{
     Error, Result,
@@ -132,7 +132,7 @@ impl Inner {
             RegionError::NoOperationIds if attempt.name.is_some() => {
                 let reason = format!(
                     "named operations need a newer cluster version; upgrade all servers, then run \
-                     `quorate settings set cluster_version={WHOLE_RAW_SINCE}`"
+                     `quorate settings set cluster_version={RAW_EXTENSIONS_SINCE}`"
                 );
                 return Err(Error::Refused { operation: attempt.operation, reason });
             }

@@ -60,7 +60,7 @@ pub enum Txn {
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -94,7 +94,7 @@ pub async fn run(command: Txn) -> CliResult {
                 );
                 return Err(CliFailure::new(Code::Error, message));
             }
-            output::emit(&history(&locks, &waits, &versions).render(options.shape.format()))
+            output::emit(&history(&locks, &waits, &versions).render(options.output_args.format()))
         }
         Txn::Locks { start, end, limit, options } => {
             let start = parse_bytes(start.as_deref().unwrap_or(""), "start")?;
@@ -106,7 +106,8 @@ pub async fn run(command: Txn) -> CliResult {
             }
             let waits = waits(&client, &locks).await?;
             output::emit(
-                &locks_table(&locks, &waits, SystemTime::now()).render(options.shape.format()),
+                &locks_table(&locks, &waits, SystemTime::now())
+                    .render(options.output_args.format()),
             )
         }
         Txn::Resolve { key, force, options } => resolve(&key, force, &options).await,
@@ -137,7 +138,7 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
     let committed = resolved.committed.map(|at| at.as_u64());
     let mut table = Table::new(&["transaction", "outcome", "commit", "locks"]);
     table.push(vec![json!(start), json!(outcome), json!(committed), json!(resolved.locks)]);
-    output::emit(&table.render(options.shape.format()))
+    output::emit(&table.render(options.output_args.format()))
 }
 
 /// Fetches the current lock waits from placement, unless there are no locks.

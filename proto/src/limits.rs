@@ -30,10 +30,16 @@ pub const CHANGE_FEED_SINCE: u32 = 12;
 pub const TIMED_WATCH_SINCE: u32 = 12;
 /// The first cluster version with roles, restore and unsafe recovery. Older stores would not check
 /// permissions, and older placement members would drop the rules.
-pub const OPERATIONS_SINCE: u32 = 9;
+pub const ROLES_AND_RESTORE_SINCE: u32 = 9;
+/// The former name of [`ROLES_AND_RESTORE_SINCE`].
+#[deprecated(since = "0.1.1", note = "renamed to `ROLES_AND_RESTORE_SINCE`")]
+pub const OPERATIONS_SINCE: u32 = ROLES_AND_RESTORE_SINCE;
 /// The first cluster version with compare-and-swap, TTLs, operation ids and watches. Older stores
 /// would apply such commands as plain writes.
-pub const WHOLE_RAW_SINCE: u32 = 8;
+pub const RAW_EXTENSIONS_SINCE: u32 = 8;
+/// The former name of [`RAW_EXTENSIONS_SINCE`].
+#[deprecated(since = "0.1.1", note = "renamed to `RAW_EXTENSIONS_SINCE`")]
+pub const WHOLE_RAW_SINCE: u32 = RAW_EXTENSIONS_SINCE;
 /// Maximum length of the name in an operation id, in bytes.
 pub const MAX_OPERATION_NAME_BYTES: usize = 255;
 /// The first cluster version with transactions and GC safe points. Older stores would mistake

@@ -164,7 +164,7 @@ async fn kill_in_joint(
     let down = match (joint, step) {
         (Some(joint), Step::Joint) => {
             let down = scenario.kill(victim, leader, &joint);
-            scenario.kill_victim(step, victim);
+            scenario.record_kill(step, victim);
             scenario.resume(&paused);
             down
         }
@@ -191,7 +191,7 @@ async fn kill_after_joint(
     let left = scenario.await_brief_step(change, Step::Left).await;
     let down = left.and_then(|left| scenario.kill(victim, leader, &left));
     if down.is_some() {
-        scenario.kill_victim(Step::Left, victim);
+        scenario.record_kill(Step::Left, victim);
     }
     followers.iter().for_each(|member| scenario.cluster.placements[*member].resume());
     down

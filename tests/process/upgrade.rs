@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
+use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_tests::process::{
     Cluster, ClusterShape, LoadOptions, TestLoad, TestProcess, program, until,
 };
@@ -60,7 +60,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
             assert!(config_output.stdout.contains("log.level"), "{config_output:?}");
             assert_eq!(
                 config_output.stderr.contains("older version"),
-                version < OPERATIONS_SINCE,
+                version < ROLES_AND_RESTORE_SINCE,
                 "{config_output:?}"
             );
         }

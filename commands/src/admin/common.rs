@@ -7,7 +7,7 @@ use crate::output;
 #[derive(Clone, Debug, clap::Args)]
 pub struct AdminArgs {
     #[command(flatten)]
-    pub(super) shape: output::OutputArgs,
+    pub(super) output_args: output::OutputArgs,
     #[command(flatten)]
     pub(super) connection: ConnectArgs,
 }

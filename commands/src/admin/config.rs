@@ -205,7 +205,7 @@ impl ConfigArgs {
             }
         }
         if !table.is_empty() {
-            output::emit(&table.render(self.common.shape.format()))?;
+            output::emit(&table.render(self.common.output_args.format()))?;
         }
         let Some(first) = failures.first() else { return Ok(()) };
         let code = if table.is_empty() { first.code } else { Code::Degraded };

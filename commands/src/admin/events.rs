@@ -28,7 +28,7 @@ pub struct EventsArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: u32,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -39,7 +39,7 @@ pub struct EventsArgs {
 /// Placement does not respond.
 pub async fn events(args: &EventsArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
-    let format = args.shape.format();
+    let format = args.output_args.format();
     let request = EventsRequest { follow: args.follow, after: 0, limit: args.limit.max(1) };
     if args.follow {
         // Print one line per event in every output format.

@@ -80,7 +80,7 @@ pub async fn may_stop(args: &MayStopArgs) -> CliResult {
         tokio::time::sleep(POLL).await;
     };
     let is_safe = matches!(safety, StopSafety::Safe(_));
-    let line = match args.common.shape.format() {
+    let line = match args.common.output_args.format() {
         Format::Json => {
             json!({ "process": args.process, "may_stop": is_safe, "reason": safety.to_string() })
                 .to_string()

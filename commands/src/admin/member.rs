@@ -25,7 +25,7 @@ pub enum MemberCommand {
         #[arg(value_parser = group)]
         group: Option<GroupId>,
         #[command(flatten)]
-        shape: output::OutputArgs,
+        output_args: output::OutputArgs,
         #[command(flatten)]
         connection: ConnectArgs,
     },
@@ -35,7 +35,7 @@ pub enum MemberCommand {
         #[arg(value_parser = group)]
         group: Option<GroupId>,
         #[command(flatten)]
-        shape: output::OutputArgs,
+        output_args: output::OutputArgs,
         #[command(flatten)]
         connection: ConnectArgs,
     },
@@ -71,7 +71,7 @@ pub struct MemberArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -88,14 +88,14 @@ fn node(text: &str) -> Result<u64, String> {
 /// Placement does not respond, or rejects the change.
 pub async fn member(command: MemberCommand) -> CliResult {
     let (action, change, with) = match command {
-        MemberCommand::List { group, shape, connection } => {
+        MemberCommand::List { group, output_args, connection } => {
             let placement = connection.placement_client().await?;
             let members = placement.lifecycles(members_request(group)).await?;
-            return output::emit(&table(&members, SystemTime::now()).render(shape.format()));
+            return output::emit(&table(&members, SystemTime::now()).render(output_args.format()));
         }
-        MemberCommand::Watch { group, shape, connection } => {
+        MemberCommand::Watch { group, output_args, connection } => {
             let placement = connection.placement_client().await?;
-            let format = shape.format();
+            let format = output_args.format();
             let request = EventsRequest { follow: true, after: 0, limit: 1 };
             let mut first = true;
             return events::follow(&placement, request, |event| {
@@ -155,7 +155,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
     super::operator::accepted(
         operator,
         &format!("{} {message}", change.member),
-        change.shape.format(),
+        change.output_args.format(),
     )
 }
 

@@ -47,7 +47,7 @@ pub async fn operator(command: OperatorCommand) -> CliResult {
         OperatorCommand::List { ended, common } => {
             let placement = common.connection.placement_client().await?;
             let operators = placement.operators(0, ended).await?;
-            let format = common.shape.format();
+            let format = common.output_args.format();
             if format == Format::Json {
                 let all: Vec<Value> = operators.iter().map(to_json).collect();
                 return output::emit(&format!("{}\n", Value::Array(all)));
@@ -63,7 +63,7 @@ pub async fn operator(command: OperatorCommand) -> CliResult {
                 )));
             };
             let now = SystemTime::now();
-            output::emit(&match common.shape.format() {
+            output::emit(&match common.output_args.format() {
                 Format::Table => format_steps(found, now),
                 Format::Plain => table(std::slice::from_ref(found), now).render(Format::Plain),
                 Format::Json => format!("{}\n", to_json(found)),

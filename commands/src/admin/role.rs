@@ -119,10 +119,10 @@ pub async fn role(command: RoleCommand) -> CliResult {
         table.push(vec![json!(name), json!(role), output::escaped(&prefix), json!(keyspace)]);
     }
     // Scripts read the prefix as the last field of a plain line.
-    if common.shape.format() == Format::Plain {
+    if common.output_args.format() == Format::Plain {
         table = table.without(&["keyspace"]);
     }
-    output::emit(&table.render(common.shape.format()))?;
+    output::emit(&table.render(common.output_args.format()))?;
     if table.is_empty() {
         output::note("no grants: every client that can connect may do everything");
     }

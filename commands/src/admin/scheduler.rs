@@ -14,7 +14,7 @@ pub enum SchedulerCommand {
     /// List schedulers and checkers with their last action, or the reason why they are idle
     List {
         #[command(flatten)]
-        shape: output::OutputArgs,
+        output_args: output::OutputArgs,
         #[command(flatten)]
         connection: ConnectArgs,
     },
@@ -40,9 +40,9 @@ pub enum SchedulerCommand {
 /// Placement does not respond, or no scheduler has that name.
 pub async fn scheduler(command: SchedulerCommand) -> CliResult {
     let (name, connection, paused) = match command {
-        SchedulerCommand::List { shape, connection } => {
+        SchedulerCommand::List { output_args, connection } => {
             let schedulers = connection.placement_client().await?.schedulers().await?;
-            return output::emit(&table(&schedulers).render(shape.format()));
+            return output::emit(&table(&schedulers).render(output_args.format()));
         }
         SchedulerCommand::Pause { name, connection } => (name, connection, true),
         SchedulerCommand::Resume { name, connection } => (name, connection, false),

@@ -83,7 +83,7 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
     let is_selected = |setting: &&Setting| {
         changed.as_ref().is_none_or(|changed| changed.iter().any(|(name, _)| *name == setting.name))
     };
-    output::emit(&table(settings.iter().filter(is_selected)).render(common.shape.format()))
+    output::emit(&table(settings.iter().filter(is_selected)).render(common.output_args.format()))
 }
 
 fn table<'a>(settings: impl Iterator<Item = &'a Setting>) -> Table {

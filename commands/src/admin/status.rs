@@ -17,7 +17,7 @@ use crate::output::{self, Format, Table};
 #[derive(Clone, Debug, clap::Args)]
 pub struct StatusArgs {
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -31,7 +31,7 @@ pub async fn status(args: &StatusArgs) -> CliResult {
     let report = ClusterReport::fetch(&placement).await;
     let report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
     let health = health::evaluate(&report);
-    output::emit(&render(&report, &health, args.shape.format()))?;
+    output::emit(&render(&report, &health, args.output_args.format()))?;
     match health.level {
         Level::Healthy => Ok(()),
         Level::Degraded | Level::Unknown | Level::Unavailable => {

@@ -7,7 +7,7 @@ use quorate_client::bulk::{BulkRecord, BulkScan};
 use quorate_client::{Client, Error};
 use quorate_proto::Tso;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
-use quorate_proto::limits::{TRANSACTIONS_SINCE, WHOLE_RAW_SINCE};
+use quorate_proto::limits::{RAW_EXTENSIONS_SINCE, TRANSACTIONS_SINCE};
 use quorate_server::background;
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
@@ -47,7 +47,7 @@ pub struct BackupCreateArgs {
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
-    shape: OutputArgs,
+    output_args: OutputArgs,
 }
 
 /// The arguments that `backup create` and `backup stream` share.
@@ -110,7 +110,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         ("resumed_keys", json!(resumed_keys)),
         ("seconds", json!(started.elapsed().as_secs_f64())),
     ];
-    report(args.shape, &sentence, fields)
+    report(args.output_args, &sentence, fields)
 }
 
 impl<'a> BackupJob<'a> {
@@ -389,11 +389,11 @@ async fn upload(
     Ok((entry, size))
 }
 
-/// Adds advice to a failed backup. Below cluster version [`WHOLE_RAW_SINCE`], a store may be too
+/// Adds advice to a failed backup. Below cluster version [`RAW_EXTENSIONS_SINCE`], a store may be too
 /// old to return expiry times, and then rejects the scan.
 fn with_hint(mut failure: CliFailure, cluster_version: u32) -> CliFailure {
     let is_refused = matches!(failure.cause.as_deref(), Some(Error::Refused { .. }));
-    if is_refused && cluster_version < WHOLE_RAW_SINCE {
+    if is_refused && cluster_version < RAW_EXTENSIONS_SINCE {
         failure.message +=
             "; a store may run a version without backup support and must be upgraded";
     }

@@ -24,7 +24,7 @@ pub struct BackupListArgs {
     #[arg(long)]
     windows: bool,
     #[command(flatten)]
-    shape: OutputArgs,
+    output_args: OutputArgs,
 }
 
 /// Arguments of `backup verify`.
@@ -35,11 +35,11 @@ pub struct BackupVerifyArgs {
     /// Backup name from `backup list`, or `latest` [default: all, and the change log]
     name: Option<String>,
     #[command(flatten)]
-    shape: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub(super) async fn list(args: &BackupListArgs) -> CliResult {
-    let (repository, format) = (args.from.open().await?, args.shape.format());
+    let (repository, format) = (args.from.open().await?, args.output_args.format());
     let size =
         |bytes| if format == Format::Table { json!(output::bytes(bytes)) } else { json!(bytes) };
     let mut table =
@@ -138,7 +138,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
         }
     }
     let is_log_intact = args.name.is_some() || verify_log(&repository, &mut table).await?;
-    let shown = output::emit(&table.render(args.shape.format()));
+    let shown = output::emit(&table.render(args.output_args.format()));
     if failed == 0 && !is_log_intact {
         return Err(CliFailure::error(
             "the change log is damaged: replace the files from a copy, or run \

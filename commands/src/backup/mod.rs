@@ -38,7 +38,7 @@ mod timeline;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
+use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::rate_limit::ByteLimiter;
 use serde_json::Value;
 use tokio::{task::JoinHandle, time::Instant};
@@ -118,9 +118,9 @@ async fn require_version(client: &Client, needed: u32) -> CliResult<u32> {
     let version = match client.placement().status().await {
         Ok(status) => status.cluster_version,
         // Reading the status requires the `monitor` role. A permission error shows that the cluster
-        // enforces roles, so its version is at least `OPERATIONS_SINCE`.
-        Err(error) if error.is_permission_denied() && needed <= OPERATIONS_SINCE => {
-            OPERATIONS_SINCE
+        // enforces roles, so its version is at least `ROLES_AND_RESTORE_SINCE`.
+        Err(error) if error.is_permission_denied() && needed <= ROLES_AND_RESTORE_SINCE => {
+            ROLES_AND_RESTORE_SINCE
         }
         Err(error) => return Err(error.into()),
     };
@@ -143,11 +143,15 @@ fn with_resume_hint(failure: CliFailure) -> CliFailure {
 }
 
 /// Prints the result: a sentence in table format, otherwise one row or JSON object.
-fn report(shape: OutputArgs, sentence: &str, fields: Vec<(&'static str, Value)>) -> CliResult {
+fn report(
+    output_args: OutputArgs,
+    sentence: &str,
+    fields: Vec<(&'static str, Value)>,
+) -> CliResult {
     let (columns, row): (Vec<_>, Vec<_>) = fields.into_iter().unzip();
     let mut table = Table::new(&columns);
     table.push(row);
-    output::emit(&match shape.format() {
+    output::emit(&match output_args.format() {
         Format::Table => output::folded(sentence) + "\n",
         Format::Json => format!("{}\n", table.to_json()[0]),
         Format::Plain => table.render(Format::Plain),

@@ -53,7 +53,7 @@ struct DeletionArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    shape: OutputArgs,
+    output_args: OutputArgs,
 }
 
 pub(super) async fn delete(args: &BackupDeleteArgs) -> CliResult {
@@ -164,7 +164,7 @@ impl DeletionArgs {
             ("blocked_by", json!(names(&collection.blockers))),
             ("deleted_segments", json!(segments)),
         ];
-        let shown = report(self.shape, &describe(verb, &collection, segments), fields);
+        let shown = report(self.output_args, &describe(verb, &collection, segments), fields);
         match collection.blockers.iter().all(is_active) {
             true => shown,
             false => Err(CliFailure::quiet(Code::Degraded)),

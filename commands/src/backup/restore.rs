@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::bulk::{BulkRecord, Ingestion};
 use quorate_client::{Client, ClientOptions, KeyRange, Swap, Timestamp};
-use quorate_proto::limits::{MAX_KEY_BYTES, OPERATIONS_SINCE};
+use quorate_proto::limits::{MAX_KEY_BYTES, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::{Tso, key, wire::placement::SplitRegionRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -67,7 +67,7 @@ pub struct BackupRestoreArgs {
     #[arg(long, value_name = "MIB", default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..))]
     region_mib: u32,
     #[command(flatten)]
-    shape: OutputArgs,
+    output_args: OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -127,7 +127,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let repository = args.from.open().await?;
     let options = ClientOptions { batch_concurrency: 4, ..ClientOptions::default() };
     let client = args.connection.client_with(options).await?;
-    require_version(&client, OPERATIONS_SINCE).await?;
+    require_version(&client, ROLES_AND_RESTORE_SINCE).await?;
     let client =
         client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR));
     let saved_checkpoint = client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?;
@@ -226,7 +226,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
             ("replayed_segments", json!(segments)),
         ]);
     }
-    report(args.shape, &sentence, fields)
+    report(args.output_args, &sentence, fields)
 }
 
 /// Plans a restore of `time`. A repeated command keeps the timestamp and the full backup (`base`)

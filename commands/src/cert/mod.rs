@@ -111,7 +111,9 @@ fn host(text: &str) -> Result<String, String> {
 pub fn run(args: &CertArgs) -> CliResult {
     let certs = CertificateDir(&args.dir);
     let name = match &args.command {
-        CertCommand::List(shape) => return output::emit(&list(certs)?.render(shape.format())),
+        CertCommand::List(output_args) => {
+            return output::emit(&list(certs)?.render(output_args.format()));
+        }
         CertCommand::Ca { retire: true, force, .. } => {
             retire::retire(certs, *force).map(|()| AUTHORITY)?
         }

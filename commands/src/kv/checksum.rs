@@ -18,12 +18,12 @@ pub(super) struct ChecksumArgs {
     #[command(flatten)]
     view: ViewArgs,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 /// Runs the command.
 pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliResult {
-    let (range, format) = (args.range.ordered()?, args.shape.format());
+    let (range, format) = (args.range.ordered()?, args.output_args.format());
     let view = args.view.open(cluster.client().await?, ReadOptions::default()).await?;
     let sum = match view.timestamp() {
         None => view.client.checksum(range).await?,

@@ -42,7 +42,7 @@ pub(super) struct DeleteRangeArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 impl DeleteRangeArgs {
@@ -102,7 +102,7 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
             format!("deleted {what} ({})", output::plural(deleted, "key"))
         }
     };
-    emit_result(args.shape.format(), text, &with_snapshot(document, view.timestamp()))
+    emit_result(args.output_args.format(), text, &with_snapshot(document, view.timestamp()))
 }
 
 /// Shows how many keys the range has, and fails unless the user agrees to delete them.

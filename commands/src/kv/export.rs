@@ -54,7 +54,7 @@ pub(crate) struct ExportArgs {
     #[command(flatten)]
     from: super::read_from::ReadFromArgs,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 /// The progress of an export.
@@ -100,7 +100,7 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     let (seconds, rate) = (progress.seconds(), progress.rate());
     drop(progress);
     let snapshot = snapshot.map(Timestamp::from_u64);
-    let text = match args.shape.format() {
+    let text = match args.output_args.format() {
         Format::Json => {
             let document = json!({
                 "records": records, "bytes": bytes, "seconds": seconds, "records_per_second": rate,

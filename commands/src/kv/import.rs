@@ -64,7 +64,7 @@ pub(crate) struct ImportArgs {
           value_parser = clap::value_parser!(u64).range(0..=86_400))]
     retry: u64,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 /// The options of an import.
@@ -135,7 +135,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     } else {
         None
     };
-    let text = match args.shape.format() {
+    let text = match args.output_args.format() {
         Format::Json => json!({
             "records": records, "bad_lines": bad, "seconds": seconds,
             "records_per_second": rate, "verified": verified,

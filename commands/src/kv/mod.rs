@@ -164,7 +164,7 @@ enum Kv {
         #[arg(long, allow_negative_numbers = true)]
         key: Option<String>,
         #[command(flatten)]
-        shape: output::OutputArgs,
+        output_args: output::OutputArgs,
     },
     /// List key-value pairs in key order
     Scan(scan::ScanArgs),
@@ -217,7 +217,7 @@ pub(crate) struct KvArgs {
     #[arg(short, long)]
     verbose: bool,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 impl KvArgs {
@@ -282,9 +282,9 @@ async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
         }
         Kv::Incr { key, by, options } => write::incr(cluster, &key, by, &options).await,
         Kv::Ttl { key, options } => ttl(cluster, &key, &options).await,
-        Kv::Operation { id, key, shape } => {
+        Kv::Operation { id, key, output_args } => {
             let key = key.map(|text| parse_bytes(&text, "key")).transpose()?;
-            write::status(cluster, &id, key, shape.format()).await
+            write::status(cluster, &id, key, output_args.format()).await
         }
         Kv::Scan(args) => scan::scan(args, cluster).await,
         Kv::Checksum(args) => checksum::checksum(args, cluster).await,
@@ -343,7 +343,11 @@ async fn get(
         return written.map_err(output::write_failure);
     }
     let value = key::display(&value);
-    emit_result(options.shape.format(), &value, &json!({"key": key::display(&key), "value": value}))
+    emit_result(
+        options.output_args.format(),
+        &value,
+        &json!({"key": key::display(&key), "value": value}),
+    )
 }
 
 async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
@@ -354,7 +358,7 @@ async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
         Ttl::Forever => None,
         Ttl::Left(left) => Some(left.as_secs().max(1)),
     };
-    let format = options.shape.format();
+    let format = options.output_args.format();
     let shown = match seconds {
         Some(seconds) if format == Format::Table => {
             humantime::format_duration(Duration::from_secs(seconds)).to_string()

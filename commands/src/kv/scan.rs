@@ -31,7 +31,7 @@ pub(crate) struct ScanArgs {
     #[command(flatten)]
     from: super::read_from::ReadFromArgs,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 /// Runs the command.
@@ -41,7 +41,7 @@ pub(crate) struct ScanArgs {
 pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
     let range = args.range.parse()?;
     let view = args.view.open(cluster.client().await?, args.from.options()).await?;
-    let mut pages = ScanOutput::new(args.shape.format());
+    let mut pages = ScanOutput::new(args.output_args.format());
     let mut left = if args.all { usize::MAX } else { args.limit };
     RangeReader::with(&view, range, args.reverse, async |reader| {
         while left > 0 && reader.rest.is_some() {

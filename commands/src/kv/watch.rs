@@ -47,7 +47,7 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_name = "COUNT")]
     limit: Option<u64>,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 /// Runs the command. The exit code is 2 if changes were missed.
@@ -62,7 +62,7 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         _ => args.range.ordered()?,
     };
     let client = cluster.client().await?;
-    let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.shape.format());
+    let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.output_args.format());
     if args.kind.kind() == KeyKind::Transactional {
         return change_feed::follow(client, range, args.feed, limit, format).await;
     }

@@ -84,7 +84,7 @@ pub(super) async fn commit(
 pub(super) async fn incr(cluster: &LazyClient, key: &str, by: i64, args: &WriteArgs) -> CliResult {
     let sum = send!(cluster, args, increment(key, by));
     let key = key::display(&parse_bytes(key, "key")?);
-    emit_result(args.common.shape.format(), sum, &json!({"key": key, "value": sum}))
+    emit_result(args.common.output_args.format(), sum, &json!({"key": key, "value": sum}))
 }
 
 /// Runs `kv cas`. On a mismatch, prints the current value as `kv get` does, ready for `--expect`.
@@ -101,7 +101,7 @@ pub(super) async fn cas(
         Some(ttl) => send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl)),
         None => send!(cluster, args, compare_and_swap(key, expected, value)),
     };
-    let (key, format) = (key::display(&parse_bytes(key, "key")?), args.common.shape.format());
+    let (key, format) = (key::display(&parse_bytes(key, "key")?), args.common.output_args.format());
     let found = match swap {
         Swap::Swapped if format != Format::Json => return Ok(()),
         Swap::Swapped => {

@@ -177,9 +177,7 @@ impl RaftOptions {
         if let Some((name, value)) =
             time_settings.iter().find(|(_, value)| *value > MAX_TIME_SETTING)
         {
-            return Err(format!(
-                "{name} is {value}; set it to {MAX_TIME_SETTING} (an hour) or less"
-            ));
+            return Err(format!("{name} is {value}; set it to {MAX_TIME_SETTING} or less"));
         }
         if self.tick_ms == 0 || self.heartbeat_ticks == 0 || self.max_inflight == 0 {
             return Err("tick_ms, heartbeat_ticks and max_inflight must be at least 1".into());

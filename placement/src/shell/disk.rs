@@ -17,7 +17,7 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
-use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
+use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_wire::placement_state as wire;
 
 use crate::core::driver::applied::AppliedStatus;
@@ -144,7 +144,7 @@ pub(crate) fn identity(
     Ok(Some(Identity { member: NodeId(member_id), initial_members, joined }))
 }
 
-/// Raises the directory's format to the cluster version, from [`OPERATIONS_SINCE`] on. An older
+/// Raises the directory's format to the cluster version, from [`ROLES_AND_RESTORE_SINCE`] on. An older
 /// binary then reports that it is too old, instead of reporting newer records as damaged.
 ///
 /// # Errors
@@ -155,7 +155,8 @@ pub(crate) fn require_version(
     version: u32,
 ) -> Result<(), EngineError> {
     let known = engine.get(Cf::Meta, IDENTITY)?.and_then(|it| wire::Identity::decode(it).ok());
-    if let Some(known) = known.filter(|known| version >= OPERATIONS_SINCE && version > known.format)
+    if let Some(known) =
+        known.filter(|known| version >= ROLES_AND_RESTORE_SINCE && version > known.format)
     {
         batch.put(Cf::Meta, IDENTITY, wire::Identity { format: version, ..known }.encode_to_vec());
     }

@@ -43,7 +43,7 @@ pub(super) fn key_encoding<'k, R>(
         // The SDK rounds region boundaries itself.
         return KeyEncoding::Plain;
     }
-    let encoding_state = request.extensions().get::<Caller>().map(|caller| &caller.note);
+    let encoding_state = request.extensions().get::<Caller>().map(|caller| &caller.flags);
     let state = encoding_state.map_or(0, |encoding_state| encoding_state.load(Relaxed));
     let hints = EncodingHints {
         raw: state & RAW != 0,
@@ -70,7 +70,7 @@ pub(super) fn key_encoding<'k, R>(
 /// Records that the connection has requested a timestamp or a keyspace. Raw API V1 clients do
 /// neither.
 pub(super) fn mark_as_decoding_client(caller: &Caller) {
-    caller.note.fetch_or(DECODES, Relaxed);
+    caller.flags.fetch_or(DECODES, Relaxed);
 }
 
 /// The connections that have a number. Bounded by the connection limit.

@@ -25,8 +25,14 @@ const FORBIDDEN: &str = "permission denied: ";
 impl AccessDenial {
     /// Returns true if an error message reports a missing permission. TiKV's responses carry such
     /// errors only as text.
-    pub fn is_told_by(message: &str) -> bool {
+    pub fn is_denial_message(message: &str) -> bool {
         message.starts_with(FORBIDDEN)
+    }
+
+    /// The former name of [`Self::is_denial_message`].
+    #[deprecated(since = "0.1.1", note = "renamed to `is_denial_message`")]
+    pub fn is_told_by(message: &str) -> bool {
+        Self::is_denial_message(message)
     }
 }
 

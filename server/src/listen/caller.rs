@@ -36,7 +36,7 @@ pub struct Caller {
     shared: Arc<CallerState>,
     /// Per-connection flags that services may define, such as placement's key encoding hints.
     /// Initially 0.
-    pub note: Arc<AtomicU32>,
+    pub flags: Arc<AtomicU32>,
     /// The client on whose behalf another node has forwarded the request.
     origin: Option<Arc<Principal>>,
 }
@@ -74,7 +74,7 @@ impl Caller {
             is_disconnected,
             task,
         });
-        Self { shared, note: Arc::default(), origin: None }
+        Self { shared, flags: Arc::default(), origin: None }
     }
 
     /// Returns the caller of a request.

@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
-use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES, OPERATIONS_SINCE};
+use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::memcomparable::encoded_len;
 use quorate_proto::{KeyRange, RegionId};
 use quorate_wire::command::{ApplyState, RegionState, StoreIdent};
@@ -82,7 +82,7 @@ pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
 }
 
 /// Raises the data directory's format to the cluster version, if that is at least
-/// [`OPERATIONS_SINCE`], which added roles, restore and unsafe recovery. A store can start without
+/// [`ROLES_AND_RESTORE_SINCE`], which added roles, restore and unsafe recovery. A store can start without
 /// contacting placement, so only the format stops an older binary from misreading newer commands.
 ///
 /// # Errors
@@ -92,7 +92,7 @@ pub fn require_version(
     batch: &mut WriteBatch,
     version: u32,
 ) -> Result<(), EngineError> {
-    if version >= OPERATIONS_SINCE
+    if version >= ROLES_AND_RESTORE_SINCE
         && let Some(ident) = read_ident(reader)?
     {
         put_ident(batch, &StoreIdent { format: version.max(ident.format), ..ident });

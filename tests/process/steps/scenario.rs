@@ -117,7 +117,7 @@ impl KillScenario {
     }
 
     /// Records that `victim` was killed at `step`. The kill itself is done by [`Self::kill`].
-    pub(super) fn kill_victim(&mut self, step: Step, victim: Victim) {
+    pub(super) fn record_kill(&mut self, step: Step, victim: Victim) {
         println!("{:>5.1} s: {victim:?} killed at {step:?}", self.load.elapsed().as_secs_f64());
         self.outstanding.remove(&(step, victim));
     }
@@ -172,7 +172,7 @@ impl KillScenario {
         let down = self.kill(victim, leader, &seen);
         let after = self.fetch_progress(change).await;
         if !after.is_past(step, change.wanted) {
-            self.kill_victim(step, victim);
+            self.record_kill(step, victim);
         }
         self.restart(down).await;
     }

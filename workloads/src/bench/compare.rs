@@ -36,7 +36,7 @@ pub(super) struct CompareArgs {
     /// Output of the run to compare with the baseline
     after: PathBuf,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
 }
 
 /// Runs the command.
@@ -45,7 +45,7 @@ pub(super) struct CompareArgs {
 /// A file does not contain a benchmark result.
 pub(super) fn compare(args: &CompareArgs) -> CliResult {
     let table = side_by_side(&read(&args.before)?, &read(&args.after)?);
-    output::emit(&table.render(args.shape.format()))
+    output::emit(&table.render(args.output_args.format()))
 }
 
 fn read(path: &Path) -> CliResult<Value> {

@@ -149,7 +149,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "PID,…", value_delimiter = ',')]
     pids: Vec<u32>,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -163,7 +163,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         return compare::compare(files);
     }
     check(&args).map_err(CliFailure::error)?;
-    let (workload, reads, default_distribution) = args.workload.shape(args.reads);
+    let (workload, reads, default_distribution) = args.workload.properties(args.reads);
     let distribution = args.distribution.unwrap_or(default_distribution);
     let to_duration = |seconds: f64, flag: &str| {
         if seconds > MAX_SECONDS {
@@ -208,7 +208,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         requested.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
     }
     let report = BenchReport { parameters: requested, measured };
-    output::emit(&report.render(args.shape.format()))?;
+    output::emit(&report.render(args.output_args.format()))?;
     output::note(&report.line());
     check_result(&report)
 }
@@ -271,7 +271,7 @@ async fn measure(
         target,
         generator: generator.fork(number),
         workload: args.workload,
-        reads_percent: args.workload.shape(args.reads).1,
+        reads_percent: args.workload.properties(args.reads).1,
         watcher_set: Arc::clone(&watcher_set),
         own: Vec::new(),
     };

@@ -45,7 +45,7 @@ pub(super) enum Workload {
 
 impl Workload {
     /// Returns the workload's name, read percentage and default key distribution.
-    pub(super) fn shape(self, reads: u8) -> (&'static str, u8, Distribution) {
+    pub(super) fn properties(self, reads: u8) -> (&'static str, u8, Distribution) {
         match self {
             Self::Put => ("put", 0, Distribution::Uniform),
             Self::Get => ("get", 100, Distribution::Uniform),

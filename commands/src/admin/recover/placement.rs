@@ -68,7 +68,7 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     let (name, address) = ("placement-1".to_owned(), args.advertise.clone());
     let member = PlacementMember { id: NodeId(1), name, address, role: Role::Voter };
     let rebuilt = surviving.rebuild(&stores.surveys, member).map_err(CliFailure::error)?;
-    output::emit(&summary(args, &rebuilt, &stores).render(args.admin.shape.format()))?;
+    output::emit(&summary(args, &rebuilt, &stores).render(args.admin.output_args.format()))?;
     output::note(match former {
         Some(_) => "Lost: running operators, and changes that this member had not received.",
         None => {

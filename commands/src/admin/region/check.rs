@@ -118,7 +118,7 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
             }
         });
     }
-    output::emit(&table.render(common.shape.format()))?;
+    output::emit(&table.render(common.output_args.format()))?;
     let total = groups.len();
     match (unavailable, degraded) {
         (0, 0) => Ok(()),

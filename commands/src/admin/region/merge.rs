@@ -45,7 +45,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
         return cancel_merge(&placement, source).await;
     }
     let (id, target) = placement.merge_region(source, into).await?;
-    let format = common.shape.format();
+    let format = common.output_args.format();
     if no_wait {
         return operator::accepted(id, &format!("merging {source} into {target}"), format);
     }

@@ -143,12 +143,12 @@ pub async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::List { limit, common } => {
             let placement = common.connection.placement_client().await?;
             let regions = placement.scan_regions(Bytes::new(), Bytes::new(), limit.max(1)).await?;
-            output::emit(&table(&regions).render(common.shape.format()))
+            output::emit(&table(&regions).render(common.output_args.format()))
         }
         RegionCommand::Show { region, key, common } => {
             let placement = common.connection.placement_client().await?;
             let info = find(&placement, region, key.as_deref()).await?;
-            show(&placement, &info, common.shape.format()).await
+            show(&placement, &info, common.output_args.format()).await
         }
         RegionCommand::Split { keys, region, common } => {
             let keys: Vec<Bytes> =
@@ -158,7 +158,7 @@ pub async fn region(command: RegionCommand) -> CliResult {
             let regions = placement.split_region(request).await?;
             let regions: Vec<RegionInfo> =
                 regions.into_iter().map(|region| RegionInfo { region, leader: None }).collect();
-            output::emit(&table(&regions).render(common.shape.format()))
+            output::emit(&table(&regions).render(common.output_args.format()))
         }
         RegionCommand::Merge(args) => merge::merge(args).await,
         RegionCommand::Check(args) => check::check(args).await,
@@ -171,12 +171,16 @@ pub async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::Explain { region, common } => {
             let placement = common.connection.placement_client().await?;
             let response = placement.explain_region(region).await?;
-            output::emit(&explain::render(&response, common.shape.format(), SystemTime::now()))
+            output::emit(&explain::render(
+                &response,
+                common.output_args.format(),
+                SystemTime::now(),
+            ))
         }
         RegionCommand::Peers { region, common } => {
             let placement = common.connection.placement_client().await?;
             let response = placement.explain_region(region).await?;
-            output::emit(&replicas::peers(&response).render(common.shape.format()))
+            output::emit(&replicas::peers(&response).render(common.output_args.format()))
         }
         RegionCommand::SnapshotInfo { region, common } => {
             let placement = common.connection.placement_client().await?;
@@ -185,7 +189,7 @@ pub async fn region(command: RegionCommand) -> CliResult {
             if snapshots.is_empty() {
                 output::note(&format!("no snapshot is being sent to a replica of {region}"));
             }
-            output::emit(&snapshots.render(common.shape.format()))
+            output::emit(&snapshots.render(common.output_args.format()))
         }
         RegionCommand::AddReplica { region, store, learner, common } => {
             let message = format!("adding a replica of {region} on {store}");
@@ -220,7 +224,7 @@ async fn change(
     };
     let placement = common.connection.placement_client().await?;
     let operator = placement.change_replica(request).await?;
-    super::operator::accepted(operator, &message, common.shape.format())
+    super::operator::accepted(operator, &message, common.output_args.format())
 }
 
 async fn find(

@@ -20,7 +20,7 @@ use crate::output::{self, Table};
 #[derive(Clone, Debug, clap::Args)]
 pub struct ListArgs {
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -31,7 +31,7 @@ pub struct ListArgs {
 /// Placement does not respond.
 pub async fn list(args: &ListArgs) -> CliResult {
     let report = ClusterReport::fetch(&args.connection.placement_client().await?).await?;
-    output::emit(&stores(&report.status.stores).render(args.shape.format()))
+    output::emit(&stores(&report.status.stores).render(args.output_args.format()))
 }
 
 /// Formats stores as a table.

@@ -30,7 +30,7 @@ pub struct RemoveArgs {
     #[arg(long, conflicts_with = "cancel")]
     dead: bool,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -48,7 +48,7 @@ pub struct ReplaceArgs {
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
-    shape: output::OutputArgs,
+    output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -69,7 +69,7 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
         format!("{store} is leaving: {} to move", output::plural(replicas, "replica"))
     };
     output::note(&summary);
-    if args.shape.format() == Format::Json {
+    if args.output_args.format() == Format::Json {
         output::emit(&format!("{}\n", json!({ "replicas": replicas })))?;
     }
     if args.watch { watch(&placement, *store, replicas).await } else { Ok(()) }
@@ -91,7 +91,7 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
     let response = placement.replace_store(request).await?;
     output::note(&summary(args.store, &downtime, args.with, &response));
     let RemoveStoreResponse { replicas, not_to_it, why } = response;
-    if args.shape.format() == Format::Json {
+    if args.output_args.format() == Format::Json {
         let report = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
         output::emit(&format!("{report}\n"))?;
     }

@@ -53,7 +53,7 @@ pub struct TopArgs {
 /// The first sample fails, or the terminal is closed.
 pub async fn top(args: &TopArgs) -> CliResult {
     let mut sampler = TopSampler::new(args.common.connection.placement_client().await?);
-    let format = args.common.shape.format();
+    let format = args.common.output_args.format();
     if args.once || format != Format::Table || !terminal::is_interactive() {
         let mut view = TopView::new(sampler.sample(usize::MAX).await?, args.sort);
         return output::emit(&view.report(format, SystemTime::now()));

@@ -162,7 +162,7 @@ pub struct LeaderCall<R: LeaderRequest> {
     request: R,
     started: Instant,
     /// The id of the operator or event that the request started, so that it is not started twice.
-    started_id: Option<u64>,
+    side_effect_id: Option<u64>,
     phase: CallPhase<R::Response>,
 }
 
@@ -184,7 +184,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
     /// Creates the call for a request that arrives at `now`.
     pub fn new(request: R, now: Instant) -> Self {
         let phase = CallPhase::Unconfirmed { by_lease: true };
-        Self { request, started: now, started_id: None, phase }
+        Self { request, started: now, side_effect_id: None, phase }
     }
 
     /// Delivers the result of the call's proposal or ReadIndex request.
@@ -208,7 +208,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
             }
             CallPhase::Confirmed(lease) => {
                 let waited = at.now.since(self.started);
-                match driver.leader_context(state, at, waited, &mut self.started_id) {
+                match driver.leader_context(state, at, waited, &mut self.side_effect_id) {
                     Some(mut ctx) => {
                         let next = self.request.response(&mut ctx);
                         self.proceed(next, lease)
@@ -289,7 +289,8 @@ impl<R: LeaderRequest> LeaderCall<R> {
             return CallStep::Done(Ok(response_on_success));
         }
         let waited = at.now.since(self.started);
-        let Some(mut ctx) = driver.leader_context(state, at, waited, &mut self.started_id) else {
+        let Some(mut ctx) = driver.leader_context(state, at, waited, &mut self.side_effect_id)
+        else {
             return self.on_not_leader(driver, state, at.now);
         };
         if let CommandOutcome::Ids { first, count } = response {
@@ -333,7 +334,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
         state: &ClusterState,
         now: Instant,
     ) -> CallStep<R::Response> {
-        let refusal = match self.started_id {
+        let refusal = match self.side_effect_id {
             Some(_) => member.refusal(multi_raft::RaftRefusal::Undetermined, state),
             None => member.not_leader(state),
         };

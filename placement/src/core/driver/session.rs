@@ -83,7 +83,7 @@ pub struct LeaderContext<'a> {
     pub(super) transferring: &'a mut Option<String>,
     /// Set once the request has started its side effect, so that evaluating it again does not
     /// repeat that. Holds the operator id or event number, if there is one.
-    pub(super) started_id: &'a mut Option<u64>,
+    pub(super) side_effect_id: &'a mut Option<u64>,
     pub(super) work: &'a mut DriverWork,
     /// The index of the running background task, if any.
     pub(super) task: Option<usize>,
@@ -96,7 +96,7 @@ impl PlacementDriver {
         state: &'a ClusterState,
         at: ClockReading,
         waited: Duration,
-        started_id: &'a mut Option<u64>,
+        side_effect_id: &'a mut Option<u64>,
     ) -> Option<LeaderContext<'a>> {
         self.sync_leadership();
         if self.work.log_stalled {
@@ -122,7 +122,7 @@ impl PlacementDriver {
             stalls,
             stalled,
             transferring,
-            started_id,
+            side_effect_id,
             work,
             task: None,
         })

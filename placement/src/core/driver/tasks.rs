@@ -101,8 +101,8 @@ impl PlacementDriver {
             if has_pending_proposal || !self.session.as_ref().is_some_and(is_due) {
                 continue;
             }
-            let mut started_id = None;
-            let Some(mut ctx) = self.leader_context(state, at, Duration::ZERO, &mut started_id)
+            let mut side_effect_id = None;
+            let Some(mut ctx) = self.leader_context(state, at, Duration::ZERO, &mut side_effect_id)
             else {
                 return;
             };
@@ -183,8 +183,8 @@ impl PlacementDriver {
                 }
             }
         }
-        let mut started_id = None;
-        if let Some(mut ctx) = self.leader_context(state, at, Duration::ZERO, &mut started_id) {
+        let mut side_effect_id = None;
+        if let Some(mut ctx) = self.leader_context(state, at, Duration::ZERO, &mut side_effect_id) {
             ctx.on_proposal_result(proposal, result);
         }
     }

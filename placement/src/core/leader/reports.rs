@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use quorate_consensus::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::OPERATIONS_SINCE;
+use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{RegionId, StoreId};
 
@@ -43,9 +43,9 @@ impl Leader {
     /// stores then keep the version that they last received.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
-        // From `OPERATIONS_SINCE` on, older binaries cannot join, so there is no need to wait for
+        // From `ROLES_AND_RESTORE_SINCE` on, older binaries cannot join, so there is no need to wait for
         // an unreported store. Waiting would leave a new store without a version.
-        let rejects_older = version >= OPERATIONS_SINCE;
+        let rejects_older = version >= ROLES_AND_RESTORE_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {
                 Some(contact) => version = version.min(contact.stats.known_version),

@@ -89,7 +89,7 @@ impl StoredRecord {
             // The cluster record carries the current cluster version, so that an older binary
             // refuses to open the data directory.
             StoredRecord::Cluster(cluster)
-                if cluster.version >= quorate_proto::limits::OPERATIONS_SINCE =>
+                if cluster.version >= quorate_proto::limits::ROLES_AND_RESTORE_SINCE =>
             {
                 cluster.version
             }
@@ -110,7 +110,7 @@ impl StoredRecord {
                 v5_encoding::store_state_min_version(store.persisted_state)
             }
             StoredRecord::Operator(operator) => operator.min_cluster_version(),
-            StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
+            StoredRecord::Roles(_) => quorate_proto::limits::ROLES_AND_RESTORE_SINCE,
             StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             StoredRecord::SlowStores(_) => quorate_proto::limits::SLOW_STORES_SINCE,
             StoredRecord::Ended(..) => OUTCOMES_SINCE,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
-use quorate_proto::limits::OPERATIONS_SINCE;
+use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};
@@ -269,7 +269,7 @@ fn stores_get_the_newest_version_that_all_support() {
 
 #[test]
 fn no_version_is_sent_until_all_stores_have_reported() {
-    let version = OPERATIONS_SINCE - 1;
+    let version = ROLES_AND_RESTORE_SINCE - 1;
     let mut machine = TestState::older(version, 4);
     machine.apply(Command::Bootstrap);
     let mut cluster = Cluster::on(machine, 4, 2);

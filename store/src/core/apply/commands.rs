@@ -110,11 +110,11 @@ impl<T> ApplyBatch<T> {
             if command.close_gaps_ts != 0 {
                 slot.change_gaps(|all| gaps::close(all, command.close_gaps_ts));
             }
-            let response = applier.if_intact(slot, self, |slot, work| {
-                slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut work.batch)?;
+            let response = applier.if_intact(slot, self, |slot, pending| {
+                slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut pending.batch)?;
                 slot.journal.feed.begin_command(command.time_ms);
                 let records_times = command.records_times;
-                let response = DataWriter { work, slot, applier, written }.apply(command)?;
+                let response = DataWriter { pending, slot, applier, written }.apply(command)?;
                 if records_times {
                     slot.journal.feed.record_times();
                 }

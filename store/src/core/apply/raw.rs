@@ -47,7 +47,7 @@ impl From<WriteOutput> for ApplyResponse {
 /// Applies one command, whose keys are known to lie in its region.
 pub(super) struct DataWriter<'a, T> {
     /// The batch that collects the writes.
-    pub(super) work: &'a mut ApplyBatch<T>,
+    pub(super) pending: &'a mut ApplyBatch<T>,
     pub(super) slot: &'a mut AppliedRegion,
     pub(super) applier: &'a Applier,
     pub(super) written: &'a mut RegionWrites,
@@ -116,7 +116,7 @@ impl<T> DataWriter<'_, T> {
                 let keys = KeyRange::new(cursor.start.to_vec(), cursor.end.to_vec());
                 let feed = &mut self.slot.journal.feed;
                 // With `keeps_holes`, keys between the watched ranges are not recorded.
-                let next = feed.subscribe(&keys, keeps_holes, time_ms, &mut self.work.batch);
+                let next = feed.subscribe(&keys, keeps_holes, time_ms, &mut self.pending.batch);
                 return Ok(WriteOutput::Subscribed(next).into());
             }
         }
@@ -125,7 +125,7 @@ impl<T> DataWriter<'_, T> {
             if command.opens_gap {
                 self.slot.open_gap(&range);
             }
-            self.work.delete_range(engine, &range, transactional, self.written)?;
+            self.pending.delete_range(engine, &range, transactional, self.written)?;
             if !transactional {
                 self.notify_watchers(|| (Kind::DeleteRange, range.start, range.end, NEVER));
             }
@@ -137,7 +137,7 @@ impl<T> DataWriter<'_, T> {
             }
             id.issued_ms = 0;
             record.id = Some(id);
-            self.slot.journal.operations.record(&record, &mut self.work.batch);
+            self.slot.journal.operations.record(&record, &mut self.pending.batch);
         }
         Ok(response)
     }
@@ -178,7 +178,8 @@ impl<T> DataWriter<'_, T> {
 
     /// Returns a key's value and expiry time, even if it has expired.
     fn stored(&mut self, key: &Bytes) -> Result<Option<(Bytes, u64)>, EngineError> {
-        let stored = self.work.overlay.get(&self.work.batch, self.applier.engine.as_ref(), key)?;
+        let stored =
+            self.pending.overlay.get(&self.pending.batch, self.applier.engine.as_ref(), key)?;
         let Some(mut stored) = stored else { return Ok(None) };
         let (value, expires_ms) = value::parse(&stored)?;
         stored.truncate(value.len());
@@ -204,13 +205,13 @@ impl<T> DataWriter<'_, T> {
     }
 
     fn expire(&mut self, expire: &Expire) -> Result<(), EngineError> {
-        self.work.compacts |= expire.compact;
+        self.pending.compacts |= expire.compact;
         for key in &expire.keys {
             // The key may have been rewritten since the leader's sweep.
             if self.stored(key)?.is_some_and(|(_, expires_ms)| expires_ms <= self.slot.time_ms) {
                 self.written.deletes += 1;
                 self.applier.directory.expired_keys.fetch_add(1, Ordering::Relaxed);
-                self.work.batch.delete(Cf::Data, key.clone());
+                self.pending.batch.delete(Cf::Data, key.clone());
                 self.notify_watchers(|| (Kind::Expire, key.clone(), Bytes::new(), NEVER));
             }
         }
@@ -229,7 +230,7 @@ impl<T> DataWriter<'_, T> {
                 self.notify_watchers(|| (Kind::Delete, key.clone(), Bytes::new(), NEVER));
             }
             self.written.deletes += 1;
-            self.work.batch.delete(cf, key);
+            self.pending.batch.delete(cf, key);
             return Ok(());
         }
         if cf == Cf::Data {
@@ -241,14 +242,14 @@ impl<T> DataWriter<'_, T> {
         }
         self.written.puts += 1;
         self.written.bytes += (key.len() + value.len()) as u64;
-        self.work.batch.put(cf, key, value);
+        self.pending.batch.put(cf, key, value);
         Ok(())
     }
 
     /// Records a change in the journal if the region has watchers.
     fn notify_watchers(&mut self, change: impl FnOnce() -> (Kind, Bytes, Bytes, u64)) {
         if self.slot.journal.feed.is_watched() {
-            self.slot.journal.feed.record(change(), self.slot.time_ms, &mut self.work.batch);
+            self.slot.journal.feed.record(change(), self.slot.time_ms, &mut self.pending.batch);
         }
     }
 }

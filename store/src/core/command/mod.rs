@@ -356,7 +356,7 @@ pub fn has_only_data_commands(mut data: &[u8]) -> bool {
             let Ok((field, kind)) = decode_key(&mut command) else { return false };
             // These are the fields of `Command` other than splits, merges, membership changes and
             // ingestion. A new field counts as an epoch change until it is listed here.
-            if !matches!(field, 1..=5 | 12..=19 | 21..=23)
+            if !matches!(field, 1..=5 | 12..=19 | 21..=24)
                 || skip_field(kind, field, &mut command, DecodeContext::default()).is_err()
             {
                 return false;

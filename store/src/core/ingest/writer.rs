@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
-use quorate_proto::limits::{self, CHANGE_FEED_SINCE, OPERATIONS_SINCE, OutOfBounds};
+use quorate_proto::limits::{self, CHANGE_FEED_SINCE, OutOfBounds, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::{Peer, StoreId, Term, Tso};
 use quorate_wire::command::{Command, IngestFiles};
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
@@ -51,8 +51,8 @@ impl IngestPlan {
     /// # Errors
     /// The client's route is stale, or the region cannot ingest files now.
     pub fn new(directory: &RegionDirectory, header: IngestHeader) -> Result<Self, RegionError> {
-        // `OPERATIONS_SINCE` is the version that added roles, restore and unsafe recovery.
-        if directory.version() < OPERATIONS_SINCE {
+        // `ROLES_AND_RESTORE_SINCE` is the version that added roles, restore and unsafe recovery.
+        if directory.version() < ROLES_AND_RESTORE_SINCE {
             return Err(RegionError::Busy("`cluster_version` is too low for file ingestion"));
         }
         let admitted = directory.admit(&header.context.unwrap_or_default())?;

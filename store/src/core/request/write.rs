@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{
-    self, COMPARE_AND_DELETE_SINCE, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, TIMED_WATCH_SINCE,
-    WHOLE_RAW_SINCE,
+    self, COMPARE_AND_DELETE_SINCE, MAX_BATCH_ITEMS, RAW_EXTENSIONS_SINCE, SPARSE_FEEDS_SINCE,
+    TIMED_WATCH_SINCE,
 };
 use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_wire::kvrpcpb::Context;
@@ -90,12 +90,12 @@ impl WriteRequest {
         region_ms: u64,
     ) -> Result<(), RequestFailure> {
         let has_user_chosen_id = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
-        // `WHOLE_RAW_SINCE` is the version that added operation ids, CAS, TTLs and watches.
-        let is_version_too_low = version < WHOLE_RAW_SINCE;
+        // `RAW_EXTENSIONS_SINCE` is the version that added operation ids, CAS, TTLs and watches.
+        let is_version_too_low = version < RAW_EXTENSIONS_SINCE;
         let since = match self.change {
             RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
             RawWrite::Subscribe(_, true) => TIMED_WATCH_SINCE,
-            _ => WHOLE_RAW_SINCE,
+            _ => RAW_EXTENSIONS_SINCE,
         };
         // Writes continue while placement is down, but an idle region's clock is then too far
         // behind to check the age of an operation id.

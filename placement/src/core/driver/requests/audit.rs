@@ -22,7 +22,7 @@ impl LeaderRequest for AuditEntry {
         let text =
             self.0.chars().take(MAX_TEXT_CHARS).map(|c| if c.is_control() { ' ' } else { c });
         let number =
-            *ctx.started_id.get_or_insert_with(|| ctx.leader.audit(text.collect(), ctx.at.now));
+            *ctx.side_effect_id.get_or_insert_with(|| ctx.leader.audit(text.collect(), ctx.at.now));
         Ok(ctx.when_durable(ctx.state.events().replicated_in(ctx.leader.term()) >= number))
     }
 }

@@ -23,7 +23,7 @@ impl LeaderRequest for wire::ConditionReport {
             return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         };
         let record = || ctx.leader.report_conditions(&process, self, ctx.at.now);
-        let last_event = *ctx.started_id.get_or_insert_with(record);
+        let last_event = *ctx.side_effect_id.get_or_insert_with(record);
         let is_durable = self.incidents.is_empty()
             || ctx.state.events().replicated_in(ctx.leader.term()) >= last_event;
         Ok(ctx.when_durable(is_durable).map(|()| wire::ConditionReportResponse {}))
@@ -41,7 +41,7 @@ impl LeaderRequest for wire::DiskLatencyReport {
             return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         }
         // The request may be evaluated again, but must yield only one latency sample.
-        if ctx.started_id.replace(0).is_none() {
+        if ctx.side_effect_id.replace(0).is_none() {
             ctx.leader.report_disk_latency(self, ctx.at.now);
         }
         Ok(RequestStep::Response(wire::DiskLatencyResponse {}))

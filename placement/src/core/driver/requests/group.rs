@@ -101,7 +101,7 @@ impl LeaderContext<'_> {
         action: MemberAction,
         force: bool,
     ) -> Result<RequestStep<()>, PlacementRefusal> {
-        if self.started_id.is_none() {
+        if self.side_effect_id.is_none() {
             let raft_progress = self.raft_progress();
             self.leader.change_placement_member(
                 self.state,
@@ -111,7 +111,7 @@ impl LeaderContext<'_> {
                 force,
                 self.at.now,
             )?;
-            *self.started_id = Some(PLACEMENT_GROUP.0);
+            *self.side_effect_id = Some(PLACEMENT_GROUP.0);
         }
         Ok(self.when_durable(self.leader.members().is_durable(PLACEMENT_GROUP, self.state)))
     }

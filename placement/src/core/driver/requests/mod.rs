@@ -72,9 +72,9 @@ impl LeaderContext<'_> {
         &mut self,
         begin: impl FnOnce(&mut Leader, &ClusterState, Instant) -> Result<u64, OperatorError>,
     ) -> Result<RequestStep<u64>, PlacementRefusal> {
-        let id = match *self.started_id {
+        let id = match *self.side_effect_id {
             Some(id) => id,
-            None => *self.started_id.insert(begin(self.leader, self.state, self.at.now)?),
+            None => *self.side_effect_id.insert(begin(self.leader, self.state, self.at.now)?),
         };
         let is_durable = id == 0
             || self.state.operators().contains_key(&id)

@@ -112,7 +112,7 @@ impl LeaderRequest for wire::AnnounceRequest {
             .iter()
             .any(|it| it.content.kind == RECOVERY_DONE_EVENT && it.content.region == first);
         // The request may be evaluated again, but must emit its events only once.
-        if !is_recorded && ctx.started_id.replace(0).is_none() {
+        if !is_recorded && ctx.side_effect_id.replace(0).is_none() {
             let at_ms = ctx.leader.time_ms(ctx.at.now);
             for range in self.ranges.iter().take(MAX_RANGE_EVENTS) {
                 let (id, keys, store) = (range.region_id(), range.keys(), range.store());

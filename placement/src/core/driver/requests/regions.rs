@@ -241,9 +241,9 @@ impl LeaderRequest for wire::CancelOperatorRequest {
     type Response = wire::CancelOperatorResponse;
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        if ctx.started_id.is_none() {
+        if ctx.side_effect_id.is_none() {
             ctx.leader.cancel(self.operator_id, ctx.at.now)?;
-            *ctx.started_id = Some(self.operator_id);
+            *ctx.side_effect_id = Some(self.operator_id);
         }
         Ok(RequestStep::Response(wire::CancelOperatorResponse {}))
     }

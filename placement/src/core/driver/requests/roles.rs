@@ -1,6 +1,6 @@
 //! Requests that list and change access control roles.
 
-use quorate_proto::limits::OPERATIONS_SINCE;
+use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_proto::wire::access::{RoleBindings, RoleChange, RolesRequest};
 
 use super::RequestResult;
@@ -23,9 +23,10 @@ impl LeaderRequest for RoleChange {
     type Response = RoleBindings;
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        if ctx.state.cluster().is_none_or(|cluster| cluster.version < OPERATIONS_SINCE) {
-            let message =
-                format!("roles need cluster_version {OPERATIONS_SINCE}: finish the upgrade first");
+        if ctx.state.cluster().is_none_or(|cluster| cluster.version < ROLES_AND_RESTORE_SINCE) {
+            let message = format!(
+                "roles need cluster_version {ROLES_AND_RESTORE_SINCE}: finish the upgrade first"
+            );
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         self.at_ms = ctx.clock_ms();

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::NodeId;
-use quorate_proto::limits::OPERATIONS_SINCE;
+use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_proto::wire::placement as wire;
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
@@ -22,10 +22,10 @@ impl LeaderContext<'_> {
     }
 
     /// Refuses a process if `known`, the newest version that it supports, is below the cluster
-    /// version. Not checked below [`OPERATIONS_SINCE`], because older binaries do not report it.
+    /// version. Not checked below [`ROLES_AND_RESTORE_SINCE`], because older binaries do not report it.
     pub(super) fn check_binary_version(&self, known: u32) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
-        if known >= version || version < OPERATIONS_SINCE {
+        if known >= version || version < ROLES_AND_RESTORE_SINCE {
             return Ok(());
         }
         let message = format!(

@@ -33,7 +33,7 @@ impl Command {
             Command::ChangeStore { persisted_state, .. } => {
                 v5_encoding::store_state_min_version(*persisted_state).max(PLANS_SINCE)
             }
-            Command::ChangeRoles(_) => quorate_proto::limits::OPERATIONS_SINCE,
+            Command::ChangeRoles(_) => quorate_proto::limits::ROLES_AND_RESTORE_SINCE,
             Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
