@@ -389,8 +389,8 @@ async fn upload(
     Ok((entry, size))
 }
 
-/// Adds advice to a failed backup. Below cluster version [`RAW_EXTENSIONS_SINCE`], a store may be too
-/// old to return expiry times, and then rejects the scan.
+/// Adds advice to a failed backup. Below cluster version [`RAW_EXTENSIONS_SINCE`], a store may be
+/// too old to return expiry times, and then rejects the scan.
 fn with_hint(mut failure: CliFailure, cluster_version: u32) -> CliFailure {
     let is_refused = matches!(failure.cause.as_deref(), Some(Error::Refused { .. }));
     if is_refused && cluster_version < RAW_EXTENSIONS_SINCE {

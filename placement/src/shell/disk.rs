@@ -144,8 +144,8 @@ pub(crate) fn identity(
     Ok(Some(Identity { member: NodeId(member_id), initial_members, joined }))
 }
 
-/// Raises the directory's format to the cluster version, from [`ROLES_AND_RESTORE_SINCE`] on. An older
-/// binary then reports that it is too old, instead of reporting newer records as damaged.
+/// Raises the directory's format to the cluster version, from [`ROLES_AND_RESTORE_SINCE`] on. An
+/// older binary then reports that it is too old, instead of reporting newer records as damaged.
 ///
 /// # Errors
 /// Fails if the engine cannot be read.

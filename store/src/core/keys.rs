@@ -82,8 +82,8 @@ pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
 }
 
 /// Raises the data directory's format to the cluster version, if that is at least
-/// [`ROLES_AND_RESTORE_SINCE`], which added roles, restore and unsafe recovery. A store can start without
-/// contacting placement, so only the format stops an older binary from misreading newer commands.
+/// [`ROLES_AND_RESTORE_SINCE`]. A store can start without contacting placement, so only the format
+/// stops an older binary from misreading newer commands.
 ///
 /// # Errors
 /// As [`read_ident`].

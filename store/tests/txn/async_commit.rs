@@ -183,7 +183,7 @@ fn a_transaction_that_lacks_a_lock_is_rolled_back_permanently() {
 #[test]
 fn committed_secondary_decides_the_transaction() {
     let world = World::default();
-    world.prewrite_at(&Txn::put(30, "p", "1").and_put("k l", "2").async_commit(), 40).unwrap();
+    world.prewrite_at(&Txn::put(30, "p", "1").and_put("k", "2").async_commit(), 40).unwrap();
     world.prewrite_at(&Txn::put(30, "m", "1").async_commit(), 41).unwrap();
     world.commit(30, "m", 41).unwrap();
     assert_eq!(check_secondaries(&world, "m"), SecondaryLocks::Committed(ts(41)));

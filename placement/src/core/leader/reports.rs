@@ -43,8 +43,8 @@ impl Leader {
     /// stores then keep the version that they last received.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
-        // From `ROLES_AND_RESTORE_SINCE` on, older binaries cannot join, so there is no need to wait for
-        // an unreported store. Waiting would leave a new store without a version.
+        // From `ROLES_AND_RESTORE_SINCE` on, older binaries cannot join, so there is no need to
+        // wait for an unreported store. Waiting would leave a new store without a version.
         let rejects_older = version >= ROLES_AND_RESTORE_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {

@@ -51,7 +51,6 @@ impl IngestPlan {
     /// # Errors
     /// The client's route is stale, or the region cannot ingest files now.
     pub fn new(directory: &RegionDirectory, header: IngestHeader) -> Result<Self, RegionError> {
-        // `ROLES_AND_RESTORE_SINCE` is the version that added roles, restore and unsafe recovery.
         if directory.version() < ROLES_AND_RESTORE_SINCE {
             return Err(RegionError::Busy("`cluster_version` is too low for file ingestion"));
         }

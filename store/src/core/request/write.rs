@@ -90,7 +90,6 @@ impl WriteRequest {
         region_ms: u64,
     ) -> Result<(), RequestFailure> {
         let has_user_chosen_id = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
-        // `RAW_EXTENSIONS_SINCE` is the version that added operation ids, CAS, TTLs and watches.
         let is_version_too_low = version < RAW_EXTENSIONS_SINCE;
         let since = match self.change {
             RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,

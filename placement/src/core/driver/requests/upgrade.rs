@@ -22,7 +22,8 @@ impl LeaderContext<'_> {
     }
 
     /// Refuses a process if `known`, the newest version that it supports, is below the cluster
-    /// version. Not checked below [`ROLES_AND_RESTORE_SINCE`], because older binaries do not report it.
+    /// version. Not checked below [`ROLES_AND_RESTORE_SINCE`], because older binaries do not report
+    /// it.
     pub(super) fn check_binary_version(&self, known: u32) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
         if known >= version || version < ROLES_AND_RESTORE_SINCE {
