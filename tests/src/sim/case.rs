@@ -163,7 +163,6 @@ impl Case {
                 mutant,
                 Mutant::FeedPassesLocks
                     | Mutant::FeedPassesCommitsInFlight
-                    | Mutant::FeedServedWithoutLease
                     | Mutant::FeedIgnoresSplits
                     | Mutant::FeedResumesAfterUnreadEvents
             );

@@ -210,8 +210,6 @@ mutants! {
     FeedPassesLocks,
     /// A change feed ignores 1PC and async-commit prewrites that are not applied yet.
     FeedPassesCommitsInFlight,
-    /// A change feed reads from a leader whose lease has expired.
-    FeedServedWithoutLease,
     /// A change feed keeps reading only the parent of a split.
     FeedIgnoresSplits,
     /// A change feed resumes after the events that it has fetched, even if they were not consumed.

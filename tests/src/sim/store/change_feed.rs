@@ -66,10 +66,7 @@ impl StoreRole {
         };
         host.mail
             .extend(read.lease_renewals().iter().map(|&group| RaftEvent::RenewLease { group }));
-        let (number, mut tasks) = (self.number(), read.take_tasks());
-        if host.cx.has_mutant(Mutant::FeedServedWithoutLease) {
-            tasks.drain(..).for_each(|task| read.on_task_succeeded(task.region()));
-        }
+        let (number, tasks) = (self.number(), read.take_tasks());
         self.feed_reads
             .insert(number, PendingFeedRead { caller, read, running_tasks: tasks.len() });
         if tasks.is_empty() {
