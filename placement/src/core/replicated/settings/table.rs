@@ -53,7 +53,8 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         "lifecycle.pairing_ms",
         "120000",
         MILLIS,
-        "milliseconds that a ready learner waits for a partner before it becomes a standby",
+        "milliseconds that a ready learner waits for a second one (voters are added in pairs) \
+         before it becomes a standby",
     ),
     timeout(
         "lifecycle.promotion_ms",
