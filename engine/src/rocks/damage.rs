@@ -18,7 +18,7 @@ use super::excise::{self, ExcisedRanges};
 use super::lost::{self, LostRanges};
 use super::scrub::ScrubCursor;
 use super::sst::{self, DataBlock, SstFile};
-use super::suspects::{self, SuspectQueue, named_file};
+use super::suspects::{self, SuspectQueue, sst_number};
 use super::{RocksShared, blob_damage};
 use crate::{Cf, Damage, EngineError, LogDamageHandler, RocksEngine};
 
@@ -160,7 +160,7 @@ pub(super) fn live_files(shared: &RocksShared) -> Result<BTreeMap<u64, LiveSst>,
     let files = database.live_files();
     let files = files.map_err(|error| EngineError::from_rocks("listing SST files", &error))?;
     let convert = |file: LiveFile| {
-        let number = named_file(&file.name)?;
+        let number = sst_number(&file.name)?;
         let file = LiveSst {
             number,
             path: database.path().join(file.name.trim_start_matches('/')),
@@ -186,7 +186,7 @@ pub(super) fn read_failed(shared: &RocksShared, cf: Cf, error: &rocksdb::Error) 
 
 /// Returns true if an ingest failed on a live SST file rather than on the file being ingested.
 pub(super) fn failed_on_live_file(shared: &RocksShared, error: &rocksdb::Error) -> bool {
-    let file = named_file(error.as_ref()).filter(|_| suspects::is_file_damage(error.as_ref()));
+    let file = sst_number(error.as_ref()).filter(|_| suspects::is_file_damage(error.as_ref()));
     file.is_some_and(|file| live_files(shared).is_ok_and(|live| live.contains_key(&file)))
 }
 

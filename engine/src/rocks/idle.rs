@@ -14,7 +14,7 @@ use rocksdb::LiveFile;
 
 use super::deletions::{Deletions, FamilyDeletions, SampledKey};
 use super::reclaim::STEP_BYTES;
-use super::suspects::named_file;
+use super::suspects::sst_number;
 use super::{blob, blob_gc, ffi, manifest, size};
 use crate::{Cf, EngineError, Op, Reader, RocksEngine};
 
@@ -75,7 +75,7 @@ pub(super) fn maintain(
     free_bytes: &dyn Fn() -> u64,
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
-    manifest::record(shared)?;
+    manifest::record_checksum(shared)?;
     let written = shared.written_bytes.load(Ordering::Relaxed);
     let mut activity = shared.idle.activity.lock();
     let is_quiet =
@@ -97,7 +97,7 @@ pub(super) fn maintain(
         // A failure in one family must not skip the others.
         result = result.and(reclaim_family(engine, cf, deletions, is_first_pass, free_bytes));
     }
-    result.and(manifest::record(shared))
+    result.and(manifest::record_checksum(shared))
 }
 
 /// Returns true if a snapshot may still see deleted data, which a compaction would have to keep.
@@ -170,7 +170,7 @@ fn estimate(
     // Scale up the sizes in SST files that refer to blobs, to include the blobs themselves.
     let blobs = blob::list(shared, cf)?;
     let has_blobs =
-        |file: &&LiveFile| named_file(&file.name).is_some_and(|it| blobs.referrers.contains(&it));
+        |file: &&LiveFile| sst_number(&file.name).is_some_and(|it| blobs.referrers.contains(&it));
     let referrers: Vec<_> = files.iter().filter(has_blobs).cloned().collect();
     let blob_bytes: u64 = blobs.files.iter().map(|it| it.bytes.saturating_sub(it.garbage)).sum();
     let factor = 1 + blob_bytes / referrers.iter().map(|it| it.size as u64).sum::<u64>().max(1);

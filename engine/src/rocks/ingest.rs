@@ -39,7 +39,7 @@ pub(super) fn ingest(
     })?;
     // An ingest is recorded only in the MANIFEST. Save the MANIFEST's checksum, so that losing that
     // record is detected.
-    manifest::record(shared)?;
+    manifest::record_checksum(shared)?;
     engine.sync()
 }
 

@@ -76,7 +76,7 @@ impl ManifestPrefix {
 }
 
 /// Records the checksum if the MANIFEST has changed. The record is durable with the next sync.
-pub(super) fn record(shared: &RocksShared) -> Result<(), EngineError> {
+pub(super) fn record_checksum(shared: &RocksShared) -> Result<(), EngineError> {
     let during = "recording the checksum of the MANIFEST";
     shared.writable()?;
     let (database, mut recorded) = (shared.database(), shared.manifest.lock());

@@ -197,7 +197,7 @@ impl RocksEngine {
             logged_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         };
-        manifest::record(&shared)?;
+        manifest::record_checksum(&shared)?;
         shared.write_synced(&WriteBatch::new(), &mut shared.syncing.lock())?;
         let engine = Self { shared: Arc::new(shared) };
         damage::check_at_start(&engine).map(|()| engine)

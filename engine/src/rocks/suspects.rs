@@ -40,7 +40,7 @@ impl SuspectQueue {
         if is_blob_damage(message) {
             self.collection_failed.store(true, Ordering::Relaxed);
         } else {
-            self.add(named_file(message), message);
+            self.add(sst_number(message), message);
         }
     }
 
@@ -76,7 +76,7 @@ impl SuspectQueue {
 pub(super) fn is_file_damage(message: &str) -> bool {
     let is_missing = message.contains("for random read") && message.contains("No such file");
     let is_unreadable = message.contains("While pread") && message.contains("Input/output error");
-    let names_file = || named_file(message).is_some() || message.contains(".blob");
+    let names_file = || sst_number(message).is_some() || message.contains(".blob");
     message.starts_with("Corruption") || ((is_missing || is_unreadable) && names_file())
 }
 
@@ -85,7 +85,7 @@ pub(super) fn is_file_damage(message: &str) -> bool {
 pub(super) fn is_blob_damage(message: &str) -> bool {
     let marks = [".blob", " blob", " Blob ", "Column family ID mismatch"];
     is_file_damage(message)
-        && named_file(message).is_none()
+        && sst_number(message).is_none()
         && marks.iter().any(|mark| message.contains(mark))
 }
 
@@ -98,7 +98,7 @@ pub(super) fn is_foreign_file(message: &str) -> bool {
 const ID_MISMATCH: &str = "Mismatch in unique ID on table file ";
 
 /// Returns the number of the SST file that a message or a path names.
-pub(super) fn named_file(message: &str) -> Option<u64> {
+pub(super) fn sst_number(message: &str) -> Option<u64> {
     let digits = match message.split_once(ID_MISMATCH) {
         Some((_, rest)) => rest.split('.').next(),
         None => message.rsplit_once(".sst")?.0.rsplit('/').next(),

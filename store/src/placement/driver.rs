@@ -273,7 +273,7 @@ impl AgentDriver {
             let result = match response.await.map(|(outcome, _)| outcome) {
                 Ok(WaitOutcome::Done) => Ok(()),
                 Ok(WaitOutcome::Refused(refusal)) => Err(refusal.to_string()),
-                Ok(WaitOutcome::Rejected(error)) => Err(error.to_string()),
+                Ok(WaitOutcome::RegionError(error)) => Err(error.to_string()),
                 Ok(
                     WaitOutcome::Lost
                     | WaitOutcome::ReadReady(_)

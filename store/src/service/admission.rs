@@ -43,7 +43,7 @@ impl RequestHandler {
             }
             Err(busy) => {
                 self.metrics.writes_rejected.add(1);
-                token.complete(WaitOutcome::Rejected(Box::new(busy)));
+                token.complete(WaitOutcome::RegionError(Box::new(busy)));
             }
         }
     }

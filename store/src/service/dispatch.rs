@@ -59,9 +59,9 @@ impl RequestHandler {
         if let (Some(connection), Ok(_)) = (misrouted_connection, &request) {
             self.report_raw_client(connection);
         }
-        let full = self.raft.full_nodes();
+        let disk_full = self.raft.full_nodes();
         let progress =
-            match request.and_then(|it| it.begin(&self.directory, &full, &self.time, now)) {
+            match request.and_then(|it| it.begin(&self.directory, &disk_full, &self.time, now)) {
                 Ok(FirstStep::Read(read)) => self.read(read, now, ReadMode::NonBlocking),
                 Ok(FirstStep::Wait(region, op)) => RequestProgress::Pending(region, op),
                 Err(failure) => RequestProgress::Done(Err(failure), None),
@@ -87,6 +87,7 @@ impl RequestHandler {
             PendingOp::Propose(command) => {
                 self.raft.propose(region, command, token.with_quota(quota), false)
             }
+            // Not a Raft tick: the command advances the region's clock past a key's TTL.
             PendingOp::Tick(command, read) => {
                 self.raft.propose(region, command, token.with_read(read), false)
             }
@@ -125,7 +126,7 @@ impl RequestHandler {
             WaitOutcome::Refused(refusal) => {
                 Err(request::refused(&self.directory, kind, region, refusal))
             }
-            WaitOutcome::Rejected(error) => Err(RequestFailure::Region(*error)),
+            WaitOutcome::RegionError(error) => Err(RequestFailure::Region(*error)),
             WaitOutcome::Lost => Err(request::no_response_failure(kind, region)),
         };
         RequestProgress::Done(result, Some(clock::now()))

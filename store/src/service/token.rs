@@ -37,8 +37,8 @@ pub(crate) enum WaitOutcome {
     Streamed(Box<StreamedResponse>),
     /// Raft rejected the request, or does not know its outcome.
     Refused(RaftRefusal),
-    /// The region had changed when the command was applied; nothing was written.
-    Rejected(Box<RegionError>),
+    /// Admission control or the applier rejected the command; nothing was written.
+    RegionError(Box<RegionError>),
     /// No result will arrive, so a write may or may not be applied: the request timed out, its
     /// token was dropped, or the applier could not determine its outcome.
     Lost,
@@ -227,7 +227,7 @@ impl ApplyListener<RequestToken> for ApplyNotifier {
                     token.read.take().map_or(WaitOutcome::Done, WaitOutcome::ReadReady)
                 }
                 ApplyResponse::Output(output) => token.output(*output),
-                ApplyResponse::Refused(error) => WaitOutcome::Rejected(Box::new(error)),
+                ApplyResponse::Refused(error) => WaitOutcome::RegionError(Box::new(error)),
                 ApplyResponse::Undetermined => WaitOutcome::Lost,
             };
             match token.target {

@@ -176,7 +176,7 @@ impl RequestHandler {
             WaitOutcome::Refused(refusal) => {
                 Err(request::proposal_refused(&self.directory, region, refusal))
             }
-            WaitOutcome::Rejected(error) => Err(RequestFailure::Region(*error)),
+            WaitOutcome::RegionError(error) => Err(RequestFailure::Region(*error)),
             WaitOutcome::ReadReady(_)
             | WaitOutcome::Completed(_)
             | WaitOutcome::Streamed(_)

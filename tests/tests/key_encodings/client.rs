@@ -297,7 +297,8 @@ impl ModelClient {
                 EncodingHints { raw, memcomparable, decodes, ..self.hints }
             }
         };
-        let request = GetRegionRequest { header: None, region_key: self.kind.position(key).into() };
+        let request =
+            GetRegionRequest { header: None, region_key: self.kind.routing_key(key).into() };
         let form = KeyEncoding::Guessed(hints).after(&request.region_key);
         self.hints = match form {
             KeyEncoding::Plain => EncodingHints { raw: true, ..hints },

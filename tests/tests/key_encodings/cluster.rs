@@ -43,7 +43,7 @@ pub(crate) enum ClientKind {
 
 impl ClientKind {
     /// Returns the key's position in the map of regions.
-    pub(crate) fn position(self, key: &[u8]) -> Key {
+    pub(crate) fn routing_key(self, key: &[u8]) -> Key {
         if self == Self::RawV1 { key.to_vec() } else { memcomparable::encode(key) }
     }
 }
@@ -83,7 +83,7 @@ impl ModelCluster {
     /// Writes raw keys.
     pub(crate) fn put(&mut self, keys: &BTreeSet<Key>) {
         for key in keys.difference(&self.raw_keys()) {
-            let key = self.kind.position(key);
+            let key = self.kind.routing_key(key);
             let region = self.region_at(&key);
             self.apply(region.id, command::put(Stamp::of(&region, 0), &key, VALUE).unwrap());
         }
