@@ -80,6 +80,9 @@ enum RoundOutcome {
     Read,
     /// The feed cannot advance for this reason.
     Blocked(String),
+    /// Routes were stale for this reason, and have been replaced. The next round starts at once:
+    /// while regions split or move, a pause would only let more routes go stale.
+    Rerouted(String),
 }
 
 impl FeedDriver {
@@ -101,7 +104,7 @@ impl FeedDriver {
             loop {
                 let reason = match driver.round(false).await {
                     Ok(RoundOutcome::Read) => return Ok((driver, after)),
-                    Ok(RoundOutcome::Blocked(reason)) => reason,
+                    Ok(RoundOutcome::Blocked(reason) | RoundOutcome::Rerouted(reason)) => reason,
                     // A feed without a start timestamp may start at any time during this call.
                     Err(error @ FeedError::HistoryGap { until, .. }) if options.after.is_none() => {
                         after = until;
@@ -173,7 +176,7 @@ impl FeedDriver {
                 >= self.client.inner.options.deadline
             {
                 let reason = match &outcome {
-                    RoundOutcome::Blocked(reason) => reason,
+                    RoundOutcome::Blocked(reason) | RoundOutcome::Rerouted(reason) => reason,
                     RoundOutcome::Read => {
                         "it waits for unfinished commits; see `quorate txn locks`"
                     }
@@ -189,6 +192,7 @@ impl FeedDriver {
                     }
                     sleep_until(started_at + self.interval()).await;
                 }
+                (RoundOutcome::Rerouted(_), _) => {}
                 (RoundOutcome::Blocked(_), _) => {
                     sleep((stalled / 8).clamp(ROUND_INTERVAL, IDLE_INTERVAL)).await;
                 }
@@ -248,6 +252,9 @@ impl FeedDriver {
                 .map(Ok)
                 .try_for_each_concurrent(CONCURRENT_LOOKUPS, refresh)
                 .await?;
+            if self.build_routes().await? {
+                return Ok(RoundOutcome::Rerouted(obstacle.unwrap_or_default()));
+            }
         }
         Ok(match obstacle {
             Some(reason) => RoundOutcome::Blocked(reason),
@@ -256,8 +263,8 @@ impl FeedDriver {
         })
     }
 
-    /// Passes the cached routes of the range to the merger.
-    async fn build_routes(&mut self) -> Result<()> {
+    /// Passes the cached routes of the range to the merger. Returns true if they have changed.
+    async fn build_routes(&mut self) -> Result<bool> {
         let (inner, keys) = (&self.client.inner, KeyMode::Transactional);
         let (mut routes, mut first_keys) = (Vec::new(), BTreeMap::new());
         let mut key = self.range.start.clone();
@@ -277,9 +284,8 @@ impl FeedDriver {
                 break;
             }
         }
-        self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader)));
         self.first_keys = first_keys;
-        Ok(())
+        Ok(self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader))))
     }
 
     /// Sends a read. If the store does not respond, all of its routes count as stale.

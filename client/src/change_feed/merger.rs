@@ -85,15 +85,16 @@ impl FeedMerger {
     }
 
     /// Sets the regions that cover the range, with their leaders. Responses to earlier requests
-    /// must then be discarded.
-    pub fn set_routes<'a>(&mut self, routes: impl IntoIterator<Item = (&'a Region, Peer)>) {
-        self.sources.clear();
+    /// must then be discarded. Returns true if the routes have changed.
+    pub fn set_routes<'a>(&mut self, routes: impl IntoIterator<Item = (&'a Region, Peer)>) -> bool {
+        let old = std::mem::take(&mut self.sources);
         for (region, leader) in routes {
             let empty = || Source { next: self.delivered.clone(), ..Source::default() };
             let (id, version, peer_id) = (region.id.0, region.epoch.version, leader.id.0);
             let source = self.sources.entry(leader.store).or_insert_with(empty);
             source.regions.push(read_request::Region { id, version, peer_id });
         }
+        old.values().map(|it| &it.regions).ne(self.sources.values().map(|it| &it.regions))
     }
 
     /// Starts a round of reads at a fresh timestamp. Returns a request for each store. If its

@@ -197,7 +197,8 @@ fn a_store_ahead_of_the_others_pauses_and_resumes_without_a_rescan() {
     assert!((4..10).contains(&request.from.unwrap().commit_ts));
 
     // The buffered page is read again, but the region is not scanned again.
-    feed.merger.set_routes([(&*store.world.region(1), peer(1, 1))]);
+    let mut reroute = || feed.merger.set_routes([(&*store.world.region(1), peer(1, 1))]);
+    assert_eq!([reroute(), reroute()], [true, false]);
     assert!(feed.round(&store, 500).unwrap() >= 3);
     assert_eq!(feed.delivered[0], (3, "a".into()));
 }
