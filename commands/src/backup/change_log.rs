@@ -127,7 +127,9 @@ impl ChangeLogs {
                 "cannot be restored: the change log does not reach the end of any full backup"
                     .to_owned()
             }
-            (None, _, None) => "is outside every restorable window".to_owned(),
+            (None, _, None) => "is outside every restorable window; a running stream extends the \
+                 last one after each --interval"
+                .to_owned(),
         };
         let mut lines = vec![format!("{} {why}", show_time(at))];
         lines.extend(self.windows().map(describe_window).chain(self.missing(files)));

@@ -188,7 +188,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
             job.replay().await?,
         ))
     };
-    let (expired, segments) = tokio::select! {
+    let (expired, (segments, changes)) = tokio::select! {
         written = write => written?,
         failure = job.checkpoint_loop(checkpoint, &done) => return Err(failure),
     };
@@ -216,7 +216,8 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     ];
     if let Some(ReplayPlan { at, .. }) = job.plan {
         sentence += &format!(
-            ", and the changes up to {} from {}",
+            ", and replayed {} up to {} from {}",
+            output::plural(changes, "change"),
             show_time(at),
             output::plural(segments, "log segment")
         );
@@ -224,6 +225,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
             ("at", json!(show_time(at))),
             ("timestamp", json!(at.to_string())),
             ("replayed_segments", json!(segments)),
+            ("replayed_changes", json!(changes)),
         ]);
     }
     report(args.output_args, &sentence, fields)
@@ -351,9 +353,10 @@ impl RestoreJob<'_> {
         Ok(expired)
     }
 
-    /// Replays the remaining log segments in order, and returns their number.
-    async fn replay(&self) -> CliResult<usize> {
-        let Some(plan) = &self.plan else { return Ok(0) };
+    /// Replays the remaining log segments in order. Returns the numbers of segments and of keys
+    /// written. A key counts once for each segment that changes it.
+    async fn replay(&self) -> CliResult<(usize, u64)> {
+        let Some(plan) = &self.plan else { return Ok((0, 0)) };
         let done = plan.segments.iter().position(|name| name.sealed.0 == self.replayed.get());
         let rest = &plan.segments[done.map_or(0, |index| index + 1)..];
         let reads = rest.iter().map(async |name| {
@@ -363,6 +366,7 @@ impl RestoreJob<'_> {
         // A transaction that is still releasing its locks would delay the next segment.
         let client = self.client.awaiting_lock_release();
         let (mut progress, mut position) = (FileProgress::new("replay", None), 0);
+        let mut changes = 0;
         while let Some((sealed, segment)) = reads.next().await {
             let segment = segment.map_err(with_resume_hint)?.map_err(with_resume_hint)?;
             let batch = ReplayBatch::new(segment, plan, &self.prefix);
@@ -372,10 +376,11 @@ impl RestoreJob<'_> {
             admitted.await;
             batch.write(&client).await.map_err(with_resume_hint)?;
             self.replayed.set(sealed.0);
+            changes += keys;
             position += bytes;
             progress.advance(keys, position);
         }
-        Ok(rest.len())
+        Ok((rest.len(), changes))
     }
 
     /// Pre-splits the regions. This is only an optimization, since regions also split

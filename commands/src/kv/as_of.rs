@@ -41,7 +41,7 @@ impl AsOf {
                 Ok(end_of(now.physical_ms.saturating_sub(ms)))
             }
             Self::Timestamp(_) | Self::Time(_) => Err(CliFailure::error(format!(
-                "{self} is in the future: the cluster is at {}; omit --at to read the newest data",
+                "{self} is in the future: the cluster is at {}; omit the time to use the present",
                 Self::Timestamp(now)
             ))),
         }

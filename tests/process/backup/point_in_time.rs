@@ -183,6 +183,7 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
 
     let whole = json(backup(&target, &format!("restore repo --at {after} --into-prefix a/")));
     assert!(resumed["replayed_segments"].as_u64() < whole["replayed_segments"].as_u64());
+    assert!(whole["replayed_changes"].as_u64() > Some(0));
     assert!(contents_under(&client, "a/").await == damaged, "the prefixed data differs");
     assert!(client.get("counter").await.unwrap().is_some(), "a deletion reached beyond the prefix");
     for at in [committed - 1, committed] {
