@@ -237,7 +237,8 @@ fn every_number_has_a_range() {
         let numbers = all.filter(|(_, value)| value.is_integer()).map(|(key, _)| key);
         numbers.filter(|key| S::RANGES.iter().all(|range| range.key != key)).collect()
     }
-    assert_eq!(unbounded::<StoreConfig>(), ["memory_mib"]);
+    // Any slow-request threshold is valid, because the conversion to nanoseconds saturates.
+    assert_eq!(unbounded::<StoreConfig>(), ["memory_mib", "log.slow_request_ms"]);
     assert_eq!(unbounded::<PlacementConfig>(), ["initial_stores", "replicas"]);
 }
 

@@ -33,7 +33,7 @@ const ASSETS: [(&str, &str, &str); 14] = [
     ("overview.js", SCRIPT, include_str!("assets/overview.js")),
     ("chart.js", SCRIPT, include_str!("assets/chart.js")),
     ("metrics.js", SCRIPT, include_str!("assets/metrics.js")),
-    ("store.js", SCRIPT, include_str!("assets/store.js")),
+    ("store-pages.js", SCRIPT, include_str!("assets/store-pages.js")),
     ("locks.js", SCRIPT, include_str!("assets/locks.js")),
     ("heat.js", SCRIPT, include_str!("assets/heat.js")),
     ("regions.js", SCRIPT, include_str!("assets/regions.js")),

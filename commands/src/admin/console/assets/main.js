@@ -7,7 +7,7 @@ import { locks } from "./locks.js";
 import { metrics } from "./metrics.js";
 import { overview, verdict } from "./overview.js";
 import { regions } from "./regions.js";
-import { stores } from "./store.js";
+import { stores } from "./store-pages.js";
 import { badge, clock, empty, route } from "./widgets.js";
 
 const VIEWS = new Map(
