@@ -22,7 +22,8 @@ pub(super) struct PendingWrite {
     pub(super) kind: RequestKind,
     pub(super) region: RegionId,
     pub(super) op: PendingOp,
-    /// What earlier responses require of this response.
+    /// The check that the simulator applies to the response, such as that a prewrite must fail
+    /// because a store has already confirmed its transaction's rollback.
     pub(super) expected: Expected,
     /// The commit timestamp that the client offered.
     pub(super) offered: Option<Tso>,
@@ -53,6 +54,7 @@ impl StoreRole {
         if let PendingOp::Propose(command) = op {
             let token = self.token(TokenWaiter::Write { caller, region });
             host.propose(region, command, token, false);
+            // Does nothing unless the injected bug `Mutant::AcknowledgedBeforeApplied` is enabled.
             self.ack_before_apply(caller, host);
         } else if let PendingOp::Transaction(task) = op {
             let task = self.begin_task(TaskOrigin::Client(caller, kind), expected, task, host);

@@ -214,7 +214,7 @@ fn pairs(
 }
 
 /// Builds the response to `Prewrite`. `one_pc_commit_ts` may be set only if 1PC was requested, or
-/// the client aborts its process.
+/// the Go client exits its process.
 pub fn prewrite_response(result: Result<PrewriteOutcome, MvccError>) -> PrewriteResponse {
     let (mut errors, mut min_commit_ts, mut one_pc_commit_ts) = (Vec::new(), 0, 0);
     match result {
@@ -252,8 +252,9 @@ pub fn cleanup_response(result: Result<CleanupOutcome, MvccError>) -> CleanupRes
     CleanupResponse { error, commit_version, ..CleanupResponse::default() }
 }
 
-/// Builds the response to `PessimisticLock`. The number of values and flags depends on what was
-/// requested, not on what was found.
+/// Builds the response to `PessimisticLock`. The lengths of `values` and `not_founds` depend on
+/// what was requested, not on what was found. `request.force` means the wake-up mode `ForceLock`,
+/// not TiKV's deprecated field `force`.
 pub fn pessimistic_lock_response(
     request: &PessimisticLock,
     result: Result<Vec<LockedKey>, MvccError>,
