@@ -1,6 +1,9 @@
-//! A hundred splits under load lose no write.
+//! Splits under load lose no write, and fail no request.
+
+use std::cell::Cell;
 
 use bytes::Bytes;
+use quorate_proto::wire::placement::SplitRegionRequest;
 use quorate_tests::process::{
     Cluster, ClusterShape, LoadOptions, TestLoad, key_prefixes, prefixed_key,
 };
@@ -46,4 +49,28 @@ async fn a_hundred_splits_under_load() {
     // The split-off regions, plus the first region and the sentinel.
     assert_eq!(cluster.covering_regions().await.len(), splits + 2);
     cluster.wait_healthy().await;
+}
+
+/// TiKV's Rust client retries a failed region lookup ten times without a pause, and then gives up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tikv_client_reads_on_both_sides_of_a_split_in_progress() {
+    let cluster = Cluster::start(ClusterShape::default()).await;
+    let placement = cluster.placement().await;
+    let client = &tikv_client::RawClient::new(cluster.placement_addresses()).await.unwrap();
+    for round in 0..40 {
+        let [left, right] = ["a", "b"].map(|side| format!("key{round:02}{side}"));
+        client.batch_put([(left.clone(), "v"), (right.clone(), "v")]).await.unwrap();
+        let is_split = &Cell::new(false);
+        let split = async {
+            let request = SplitRegionRequest { keys: vec![right.clone().into()], region_id: 0 };
+            placement.split_region(request).await.unwrap();
+            is_split.set(true);
+        };
+        let read = |key: String| async move {
+            while !is_split.get() {
+                assert_eq!(client.get(key.clone()).await.unwrap().unwrap(), b"v");
+            }
+        };
+        tokio::join!(split, read(left), read(right.clone()));
+    }
 }

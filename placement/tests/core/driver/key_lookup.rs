@@ -66,7 +66,7 @@ where
     node.request(Lookup::new(request, form)).unwrap()
 }
 
-fn get_region(key: &[u8]) -> pdpb::GetRegionRequest {
+pub(super) fn get_region(key: &[u8]) -> pdpb::GetRegionRequest {
     pdpb::GetRegionRequest { header: None, region_key: key.to_vec().into() }
 }
 

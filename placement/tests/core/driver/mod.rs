@@ -133,6 +133,15 @@ impl TestMember {
 
     /// Runs a request to completion, advancing time as needed.
     fn request<R: LeaderRequest>(&mut self, request: R) -> Result<R::Response, PlacementRefusal> {
+        self.request_with(request, |_| {})
+    }
+
+    /// Like [`Self::request`], but calls `on_wait` each time that the request has to wait.
+    fn request_with<R: LeaderRequest>(
+        &mut self,
+        request: R,
+        mut on_wait: impl FnMut(&mut Self),
+    ) -> Result<R::Response, PlacementRefusal> {
         let mut call = LeaderCall::new(request, self.at.now);
         loop {
             let step = call.step(&mut self.driver, &self.state, self.at);
@@ -148,7 +157,10 @@ impl TestMember {
                     let (response, _) = self.state.apply(Command::decode(&mut command).unwrap());
                     call.raft_result(RaftOutcome::Applied(response));
                 }
-                CallStep::Wait(pause) => self.advance(pause.as_millis() as u64),
+                CallStep::Wait(pause) => {
+                    on_wait(self);
+                    self.advance(pause.as_millis() as u64);
+                }
                 CallStep::Done(result) => return result,
             }
         }

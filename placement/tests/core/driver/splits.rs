@@ -1,11 +1,15 @@
-//! Tests that a manual split fails promptly if the store refuses it.
+//! Tests of manual splits, and of lookups while only one half of a split has been reported.
 
+use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::regions::SplitRegions;
+use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
-use quorate_placement::core::driver::{CallStep, LeaderCall, RefusalKind};
-use quorate_proto::wire::placement as wire;
+use quorate_placement::core::driver::{LeaderRequest, RefusalKind};
+use quorate_proto::wire::{metapb, placement as wire};
+use quorate_wire::pdpb;
 
 use super::TestMember;
+use super::key_lookup::{get_region, with_boundaries};
 use super::leadership::report;
 use crate::support::joining;
 
@@ -21,30 +25,91 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
 
     let halve = wire::SplitRegionRequest { keys: Vec::new(), region_id: region.id };
     let started_at = node.at.now;
-    let mut call = LeaderCall::new(SplitRegions::from(halve), started_at);
-    let refused = loop {
-        match call.step(&mut node.driver, &node.state, node.at) {
-            CallStep::Done(result) => break result.unwrap_err(),
-            CallStep::Wait(pause) => {
-                let outcome = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
-                let refuse = |order: &wire::Order| wire::OrderRefusal {
-                    operator_id: order.operator_id,
-                    region_id: region.id,
-                    reason: "it holds too little".to_owned(),
-                };
-                let refusals = outcome.orders.orders.iter().map(refuse).collect();
-                let refusal_report = wire::StoreReport { refusals, ..report(false) };
-                node.request(Heartbeat::new(refusal_report, 4).unwrap()).unwrap();
-                node.advance(pause.as_millis() as u64);
-            }
-            CallStep::ReadIndex => {
-                call.raft_result(quorate_placement::core::driver::RaftOutcome::ReadAt)
-            }
-            CallStep::Again => {}
-            step @ CallStep::Propose(_) => panic!("{step:?}"),
-        }
+    let refuse_orders = |node: &mut TestMember| {
+        let outcome = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
+        let refuse = |order: &wire::Order| wire::OrderRefusal {
+            operator_id: order.operator_id,
+            region_id: region.id,
+            reason: "it holds too little".to_owned(),
+        };
+        let refusals = outcome.orders.orders.iter().map(refuse).collect();
+        let refusal_report = wire::StoreReport { refusals, ..report(false) };
+        node.request(Heartbeat::new(refusal_report, 4).unwrap()).unwrap();
     };
+    let refused = node.request_with(SplitRegions::from(halve), refuse_orders).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::FailedPrecondition);
     assert!(refused.message.contains("refused: it holds too little"), "{refused}");
     assert!(node.at.now.since(started_at).as_secs() < 2, "the request fails before its deadline");
+}
+
+/// The id, start key and end key of the two regions that result from splitting r100 at `m`.
+const HALVES: [(u64, &str, &str); 2] = [(101, "", "m"), (100, "m", "")];
+
+fn report_half(node: &mut TestMember, (id, start, end): (u64, &'static str, &'static str)) {
+    let peer = metapb::Peer { id: id + 100, store_id: report(false).store_id, role: 0 };
+    let region = Some(metapb::Region {
+        id,
+        start_key: start.into(),
+        end_key: end.into(),
+        region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 10 }),
+        peers: vec![peer],
+    });
+    let half = wire::RegionReport { region, leader: Some(peer), term: 7, ..Default::default() };
+    let report = wire::StoreReport { regions: vec![half], ..report(false) };
+    node.request(Heartbeat::new(report, 1).unwrap()).unwrap();
+}
+
+/// Runs `request` when only `HALVES[first]` has been reported, and reports the other half if the
+/// request waits. Returns the response, and whether the request waited.
+fn between_reports<R: LeaderRequest>(first: usize, request: R) -> (R::Response, bool) {
+    let (mut node, mut waited) = (with_boundaries(&[]), false);
+    report_half(&mut node, HALVES[first]);
+    let response = node.request_with(request, |node| {
+        waited = true;
+        report_half(node, HALVES[1 - first]);
+    });
+    (response.unwrap(), waited)
+}
+
+fn plain<R>(request: R) -> Lookup<R> {
+    Lookup { request, form: KeyEncoding::Plain }
+}
+
+#[test]
+fn a_lookup_waits_only_if_it_needs_the_unreported_half_of_a_split() {
+    let id = |(response, waited): (pdpb::GetRegionResponse, bool)| {
+        (response.region.map(|region| region.id), waited)
+    };
+    for first in [0, 1] {
+        let by_key = |key| id(between_reports(first, plain(get_region(key))));
+        assert_eq!(by_key(b"a"), (Some(101), first == 1));
+        assert_eq!(by_key(b"z"), (Some(100), first == 0));
+        let before = |key| id(between_reports(first, plain(Previous(get_region(key)))));
+        assert_eq!(before(b"z"), (Some(101), true));
+        assert_eq!(before(b"a"), (None, first == 1));
+        let by_id = |region_id| {
+            id(between_reports(
+                first,
+                plain(pdpb::GetRegionByIdRequest { header: None, region_id }),
+            ))
+        };
+        assert_eq!(by_id(100), (Some(100), first == 0));
+        assert_eq!(by_id(999), (None, false));
+    }
+}
+
+#[test]
+fn a_lookup_stops_waiting_for_a_region_that_is_never_reported() {
+    let mut node = with_boundaries(&[]);
+    report_half(&mut node, HALVES[0]);
+    let started_at = node.at.now;
+    assert_eq!(node.request(plain(get_region(b"z"))).unwrap().region, None);
+    assert_eq!(node.at.now.since(started_at).as_millis(), 400);
+}
+
+#[test]
+fn a_split_request_completes_when_both_halves_are_reported() {
+    let request = wire::SplitRegionRequest { keys: vec!["m".into()], region_id: 0 };
+    let (response, waited) = between_reports(1, SplitRegions::from(request));
+    assert_eq!((response.regions[0].id, waited), (100, true));
 }

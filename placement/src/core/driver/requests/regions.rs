@@ -37,7 +37,8 @@ impl From<wire::SplitRegionRequest> for SplitRegions {
 }
 
 impl SplitRegions {
-    /// Starts the missing splits. Returns the regions that start at the keys, once all exist.
+    /// Starts the missing splits. Returns the regions that start at the keys, once the regions on
+    /// both sides of every key have been reported.
     fn at_keys(
         &self,
         ctx: &mut LeaderContext<'_>,
@@ -45,8 +46,9 @@ impl SplitRegions {
         let wanted = split::check_keys(&self.request.keys)?;
         let candidates = split::plan(ctx.leader.tree(), &wanted)?;
         if candidates.is_empty() {
-            let regions = wanted.iter().filter_map(|key| ctx.leader.tree().find(key));
-            return Ok(Some(regions.map(|info| info.region.clone()).collect()));
+            let tree = ctx.leader.tree();
+            let regions = wanted.iter().map(|key| tree.before(key).and(tree.find(key)));
+            return Ok(regions.map(|info| Some(info?.region.clone())).collect());
         }
         for candidate in candidates {
             // A busy region is retried at the next evaluation.

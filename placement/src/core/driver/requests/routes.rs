@@ -2,12 +2,14 @@
 //! clients expect.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_proto::text::plural;
 use quorate_proto::{KeyRange, StoreId};
 use quorate_wire::pdpb;
+use quorate_wire::route::RouteTag;
 
 use super::RequestResult;
 use super::convert;
@@ -24,6 +26,12 @@ use crate::core::replicated::state::ClusterState;
 const MAX_SCANNED: usize = 16_384;
 /// Maximum number of ranges in one batch scan.
 const MAX_RANGES: usize = 1_024;
+/// How long the lookup of one region waits for a hole in the region tree to be filled.
+///
+/// Every split leaves a hole until the leaders of both halves have reported. TiKV's Rust client
+/// tries a lookup ten times without a pause and then fails the user's request, so the pause has to
+/// be here. Scans and `QueryRegion` do not wait, because the clients that use them back off.
+const HOLE_TIMEOUT: Duration = Duration::from_millis(400);
 
 pub(super) fn error(
     state: &ClusterState,
@@ -101,12 +109,19 @@ impl LeaderContext<'_> {
         })
     }
 
-    fn region(
+    /// Responds to the lookup of one region. If none was found and `hits_hole` returns true, first
+    /// waits for a store to report the region.
+    fn respond_with_region(
         &self,
         requested: Option<&pdpb::RequestHeader>,
         found: Option<&Arc<RegionStatus>>,
+        hits_hole: impl FnOnce(&RegionTree) -> bool,
     ) -> Result<RequestStep<pdpb::GetRegionResponse>, PlacementRefusal> {
         let refused = self.check_region_request(requested);
+        let is_missing = found.is_none() && refused.is_none();
+        if is_missing && self.waited < HOLE_TIMEOUT && hits_hole(self.leader.tree()) {
+            return Ok(RequestStep::Wait(HOLE_TIMEOUT - self.waited));
+        }
         let found = found.filter(|_| refused.is_none()).map(Arc::as_ref);
         Ok(RequestStep::Response(convert::region_response(
             refused.or_else(|| self.header()),
@@ -120,7 +135,8 @@ impl LeaderRequest for Lookup<pdpb::GetRegionRequest> {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find(ctx.leader.tree());
-        ctx.region(self.request.header.as_ref(), found.as_ref())
+        // Every key belongs to a region, so only a hole explains a miss.
+        ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |_| true)
     }
 }
 
@@ -139,7 +155,11 @@ impl LeaderRequest for Lookup<Previous> {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find_previous(ctx.leader.tree());
-        ctx.region(self.request.0.header.as_ref(), found.as_ref())
+        ctx.respond_with_region(self.request.0.header.as_ref(), found.as_ref(), |tree| {
+            let key = self.request.key();
+            let is_first = tree.find(key).is_some_and(|info| info.region.range.start.is_empty());
+            !is_first && tree.before(key).is_none()
+        })
     }
 }
 
@@ -158,7 +178,12 @@ impl LeaderRequest for Lookup<pdpb::GetRegionByIdRequest> {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find_by_id(ctx.leader.tree(), self.request.region_id);
-        ctx.region(self.request.header.as_ref(), found.as_ref())
+        ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |tree| {
+            // If the new half of a split reports first, it evicts its parent from the tree.
+            let (id, _) = RouteTag::detach(self.request.region_id);
+            let former_range = tree.former(id).map(|info| &info.region.range);
+            former_range.is_some_and(|range| first_hole(range, tree.overlapping(range)).is_some())
+        })
     }
 }
 
