@@ -52,7 +52,8 @@ const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long locks may block the feed before their transactions are checked.
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(200);
-/// Time between two rounds while the consumer is behind. They keep the stores' indexes alive.
+/// Time between two rounds while the consumer is behind. These rounds keep the stores' indexes from
+/// expiring.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of regions whose leaders are looked up at the same time.
 const CONCURRENT_LOOKUPS: usize = 256;
@@ -69,7 +70,8 @@ pub(super) struct FeedDriver {
     read_timeout: Duration,
     /// A moving average of the time that the reads of a round take.
     round_time: Duration,
-    /// The running long polls. They are never cancelled, which would reset many HTTP/2 streams.
+    /// The running long polls. They are never cancelled, because that would reset many HTTP/2
+    /// streams.
     long_polls: JoinSet<StoreId>,
     polled_stores: BTreeSet<StoreId>,
 }
@@ -209,7 +211,7 @@ impl FeedDriver {
             + INTERVAL_PER_REGION * self.first_keys.len() as u32
     }
 
-    /// Reads one page from each store. With `checks_locks`, also resolves the locks in the way.
+    /// Reads one page from each store. With `checks_locks`, also resolves blocking locks.
     async fn round(&mut self, checks_locks: bool) -> Result<RoundOutcome, FeedError> {
         if self.first_keys.is_empty() {
             self.build_routes().await?;

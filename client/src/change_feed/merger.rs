@@ -120,7 +120,8 @@ impl FeedMerger {
         self.sources.iter().map(request).collect()
     }
 
-    /// A store's buffer holds up to two pages, and about as much again waits for the consumer.
+    /// Returns the page size: a quarter of each store's share of `buffer_bytes`. A store's buffer
+    /// holds up to two pages, and about two more are queued as events for the consumer.
     fn page_bytes(&self) -> usize {
         (self.buffer_bytes / 4 / self.sources.len().max(1)).clamp(1, MAX_FEED_PAGE_BYTES)
     }
@@ -148,7 +149,7 @@ impl FeedMerger {
         }
     }
 
-    /// Returns the events that the pages so far allow.
+    /// Removes and returns the events below the position that every store has reached.
     pub fn take_events(&mut self) -> Vec<FeedEvent> {
         let Some(end) = self.sources.values().map(|source| &source.next).min().cloned() else {
             return Vec::new();

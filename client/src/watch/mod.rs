@@ -138,7 +138,7 @@ impl Client {
         })
     }
 
-    /// Polls for the changes at `cursor`. The upper half of `limit_bytes` may hold
+    /// Polls for the changes at `cursor`. The upper 32 bits of `limit_bytes` may hold
     /// `TIMED_WATCH_TAG`.
     async fn changes(&self, cursor: &Cursor, limit_bytes: u64) -> Result<WatchResponse> {
         let mut attempt = self.inner.read("watch", ReadOptions::default());
@@ -238,10 +238,10 @@ impl FromStr for Revision {
 
     fn from_str(text: &str) -> Result<Self> {
         let bytes = BASE64.decode(text.trim()).unwrap_or_default();
-        let whole = bytes
+        let verified = bytes
             .split_last_chunk()
             .filter(|(bytes, crc)| crc64(&[bytes]) as u32 == u32::from_be_bytes(**crc));
-        let bookmark = whole.and_then(|(bytes, _)| Bookmark::decode(bytes).ok());
+        let bookmark = verified.and_then(|(bytes, _)| Bookmark::decode(bytes).ok());
         bookmark.filter(|it| !it.cursors.is_empty()).map(Self).ok_or_else(|| {
             Error::InvalidArgument(
                 "invalid revision; pass the complete text that a watch reported".to_owned(),

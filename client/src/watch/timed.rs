@@ -55,7 +55,8 @@ pub struct TimedWatcher {
     polls: JoinSet<(Cursor, Result<TimedPage>, Option<OwnedSemaphorePermit>)>,
     /// Start keys of the cursors whose last page was full.
     backlogged: BTreeSet<Bytes>,
-    /// Separate from the client's permits, each of which an idle poll holds for a second.
+    /// Limits the polls of backlogs. They do not use the client's `poll_permits`, where they would
+    /// queue behind idle polls that each hold a permit for a second.
     backlog_permits: Arc<Semaphore>,
 }
 
@@ -144,8 +145,8 @@ impl Client {
     /// Subscribes to the cursor's keys again, and returns the revision of their next change.
     /// Returns `None` if that fails or the keys span several regions.
     async fn next_revision(&self, cursor: &Cursor) -> Option<u64> {
-        let again = Cursor { revision: 0, feed_start: cursor.start.clone(), ..cursor.clone() };
-        match &self.changes(&again, TIMED_WATCH_TAG).await.ok()?.next[..] {
+        let unsubscribed = Cursor { revision: 0, feed_start: cursor.start.clone(), ..cursor.clone() };
+        match &self.changes(&unsubscribed, TIMED_WATCH_TAG).await.ok()?.next[..] {
             [only] => Some(only.revision),
             _ => None,
         }
@@ -239,8 +240,9 @@ impl TimedWatcher {
     }
 }
 
-/// Returns whether `changes` fill a page of `limit` bytes. Half of a store's read counts as full,
-/// because the store measures its reads in stored bytes.
+/// Returns whether `changes` fill a page of `limit` bytes. Half of [`BACKLOG_PAGE_BYTES`] also
+/// counts as full, because a store limits its read by the stored size of the changes, which differs
+/// from their size in the response.
 fn is_full(changes: &[Change], limit: usize) -> bool {
     let bytes: usize = changes.iter().map(|it| it.key.len() + it.value.len() + PAIR_OVERHEAD).sum();
     bytes >= limit.min(BACKLOG_PAGE_BYTES / 2)

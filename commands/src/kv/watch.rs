@@ -172,8 +172,8 @@ pub(super) fn text_line<'a>(
     fields: impl IntoIterator<Item = &'a Bytes>,
     format: Format,
 ) -> String {
-    let joined = |show: fn(&[u8]) -> String, gap| {
-        fields.into_iter().map(|bytes| show(bytes)).collect::<Vec<_>>().join(gap)
+    let joined = |show: fn(&[u8]) -> String, separator| {
+        fields.into_iter().map(|bytes| show(bytes)).collect::<Vec<_>>().join(separator)
     };
     if format == Format::Table {
         let cells = joined(|bytes| output::shown(&super::scan::truncated_cell(bytes)), "  ");

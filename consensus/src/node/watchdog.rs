@@ -1,6 +1,7 @@
 //! A watchdog for write stalls that will never end.
 //!
-//! A Raft worker that is blocked in such a write cannot report it, so a separate task polls.
+//! A Raft worker that is blocked in a stalled write cannot report the stall, so a separate task
+//! polls the engine.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,8 +25,8 @@ pub(super) async fn watch_engine(
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (Some(engine), Some(report)) = (engine.upgrade(), report.upgrade()) else { return };
         // The call may block on an engine lock.
-        let seen = tokio::task::spawn_blocking(move || engine.stall_error()).await;
-        if let Some(error) = counter.observe(seen.ok().flatten()) {
+        let check = tokio::task::spawn_blocking(move || engine.stall_error()).await;
+        if let Some(error) = counter.observe(check.ok().flatten()) {
             report.send_replace(Some(Arc::new(error)));
             return;
         }
@@ -35,14 +36,14 @@ pub(super) async fn watch_engine(
 /// Counts consecutive checks that found the engine stuck.
 #[derive(Default)]
 struct StallCounter {
-    stuck: u32,
+    stalled_checks: u32,
 }
 
 impl StallCounter {
     /// Records the result of one check. Returns the error to report, if any.
-    fn observe(&mut self, stuck: Option<EngineError>) -> Option<EngineError> {
-        self.stuck = if stuck.is_some() { self.stuck + 1 } else { 0 };
-        stuck.filter(|_| self.stuck >= MAX_STALLED_CHECKS)
+    fn observe(&mut self, error: Option<EngineError>) -> Option<EngineError> {
+        self.stalled_checks = if error.is_some() { self.stalled_checks + 1 } else { 0 };
+        error.filter(|_| self.stalled_checks >= MAX_STALLED_CHECKS)
     }
 }
 

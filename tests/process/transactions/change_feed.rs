@@ -259,8 +259,8 @@ async fn a_long_lived_lock_is_pushed_or_reported(client: &Client) {
         let mut store = TikvClient::connect(format!("http://{}", route.address)).await.unwrap();
         assert_eq!(store.kv_prewrite(request).await.unwrap().into_inner(), Default::default());
     };
-    let impatient = client.with_deadline(std::time::Duration::from_secs(3));
-    let mut feed = impatient.change_feed(prefix("d/"), FeedOptions::default()).await.unwrap();
+    let short_deadline_client = client.with_deadline(std::time::Duration::from_secs(3));
+    let mut feed = short_deadline_client.change_feed(prefix("d/"), FeedOptions::default()).await.unwrap();
     abandon("d/1", true).await;
     let at = put(client, "d/2", "v").await;
     assert_eq!(next_commit(&mut feed).await.unwrap().commit_ts, at);

@@ -58,12 +58,12 @@ pub(super) fn with_boundaries(boundaries: &[Vec<u8>]) -> TestMember {
 fn look_up<R: ByKey>(
     node: &mut TestMember,
     request: R,
-    form: KeyEncoding,
+    encoding: KeyEncoding,
 ) -> <Lookup<R> as LeaderRequest>::Response
 where
     Lookup<R>: LeaderRequest,
 {
-    node.request(Lookup::new(request, form)).unwrap()
+    node.request(Lookup::new(request, encoding)).unwrap()
 }
 
 pub(super) fn get_region(key: &[u8]) -> pdpb::GetRegionRequest {
@@ -144,10 +144,10 @@ fn transactional_clients_decode_every_boundary_and_miss_no_key() {
 fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
     let mut node = with_boundaries(&mixed_boundaries());
     // Walk from region to region, as a scan does.
-    let (mut key, mut form, mut seen) = (Vec::new(), new_connection(), Vec::new());
+    let (mut key, mut encoding, mut seen) = (Vec::new(), new_connection(), Vec::new());
     loop {
-        let lookup = Lookup::new(get_region(&key), form);
-        form = lookup.form;
+        let lookup = Lookup::new(get_region(&key), encoding);
+        encoding = lookup.form;
         let region = node.request(lookup).unwrap().region.unwrap();
         assert_eq!(region.start_key, key);
         seen.push(region.id);
@@ -157,13 +157,13 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
         key = region.end_key.to_vec();
     }
     assert_eq!(seen, (100..=106).collect::<Vec<u64>>());
-    assert_eq!(form, KeyEncoding::Plain);
+    assert_eq!(encoding, KeyEncoding::Plain);
     assert_eq!(ranges(look_up(&mut node, scan(b"", b"", 0), new_connection())).len(), 7);
     // A plain key always gets exact boundaries, even after memcomparable lookups.
     assert_eq!(memcomparable().after(b"k"), KeyEncoding::Plain);
     let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
     let mut start =
-        |form| node.request(Lookup { request: by_id, form }).unwrap().region.unwrap().start_key;
+        |encoding| node.request(Lookup { request: by_id, form: encoding }).unwrap().region.unwrap().start_key;
     assert_eq!(start(KeyEncoding::Plain), &b"c\0"[..]);
     assert_eq!(start(memcomparable()), encode(b"c"), "the boundary must be decodable");
 }

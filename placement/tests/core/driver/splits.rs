@@ -18,9 +18,9 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     let mut node = TestMember::leader(6);
     let region = node.request(joining(1)).unwrap().initial_regions[0].clone();
     let leader = region.peers.first().copied();
-    let led =
+    let region_report =
         wire::RegionReport { region: Some(region.clone()), leader, term: 6, ..Default::default() };
-    let full = wire::StoreReport { regions: vec![led], ..report(true) };
+    let full = wire::StoreReport { regions: vec![region_report], ..report(true) };
     node.request(Heartbeat::new(full, 4).unwrap()).unwrap();
 
     let halve = wire::SplitRegionRequest { keys: Vec::new(), region_id: region.id };

@@ -25,15 +25,15 @@ use crate::core::txn_scheduler::Leadership;
 const ENTRY_BYTES: usize = 128;
 /// Number of entries that an index keeps even without free memory, so that its feed advances.
 const MIN_ENTRIES: usize = 2;
-/// Maximum sum of the regions in all indexes.
+/// Maximum number of indexed regions, summed over all indexes.
 const MAX_INDEXED_REGIONS: usize = 1 << 18;
 
 fn size(entry: &Position) -> usize {
     ENTRY_BYTES + entry.key.len()
 }
 
-/// The memory that all indexes of a store share. An index may use as much as remains free, so no
-/// feed can take all of it.
+/// The memory that all indexes of a store share. An index may be no larger than the memory that is
+/// still free, so no feed can take all of it.
 #[derive(Debug)]
 pub(super) struct IndexMemory {
     limit: usize,
@@ -258,7 +258,7 @@ impl FeedIndex {
         self.regions.entry(id).and_modify(|region| region.scan = next);
     }
 
-    /// Records applied writes. Returns false if the index no longer needs those of this region.
+    /// Records applied writes. Returns false if the index no longer needs this region's writes.
     pub(super) fn update<'a>(
         &mut self,
         region: &Region,

@@ -8,7 +8,7 @@
 //! * `index`: a feed's unread commits and locks in timestamp order, because the engine has them in
 //!   key order. It is only a cache: `scan` fills it from the engine, and `subscribers` updates it
 //!   when writes are applied.
-//! * `gaps`: the replicated record of changes that left no versions.
+//! * `gaps`: the replicated record of changes that left no MVCC versions.
 
 pub(super) mod gaps;
 mod index;

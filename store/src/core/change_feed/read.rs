@@ -214,9 +214,9 @@ impl ChangeFeeds {
         if !prepare_index(read) {
             return Ok(retry(TOO_MANY_FEEDS));
         }
-        let view = MvccReader { reader: &*self.engine, safe_point: Tso::ZERO };
-        let page = scan::fill(&read.feed.index, &view, self.scan_bytes)
-            .and_then(|()| read_page(read, &view));
+        let reader = MvccReader { reader: &*self.engine, safe_point: Tso::ZERO };
+        let page = scan::fill(&read.feed.index, &reader, self.scan_bytes)
+            .and_then(|()| read_page(read, &reader));
         // GC, a range deletion or a snapshot may have removed records meanwhile.
         read.refusal().map_or(page, Ok)
     }
@@ -239,7 +239,7 @@ fn prepare_index(FeedRead { request, from, feed, regions, .. }: &FeedRead) -> bo
     true
 }
 
-fn read_page(read: &FeedRead, view: &MvccReader<'_>) -> Result<ReadResult, EngineError> {
+fn read_page(read: &FeedRead, reader: &MvccReader<'_>) -> Result<ReadResult, EngineError> {
     let FeedRead { request, from, .. } = read;
     let index = read.feed.index.lock();
     let read_end = Position { commit_ts: read.end_ts.0, ..Position::default() };
@@ -260,7 +260,7 @@ fn read_page(read: &FeedRead, view: &MvccReader<'_>) -> Result<ReadResult, Engin
             (next, has_more) = (at, true);
             break;
         }
-        let Some(change) = read_change(view, &at, request.previous_values)? else {
+        let Some(change) = read_change(reader, &at, request.previous_values)? else {
             return Ok(retry("a commit record was removed during the read"));
         };
         bytes += size_of::<page::Entry>() + change.encoded_len();
@@ -271,7 +271,7 @@ fn read_page(read: &FeedRead, view: &MvccReader<'_>) -> Result<ReadResult, Engin
         if bytes >= read.limit_bytes() {
             break;
         }
-        locks.extend(read_lock(view, key)?.inspect(|lock| bytes += lock.wire_bytes()));
+        locks.extend(read_lock(reader, key)?.inspect(|lock| bytes += lock.wire_bytes()));
     }
     let locks = scan_lock_response(locks).locks;
     Ok(ReadResult::Page(Page { entries, next: Some(next), has_more, locks }))

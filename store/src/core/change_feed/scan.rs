@@ -35,7 +35,7 @@ impl ScanCursor {
 /// Continues the index's unfinished scans for about `budget` bytes of records.
 pub(super) fn fill(
     index: &Mutex<FeedIndex>,
-    view: &MvccReader<'_>,
+    reader: &MvccReader<'_>,
     mut budget: usize,
 ) -> Result<(), EngineError> {
     let mut first = RegionId(0);
@@ -44,7 +44,7 @@ pub(super) fn fill(
         let page_bytes = budget.min(PAGE_BYTES);
         let (cost, found, next) = match cursor {
             ScanCursor::Locks { rest, whole } => {
-                let page = scan_locks(view, &rest, page_bytes.div_ceil(LOOKUP_COST), |_| true)?;
+                let page = scan_locks(reader, &rest, page_bytes.div_ceil(LOOKUP_COST), |_| true)?;
                 let found = page.locks.iter().map(|(key, lock)| {
                     HistoryUpdate::Lock(key.user_key(), PendingChange::of(lock))
                 });
@@ -55,7 +55,7 @@ pub(super) fn fill(
                 (page.locks.len() * LOOKUP_COST, found.collect(), Some(next))
             }
             ScanCursor::Commits(rest) => {
-                let page = scan_commits(view, &rest, min_ts, page_bytes)?;
+                let page = scan_commits(reader, &rest, min_ts, page_bytes)?;
                 let found = page.positions.into_iter().map(HistoryUpdate::Commit).collect();
                 (page.scanned_bytes, found, page.rest.map(ScanCursor::Commits))
             }

@@ -27,7 +27,8 @@ pub const RETENTION_BYTES: u64 = 64 << 20;
 const SEGMENT_DIVISOR: u64 = 12;
 /// Lifetime of a subscription or a renewal.
 const SUBSCRIPTION_MS: u64 = RETENTION_MS + RETENTION_MS / SEGMENT_DIVISOR;
-/// Maximum number of segments, which merges accumulate. The oldest are dropped first.
+/// Maximum number of segments. A merged region inherits the segments of both regions, so their
+/// number can grow. The oldest are dropped first.
 const MAX_SEGMENTS: usize = 128;
 const RECORD_KEY_TAG: u8 = b'f';
 
@@ -298,7 +299,7 @@ pub(in crate::core) fn read(
     bytes: usize,
 ) -> Result<FeedRecord, EngineError> {
     let key = |revision| super::key(&from.feed_start, RECORD_KEY_TAG, revision);
-    let (mut all, mut next, mut size, mut bad) = (FeedRecord::default(), from.revision, 0, None);
+    let (mut all, mut next, mut size, mut decode_error) = (FeedRecord::default(), from.revision, 0, None);
     reader.scan(
         Cf::Journal,
         &key(next),
@@ -323,10 +324,10 @@ pub(in crate::core) fn read(
                 }
                 Ok(record) if at == key(next) => all.successors = record.successors,
                 Ok(_) => {}
-                Err(error) => bad = Some(corrupt("a change feed record", &error)),
+                Err(error) => decode_error = Some(corrupt("a change feed record", &error)),
             }
             ControlFlow::Break(())
         },
     )?;
-    bad.map_or(Ok(all), Err)
+    decode_error.map_or(Ok(all), Err)
 }

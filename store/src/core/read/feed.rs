@@ -1,4 +1,4 @@
-//! Serves the long polls of watchers on one region's change feed.
+//! Serves the long polls of watchers on one region's feed of raw key changes.
 //!
 //! Polls are served together in rounds: the feed is read once for all watchers at a similar
 //! position, and each finds its keys by binary search. There are no per-watcher queues. A slow

@@ -46,11 +46,11 @@ pub(crate) struct FeedSourceService {
 
 impl FeedSourceService {
     pub(crate) fn start(handler: &Arc<RequestHandler>) -> Delivery<FeedSourceServer<Self>> {
-        let expiring = Arc::clone(handler);
+        let expiry_handler = Arc::clone(handler);
         handler.fatal.spawn(async move {
             loop {
                 sleep(EXPIRY_INTERVAL).await;
-                expiring.feeds.expire(clock::now());
+                expiry_handler.feeds.expire(clock::now());
             }
         });
         let readers = Arc::new(Semaphore::new(CONCURRENT_READS));
@@ -88,16 +88,16 @@ impl FeedSourceService {
     /// Runs the read on a blocking thread. Returns `None` if there is no memory for its response.
     async fn execute(&self, read: FeedRead, quota: ResponseQuota) -> Option<ReadResult> {
         let handler = Arc::clone(&self.handler);
-        let (mut reservation, reader) =
+        let (mut reservation, read_permit) =
             handler.budget.reserve(read.limit_bytes(), &quota, &self.readers).await?;
-        let executed = self.handler.runtime.spawn_blocking(move || {
-            let _reader = reader;
+        let task = self.handler.runtime.spawn_blocking(move || {
+            let _read_permit = read_permit;
             handler.feeds.execute(&read).unwrap_or_else(|error| {
                 handler.fatal.report_engine_error(&error);
                 retry(&error.to_string())
             })
         });
-        let mut result = executed.await.ok()?;
+        let mut result = task.await.ok()?;
         if let ReadResult::Page(page) = &mut result {
             if !reservation.resize(page.encoded_len().min(MAX_READ_BYTES)) {
                 return None;

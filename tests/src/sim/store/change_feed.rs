@@ -77,15 +77,16 @@ impl StoreRole {
         }
     }
 
-    /// Handles the end of one of a read's tasks. `succeeded` is its region, unless it has failed.
+    /// Handles the end of one of a read's tasks. `confirmed_region` is the task's region, or `None`
+    /// if the task failed.
     pub(super) fn on_feed_task_done(
         &mut self,
         number: u64,
-        succeeded: Option<RegionId>,
+        confirmed_region: Option<RegionId>,
         host: &mut Host<'_>,
     ) {
         let Some(pending) = self.feed_reads.get_mut(&number) else { return };
-        succeeded.into_iter().for_each(|region| pending.read.on_task_succeeded(region));
+        confirmed_region.into_iter().for_each(|region| pending.read.on_task_succeeded(region));
         pending.running_tasks -= 1;
         if pending.running_tasks == 0 {
             self.schedule(ServingJob::FeedRead(number), host);

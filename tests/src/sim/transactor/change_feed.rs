@@ -65,7 +65,8 @@ impl TxnClient {
                         merger.add_page(store, page);
                     }
                     Some(ReadResult::SafePoint(at)) if at > log.position => return FeedEnd::TooOld,
-                    // Keep asking a silent store, which may be a paused leader that is deposed.
+                    // Usually keep the routes to a store that does not respond, so that reads also
+                    // reach a leader that was deposed while it was paused.
                     None if !self.sim.once_in(6) => {}
                     Some(ReadResult::Retry(_)) | None => {
                         routes.drain(..).for_each(|route| self.routes.forget(&route.region));

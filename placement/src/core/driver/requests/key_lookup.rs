@@ -125,8 +125,8 @@ pub struct Lookup<R> {
 impl<R: ByKey> Lookup<R> {
     /// Creates a lookup. `before` is the encoding that the caller's earlier requests revealed.
     pub fn new(request: R, before: KeyEncoding) -> Self {
-        let form = before.after(request.key());
-        Self { request, form }
+        let encoding = before.after(request.key());
+        Self { request, form: encoding }
     }
 
     /// Returns the region that holds the key.
@@ -152,13 +152,13 @@ impl<R> Lookup<R> {
     /// Finds a region by an id that may carry a route tag. The result may carry a different tag.
     pub fn find_by_id(&self, tree: &RegionTree, id: u64) -> Option<Arc<RegionStatus>> {
         let (region, tag) = RouteTag::detach(id);
-        let form = match (self.form, tag) {
+        let encoding = match (self.form, tag) {
             (KeyEncoding::Guessed(hints), Some(RouteTag::Rounded { .. })) => {
                 KeyEncoding::Guessed(EncodingHints { memcomparable: true, ..hints })
             }
-            (form, Some(RouteTag::Rounded { .. } | RouteTag::Exact) | None) => form,
+            (encoding, Some(RouteTag::Rounded { .. } | RouteTag::Exact) | None) => encoding,
         };
-        form.adapt(tree.get(region)?)
+        encoding.adapt(tree.get(region)?)
     }
 
     /// Returns the first `limit` regions that overlap `range`, as the caller sees them.

@@ -45,7 +45,8 @@ type RequestResult<R> =
 const REPLICATION_POLL: Duration = Duration::from_millis(20);
 /// How long a response waits for replication.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The polling interval while waiting for stores. A report that changes a route also wakes calls.
+/// The polling interval while waiting for stores. A store report that changes a route wakes the
+/// waiting requests earlier.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl LeaderContext<'_> {

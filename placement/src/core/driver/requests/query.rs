@@ -35,7 +35,7 @@ impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
     type Response = QueriedRegions;
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let (query, form) = (&self.request, self.form);
+        let (query, encoding) = (&self.request, self.form);
         let count = query.keys.len() + query.prev_keys.len() + query.ids.len();
         if count > MAX_LOOKUPS {
             let message =
@@ -54,8 +54,8 @@ impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
             id
         };
         let single = |key: &Bytes| pdpb::GetRegionRequest { header: None, region_key: key.clone() };
-        let find = |key| Lookup { request: single(key), form }.find(tree);
-        let previous = |key| Lookup { request: Previous(single(key)), form }.find_previous(tree);
+        let find = |key| Lookup { request: single(key), form: encoding }.find(tree);
+        let previous = |key| Lookup { request: Previous(single(key)), form: encoding }.find_previous(tree);
         let key_ids = query.keys.iter().map(find).map(&mut list).collect();
         let prev_key_ids = query.prev_keys.iter().map(previous).map(&mut list).collect();
         for id in &query.ids {

@@ -50,10 +50,10 @@ fn header(state: &ClusterState) -> pdpb::ResponseHeader {
 /// Returns an error header if the request is for another cluster.
 fn check_header(
     state: &ClusterState,
-    requested: Option<&pdpb::RequestHeader>,
+    request_header: Option<&pdpb::RequestHeader>,
 ) -> Option<pdpb::ResponseHeader> {
     let (theirs, ours) =
-        (requested.map_or(0, |header| header.cluster_id), header(state).cluster_id);
+        (request_header.map_or(0, |header| header.cluster_id), header(state).cluster_id);
     let is_other = theirs != 0 && theirs != ours;
     is_other.then(|| error(state, pdpb::ErrorType::Unknown, wrong_cluster(theirs, ours)))
 }
@@ -65,7 +65,7 @@ impl PlacementDriver {
         request: &pdpb::GetMembersRequest,
         state: &ClusterState,
     ) -> pdpb::GetMembersResponse {
-        let refused = check_header(state, request.header.as_ref()).or_else(|| {
+        let error_header = check_header(state, request.header.as_ref()).or_else(|| {
             let message = "the placement group has not elected its first leader yet: a majority of its \
                          members must be up; try again";
             let is_starting = state.cluster().is_none();
@@ -73,7 +73,7 @@ impl PlacementDriver {
         });
         let leader = self.leader(state).as_ref().map(convert::member);
         pdpb::GetMembersResponse {
-            header: Some(refused.unwrap_or_else(|| header(state))),
+            header: Some(error_header.unwrap_or_else(|| header(state))),
             members: self.local().members(state).map(convert::member).collect(),
             leader: leader.clone(),
             etcd_leader: leader,
@@ -88,17 +88,17 @@ impl LeaderContext<'_> {
 
     pub(super) fn check_header(
         &self,
-        requested: Option<&pdpb::RequestHeader>,
+        request_header: Option<&pdpb::RequestHeader>,
     ) -> Option<pdpb::ResponseHeader> {
-        check_header(self.state, requested)
+        check_header(self.state, request_header)
     }
 
     /// Returns an error header if the request is for another cluster or there are no regions yet.
     pub(super) fn check_region_request(
         &self,
-        requested: Option<&pdpb::RequestHeader>,
+        request_header: Option<&pdpb::RequestHeader>,
     ) -> Option<pdpb::ResponseHeader> {
-        self.check_header(requested).or_else(|| {
+        self.check_header(request_header).or_else(|| {
             let missing = self.state.missing_stores();
             let message = format!(
                 "the cluster has no regions yet: it waits for {}",
@@ -113,18 +113,18 @@ impl LeaderContext<'_> {
     /// waits for a store to report the region.
     fn respond_with_region(
         &self,
-        requested: Option<&pdpb::RequestHeader>,
+        request_header: Option<&pdpb::RequestHeader>,
         found: Option<&Arc<RegionStatus>>,
         hits_hole: impl FnOnce(&RegionTree) -> bool,
     ) -> Result<RequestStep<pdpb::GetRegionResponse>, PlacementRefusal> {
-        let refused = self.check_region_request(requested);
-        let is_missing = found.is_none() && refused.is_none();
+        let error_header = self.check_region_request(request_header);
+        let is_missing = found.is_none() && error_header.is_none();
         if is_missing && self.waited < HOLE_TIMEOUT && hits_hole(self.leader.tree()) {
             return Ok(RequestStep::Wait(HOLE_TIMEOUT - self.waited));
         }
-        let found = found.filter(|_| refused.is_none()).map(Arc::as_ref);
+        let found = found.filter(|_| error_header.is_none()).map(Arc::as_ref);
         Ok(RequestStep::Response(convert::region_response(
-            refused.or_else(|| self.header()),
+            error_header.or_else(|| self.header()),
             found,
         )))
     }
@@ -242,15 +242,15 @@ impl LeaderRequest for Lookup<pdpb::ScanRegionsRequest> {
     type Response = FoundRegions;
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let requested = &self.request;
-        if let Some(header) = ctx.check_region_request(requested.header.as_ref()) {
+        let request = &self.request;
+        if let Some(header) = ctx.check_region_request(request.header.as_ref()) {
             return Ok(RequestStep::Response(FoundRegions {
                 header: Some(header),
                 regions: Vec::new(),
             }));
         }
-        let range = KeyRange::new(requested.start_key.clone(), requested.end_key.clone());
-        let regions = self.scan(ctx.leader.tree(), &range, limit(requested.limit));
+        let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());
+        let regions = self.scan(ctx.leader.tree(), &range, limit(request.limit));
         Ok(RequestStep::Response(FoundRegions { header: ctx.header(), regions }))
     }
 }
@@ -260,10 +260,10 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
 
     fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let request = &self.request;
-        let requested = request.ranges.len();
-        if requested > MAX_RANGES {
+        let count = request.ranges.len();
+        if count > MAX_RANGES {
             let message =
-                format!("a scan may contain at most {MAX_RANGES} ranges, not {requested}");
+                format!("a scan may contain at most {MAX_RANGES} ranges, not {count}");
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
         let (limit, mut hole) = (limit(request.limit), None);
@@ -285,17 +285,17 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
                 }
             }
         }
-        let mut refused = ctx.check_region_request(request.header.as_ref());
-        if let (true, Some(key)) = (request.contain_all_key_range && refused.is_none(), hole) {
+        let mut error_header = ctx.check_region_request(request.header.as_ref());
+        if let (true, Some(key)) = (request.contain_all_key_range && error_header.is_none(), hole) {
             let key = quorate_proto::key::display(&key);
             let message = format!("no known region holds the key {key}; try again");
-            refused = Some(error(ctx.state, pdpb::ErrorType::RegionNotFound, message));
+            error_header = Some(error(ctx.state, pdpb::ErrorType::RegionNotFound, message));
         }
-        if refused.is_some() {
+        if error_header.is_some() {
             regions.clear();
         }
         Ok(RequestStep::Response(FoundRegions {
-            header: refused.or_else(|| ctx.header()),
+            header: error_header.or_else(|| ctx.header()),
             regions,
         }))
     }
@@ -313,7 +313,7 @@ impl LeaderRequest for pdpb::GetStoreRequest {
             region_count: contact.stats.regions,
         });
         let store = ctx.state.stores().get(&id).map(|store| convert::store(store));
-        let refused = ctx.check_header(self.header.as_ref()).or_else(|| {
+        let error_header = ctx.check_header(self.header.as_ref()).or_else(|| {
             // The Go client retries unless it finds `invalid store ID` and `not found`.
             let message = format!(
                 "invalid store ID {}, not found: {id} is not known; `quorate store list` shows the \
@@ -322,7 +322,7 @@ impl LeaderRequest for pdpb::GetStoreRequest {
             );
             store.is_none().then(|| error(ctx.state, pdpb::ErrorType::StoreTombstone, message))
         });
-        let header = refused.or_else(|| ctx.header());
+        let header = error_header.or_else(|| ctx.header());
         let store = Some(store.unwrap_or_default());
         Ok(RequestStep::Response(Self::Response { header, store, stats }))
     }
