@@ -17,7 +17,7 @@ pub(crate) fn is_public(line: &str) -> bool {
     !line.contains("// [server]")
 }
 
-/// Members of `BatchCommands` that are large.
+/// The request and response variants of `BatchCommands` that are large, and therefore boxed.
 const BOXED: [&str; 17] = [
     "RawCas",
     "Watch",
@@ -72,7 +72,8 @@ pub(crate) fn compile(
 /// Returns the generator settings, with `codec` as the path of `quorate_proto::codec::Messages`.
 pub(crate) fn generator(codec: &str) -> Builder {
     let mut config = tonic_prost_build::configure();
-    // Unboxed, these would set the size of every get and put.
+    // An enum is as large as its largest variant, so without boxing these would enlarge every raw
+    // get and put.
     for command in BOXED {
         for suffix in ["Request", "Response"] {
             config = config.boxed(format!(".tikvpb.BatchCommands{suffix}.{suffix}.cmd.{command}"));
@@ -80,7 +81,8 @@ pub(crate) fn generator(codec: &str) -> Builder {
     }
     config
         .bytes(".")
-        // Rare and large: unboxed, it would make every response ten times the size.
+        // A region error is rare and large. Unboxed, it would make every response ten times the
+        // size.
         .boxed("region_error")
         .boxed(".quorate.placement.StoreReport.transport")
         .boxed(".kvrpcpb.KvPair.error")

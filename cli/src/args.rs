@@ -130,15 +130,18 @@ pub(crate) fn command() -> Command {
         PlacementCommand::augment_subcommands(process_command::<PlacementConfig>("placement"))
             .about("Run a placement member, or transfer placement's leadership")
             .args_conflicts_with_subcommands(true);
-    let shown = |name, about| Command::new(name).about(about).args(settings::show::own_flags());
+    let show_command =
+        |name, about| Command::new(name).about(about).args(settings::show::own_flags());
     let show = Command::new("show")
         .about("Show every setting that a process would start with")
         .subcommand_required(true)
         .subcommand(
-            shown("placement", "Show placement settings")
+            show_command("placement", "Show placement settings")
                 .args(settings::flags::<PlacementConfig>()),
         )
-        .subcommand(shown("store", "Show store settings").args(settings::flags::<StoreConfig>()));
+        .subcommand(
+            show_command("store", "Show store settings").args(settings::flags::<StoreConfig>()),
+        );
     let config = admin::ConfigCommand::augment_subcommands(Command::new("config"))
         .about("View and change the settings of individual processes")
         .subcommand_required(true)
@@ -164,42 +167,42 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
     match matches.subcommand() {
         Some(("placement", matches)) if matches.subcommand().is_some() => {
             match parsed(PlacementCommand::from_arg_matches(matches))? {
-                PlacementCommand::TransferLeader(args) => wait(admin::transfer_leader(&args)),
+                PlacementCommand::TransferLeader(args) => block_on(admin::transfer_leader(&args)),
             }
         }
-        Some(("placement", matches)) => wait(process::placement(matches)),
+        Some(("placement", matches)) => block_on(process::run_placement(matches)),
         Some(("store", matches)) if matches.subcommand().is_some() => {
             match parsed(StoreCommand::from_arg_matches(matches))? {
-                StoreCommand::List(args) => wait(admin::list(&args)),
-                StoreCommand::Add(args) => wait(cluster::add(&args)),
-                StoreCommand::Remove(args) => wait(admin::remove(&args)),
-                StoreCommand::Replace(args) => wait(admin::replace(&args)),
+                StoreCommand::List(args) => block_on(admin::list(&args)),
+                StoreCommand::Add(args) => block_on(cluster::add(&args)),
+                StoreCommand::Remove(args) => block_on(admin::remove(&args)),
+                StoreCommand::Replace(args) => block_on(admin::replace(&args)),
             }
         }
         Some(("store", matches)) => process::store(matches),
         Some(("config", matches)) => config(matches),
         Some(_) | None => match parsed(ClientCommand::from_arg_matches(matches))? {
-            ClientCommand::Up(args) => wait(cluster::up(args)),
+            ClientCommand::Up(args) => block_on(cluster::up(args)),
             ClientCommand::Down(args) => cluster::down(&args),
-            ClientCommand::Kv(command) => wait(kv::run(command)),
+            ClientCommand::Kv(command) => block_on(kv::run(command)),
             ClientCommand::Cert(args) => cert::run(&args),
-            ClientCommand::Role(command) => wait(admin::role(command)),
-            ClientCommand::Keyspace(command) => wait(admin::keyspace(command)),
-            ClientCommand::Txn(command) => wait(txn::run(command)),
-            ClientCommand::Backup(command) => wait(backup::run(command)),
-            ClientCommand::Status(args) => wait(admin::status(&args)),
-            ClientCommand::MayStop(args) => wait(admin::may_stop(&args)),
-            ClientCommand::Region(command) => wait(admin::region(command)),
-            ClientCommand::RollingRestart(args) => wait(cluster::restart(&args)),
-            ClientCommand::Operator(command) => wait(admin::operator(command)),
-            ClientCommand::Scheduler(command) => wait(admin::scheduler(command)),
-            ClientCommand::Member(command) => wait(admin::member(command)),
-            ClientCommand::Recover(command) => wait(admin::recover(command)),
-            ClientCommand::Events(args) => wait(admin::events(&args)),
-            ClientCommand::Settings(command) => wait(admin::settings(command)),
-            ClientCommand::Demo(demo) => wait(demo::demo(demo)),
-            ClientCommand::Bench(args) => wait(bench::bench(args)),
-            ClientCommand::Top(args) => wait(admin::top(&args)),
+            ClientCommand::Role(command) => block_on(admin::role(command)),
+            ClientCommand::Keyspace(command) => block_on(admin::keyspace(command)),
+            ClientCommand::Txn(command) => block_on(txn::run(command)),
+            ClientCommand::Backup(command) => block_on(backup::run(command)),
+            ClientCommand::Status(args) => block_on(admin::status(&args)),
+            ClientCommand::MayStop(args) => block_on(admin::may_stop(&args)),
+            ClientCommand::Region(command) => block_on(admin::region(command)),
+            ClientCommand::RollingRestart(args) => block_on(cluster::restart(&args)),
+            ClientCommand::Operator(command) => block_on(admin::operator(command)),
+            ClientCommand::Scheduler(command) => block_on(admin::scheduler(command)),
+            ClientCommand::Member(command) => block_on(admin::member(command)),
+            ClientCommand::Recover(command) => block_on(admin::recover(command)),
+            ClientCommand::Events(args) => block_on(admin::events(&args)),
+            ClientCommand::Settings(command) => block_on(admin::settings(command)),
+            ClientCommand::Demo(demo) => block_on(demo::demo(demo)),
+            ClientCommand::Bench(args) => block_on(bench::bench(args)),
+            ClientCommand::Top(args) => block_on(admin::top(&args)),
             ClientCommand::Completions { shell } => manual::completions(shell),
             ClientCommand::Man { folder } => manual::man(&folder),
         },
@@ -208,7 +211,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
 
 /// Runs a client command on a single-threaded runtime, the cheapest way to await many responses.
 /// Servers create their own runtimes.
-fn wait(command: impl Future<Output = CliResult>) -> CliResult {
+fn block_on(command: impl Future<Output = CliResult>) -> CliResult {
     // Boxed to reduce code size: the runtime instantiates three copies of each future type.
     let command: LocalBoxFuture<'_, CliResult> = Box::pin(command);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -222,11 +225,11 @@ fn wait(command: impl Future<Output = CliResult>) -> CliResult {
 }
 
 fn config(matches: &ArgMatches) -> CliResult {
-    let shown = matches.subcommand().and_then(|(_, show)| show.subcommand());
-    match shown {
+    let process_to_show = matches.subcommand().and_then(|(_, show)| show.subcommand());
+    match process_to_show {
         Some(("placement", matches)) => settings::show::show::<PlacementConfig>(matches),
         Some((_, matches)) => settings::show::show::<StoreConfig>(matches),
-        None => wait(admin::config(parsed(admin::ConfigCommand::from_arg_matches(matches))?)),
+        None => block_on(admin::config(parsed(admin::ConfigCommand::from_arg_matches(matches))?)),
     }
 }
 

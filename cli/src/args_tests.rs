@@ -22,7 +22,7 @@ fn the_command_line_is_consistent() {
 }
 
 /// Collects the names of a command, its flags and its subcommands.
-fn named(command: &Command) -> names::CliCommand {
+fn collect_names(command: &Command) -> names::CliCommand {
     let mut flags = BTreeSet::from(["--help".to_owned(), "-h".to_owned()]);
     for arg in command.get_arguments() {
         let long = arg.get_long_and_visible_aliases().unwrap_or_default();
@@ -33,8 +33,8 @@ fn named(command: &Command) -> names::CliCommand {
     names::CliCommand {
         name: command.get_name().to_owned(),
         flags,
-        below: command.get_subcommands().map(named).collect(),
-        runs: !command.is_subcommand_required_set(),
+        subcommands: command.get_subcommands().map(collect_names).collect(),
+        is_runnable: !command.is_subcommand_required_set(),
     }
 }
 
@@ -42,7 +42,7 @@ fn named(command: &Command) -> names::CliCommand {
 fn docs_name_only_existing_commands_flags_and_settings() {
     let mut command = command();
     command.build();
-    let mut program = named(&command);
+    let mut program = collect_names(&command);
     let own_flags = program.flags.clone();
     let help = [
         StoreConfig::HELP,
@@ -53,10 +53,10 @@ fn docs_name_only_existing_commands_flags_and_settings() {
     ];
     let settings = help.into_iter().flatten().map(|(name, _)| *name);
     let known: BTreeSet<&str> =
-        settings.chain(DEFINITIONS.iter().map(|known| known.name)).collect();
+        settings.chain(DEFINITIONS.iter().map(|definition| definition.name)).collect();
     let workspace = Workspace::open().unwrap();
     let scripts = workspace.texts("sh").unwrap();
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     let mut checked = 0;
     for extension in ["md", "sh", "rs", "yml", "proto"] {
         for (path, text) in workspace.texts(extension).unwrap() {
@@ -67,26 +67,26 @@ fn docs_name_only_existing_commands_flags_and_settings() {
             if path == "tests/tidy/src/names.rs" || path == "cli/src/args_tests.rs" {
                 continue;
             }
-            let mut found = names::commands(&path, &text, &program);
+            let mut found = names::check_commands(&path, &text, &program);
             if is_product_file && extension != "sh" && !path.ends_with("tests.rs") {
                 // Also accept the flags documented in the help of any script that this text names.
                 let helps = scripts.iter().filter(|(script, _)| text.contains(script.as_str()));
                 let lines = helps.flat_map(|(_, script)| script.lines());
                 let flags = lines.filter_map(|line| line.strip_prefix("#   --")?.split(' ').next());
                 program.flags.extend(flags.map(|name| format!("--{name}")));
-                found.extend(names::flags(&path, &text, &program));
+                found.extend(names::check_flags(&path, &text, &program));
                 program.flags.clone_from(&own_flags);
                 // Protobuf field names look like setting keys.
                 if extension != "proto" {
-                    found.extend(names::settings(&path, &text, &known));
+                    found.extend(names::check_settings(&path, &text, &known));
                 }
             }
             checked += 1;
-            wrong.extend(found.into_iter().map(|why| format!("{path}: {why}")));
+            problems.extend(found.into_iter().map(|why| format!("{path}: {why}")));
         }
     }
     assert!(checked > 100, "only {checked} texts found");
-    assert!(wrong.is_empty(), "\n  {}\n", wrong.join("\n  "));
+    assert!(problems.is_empty(), "\n  {}\n", problems.join("\n  "));
 }
 
 #[test]

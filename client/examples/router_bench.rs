@@ -17,10 +17,10 @@ const KEY_BYTES: usize = 16;
 
 fn main() {
     for regions in [1, 100, 10_000, 100_000] {
-        let router = RwLock::new(filled(regions));
+        let router = RwLock::new(router_with_regions(regions));
         let mut random = SmallRng::seed_from_u64(7);
-        // Keep the keys contiguous: a real caller has just built its key, so it is in the CPU
-        // cache.
+        // Keep the keys contiguous in memory, so that they are in the CPU cache, like a key that a
+        // real caller has just built.
         let key = |number: u64| format!("user{number:012}").into_bytes();
         let keys: Vec<u8> =
             (0..KEYS).flat_map(|_| key(random.random_range(0..1_000_000_000_000))).collect();
@@ -35,7 +35,7 @@ fn main() {
 }
 
 /// Returns a router with equal-sized regions over the keys from `user000000000000` upwards.
-fn filled(regions: u64) -> Router {
+fn router_with_regions(regions: u64) -> Router {
     let mut router = Router::default();
     let bound = |at: u64| match at {
         0 => Bytes::new(),

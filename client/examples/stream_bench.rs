@@ -1,6 +1,6 @@
-//! Benchmarks the client's overhead with gets and puts against a stub store, each on its own
-//! thread. Prints operations per second, CPU µs per operation on each side, and requests per
-//! message.
+//! Benchmarks the client's overhead with gets and puts against a stub store. The client and the
+//! stub each run on one thread. Prints operations per second, CPU µs per operation on each side,
+//! and requests per message.
 //!
 //! `cargo run --release -p quorate-client --example stream_bench [SECONDS [CLIENTS]]`
 
@@ -48,10 +48,10 @@ fn main() {
     let only = std::env::args().nth(2).and_then(|text| text.parse().ok());
     let client_counts = only.map_or(vec![1, 16, 64, 256], |clients| vec![clients]);
     let messages = Arc::new(AtomicU64::new(0));
-    let (started, starting) = mpsc::channel();
-    let counted = Arc::clone(&messages);
-    thread::spawn(move || serve(counted, &started));
-    let Ok((address, server)) = starting.recv() else {
+    let (started, started_rx) = mpsc::channel();
+    let server_messages = Arc::clone(&messages);
+    thread::spawn(move || serve(server_messages, &started));
+    let Ok((address, server)) = started_rx.recv() else {
         return eprintln!("the server did not start");
     };
     let runtime = match Builder::new_current_thread().enable_all().build() {

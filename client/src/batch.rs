@@ -11,10 +11,10 @@ use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd 
 
 use crate::{
     Client, Error, KvPair, ReadOptions, Result,
-    client::{Inner, check_key, check_pair, unexpected},
+    client::{Inner, check_key, check_pair, unexpected_response},
     command::StoreResponse,
     parts::{BatchSpec, WRITE_ITEMS},
-    single::seconds,
+    single::ttl_to_seconds,
 };
 
 /// Maximum keys per read request. A part whose response is still too large is halved.
@@ -29,7 +29,7 @@ impl Client {
     /// # Errors
     /// As for [`Client::get`]. There are no partial results.
     pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Option<Bytes>)>> {
-        self.batch_get_with(keys, self.inner.reads).await
+        self.batch_get_with(keys, self.inner.read_options).await
     }
 
     /// Like [`Self::batch_get`], but reads from the replicas that `options` selects.
@@ -48,12 +48,12 @@ impl Client {
         let mut wanted = keys.clone();
         wanted.sort_unstable();
         wanted.dedup();
-        let attempt = self.inner.read("batch_get", options);
+        let attempt = self.inner.read_retry_state("batch_get", options);
         let spec = BatchSpec {
             key: |key| key,
             bytes: Bytes::len,
             max_items: MAX_READ_KEYS,
-            make: |keys: &[Bytes], context| {
+            make_request: |keys: &[Bytes], context| {
                 RequestCmd::RawBatchGet(kvrpcpb::RawBatchGetRequest {
                     context: Some(context),
                     keys: keys.to_vec(),
@@ -65,7 +65,7 @@ impl Client {
         for part in self.inner.run_parts(&attempt, wanted, &spec).await {
             let pairs = match part.result? {
                 StoreResponse::Pairs(pairs) => pairs,
-                other => return Err(unexpected(&attempt, &other)),
+                other => return Err(unexpected_response(&attempt, &other)),
             };
             for pair in pairs {
                 if let Some(error) = pair.error {
@@ -98,7 +98,7 @@ impl Client {
     /// # Errors
     /// As [`Self::batch_put`].
     pub async fn batch_put_with_ttl(&self, pairs: Vec<KvPair>, ttl: Duration) -> Result<()> {
-        self.put_all(pairs, seconds(ttl)?).await
+        self.put_all(pairs, ttl_to_seconds(ttl)?).await
     }
 
     fn put_all(&self, pairs: Vec<KvPair>, ttl: u64) -> BoxFuture<'_, Result<()>> {
@@ -112,7 +112,7 @@ impl Client {
                 key: |pair: &KvPair| &pair.0,
                 bytes: |pair| pair.0.len() + pair.1.len() + 8,
                 max_items: WRITE_ITEMS,
-                make: |pairs: &[KvPair], context| {
+                make_request: |pairs: &[KvPair], context| {
                     let pair = |(key, value): &KvPair| kvrpcpb::KvPair {
                         error: None,
                         key: key.clone(),
@@ -145,7 +145,7 @@ impl Client {
             key: |key| key,
             bytes: |key: &Bytes| key.len() + 4,
             max_items: WRITE_ITEMS,
-            make: |keys: &[Bytes], context| {
+            make_request: |keys: &[Bytes], context| {
                 RequestCmd::RawBatchDelete(kvrpcpb::RawBatchDeleteRequest {
                     context: Some(context),
                     keys: keys.to_vec(),
@@ -166,7 +166,7 @@ impl Inner {
         items: Vec<T>,
         spec: &BatchSpec<T, impl Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync>,
     ) -> Result<()> {
-        let attempt = self.write(operation);
+        let attempt = self.write_retry_state(operation);
         let total = items.len();
         let parts = self.run_parts(&attempt, items, spec).await;
         let is_single_part = parts.len() == 1;
@@ -175,7 +175,7 @@ impl Inner {
         for part in parts {
             match part.result {
                 Ok(StoreResponse::Done) => done += part.items.len(),
-                Ok(other) => failures.push(unexpected(&attempt, &other)),
+                Ok(other) => failures.push(unexpected_response(&attempt, &other)),
                 Err(error) => failures.push(error),
             }
         }

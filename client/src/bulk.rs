@@ -95,7 +95,14 @@ impl BulkScan {
             BulkPaging::Transactional(paging) => return paging.read_next_page(&self.client).await,
         };
         let (inner, mut pairs) = (&self.client.inner, Vec::new());
-        if !inner.read_next_page(&mut inner.read("scan", inner.reads), paging, &mut pairs).await? {
+        if !inner
+            .read_next_page(
+                &mut inner.read_retry_state("scan", inner.read_options),
+                paging,
+                &mut pairs,
+            )
+            .await?
+        {
             return Ok(None);
         }
         // With `EXPIRY_CF`, each value ends with its 8-byte expiry time, or `u64::MAX` for none.
@@ -129,17 +136,18 @@ impl Client {
         let all = records.len();
         records.retain(|record| record.expires_ms.is_none_or(|ms| ms > now_ms));
         let expired = all - records.len();
-        let ttl = |one: &BulkRecord| one.expires_ms.map_or(0, |ms| (ms - now_ms).div_ceil(1_000));
-        let pair = |one: &BulkRecord| kvrpcpb::KvPair {
+        let ttl =
+            |record: &BulkRecord| record.expires_ms.map_or(0, |ms| (ms - now_ms).div_ceil(1_000));
+        let pair = |record: &BulkRecord| kvrpcpb::KvPair {
             error: None,
-            key: one.key.clone(),
-            value: one.value.clone(),
+            key: record.key.clone(),
+            value: record.value.clone(),
         };
         let spec = BatchSpec {
             key: |record: &BulkRecord| &record.key,
             bytes: BulkRecord::size,
             max_items: WRITE_ITEMS,
-            make: |records: &[BulkRecord], context| {
+            make_request: |records: &[BulkRecord], context| {
                 RequestCmd::RawBatchPut(kvrpcpb::RawBatchPutRequest {
                     context: Some(context),
                     pairs: records.iter().map(pair).collect(),

@@ -13,7 +13,7 @@ use quorate_proto::{
 
 use crate::{
     Checksum, Client, Error, IntoKeyRange, ReadOptions, Result,
-    client::{Inner, unexpected},
+    client::{Inner, unexpected_response},
     command::StoreResponse,
     execute::{Exchange, RegionLookup},
     scan::check_range,
@@ -42,8 +42,12 @@ impl Client {
             Some(())
         };
         // Reading a whole region can be slow, and a retry would not be faster.
-        let client = self.with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
-        client.inner.read_regions("checksum", self.inner.reads, &keys, make_request, read).await?;
+        let client =
+            self.clone_with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
+        client
+            .inner
+            .read_regions("checksum", self.inner.read_options, &keys, make_request, read)
+            .await?;
         Ok(sum)
     }
 }
@@ -61,15 +65,18 @@ impl Inner {
     ) -> Result<()> {
         let mut remaining = keys.clone();
         loop {
-            let (mut attempt, lookup) =
-                (self.read(operation, options), RegionLookup::At(remaining.start.clone()));
+            let (mut attempt, lookup) = (
+                self.read_retry_state(operation, options),
+                RegionLookup::At(remaining.start.clone()),
+            );
             let make = |_: &Region, context| Some(make_request(remaining.clone(), context));
-            let (response, route) = match self.exchange(&mut attempt, &lookup, &make).await? {
+            let (response, route) = match self.send_with_retry(&mut attempt, &lookup, &make).await?
+            {
                 Exchange::Response(response, route) => (response, route),
                 Exchange::TooLarge(reason) => return Err(Error::Refused { operation, reason }),
                 Exchange::Moved => continue,
             };
-            read(&response).ok_or_else(|| unexpected(&attempt, &response))?;
+            read(&response).ok_or_else(|| unexpected_response(&attempt, &response))?;
             if route.region.range.covers(&remaining) {
                 return Ok(());
             }

@@ -68,7 +68,7 @@ pub struct RegionRoute {
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
     /// Default options of reads.
-    pub(crate) reads: ReadOptions,
+    pub(crate) read_options: ReadOptions,
     pub(crate) has_operation_ids: bool,
     pub(crate) awaits_lock_release: bool,
     pub(crate) placement: PlacementClient,
@@ -76,7 +76,7 @@ pub(crate) struct Inner {
     pub(crate) stores: Arc<StoreLanes>,
     pub(crate) lookup_permits: Arc<Semaphore>,
     pub(crate) poll_permits: Arc<Semaphore>,
-    pub(crate) refreshing: Arc<PendingLookups>,
+    pub(crate) pending_lookups: Arc<PendingLookups>,
     pub(crate) replica_selector: Arc<ReplicaSelector>,
     pub(crate) operation_ids: Arc<OperationIdIssuer>,
     round_robin: Arc<AtomicUsize>,
@@ -111,25 +111,29 @@ impl Inner {
     }
 
     /// Returns the retry state for a raw read that starts now.
-    pub(crate) fn read(&self, operation: &'static str, options: ReadOptions) -> RetryState {
-        let allowed = options.deadline.unwrap_or(self.options.deadline);
-        RetryState::new(operation, OperationKind::Read(options.from), allowed)
+    pub(crate) fn read_retry_state(
+        &self,
+        operation: &'static str,
+        options: ReadOptions,
+    ) -> RetryState {
+        let deadline = options.deadline.unwrap_or(self.options.deadline);
+        RetryState::new(operation, OperationKind::Read(options.from), deadline)
     }
 
     /// Returns the retry state for a raw write that starts now.
-    pub(crate) fn write(&self, operation: &'static str) -> RetryState {
+    pub(crate) fn write_retry_state(&self, operation: &'static str) -> RetryState {
         RetryState::new(operation, OperationKind::Write, self.options.deadline)
     }
 
     /// Sends a single-key request to the region that contains `key`.
-    pub(crate) async fn single(
+    pub(crate) async fn send_single_key(
         &self,
         attempt: &mut RetryState,
         key: Bytes,
         make: impl Fn(kvrpcpb::Context) -> RequestCmd + Sync,
     ) -> Result<StoreResponse> {
         let lookup = RegionLookup::At(key);
-        match self.exchange(attempt, &lookup, &|_, context| Some(make(context))).await? {
+        match self.send_with_retry(attempt, &lookup, &|_, context| Some(make(context))).await? {
             Exchange::Response(response, _) => Ok(response),
             Exchange::TooLarge(reason) => {
                 Err(Error::Refused { operation: attempt.operation, reason })
@@ -192,14 +196,14 @@ impl Client {
                 poll_permits: Semaphore::new((options.max_in_flight / 2).clamp(1, MAX_POLLS))
                     .into(),
                 options,
-                reads: ReadOptions::default(),
+                read_options: ReadOptions::default(),
                 has_operation_ids: true,
                 awaits_lock_release: false,
                 placement,
                 routers,
                 stores: StoreLanes::new(Arc::new(directory)).into(),
                 lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
-                refreshing: Arc::default(),
+                pending_lookups: Arc::default(),
                 replica_selector: Arc::default(),
                 operation_ids: OperationIdIssuer::new().into(),
                 round_robin: Arc::default(),
@@ -211,20 +215,20 @@ impl Client {
     /// create for a single call.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Client {
-        self.with(|inner| inner.options.deadline = deadline)
+        self.clone_with(|inner| inner.options.deadline = deadline)
     }
 
-    /// Returns a clone whose raw reads go to the replicas that `from` selects by default.
+    /// Returns a clone whose raw reads go, by default, to the replicas that `from` selects.
     #[must_use]
     pub fn with_consistency(&self, from: ReadFrom) -> Client {
-        self.with(|inner| inner.reads.from = from)
+        self.clone_with(|inner| inner.read_options.from = from)
     }
 
     /// Returns a clone that sends each write at most once, without an operation id. That is
     /// slightly cheaper, but every lost response becomes [`Error::Undetermined`].
     #[must_use]
     pub fn without_operation_ids(&self) -> Client {
-        self.with(|inner| inner.has_operation_ids = false)
+        self.clone_with(|inner| inner.has_operation_ids = false)
     }
 
     /// Returns a clone whose commits return only after releasing their locks, which otherwise
@@ -232,7 +236,7 @@ impl Client {
     /// that it would leave behind can delay other clients for a few seconds.
     #[must_use]
     pub fn awaiting_lock_release(&self) -> Client {
-        self.with(|inner| inner.awaits_lock_release = true)
+        self.clone_with(|inner| inner.awaits_lock_release = true)
     }
 
     /// Returns a clone for low-priority reads, such as long scans. While a store has foreground
@@ -247,13 +251,14 @@ impl Client {
         let directory = self.inner.stores.directory();
         let directory = directory.in_background(percent.clamp(1, 100), Arc::clone(&routers));
         let stores = StoreLanes::new(Arc::new(directory)).into();
-        self.with(|inner| {
-            (inner.routers, inner.stores, inner.refreshing) = (routers, stores, Arc::default());
+        self.clone_with(|inner| {
+            (inner.routers, inner.stores, inner.pending_lookups) =
+                (routers, stores, Arc::default());
         })
     }
 
     /// Returns a clone with `change` applied to it.
-    pub(crate) fn with(&self, change: impl FnOnce(&mut Inner)) -> Client {
+    pub(crate) fn clone_with(&self, change: impl FnOnce(&mut Inner)) -> Client {
         let mut inner = Inner::clone(&self.inner);
         change(&mut inner);
         Client { inner: Arc::new(inner) }
@@ -265,8 +270,8 @@ impl Client {
     /// As for [`Self::get`], and [`Error::Unavailable`] while the region has no known leader.
     pub async fn locate(&self, key: impl Into<Bytes>) -> Result<RegionRoute> {
         let key = key.into();
-        check_end(&key)?;
-        let mut attempt = self.inner.read("locate", ReadOptions::default());
+        check_bound(&key)?;
+        let mut attempt = self.inner.read_retry_state("locate", ReadOptions::default());
         let (region, leader) = self.inner.find_leader(&mut attempt, key).await?;
         let address = self.inner.stores.directory().address(leader.store).await;
         let address = address
@@ -290,21 +295,21 @@ impl Client {
 pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(crate) fn check_key(key: &[u8]) -> Result<()> {
-    limits::check_key(key).map_err(|why| invalid(key, why))
+    limits::check_key(key).map_err(|why| out_of_bounds_error(key, why))
 }
 
 /// Validates a range bound. It may be empty, or one byte longer than the longest key.
-pub(crate) fn check_end(key: &[u8]) -> Result<()> {
-    limits::check_bound(key).map_err(|why| invalid(key, why))
+pub(crate) fn check_bound(key: &[u8]) -> Result<()> {
+    limits::check_bound(key).map_err(|why| out_of_bounds_error(key, why))
 }
 
 pub(crate) fn check_pair(key: &[u8], value: &[u8]) -> Result<()> {
     check_key(key)?;
-    limits::check_value(value).map_err(|why| invalid(key, why))
+    limits::check_value(value).map_err(|why| out_of_bounds_error(key, why))
 }
 
 /// Builds an error that names the key, since a batch has many.
-fn invalid(key: &[u8], why: OutOfBounds) -> Error {
+fn out_of_bounds_error(key: &[u8], why: OutOfBounds) -> Error {
     let key_prefix = key::display(&key[..key.len().min(64)]);
     Error::InvalidArgument(match key {
         [] => why.to_string(),
@@ -313,7 +318,7 @@ fn invalid(key: &[u8], why: OutOfBounds) -> Error {
 }
 
 /// Builds the error for a response of the wrong kind, which indicates a broken server.
-pub(crate) fn unexpected(attempt: &RetryState, response: &StoreResponse) -> Error {
+pub(crate) fn unexpected_response(attempt: &RetryState, response: &StoreResponse) -> Error {
     let operation = attempt.operation;
     let reason = format!(
         "unexpected response type ({}); check that the address belongs to a store",
@@ -329,7 +334,7 @@ pub(crate) fn unexpected(attempt: &RetryState, response: &StoreResponse) -> Erro
 }
 
 #[cfg(test)]
-mod refreshing_tests {
+mod pending_lookups_tests {
     use super::*;
 
     #[test]

@@ -122,7 +122,7 @@ impl StoreResponse {
 }
 
 /// Returns the error message of a multi-pair response, which its first pair carries.
-fn refusal(pairs: &[kvrpcpb::KvPair]) -> String {
+fn error_message(pairs: &[kvrpcpb::KvPair]) -> String {
     pairs
         .first()
         .and_then(|pair| pair.error.as_ref())
@@ -174,13 +174,13 @@ impl From<ResponseCmd> for StoreResponse {
             ResponseCmd::RawBatchDelete(m) => parse(m.region_error, m.error, done),
             ResponseCmd::RawDeleteRange(m) => parse(m.region_error, m.error, done),
             ResponseCmd::RawBatchGet(m) => {
-                parse(m.region_error, refusal(&m.pairs), || Self::Pairs(m.pairs))
+                parse(m.region_error, error_message(&m.pairs), || Self::Pairs(m.pairs))
             }
             ResponseCmd::RawScan(m) => {
-                parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs))
+                parse(m.region_error, error_message(&m.kvs), || Self::Pairs(m.kvs))
             }
             ResponseCmd::RawBatchScan(m) => {
-                parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs))
+                parse(m.region_error, error_message(&m.kvs), || Self::Pairs(m.kvs))
             }
             ResponseCmd::Get(mut m) => transactional(m.region_error.take(), ResponseCmd::Get(m)),
             ResponseCmd::Scan(mut m) => transactional(m.region_error.take(), ResponseCmd::Scan(m)),

@@ -77,17 +77,17 @@ pub(crate) struct RetryState {
     /// Number of replicas that could not serve this read.
     pub(crate) replicas_tried: usize,
     /// Redirects since the last backoff.
-    pub(crate) hops: u32,
+    pub(crate) redirects: u32,
     /// Number of responses saying that the region has lost its quorum.
-    pub(crate) without_quorum: usize,
+    pub(crate) no_quorum_responses: usize,
     /// True if an attempt got no response, and so may have been applied.
     pub(crate) maybe_applied: bool,
     /// Number of attempts that timed out.
-    pub(crate) expired: u32,
+    pub(crate) timed_out_attempts: u32,
     /// The operation id of a write, assigned at its first attempt.
     pub(crate) operation_id: Option<OperationIdGuard>,
     /// The id derived from the user's name for the write.
-    pub(crate) name: Option<Box<OperationId>>,
+    pub(crate) named_operation_id: Option<Box<OperationId>>,
     /// Why the last attempt failed.
     pub(crate) last_error: String,
 }
@@ -104,22 +104,22 @@ impl RetryState {
             time_limit,
             backoff: None,
             replicas_tried: 0,
-            hops: 0,
-            without_quorum: 0,
+            redirects: 0,
+            no_quorum_responses: 0,
             maybe_applied: false,
-            expired: 0,
+            timed_out_attempts: 0,
             operation_id: None,
-            name: None,
+            named_operation_id: None,
             last_error: String::new(),
         }
     }
 
     /// Returns a fresh state for one part of this operation, with the same deadline.
-    pub(crate) fn part(&self) -> Self {
+    pub(crate) fn for_part(&self) -> Self {
         Self { deadline: self.deadline, ..Self::new(self.operation, self.kind, self.time_limit) }
     }
 
-    pub(crate) fn timeout(&self) -> Error {
+    pub(crate) fn timeout_error(&self) -> Error {
         let last_error = match self.last_error.as_str() {
             "" => "no response",
             last_error => last_error,
@@ -131,16 +131,15 @@ impl RetryState {
         }
     }
 
-    pub(crate) fn undetermined(&self, cause: &str) -> Error {
+    pub(crate) fn undetermined_error(&self, cause: &str) -> Error {
         Error::Undetermined { operation: self.operation, cause: cause.to_owned() }
     }
 
     /// Turns the final error of a write into `Undetermined` if an earlier attempt got no response.
     pub(crate) fn final_error(&self, error: Error) -> Error {
         match self.kind == OperationKind::Write && self.maybe_applied && !error.is_undetermined() {
-            true => {
-                self.undetermined(&format!("a response was lost, and then: {}", self.last_error))
-            }
+            true => self
+                .undetermined_error(&format!("a response was lost, and then: {}", self.last_error)),
             false => error,
         }
     }
@@ -148,7 +147,7 @@ impl RetryState {
     /// Converts a store's error message to an [`Error`]. Most errors are definite, because every
     /// attempt of a write gets the same one. A permission error is not: an earlier attempt whose
     /// response was lost may have been applied before the permission was revoked.
-    fn failed(&mut self, reason: String) -> Error {
+    fn store_error(&mut self, reason: String) -> Error {
         if !AccessDenial::is_denial_message(&reason) {
             return Error::Refused { operation: self.operation, reason };
         }
@@ -178,12 +177,12 @@ impl RetryState {
         backoff_kind: BackoffKind,
         min_delay: Duration,
     ) -> Result<()> {
-        self.hops = 0;
+        self.redirects = 0;
         let backoff =
             self.backoff.get_or_insert_with(|| Box::new(RetryDelays::new(rand::random())));
         let wait = backoff.next(backoff_kind, min_delay);
         if Instant::now() + wait >= end {
-            return Err(self.timeout());
+            return Err(self.timeout_error());
         }
         tokio::time::sleep(wait).await;
         Ok(())
@@ -199,7 +198,7 @@ impl RetryState {
     }
 
     /// Returns the key mode, which selects the route cache.
-    pub(crate) fn keys(&self) -> KeyMode {
+    pub(crate) fn key_mode(&self) -> KeyMode {
         match self.kind {
             OperationKind::Read(_) | OperationKind::Write => KeyMode::Raw,
             OperationKind::Transactional => KeyMode::Transactional,
@@ -234,7 +233,7 @@ impl Inner {
     ///
     /// Like other large futures of this crate it is boxed, because every crate that awaits an
     /// `async fn` compiles it again.
-    pub(crate) fn exchange<'a>(
+    pub(crate) fn send_with_retry<'a>(
         &'a self,
         attempt: &'a mut RetryState,
         lookup: &'a RegionLookup,
@@ -243,7 +242,7 @@ impl Inner {
         Box::pin(async move {
             let error = match self.send_with_retries(attempt, lookup, make).await {
                 Ok(Exchange::Response(StoreResponse::Failed(message), _)) => {
-                    return Err(attempt.failed(message.into()));
+                    return Err(attempt.store_error(message.into()));
                 }
                 Ok(exchange) => return Ok(exchange),
                 Err(error) => error,
@@ -259,13 +258,13 @@ impl Inner {
         make: &RequestBuilder<'_>,
     ) -> Result<Exchange> {
         loop {
-            let route = match self.cached(attempt.keys(), lookup) {
+            let route = match self.cached_route(attempt.key_mode(), lookup) {
                 Some(route) => route,
                 None => self.fetch_route(attempt, lookup).await?,
             };
-            let Some((peer, mode)) = self.choose(attempt, &route) else {
+            let Some((peer, mode)) = self.select_peer(attempt, &route) else {
                 attempt.last_error = format!("{} has no peers", route.region.id);
-                self.routers.of(attempt.keys()).write().invalidate(&route.region);
+                self.routers.for_mode(attempt.key_mode()).write().invalidate(&route.region);
                 Box::pin(attempt.pause(BackoffKind::Ordinary, Duration::ZERO)).await?;
                 continue;
             };
@@ -273,9 +272,10 @@ impl Inner {
             let Some(request) = make(&route.region, context) else { return Ok(Exchange::Moved) };
             if attempt.kind == OperationKind::Write
                 && attempt.operation_id.is_none()
-                && (self.has_operation_ids || attempt.name.is_some())
+                && (self.has_operation_ids || attempt.named_operation_id.is_some())
             {
-                attempt.operation_id = self.operation_ids.issue(attempt.name.as_deref());
+                attempt.operation_id =
+                    self.operation_ids.issue(attempt.named_operation_id.as_deref());
             }
             let request = match &attempt.operation_id {
                 Some(operation_id) => idempotency::wrap(&operation_id.id, request),
@@ -310,7 +310,7 @@ impl Inner {
                     Box::pin(self.on_region_error(attempt, &route, peer, mode, *refusal)).await?;
                 }
                 Outcome::Response(StoreResponse::Unsupported) => {
-                    let refusal = match (&attempt.operation_id, &attempt.name) {
+                    let refusal = match (&attempt.operation_id, &attempt.named_operation_id) {
                         (Some(_), None) => RegionError::NoOperationIds,
                         _ => RegionError::Permanent(format!(
                             "{} does not support this request: upgrade the cluster",
@@ -322,7 +322,7 @@ impl Inner {
                 Outcome::Response(response) => {
                     if mode == RequestMode::Leader && route.known_leader() != Some(peer) {
                         self.routers
-                            .of(attempt.keys())
+                            .for_mode(attempt.key_mode())
                             .write()
                             .confirm_leader(route.region.id, peer);
                     }
@@ -340,10 +340,10 @@ impl Inner {
         let timeout_factor = match attempt.kind {
             OperationKind::Write if attempt.operation_id.is_none() => return attempt.deadline,
             // The timeout grows with each MiB and each earlier timeout. Retrying a write that is
-            // merely slow would slow it further, and with a fixed timeout no attempt would succeed
-            // while disks are slower than that.
+            // merely slow would slow it further, and a fixed timeout would fail every attempt while
+            // disk writes take longer than the timeout.
             OperationKind::Write | OperationKind::Transactional => {
-                (1 + (bytes >> 20) as u32) << attempt.expired.min(8)
+                (1 + (bytes >> 20) as u32) << attempt.timed_out_attempts.min(8)
             }
             OperationKind::Read(_) => 1,
         };
@@ -353,8 +353,8 @@ impl Inner {
     }
 
     /// Returns the cached route for `lookup`.
-    pub(crate) fn cached(&self, keys: KeyMode, lookup: &RegionLookup) -> Option<Arc<Route>> {
-        let router = self.routers.of(keys).read();
+    pub(crate) fn cached_route(&self, keys: KeyMode, lookup: &RegionLookup) -> Option<Arc<Route>> {
+        let router = self.routers.for_mode(keys).read();
         match lookup {
             RegionLookup::At(key) => router.lookup(key).cloned(),
             RegionLookup::Below(end) => router.lookup_below(end).cloned(),
@@ -362,16 +362,18 @@ impl Inner {
     }
 
     /// Selects the peer and the request mode for the next attempt.
-    fn choose(&self, attempt: &RetryState, route: &Route) -> Option<(Peer, RequestMode)> {
+    fn select_peer(&self, attempt: &RetryState, route: &Route) -> Option<(Peer, RequestMode)> {
         let leader = route.target();
         let as_leader = leader.map(|peer| (peer, RequestMode::Leader));
         match attempt.kind {
             OperationKind::Write
             | OperationKind::Transactional
             | OperationKind::Read(ReadFrom::Leader) => as_leader,
-            OperationKind::Read(ReadFrom::Follower) => self.replica(attempt, route, |_| true),
+            OperationKind::Read(ReadFrom::Follower) => {
+                self.select_replica(attempt, route, |_| true)
+            }
             OperationKind::Read(ReadFrom::Learner) => {
-                self.replica(attempt, route, |peer| peer.role == Role::Learner)
+                self.select_replica(attempt, route, |peer| peer.role == Role::Learner)
             }
             // Try one replica, then the leader if that one is too stale, then the other replicas.
             OperationKind::Read(ReadFrom::Stale(bound)) => {
@@ -387,9 +389,10 @@ impl Inner {
         }
     }
 
-    /// Selects among the non-leader replicas that `is_eligible` accepts, fastest first. After all have
-    /// failed it selects the leader and starts over. If none is accepted, it selects the leader.
-    fn replica(
+    /// Selects among the non-leader replicas that `is_eligible` accepts, fastest first. After all
+    /// have failed it selects the leader and starts over. If none is accepted, it selects the
+    /// leader.
+    fn select_replica(
         &self,
         attempt: &RetryState,
         route: &Route,

@@ -82,7 +82,7 @@ pub(crate) async fn monitor(
         let why = format!("{store} does not respond, although its connection is open");
         info!(%store, waiting, "store is unresponsive; sending it no new requests");
         // Mark the store as down first, so that the retries of queued requests do not reconnect.
-        directory.failed(store, &why);
+        directory.record_failure(store, &why);
         lane.retire(&why);
     }
 }

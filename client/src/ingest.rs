@@ -66,13 +66,13 @@ impl Ingestion {
                 None => self.open(self.routing_key(first)).await?,
             };
             let (rest, mut bytes) = (records.as_slice(), 0);
-            let inside = rest
+            let records_in_region = rest
                 .partition_point(|it| upload.end.is_empty() || self.routing_key(it) < upload.end);
             if !upload.end.is_empty() && self.routing_key(first) >= upload.end {
                 upload.finish().await?;
                 continue;
             }
-            let fitting = rest[..inside].iter().take_while(|record| {
+            let fitting = rest[..records_in_region].iter().take_while(|record| {
                 bytes += record.size() + PAIR_OVERHEAD;
                 bytes <= CHUNK_BYTES
             });
@@ -114,8 +114,9 @@ impl Ingestion {
             channel.map_err(|last| Error::Unavailable { what: leader.store.to_string(), last })?;
         let (parts, queued) = mpsc::channel(2);
         let chunks = ReceiverStream::new(queued).map(|part| IngestChunk { part: Some(part) });
-        let call =
-            async move { IngestClient::new(channel).load(chunks).await.map(drop).map_err(failed) };
+        let call = async move {
+            IngestClient::new(channel).load(chunks).await.map(drop).map_err(status_to_error)
+        };
         let mut upload = RegionUpload { end: region.range.end.clone(), parts, call: call.boxed() };
         let context = Some(Context {
             region_id: region.id.0,
@@ -149,10 +150,10 @@ impl RegionUpload {
 }
 
 fn no_response() -> Error {
-    failed(Status::unknown("no response from the store"))
+    status_to_error(Status::unknown("no response from the store"))
 }
 
-fn failed(status: Status) -> Error {
+fn status_to_error(status: Status) -> Error {
     let message = status.message().to_owned();
     match status.code() {
         Code::FailedPrecondition

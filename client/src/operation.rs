@@ -25,7 +25,7 @@ use crate::{
     idempotency,
     lane::{AttemptDeadline, Outcome},
     only,
-    single::seconds,
+    single::ttl_to_seconds,
 };
 
 /// A write with a user-chosen idempotency key, such as an order id. If any client repeats it within
@@ -76,7 +76,10 @@ impl Operation {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<()> {
-        self.client.inner.put(Some(self.name()?), key.into(), value.into(), seconds(ttl)?).await
+        self.client
+            .inner
+            .put(Some(self.name()?), key.into(), value.into(), ttl_to_seconds(ttl)?)
+            .await
     }
 
     /// Runs [`Client::delete`] at most once for this name.
@@ -104,7 +107,7 @@ impl Operation {
     ) -> Result<Swap> {
         self.client
             .inner
-            .swap(Some(self.name()?), key.into(), expected, value.into(), seconds(ttl)?)
+            .swap(Some(self.name()?), key.into(), expected, value.into(), ttl_to_seconds(ttl)?)
             .await
     }
 
@@ -144,7 +147,7 @@ impl Operation {
         let mut status = self.query_replicas(&keys, &make_request).await?;
         if status == OperationStatus::Unknown {
             // Only leaders can confirm that the write does not exist.
-            let read = |response: &StoreResponse| {
+            let on_response = |response: &StoreResponse| {
                 status = status.max(parse(response)?);
                 Some(())
             };
@@ -155,7 +158,7 @@ impl Operation {
                     ReadOptions::default(),
                     &keys,
                     |_, context| make_request(context),
-                    read,
+                    on_response,
                 )
                 .await?;
         }
@@ -172,7 +175,7 @@ impl Operation {
         let inner = &self.client.inner;
         let routes = stream::try_unfold(Some(keys.start.clone()), |from| async move {
             let Some(from) = from else { return Ok(None) };
-            let mut attempt = inner.read("status", ReadOptions::default());
+            let mut attempt = inner.read_retry_state("status", ReadOptions::default());
             let route = inner.route(&mut attempt, &RegionLookup::At(from)).await?;
             let end = Some(route.region.range.end.clone()).filter(|end| keys.can_split_at(end));
             Ok(Some((route, end)))

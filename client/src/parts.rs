@@ -23,7 +23,7 @@ pub(crate) struct BatchSpec<T, M> {
     pub(crate) key: fn(&T) -> &Bytes,
     pub(crate) bytes: fn(&T) -> usize,
     pub(crate) max_items: usize,
-    pub(crate) make: M,
+    pub(crate) make_request: M,
 }
 
 /// The items of one part and their result.
@@ -48,10 +48,10 @@ impl Inner {
     {
         // A single item needs no partitioning.
         if items.len() == 1 {
-            return self.run_part(attempt.part(), items, spec).await;
+            return self.run_part(attempt.for_part(), items, spec).await;
         }
         let (parts, failed) = self.partition(attempt, items, spec).await;
-        let running = parts.into_iter().map(|part| self.run_part(attempt.part(), part, spec));
+        let running = parts.into_iter().map(|part| self.run_part(attempt.for_part(), part, spec));
         let concurrency = self.options.batch_concurrency.max(1);
         let done = stream::iter(running).buffer_unordered(concurrency).collect::<Vec<_>>().await;
         done.into_iter().flatten().chain(failed).collect()
@@ -65,12 +65,12 @@ impl Inner {
         mut items: Vec<T>,
         spec: &BatchSpec<T, M>,
     ) -> (Vec<Vec<T>>, Option<BatchPart<T>>) {
-        let keys = attempt.keys();
+        let key_mode = attempt.key_mode();
         let mut parts = Vec::new();
         items.reverse();
         while let Some(first) = items.last() {
-            let lookup = RegionLookup::At(keys.routing_key((spec.key)(first)));
-            let route = match self.route(&mut attempt.part(), &lookup).await {
+            let lookup = RegionLookup::At(key_mode.routing_key((spec.key)(first)));
+            let route = match self.route(&mut attempt.for_part(), &lookup).await {
                 Ok(route) => route,
                 Err(error) => {
                     items.reverse();
@@ -86,7 +86,7 @@ impl Inner {
                 part.is_empty()
                     || (part.len() < spec.max_items
                         && bytes + (spec.bytes)(item) <= PART_BYTES
-                        && route.region.range.contains(&keys.routing_key((spec.key)(item))))
+                        && route.region.range.contains(&key_mode.routing_key((spec.key)(item))))
             }) {
                 bytes += (spec.bytes)(&next);
                 part.push(next);
@@ -107,19 +107,19 @@ impl Inner {
         T: Sync,
         M: Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync,
     {
-        let keys = attempt.keys();
+        let key_mode = attempt.key_mode();
         let mut waiting = vec![items];
         let mut done = Vec::new();
         while let Some(mut items) = waiting.pop() {
             let (Some(first), Some(last)) = (items.first(), items.last()) else { continue };
-            let lookup = RegionLookup::At(keys.routing_key((spec.key)(first)));
-            let last = keys.routing_key((spec.key)(last));
+            let lookup = RegionLookup::At(key_mode.routing_key((spec.key)(first)));
+            let last = key_mode.routing_key((spec.key)(last));
             let exchanged = self
-                .exchange(&mut attempt, &lookup, &|region, context| {
-                    region.range.contains(&last).then(|| (spec.make)(&items, context))
+                .send_with_retry(&mut attempt, &lookup, &|region, context| {
+                    region.range.contains(&last).then(|| (spec.make_request)(&items, context))
                 })
                 .await;
-            let moved = match exchanged {
+            let new_route = match exchanged {
                 Ok(Exchange::Response(response, _)) => {
                     done.push(BatchPart {
                         items,
@@ -142,11 +142,11 @@ impl Inner {
                     .map_err(|error| attempt.final_error(error)),
                 Err(error) => Err(error),
             };
-            match moved {
+            match new_route {
                 Ok(route) => {
                     let range = &route.region.range;
                     let inside = items.partition_point(|item| {
-                        range.contains(&keys.routing_key((spec.key)(item)))
+                        range.contains(&key_mode.routing_key((spec.key)(item)))
                     });
                     let rest = items.split_off(inside.max(1));
                     waiting.extend([rest, items]);

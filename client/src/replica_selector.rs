@@ -31,7 +31,7 @@ pub(crate) struct ReplicaSelector(RwLock<BTreeMap<StoreId, Arc<StoreLoad>>>);
 #[derive(Debug, Default)]
 struct StoreLoad {
     /// Moving average of the latency in microseconds, or 0 if unmeasured.
-    micros: AtomicU64,
+    latency_micros: AtomicU64,
     in_flight: AtomicU64,
 }
 
@@ -60,7 +60,7 @@ impl ReplicaSelector {
 
 impl StoreLoad {
     fn cost(&self) -> u64 {
-        let micros = self.micros.load(Ordering::Relaxed);
+        let micros = self.latency_micros.load(Ordering::Relaxed);
         micros.saturating_mul(self.in_flight.load(Ordering::Relaxed) + 1)
     }
 }
@@ -71,13 +71,13 @@ impl TimedRead {
         let took = self.started_at.elapsed();
         let took = if responded { took } else { took.max(FAILURE_LATENCY) };
         let took = (took.as_micros() as u64).max(1);
-        let old = self.load.micros.load(Ordering::Relaxed);
+        let old = self.load.latency_micros.load(Ordering::Relaxed);
         let new = match old {
             0 => took,
             old if !responded => took.max(old),
             old => (old * (SMOOTHING - 1) + took).div_ceil(SMOOTHING),
         };
-        self.load.micros.store(new, Ordering::Relaxed);
+        self.load.latency_micros.store(new, Ordering::Relaxed);
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
         selector.begin(StoreId(2)).end(false);
         assert_eq!((preferred_store(0), preferred_store(1)), (1, 1));
         // More than a second's worth of requests in flight makes the fast store the costlier one.
-        selector.0.read()[&StoreId(1)].micros.store(1_000, Ordering::Relaxed);
+        selector.0.read()[&StoreId(1)].latency_micros.store(1_000, Ordering::Relaxed);
         let in_flight: Vec<TimedRead> = (0..1_500).map(|_| selector.begin(StoreId(1))).collect();
         assert_eq!(preferred_store(0), 2);
         drop(in_flight);

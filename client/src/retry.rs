@@ -35,7 +35,7 @@ impl RetryState {
     /// been applied.
     fn drop_operation_id(&mut self) -> Result<RetryAction> {
         if self.maybe_applied {
-            return Err(self.undetermined(&self.last_error));
+            return Err(self.undetermined_error(&self.last_error));
         }
         self.operation_id = None;
         Ok(RetryAction::Now)
@@ -49,7 +49,7 @@ impl Inner {
         attempt: &mut RetryState,
         lookup: &RegionLookup,
     ) -> Result<Arc<Route>> {
-        match self.cached(attempt.keys(), lookup) {
+        match self.cached_route(attempt.key_mode(), lookup) {
             Some(route) => Ok(route),
             None => self.fetch_route(attempt, lookup).await,
         }
@@ -68,7 +68,7 @@ impl Inner {
                 return Ok((Region::clone(&route.region), leader));
             }
             attempt.last_error = format!("{} has no leader at the moment", route.region.id);
-            self.refresh(&route.region, attempt.keys(), attempt.deadline).await;
+            self.refresh(&route.region, attempt.key_mode(), attempt.deadline).await;
             attempt.pause(BackoffKind::Election, Duration::ZERO).await?;
         }
     }
@@ -90,7 +90,7 @@ impl Inner {
         }
         attempt.maybe_applied |= !refusal.is_definite();
         if !attempt.may_retry() && !refusal.is_definite() {
-            return Err(attempt.undetermined(&attempt.last_error.clone()));
+            return Err(attempt.undetermined_error(&attempt.last_error.clone()));
         }
         let id = route.region.id;
         let action = match refusal {
@@ -101,11 +101,12 @@ impl Inner {
                 RetryAction::Pause
             }
             RegionError::NotLeader(hint) => {
-                // Without a leader, another replica may still be fresh enough.
+                // Without a leader, another replica may still be fresh enough for a stale read.
                 attempt.replicas_tried += usize::from(hint.is_none());
-                // Reconnect to a store marked as down, so that the hint is trusted once it is back.
+                // Reconnect to a store marked as down, so that the hint is trusted once that store
+                // is up again.
                 hint.iter().for_each(|hint| drop(self.stores.lane(hint.store, 0)));
-                self.routers.of(attempt.keys()).write().not_leader(id, peer, hint)
+                self.routers.for_mode(attempt.key_mode()).write().not_leader(id, peer, hint)
             }
             RegionError::DataIsNotReady => {
                 attempt.replicas_tried += 1;
@@ -113,23 +114,27 @@ impl Inner {
                 if tried == 0 { RetryAction::Pause } else { RetryAction::Now }
             }
             RegionError::EpochNotMatch(current) => {
-                let keys = attempt.keys();
+                let keys = attempt.key_mode();
                 let current =
                     current.into_iter().filter_map(|region| keys.round_region(region)).collect();
-                self.routers.of(keys).write().epoch_not_match(&route.region, peer.store, current)
+                self.routers.for_mode(keys).write().epoch_not_match(
+                    &route.region,
+                    peer.store,
+                    current,
+                )
             }
             RegionError::WrongRegion(_) => {
-                self.routers.of(attempt.keys()).write().invalidate(&route.region)
+                self.routers.for_mode(attempt.key_mode()).write().invalidate(&route.region)
             }
             RegionError::WrongStore => {
                 self.stores.drop_lanes(peer.store);
-                self.routers.of(attempt.keys()).write().invalidate(&route.region)
+                self.routers.for_mode(attempt.key_mode()).write().invalidate(&route.region)
             }
             RegionError::OperationIdOutOfWindow(time_ms) => {
                 self.operation_ids.set_time(time_ms);
                 attempt.drop_operation_id()?
             }
-            RegionError::NoOperationIds if attempt.name.is_some() => {
+            RegionError::NoOperationIds if attempt.named_operation_id.is_some() => {
                 let reason = format!(
                     "named operations need a newer cluster version; upgrade all servers, then run \
                      `quorate settings set cluster_version={RAW_EXTENSIONS_SINCE}`"
@@ -145,7 +150,7 @@ impl Inner {
             }
             RegionError::NoQuorum { reason, unreachable_stores } => {
                 return self
-                    .without_quorum(attempt, route, (peer, mode), reason, &unreachable_stores)
+                    .on_no_quorum(attempt, route, (peer, mode), reason, &unreachable_stores)
                     .await;
             }
             RegionError::NotReady(_) | RegionError::StaleCommand => {
@@ -166,7 +171,7 @@ impl Inner {
     /// Handles a store's report that the region has lost its quorum. That store may itself be
     /// partitioned, so this asks placement for the leader and retries once. A second report fails
     /// the operation.
-    async fn without_quorum(
+    async fn on_no_quorum(
         &self,
         attempt: &mut RetryState,
         route: &Route,
@@ -174,20 +179,20 @@ impl Inner {
         reason: String,
         unreachable_stores: &[StoreId],
     ) -> Result<()> {
-        attempt.without_quorum += 1;
+        attempt.no_quorum_responses += 1;
         attempt.replicas_tried +=
             usize::from(attempt.is_stale_read() || mode != RequestMode::Leader);
         if attempt.is_stale_read() && attempt.replicas_tried <= route.region.peers.len() + 1 {
             // Another replica may be fresh enough, so try the remaining ones.
             return self.prepare_retry(attempt, RetryAction::Now, &route.region).await;
         }
-        if attempt.without_quorum > 1 {
+        if attempt.no_quorum_responses > 1 {
             return Err(Error::NoQuorum { operation: attempt.operation, reason });
         }
         let until = attempt.deadline.min(Instant::now() + QUORUM_LOOKUP_TIMEOUT);
-        self.refresh(&route.region, attempt.keys(), until).await;
+        self.refresh(&route.region, attempt.key_mode(), until).await;
         {
-            let mut router = self.routers.of(attempt.keys()).write();
+            let mut router = self.routers.for_mode(attempt.key_mode()).write();
             let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
             let is_other_reachable_peer =
                 |leader: &Peer| leader.id != peer.id && !unreachable_stores.contains(&leader.store);
@@ -220,17 +225,17 @@ impl Inner {
         attempt.maybe_applied |= sent;
         if sent && !attempt.may_retry() {
             // Send the next write to another peer.
-            self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer);
-            return Err(attempt.undetermined(&cause));
+            self.routers.for_mode(attempt.key_mode()).write().unreachable(route.region.id, peer);
+            return Err(attempt.undetermined_error(&cause));
         }
         attempt.last_error = cause;
         if timed_out {
-            attempt.expired += 1;
+            attempt.timed_out_attempts += 1;
             if Instant::now() >= attempt.deadline {
-                return Err(attempt.timeout());
+                return Err(attempt.timeout_error());
             }
             self.fail_over(attempt, route, peer, mode).await?;
-            self.refresh(&route.region, attempt.keys(), attempt.deadline).await;
+            self.refresh(&route.region, attempt.key_mode(), attempt.deadline).await;
             return Ok(());
         }
         self.fail_over(attempt, route, peer, mode).await
@@ -251,7 +256,7 @@ impl Inner {
                 _ => RetryAction::Now,
             }
         } else {
-            self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer)
+            self.routers.for_mode(attempt.key_mode()).write().unreachable(route.region.id, peer)
         };
         self.prepare_retry(attempt, action, &route.region).await
     }
@@ -263,11 +268,11 @@ impl Inner {
         action: RetryAction,
         region: &Region,
     ) -> Result<()> {
-        attempt.hops += 1;
+        attempt.redirects += 1;
         match action {
-            RetryAction::Now if attempt.hops < MAX_HOPS => {
+            RetryAction::Now if attempt.redirects < MAX_HOPS => {
                 if Instant::now() >= attempt.deadline {
-                    Err(attempt.timeout())
+                    Err(attempt.timeout_error())
                 } else {
                     Ok(())
                 }
@@ -276,7 +281,7 @@ impl Inner {
                 attempt.pause(BackoffKind::Election, Duration::ZERO).await
             }
             RetryAction::Ask => {
-                self.refresh(region, attempt.keys(), attempt.deadline).await;
+                self.refresh(region, attempt.key_mode(), attempt.deadline).await;
                 attempt.pause(BackoffKind::Election, Duration::ZERO).await
             }
         }
@@ -285,12 +290,12 @@ impl Inner {
     /// Looks up the region that now contains the start key of `region`. Does nothing if a lookup is
     /// in flight or placement is down; the caller then backs off and relies on the stores' hints.
     async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
-        let Some(_guard) = self.refreshing.start(region.id) else { return };
+        let Some(_guard) = self.pending_lookups.start(region.id) else { return };
         let deadline = deadline.min(Instant::now() + self.options.connect_timeout);
         if let Ok(found) = self.placement.region_until(keys.start(region), deadline).await {
             let leader = found.leader.map(|peer| peer.id);
             if let Some(region) = keys.round_region(found.region) {
-                self.routers.of(keys).write().insert(region, leader);
+                self.routers.for_mode(keys).write().insert(region, leader);
             }
         }
     }
@@ -307,8 +312,8 @@ impl Inner {
                 let _permit =
                     tokio::time::timeout_at(attempt.deadline.into(), self.lookup_permits.acquire())
                         .await
-                        .map_err(|_| attempt.timeout())?;
-                if let Some(route) = self.cached(attempt.keys(), lookup) {
+                        .map_err(|_| attempt.timeout_error())?;
+                if let Some(route) = self.cached_route(attempt.key_mode(), lookup) {
                     return Ok(route);
                 }
                 let found = match lookup {
@@ -332,21 +337,21 @@ impl Inner {
                     }
                 };
                 {
-                    let mut router = self.routers.of(attempt.keys()).write();
+                    let mut router = self.routers.for_mode(attempt.key_mode()).write();
                     for info in found {
-                        if let Some(region) = attempt.keys().round_region(info.region) {
+                        if let Some(region) = attempt.key_mode().round_region(info.region) {
                             router.insert(region, info.leader.map(|peer| peer.id));
                         }
                     }
                 }
-                if let Some(route) = self.cached(attempt.keys(), lookup) {
+                if let Some(route) = self.cached_route(attempt.key_mode(), lookup) {
                     return Ok(route);
                 }
                 // Placement returned a region that lacks the key or is older than the cached one,
                 // because it has not yet learned of a split.
                 attempt.last_error = match lookup {
                     RegionLookup::At(key) => {
-                        let key = attempt.keys().plain_key(key);
+                        let key = attempt.key_mode().plain_key(key);
                         format!("placement knows no region for {}", key::display(&key))
                     }
                     RegionLookup::Below(end) => {

@@ -69,8 +69,8 @@ pub(crate) struct Routers {
 }
 
 impl Routers {
-    pub(crate) fn of(&self, keys: KeyMode) -> &RwLock<Router> {
-        match keys {
+    pub(crate) fn for_mode(&self, mode: KeyMode) -> &RwLock<Router> {
+        match mode {
             KeyMode::Raw => &self.raw,
             KeyMode::Transactional => &self.transactional,
         }

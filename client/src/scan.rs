@@ -22,7 +22,7 @@ use quorate_proto::{
 
 use crate::{
     Client, Error, IntoKeyRange, KvPair, ReadOptions, Result,
-    client::{Inner, check_end, unexpected},
+    client::{Inner, check_bound, unexpected_response},
     command::StoreResponse,
     execute::{Exchange, RegionLookup, RetryState},
 };
@@ -83,7 +83,7 @@ impl Client {
             stream::try_unfold((client.clone(), paging), |(client, paging)| async move {
                 let (mut paging, mut page) = (paging?, Vec::new());
                 // Each page gets its own deadline, including the empty page of an empty region.
-                let mut attempt = client.inner.read("scan", client.inner.reads);
+                let mut attempt = client.inner.read_retry_state("scan", client.inner.read_options);
                 let more =
                     client.inner.read_next_page(&mut attempt, &mut paging, &mut page).await?;
                 Ok(more.then(|| (page, (client, Ok(paging)))))
@@ -102,7 +102,7 @@ impl Client {
         end: impl Into<Bytes>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
-        self.scan_with(start, end, limit, self.inner.reads).await
+        self.scan_with(start, end, limit, self.inner.read_options).await
     }
 
     /// Like [`Self::scan`], but reads from the replicas that `options` selects.
@@ -132,7 +132,7 @@ impl Client {
         end: impl Into<Bytes>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
-        self.reverse_scan_with(start, end, limit, self.inner.reads).await
+        self.reverse_scan_with(start, end, limit, self.inner.read_options).await
     }
 
     /// Like [`Self::reverse_scan`], but reads from the replicas that `options` selects.
@@ -163,7 +163,7 @@ impl Client {
     ) -> Result<Vec<Bytes>> {
         let (start, end) = (start.into(), end.into());
         let scan = ScanRequest { start, end, limit, key_only: true, reverse: false, cf: "" };
-        let pairs = self.inner.scan("scan_keys", scan, self.inner.reads).await?;
+        let pairs = self.inner.scan("scan_keys", scan, self.inner.read_options).await?;
         Ok(pairs.into_iter().map(|(key, _)| key).collect())
     }
 
@@ -186,7 +186,7 @@ impl Client {
                 reverse: false,
                 cf: "",
             };
-            self.inner.scan("batch_scan", scan, self.inner.reads)
+            self.inner.scan("batch_scan", scan, self.inner.read_options)
         });
         let concurrency = self.inner.options.batch_concurrency.max(1);
         stream::iter(scans).buffered(concurrency).try_collect().await
@@ -202,7 +202,7 @@ impl Client {
     pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<()> {
         let (start, end) = (start.into(), end.into());
         check_range(&start, &end)?;
-        let mut attempt = self.inner.write("delete_range");
+        let mut attempt = self.inner.write_retry_state("delete_range");
         let mut cursor = start.clone();
         while end.is_empty() || cursor < end {
             let make = |region: &Region, context| {
@@ -214,14 +214,16 @@ impl Client {
                 }))
             };
             let lookup = RegionLookup::At(cursor.clone());
-            match self.inner.exchange(&mut attempt, &lookup, &make).await {
+            match self.inner.send_with_retry(&mut attempt, &lookup, &make).await {
                 Ok(Exchange::Response(StoreResponse::Done, route)) => {
                     if route.region.range.end.is_empty() {
                         break;
                     }
                     cursor = route.region.range.end.clone();
                 }
-                Ok(Exchange::Response(other, _)) => return Err(unexpected(&attempt, &other)),
+                Ok(Exchange::Response(other, _)) => {
+                    return Err(unexpected_response(&attempt, &other));
+                }
                 Ok(Exchange::Moved) => {}
                 Ok(Exchange::TooLarge(_)) => unreachable!("only reads have oversized responses"),
                 Err(error) if cursor == start => return Err(error),
@@ -246,7 +248,7 @@ impl Inner {
         options: ReadOptions,
     ) -> Result<Vec<KvPair>> {
         let mut paging = self.paging(scan)?;
-        let mut attempt = self.read(operation, options);
+        let mut attempt = self.read_retry_state(operation, options);
         let mut found = Vec::new();
         while self.read_next_page(&mut attempt, &mut paging, &mut found).await? {}
         Ok(found)
@@ -310,7 +312,7 @@ impl Inner {
             false => RegionLookup::At(cursor.clone()),
             true => RegionLookup::Below(cursor.clone()),
         };
-        let (response, route) = match self.exchange(attempt, &lookup, &make).await? {
+        let (response, route) = match self.send_with_retry(attempt, &lookup, &make).await? {
             Exchange::Response(response, route) => (response, route),
             Exchange::Moved => return Ok(Some(cursor.clone())),
             Exchange::TooLarge(_) if limit > 1 => {
@@ -323,7 +325,7 @@ impl Inner {
         };
         let pairs = match response {
             StoreResponse::Pairs(pairs) => pairs,
-            other => return Err(unexpected(attempt, &other)),
+            other => return Err(unexpected_response(attempt, &other)),
         };
         let full = pairs.len() >= limit as usize;
         let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
@@ -351,7 +353,7 @@ impl Inner {
         }
         Ok(match found.last() {
             Some((last, _)) if full && scan.reverse => Some(last.clone()),
-            Some((last, _)) if full => Some(after(last)),
+            Some((last, _)) if full => Some(key_after(last)),
             Some(_) | None => {
                 let range = &route.region.range;
                 let boundary = if scan.reverse { &range.start } else { &range.end };
@@ -372,7 +374,7 @@ impl ScanRequest {
     /// Advances the scan past `key`, in the scan's direction.
     pub(crate) fn skip_past(&mut self, key: &Bytes) {
         match self.reverse {
-            false => self.start = after(key),
+            false => self.start = key_after(key),
             true => self.end = key.clone(),
         }
     }
@@ -403,7 +405,7 @@ pub(crate) fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
 }
 
 /// Returns the smallest key greater than `key`.
-pub(crate) fn after(key: &Bytes) -> Bytes {
+pub(crate) fn key_after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);
@@ -411,8 +413,8 @@ pub(crate) fn after(key: &Bytes) -> Bytes {
 }
 
 pub(crate) fn check_range(start: &Bytes, end: &Bytes) -> Result<()> {
-    check_end(start)?;
-    check_end(end)?;
+    check_bound(start)?;
+    check_bound(end)?;
     if !end.is_empty() && start > end {
         return Err(Error::InvalidArgument(format!(
             "the range's start {} is after its end {}; swap them",
@@ -435,24 +437,24 @@ impl Scan {
 
     /// Reverses the direction. A limit applies in the new direction, even if it was set earlier.
     pub fn rev(mut self) -> Self {
-        self.rest().reverse ^= true;
+        self.reset_to_remaining().reverse ^= true;
         self
     }
 
     /// Limits the number of pairs. Unlike `take`, it also keeps stores from reading more.
     pub fn limit(mut self, pairs: usize) -> Self {
-        self.rest().limit = pairs.min(self.request.limit);
+        self.reset_to_remaining().limit = pairs.min(self.request.limit);
         self
     }
 
     /// Yields only the keys. Stores do not send the values.
     pub fn keys(mut self) -> impl Stream<Item = Result<Bytes>> + Send + Unpin {
-        self.rest().key_only = true;
+        self.reset_to_remaining().key_only = true;
         self.map_ok(|(key, _)| key)
     }
 
     /// Discards the buffered page and returns the request for the pairs not yet yielded.
-    fn rest(&mut self) -> &mut ScanRequest {
+    fn reset_to_remaining(&mut self) -> &mut ScanRequest {
         self.pairs = None;
         if let Some(last) = self.last.take() {
             self.request.skip_past(&last);

@@ -20,7 +20,7 @@ use quorate_proto::{
 
 use crate::{
     Client, Error, ReadOptions, Result,
-    client::{Inner, check_key, check_pair, unexpected},
+    client::{Inner, check_key, check_pair, unexpected_response},
     command::StoreResponse,
     idempotency,
 };
@@ -50,7 +50,7 @@ impl Client {
     /// # Errors
     /// [`Error::Timeout`], [`Error::Unavailable`], [`Error::InvalidArgument`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        self.get_with(key, self.inner.reads).await
+        self.get_with(key, self.inner.read_options).await
     }
 
     /// Like [`Self::get`], but reads from the replica that `options` selects.
@@ -64,7 +64,7 @@ impl Client {
     ) -> Result<Option<Bytes>> {
         let key = key.into();
         check_key(&key)?;
-        let mut attempt = self.inner.read("get", options);
+        let mut attempt = self.inner.read_retry_state("get", options);
         let make = |context| {
             let key = key.clone();
             RequestCmd::RawGet(kvrpcpb::RawGetRequest {
@@ -73,9 +73,9 @@ impl Client {
                 cf: String::new(),
             })
         };
-        match self.inner.single(&mut attempt, key.clone(), make).await? {
+        match self.inner.send_single_key(&mut attempt, key.clone(), make).await? {
             StoreResponse::Value(value) => Ok(value),
-            other => Err(unexpected(&attempt, &other)),
+            other => Err(unexpected_response(&attempt, &other)),
         }
     }
 
@@ -86,7 +86,7 @@ impl Client {
     pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>> {
         let key = key.into();
         check_key(&key)?;
-        let mut attempt = self.inner.read("ttl", self.inner.reads);
+        let mut attempt = self.inner.read_retry_state("ttl", self.inner.read_options);
         let make = |context| {
             RequestCmd::RawGetKeyTtl(RawGetKeyTtlRequest {
                 context: Some(context),
@@ -94,9 +94,9 @@ impl Client {
                 cf: String::new(),
             })
         };
-        let response = self.inner.single(&mut attempt, key.clone(), make).await?;
+        let response = self.inner.send_single_key(&mut attempt, key.clone(), make).await?;
         let Some(ResponseCmd::RawGetKeyTtl(found)) = response.other() else {
-            return Err(unexpected(&attempt, &response));
+            return Err(unexpected_response(&attempt, &response));
         };
         Ok((!found.not_found).then_some(match found.ttl {
             0 => Ttl::Forever,
@@ -123,7 +123,7 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<()> {
-        self.inner.put(None, key.into(), value.into(), seconds(ttl)?).await
+        self.inner.put(None, key.into(), value.into(), ttl_to_seconds(ttl)?).await
     }
 
     /// Deletes `key`. Deleting an absent key succeeds.
@@ -159,7 +159,7 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Swap> {
-        self.inner.swap(None, key.into(), expected, value.into(), seconds(ttl)?).await
+        self.inner.swap(None, key.into(), expected, value.into(), ttl_to_seconds(ttl)?).await
     }
 
     /// Adds `by` to the decimal integer stored at `key` and returns the sum. An absent key counts
@@ -173,7 +173,7 @@ impl Client {
 }
 
 /// Rounds a TTL up to whole seconds. Rejects zero, which the protocol uses for no expiry.
-pub(crate) fn seconds(ttl: Duration) -> Result<u64> {
+pub(crate) fn ttl_to_seconds(ttl: Duration) -> Result<u64> {
     match ttl.as_secs().saturating_add(u64::from(ttl.subsec_nanos() > 0)) {
         0 => Err(Error::InvalidArgument(
             "the time to live is zero; use at least one second, or delete the key".to_owned(),
@@ -193,7 +193,7 @@ pub(crate) fn check_swap(key: &[u8], expected: Option<&Bytes>, value: &[u8]) -> 
     }
 }
 
-fn done(response: &StoreResponse) -> Option<()> {
+fn parse_done(response: &StoreResponse) -> Option<()> {
     matches!(response, StoreResponse::Done).then_some(())
 }
 
@@ -216,7 +216,7 @@ impl Inner {
                 ..Default::default()
             })
         };
-        self.write_one("put", name, &key, make, done).await
+        self.write_one("put", name, &key, make, parse_done).await
     }
 
     pub(crate) async fn delete(&self, name: Option<&str>, key: Bytes) -> Result<()> {
@@ -228,7 +228,7 @@ impl Inner {
                 ..Default::default()
             })
         };
-        self.write_one("delete", name, &key, make, done).await
+        self.write_one("delete", name, &key, make, parse_done).await
     }
 
     pub(crate) async fn swap(
@@ -251,25 +251,25 @@ impl Inner {
                 ttl,
             }))
         };
-        let read = |response: &StoreResponse| match response.other()? {
+        let parse = |response: &StoreResponse| match response.other()? {
             ResponseCmd::RawCas(it) if it.succeed => Some(Swap::Swapped),
             ResponseCmd::RawCas(it) => {
                 Some(Swap::Found((!it.previous_not_exist).then(|| it.previous_value.clone())))
             }
             _ => None,
         };
-        self.write_one("compare_and_swap", name, &key, make, read).await
+        self.write_one("compare_and_swap", name, &key, make, parse).await
     }
 
     pub(crate) async fn increment(&self, name: Option<&str>, key: Bytes, by: i64) -> Result<i64> {
         check_key(&key)?;
         let make =
             |context| RequestCmd::Increment(IncrementRequest { context, key: key.clone(), by });
-        let read = |response: &StoreResponse| match response.other()? {
+        let parse = |response: &StoreResponse| match response.other()? {
             ResponseCmd::Increment(it) => Some(it.value),
             _ => None,
         };
-        self.write_one("increment", name, &key, make, read).await
+        self.write_one("increment", name, &key, make, parse).await
     }
 
     async fn write_one<T>(
@@ -278,16 +278,17 @@ impl Inner {
         name: Option<&str>,
         key: &Bytes,
         make: impl Fn(Option<Context>) -> RequestCmd + Sync,
-        read: impl FnOnce(&StoreResponse) -> Option<T>,
+        parse: impl FnOnce(&StoreResponse) -> Option<T>,
     ) -> Result<T> {
-        let mut attempt = self.write(operation);
+        let mut attempt = self.write_retry_state(operation);
         if let Some(name) = name {
             let mut encoded = Vec::new();
             make(None).encode(&mut encoded);
-            attempt.name = Some(Box::new(idempotency::named(name, crc64(&[&encoded]))));
+            attempt.named_operation_id =
+                Some(Box::new(idempotency::named(name, crc64(&[&encoded]))));
         }
         let response =
-            self.single(&mut attempt, key.clone(), |context| make(Some(context))).await?;
-        read(&response).ok_or_else(|| unexpected(&attempt, &response))
+            self.send_single_key(&mut attempt, key.clone(), |context| make(Some(context))).await?;
+        parse(&response).ok_or_else(|| unexpected_response(&attempt, &response))
     }
 }

@@ -60,7 +60,7 @@ pub(crate) struct StoreDirectory {
 struct ReconnectBackoff {
     failures: u32,
     until: Instant,
-    why: Arc<str>,
+    reason: Arc<str>,
 }
 
 impl StoreDirectory {
@@ -135,17 +135,17 @@ impl StoreDirectory {
         store: StoreId,
     ) -> Result<(Channel, Arc<LinkActivity>), String> {
         let address = self.address(store).await?;
-        let within = self.options.connect_timeout;
-        let endpoint = endpoint(&address, within, self.options.keepalive)
+        let timeout = self.options.connect_timeout;
+        let endpoint = endpoint(&address, timeout, self.options.keepalive)
             .map_err(|why| format!("{store} has a bad address, {address}: {why}"))?;
         let dialer = self.placement.dialer();
         let connected = dialer.connect_monitored(&endpoint, self.options.keepalive).await;
         let (channel, activity) =
             connected.map_err(|why| format!("{store} at {address}: {why}"))?;
-        match probe(&channel, within).await {
+        match probe(&channel, timeout).await {
             true => Ok((channel, activity)),
             false => {
-                Err(format!("{store} at {address}: connected, but no response within {within:?}"))
+                Err(format!("{store} at {address}: connected, but no response within {timeout:?}"))
             }
         }
     }
@@ -162,24 +162,24 @@ impl StoreDirectory {
     }
 
     /// Records that `store` responded to a request for a stream, and clears its backoff.
-    pub(crate) fn opened(&self, store: StoreId) {
+    pub(crate) fn record_success(&self, store: StoreId) {
         if self.backoffs.lock().remove(&store).is_some() {
             self.routers.store_up(store);
         }
     }
 
     /// Records that `store` is unreachable or unresponsive, and extends its backoff.
-    pub(crate) fn failed(&self, store: StoreId, why: &str) {
+    pub(crate) fn record_failure(&self, store: StoreId, why: &str) {
         self.address_cache.invalidate(&store);
         let now = Instant::now();
         let why = Arc::from(why);
         let first = {
             let mut backoffs = self.backoffs.lock();
-            let initial = ReconnectBackoff { failures: 0, until: now, why: Arc::clone(&why) };
+            let initial = ReconnectBackoff { failures: 0, until: now, reason: Arc::clone(&why) };
             let backoff = backoffs.entry(store).or_insert(initial);
             backoff.until = now + RECONNECT_BACKOFF.delay(backoff.failures);
             backoff.failures += 1;
-            backoff.why = why;
+            backoff.reason = why;
             backoff.failures == 1
         };
         if first {
@@ -200,7 +200,7 @@ impl StoreDirectory {
         let backoffs = self.backoffs.lock();
         backoffs
             .get(&store)
-            .map(|backoff| (Arc::clone(&backoff.why), Instant::now() < backoff.until))
+            .map(|backoff| (Arc::clone(&backoff.reason), Instant::now() < backoff.until))
     }
 }
 

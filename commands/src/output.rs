@@ -59,19 +59,19 @@ impl OutputArgs {
 pub struct Table {
     columns: Vec<&'static str>,
     /// The columns whose cells may be word-wrapped.
-    sentences: &'static [&'static str],
+    wrapped_columns: &'static [&'static str],
     rows: Vec<Vec<Value>>,
 }
 
 impl Table {
     /// Creates an empty table.
     pub fn new(columns: &[&'static str]) -> Self {
-        Self { columns: columns.to_vec(), sentences: &[], rows: Vec::new() }
+        Self { columns: columns.to_vec(), wrapped_columns: &[], rows: Vec::new() }
     }
     /// Marks the columns that hold prose, which is word-wrapped in a narrow window. Other columns
     /// are never wrapped, because a line break would change a key or value.
     pub(crate) fn with_sentences(self, sentences: &'static [&'static str]) -> Self {
-        Self { sentences, ..self }
+        Self { wrapped_columns: sentences, ..self }
     }
     /// Returns whether the table has no rows.
     pub(crate) fn is_empty(&self) -> bool {
@@ -98,15 +98,16 @@ impl Table {
         match format {
             Format::Json => format!("{}\n", self.to_json()),
             Format::Plain => {
-                let line = |row: &Vec<Value>| row.iter().map(shown).collect::<Vec<_>>().join("\t");
+                let line =
+                    |row: &Vec<Value>| row.iter().map(cell_text).collect::<Vec<_>>().join("\t");
                 self.rows.iter().map(|row| line(row) + "\n").collect()
             }
-            Format::Table => self.fitting(columns()),
+            Format::Table => self.render_to_width(terminal_width()),
         }
     }
 
     /// Renders plain rows, each prefixed with a label that distinguishes them from other tables.
-    pub(crate) fn labelled(&self, label: &str) -> String {
+    pub(crate) fn render_labelled(&self, label: &str) -> String {
         self.render(Format::Plain).lines().map(|line| format!("{label}\t{line}\n")).collect()
     }
 
@@ -130,30 +131,34 @@ impl Table {
             cells.map(|(_, cell)| cell.clone()).collect()
         };
         let columns = self.columns.iter().copied().filter(|name| !names.contains(name)).collect();
-        Self { columns, sentences: self.sentences, rows: self.rows.iter().map(kept).collect() }
+        Self {
+            columns,
+            wrapped_columns: self.wrapped_columns,
+            rows: self.rows.iter().map(kept).collect(),
+        }
     }
 
     /// Renders aligned columns, or one line per cell if the rows are more than twice as wide as the
     /// window.
-    fn fitting(&self, columns: Option<usize>) -> String {
-        let text = self.aligned();
+    fn render_to_width(&self, columns: Option<usize>) -> String {
+        let text = self.render_aligned();
         let widest = text.lines().map(|line| line.width()).max().unwrap_or(0);
         match columns {
-            Some(columns) if widest > 2 * columns => self.records(columns),
+            Some(columns) if widest > 2 * columns => self.render_vertical(columns),
             Some(_) | None => text,
         }
     }
 
     /// Renders each cell on its own line, after its column name, for a window `columns` wide.
-    fn records(&self, columns: usize) -> String {
+    fn render_vertical(&self, columns: usize) -> String {
         let name_width = self.columns.iter().map(|name| name.len()).max().unwrap_or(0);
         let record = |row: &Vec<Value>| {
             let cells = self.columns.iter().zip(row);
             let line = |(name, cell): (&&str, &Value)| {
-                let width = if self.sentences.contains(name) { columns } else { usize::MAX };
+                let width = if self.wrapped_columns.contains(name) { columns } else { usize::MAX };
                 wrap_after_label(
                     &format!("{:name_width$}  ", name.to_uppercase()),
-                    &shown(cell),
+                    &cell_text(cell),
                     width,
                 ) + "\n"
             };
@@ -163,9 +168,9 @@ impl Table {
     }
 
     /// Renders a header and the rows in aligned columns.
-    pub(crate) fn aligned(&self) -> String {
+    pub(crate) fn render_aligned(&self) -> String {
         let header: Vec<String> = self.columns.iter().map(|name| name.to_uppercase()).collect();
-        let body = self.rows.iter().map(|row| row.iter().map(shown).collect());
+        let body = self.rows.iter().map(|row| row.iter().map(cell_text).collect());
         let lines: Vec<Vec<String>> = std::iter::once(header).chain(body).collect();
         let width = |column: usize| {
             let cells = lines.iter().filter_map(|line| line.get(column));
@@ -198,7 +203,7 @@ impl Table {
 }
 
 /// Returns the terminal's width, if stdout is a terminal.
-fn columns() -> Option<usize> {
+fn terminal_width() -> Option<usize> {
     // Unit tests must not depend on the terminal that they run in.
     if cfg!(test) {
         return None;
@@ -209,8 +214,8 @@ fn columns() -> Option<usize> {
 
 /// Wraps a line to the terminal's width. Breaks at ` · ` separators if possible, and otherwise
 /// between words. Never splits a word.
-pub(crate) fn folded(line: &str) -> String {
-    fold(line, columns().unwrap_or(usize::MAX))
+pub(crate) fn fold_to_terminal(line: &str) -> String {
+    fold(line, terminal_width().unwrap_or(usize::MAX))
 }
 
 /// Like [`folded`], for a given width.
@@ -227,7 +232,7 @@ fn wrap(sentence: &str, columns: usize) -> String {
 
 /// Formats a label followed by text that is word-wrapped in the remaining width.
 pub(crate) fn wrapped_after_label(label: &str, text: &str) -> String {
-    wrap_after_label(label, text, columns().unwrap_or(usize::MAX))
+    wrap_after_label(label, text, terminal_width().unwrap_or(usize::MAX))
 }
 
 fn wrap_after_label(label: &str, text: &str, columns: usize) -> String {
@@ -266,13 +271,13 @@ pub(crate) fn escaped(bytes: &[u8]) -> Value {
 }
 
 /// Formats a cell as text.
-pub(crate) fn shown(cell: &Value) -> String {
+pub(crate) fn cell_text(cell: &Value) -> String {
     match cell {
         Value::Null => "-".to_owned(),
         Value::String(text) if text.is_empty() => "-".to_owned(),
         Value::String(text) => text.clone(),
         Value::Array(cells) if cells.is_empty() => "-".to_owned(),
-        Value::Array(cells) => cells.iter().map(shown).collect::<Vec<_>>().join(","),
+        Value::Array(cells) => cells.iter().map(cell_text).collect::<Vec<_>>().join(","),
         Value::Bool(_) | Value::Number(_) | Value::Object(_) => cell.to_string(),
     }
 }
@@ -316,7 +321,7 @@ pub(crate) fn bytes(count: u64) -> String {
 }
 
 /// Formats a duration in human-readable units: `1.25 s`, `850 ms`, `40 µs`.
-pub fn time(time: Duration) -> String {
+pub fn format_duration(time: Duration) -> String {
     match time {
         long if long >= Duration::from_secs(120) => {
             format!("{} min {} s", long.as_secs() / 60, long.as_secs() % 60)
@@ -354,7 +359,7 @@ pub(crate) fn utc_time(unix_ms: u64) -> String {
 }
 
 /// Returns the time elapsed since `unix_ms`, in milliseconds since the Unix epoch.
-pub(crate) fn ago(unix_ms: u64, now: SystemTime) -> Duration {
+pub(crate) fn elapsed_since(unix_ms: u64, now: SystemTime) -> Duration {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     now.saturating_sub(Duration::from_millis(unix_ms))
 }

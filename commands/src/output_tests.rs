@@ -44,11 +44,14 @@ fn a_literal_dash_differs_from_an_empty_cell() {
 
 #[test]
 fn a_narrow_window_gets_a_line_for_each_cell() {
-    let wide = stores().aligned();
-    assert_eq!((stores().fitting(None), stores().fitting(Some(20))), (wide.clone(), wide));
+    let wide = stores().render_aligned();
+    assert_eq!(
+        (stores().render_to_width(None), stores().render_to_width(Some(20))),
+        (wide.clone(), wide)
+    );
     let narrow = "STORE         s1\nSTATE         Up\nLEADER COUNT  7\nLABELS        a,b\n\n\
                   STORE         s12\nSTATE         -\nLEADER COUNT  12\nLABELS        -\n";
-    assert_eq!(stores().fitting(Some(16)), narrow);
+    assert_eq!(stores().render_to_width(Some(16)), narrow);
 }
 
 #[test]
@@ -77,8 +80,8 @@ fn only_prose_columns_are_wrapped() {
     let mut table = Table::new(&["key", "why"]).with_sentences(&["why"]);
     table.push(vec![escaped(message.as_bytes()), json!(message)]);
     let narrow = format!("KEY  {message}\nWHY  one two three\n     four five\n");
-    assert_eq!(table.fitting(Some(20)), narrow);
-    assert_eq!(table.fitting(None), table.aligned());
+    assert_eq!(table.render_to_width(Some(20)), narrow);
+    assert_eq!(table.render_to_width(None), table.render_aligned());
 }
 
 #[test]
@@ -107,8 +110,8 @@ fn times_are_shown_as_utc_dates() {
     assert_eq!(utc_time(1_709_251_199_000), "2024-02-29T23:59:59Z");
     assert_eq!(utc_time(1_767_225_600_000), "2026-01-01T00:00:00Z");
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
-    assert_eq!(ago(4_000, now), Duration::from_secs(6));
-    assert_eq!(ago(14_000, now), Duration::ZERO, "another machine's clock may be ahead");
+    assert_eq!(elapsed_since(4_000, now), Duration::from_secs(6));
+    assert_eq!(elapsed_since(14_000, now), Duration::ZERO, "another machine's clock may be ahead");
 }
 
 #[test]
@@ -118,12 +121,12 @@ fn units_are_human_readable() {
     assert_eq!(bytes(96 * 1024 * 1024), "96.0 MiB");
     assert_eq!(count(999.0), "999");
     assert_eq!(count(8_100.0), "8.1k");
-    assert_eq!(time(Duration::from_micros(40)), "40 µs");
-    assert_eq!(time(Duration::from_micros(1_940)), "1.9 ms");
-    assert_eq!(time(Duration::from_millis(850)), "850 ms");
-    assert_eq!(time(Duration::from_millis(1_250)), "1.25 s");
-    assert_eq!(time(Duration::from_secs(42)), "42 s");
-    assert_eq!(time(Duration::from_secs(125)), "2 min 5 s");
+    assert_eq!(format_duration(Duration::from_micros(40)), "40 µs");
+    assert_eq!(format_duration(Duration::from_micros(1_940)), "1.9 ms");
+    assert_eq!(format_duration(Duration::from_millis(850)), "850 ms");
+    assert_eq!(format_duration(Duration::from_millis(1_250)), "1.25 s");
+    assert_eq!(format_duration(Duration::from_secs(42)), "42 s");
+    assert_eq!(format_duration(Duration::from_secs(125)), "2 min 5 s");
     assert_eq!((plural(1, "region"), plural(2, "region")), ("1 region".into(), "2 regions".into()));
 }
 

@@ -1,7 +1,8 @@
 //! A progress display for long commands: permanent log lines, with live status rows below them.
 //!
 //! On a terminal the rows are redrawn in place. Otherwise they are printed as one line every few
-//! seconds, if they have changed. Everything goes to stderr, because only the outcome is data.
+//! seconds, if they have changed. Everything goes to stderr, because stdout is reserved for the
+//! command's result.
 
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
@@ -11,20 +12,20 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use crate::output;
 
 /// Interval between status lines if stderr is not a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Width of a progress bar.
 const BAR_WIDTH: usize = 24;
 
 /// The progress display of one command.
 pub struct Screen {
     started_at: Instant,
-    drawn: Option<Drawn>,
+    terminal: Option<TerminalRows>,
     last_line: Instant,
     last_rows: Vec<String>,
 }
 
 /// The rows on a terminal.
-struct Drawn {
+struct TerminalRows {
     all: MultiProgress,
     rows: Vec<ProgressBar>,
 }
@@ -38,12 +39,12 @@ impl Default for Screen {
 impl Screen {
     /// Creates an empty display.
     pub fn new() -> Self {
-        let drawn = io::stderr().is_terminal().then(|| Drawn {
+        let terminal = io::stderr().is_terminal().then(|| TerminalRows {
             all: MultiProgress::with_draw_target(ProgressDrawTarget::stderr_with_hz(8)),
             rows: Vec::new(),
         });
         let now = Instant::now();
-        Self { started_at: now, drawn, last_line: now, last_rows: Vec::new() }
+        Self { started_at: now, terminal, last_line: now, last_rows: Vec::new() }
     }
 
     /// Returns the time since the display was created.
@@ -54,23 +55,23 @@ impl Screen {
     /// Prints a permanent line, prefixed with the seconds since the start.
     pub fn println(&self, text: &str) {
         let line = format!("{:>5.1} s  {text}", self.started_at.elapsed().as_secs_f64());
-        match &self.drawn {
+        match &self.terminal {
             // Ignore terminal write errors.
-            Some(drawn) => drop(drawn.all.println(line)),
+            Some(terminal) => drop(terminal.all.println(line)),
             None => output::note(&line),
         }
     }
 
     /// Updates the status rows, or shows `summary` instead if there is no terminal.
     pub fn update_rows(&mut self, rows: Vec<String>, summary: impl FnOnce() -> String) {
-        if self.drawn.is_some() { self.rows(rows) } else { self.rows(vec![summary()]) }
+        if self.terminal.is_some() { self.set_rows(rows) } else { self.set_rows(vec![summary()]) }
     }
 
     /// Updates the status rows.
-    pub fn rows(&mut self, rows: Vec<String>) {
-        if let Some(drawn) = &mut self.drawn {
-            drawn.show(&rows);
-        } else if rows != self.last_rows && self.last_line.elapsed() >= LINE_EVERY {
+    pub fn set_rows(&mut self, rows: Vec<String>) {
+        if let Some(terminal) = &mut self.terminal {
+            terminal.show(&rows);
+        } else if rows != self.last_rows && self.last_line.elapsed() >= LINE_INTERVAL {
             self.last_line = Instant::now();
             self.println(&rows.join(" · "));
         }
@@ -79,8 +80,8 @@ impl Screen {
 
     /// Removes the status rows.
     pub fn clear(&mut self) {
-        if let Some(drawn) = &mut self.drawn {
-            drawn.show(&[]);
+        if let Some(terminal) = &mut self.terminal {
+            terminal.show(&[]);
         }
         self.last_rows.clear();
     }
@@ -92,7 +93,7 @@ impl Drop for Screen {
     }
 }
 
-impl Drawn {
+impl TerminalRows {
     fn show(&mut self, rows: &[String]) {
         while self.rows.len() > rows.len() {
             if let Some(row) = self.rows.pop() {

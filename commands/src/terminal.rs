@@ -22,7 +22,7 @@ static ALTERNATE: AtomicBool = AtomicBool::new(false);
 
 /// Returns a future that resolves at one of these signals. The handlers are installed immediately,
 /// so that a signal that arrives before the first poll still leads to cleanup.
-pub(crate) fn signalled(kinds: &[SignalKind]) -> CliResult<impl Future<Output = ()> + use<>> {
+pub(crate) fn wait_for_signal(kinds: &[SignalKind]) -> CliResult<impl Future<Output = ()> + use<>> {
     let signals: io::Result<Vec<_>> = kinds.iter().copied().map(signal).collect();
     let mut signals = signals
         .map_err(|error| CliFailure::error(format!("cannot install signal handlers: {error}")))?;
@@ -34,11 +34,11 @@ pub(crate) fn signalled(kinds: &[SignalKind]) -> CliResult<impl Future<Output = 
 
 /// Returns a future that completes at the first signal that asks a command to exit.
 pub fn exit_signal() -> CliResult<impl Future<Output = ()>> {
-    signalled(&[INTERRUPT, TERMINATE].concat())
+    wait_for_signal(&[INTERRUPT, TERMINATE].concat())
 }
 
 /// Runs blocking terminal or pipe IO on another thread, so that signals and RPCs are still handled.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> CliResult<T> {
     tokio::task::spawn_blocking(work).await.map_err(|error| CliFailure::error(error.to_string()))
@@ -59,7 +59,7 @@ pub(crate) fn can_confirm() -> bool {
 pub(crate) async fn confirm(question: &str) -> CliResult<bool> {
     let answer: io::Result<Vec<u8>> = async {
         write!(io::stderr(), "{question} [y/N] ")?;
-        // A blocking read would survive Ctrl-C in the shell, and consume the next command.
+        // A blocking read would survive Ctrl-C in `quorate kv shell`, and consume the next command.
         // SAFETY: this process never closes or replaces its stdin.
         let stdin = unsafe { AsyncFd::register_with_interest(io::stdin(), Interest::READABLE) }?;
         let _ready = stdin.readable().await?;

@@ -129,7 +129,7 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
             return Err(CliFailure::error(format!(
                 "transaction {start} may still be running: its TTL of {} has not expired; --force \
                  resolves it anyway",
-                output::time(lock.life)
+                output::format_duration(lock.life)
             )));
         }
         resolved => resolved?,
@@ -205,7 +205,7 @@ fn locks_table(locks: &[TxnLock], waits: &[LockWait], now: SystemTime) -> Table 
     for lock in locks {
         let waiters: Vec<String> =
             waiters(waits, lock).map(|waiter| waiter.as_u64().to_string()).collect();
-        let age = output::time(output::ago(lock.start.physical_ms, now));
+        let age = output::format_duration(output::elapsed_since(lock.start.physical_ms, now));
         table.push(vec![
             output::escaped(&lock.key),
             json!(lock.kind),

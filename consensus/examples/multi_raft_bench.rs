@@ -73,7 +73,7 @@ impl Bench {
                 process.engine.write(persist.batch)?;
             }
             written = cpu();
-            process.multi_raft.persisted(persist.number);
+            process.multi_raft.on_persisted(persist.number);
         }
         for task in &effects.apply {
             let Some(last) = task.entries.last() else { continue };
@@ -85,7 +85,7 @@ impl Bench {
         }
         process.raft_seconds += (collected - started_at) + (cpu() - written);
         process.engine_seconds += written - collected;
-        for OutgoingMessage { to, envelope, .. } in effects.send {
+        for OutgoingMessage { to, envelope, .. } in effects.messages {
             self.processes[to.0 as usize - 1].inbox.push((NodeId(at as u64 + 1), envelope));
         }
         Ok(true)

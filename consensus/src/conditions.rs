@@ -99,14 +99,14 @@ pub struct FaultDetector {
     /// The latest known value of each field.
     last: MachineSample,
     /// Whether each condition is active, indexed by its kind.
-    holds: [bool; ConditionKind::ALL.len()],
+    active: [bool; ConditionKind::ALL.len()],
     /// Descriptions of unrepaired damage, by the component that found it.
     damage: BTreeMap<&'static str, String>,
     stalled_samples: u32,
     progress_samples: u32,
     incidents: VecDeque<Incident>,
     /// The sequence number of the latest incident.
-    number: u64,
+    last_incident_number: u64,
     /// Number of wall clock jumps detected.
     pub clock_jumps: u64,
     /// Number of process pauses detected.
@@ -153,13 +153,13 @@ impl FaultDetector {
 
     fn update(&mut self, kind: ConditionKind) {
         let is_active = self.evaluate(kind);
-        if std::mem::replace(&mut self.holds[kind as usize], is_active) != is_active {
+        if std::mem::replace(&mut self.active[kind as usize], is_active) != is_active {
             self.record_change(kind);
         }
     }
 
     /// Records a storage failure that stops the process.
-    pub fn failed(&mut self, reason: &str) {
+    pub fn record_failure(&mut self, reason: &str) {
         self.record_incident(Level::Critical, "disk-failed", format!("stopped: {reason}"));
     }
 
@@ -186,13 +186,13 @@ impl FaultDetector {
     }
 
     /// Returns true if the condition is active.
-    pub fn holds(&self, kind: ConditionKind) -> bool {
-        self.holds[kind as usize]
+    pub fn is_active(&self, kind: ConditionKind) -> bool {
+        self.active[kind as usize]
     }
 
     /// Returns the active conditions with their descriptions.
     pub fn conditions(&self) -> Vec<Condition> {
-        let active = ConditionKind::ALL.into_iter().filter(|kind| self.holds(*kind));
+        let active = ConditionKind::ALL.into_iter().filter(|kind| self.is_active(*kind));
         let condition = |kind: ConditionKind| Condition {
             kind: kind.name().to_owned(),
             text: self.describe(kind),
@@ -207,7 +207,7 @@ impl FaultDetector {
     }
 
     /// Drops the incidents up to `number`, which placement has acknowledged.
-    pub fn confirmed(&mut self, number: u64) {
+    pub fn acknowledge_incidents(&mut self, number: u64) {
         self.incidents.retain(|incident| incident.number > number);
     }
 
@@ -218,32 +218,33 @@ impl FaultDetector {
 
     /// Returns the bytes to keep free for flushes and compactions. The reserve does not grow with
     /// the disk, and is at most a quarter of its capacity.
-    pub fn reserve(&self) -> u64 {
+    pub fn reserved_bytes(&self) -> u64 {
         self.last.space.map_or(0, |space| self.configured_reserve.min(space.capacity / 4))
     }
 
     /// Returns true if `bytes` more can be written without using the reserve.
     pub fn has_space_for(&self, bytes: u64) -> bool {
-        let fits = |space: Space| space.available >= self.reserve().saturating_add(bytes);
-        !self.holds(ConditionKind::DiskFull) && self.last.space.is_none_or(fits)
+        let fits = |space: Space| space.available >= self.reserved_bytes().saturating_add(bytes);
+        !self.is_active(ConditionKind::DiskFull) && self.last.space.is_none_or(fits)
     }
 
     /// Returns true if the disk is full but has enough space left to compact deleted data away.
     pub fn should_reclaim(&self) -> bool {
-        let has_minimum_space = |space: Space| space.available >= self.reserve() / 4;
-        self.holds(ConditionKind::DiskFull) && self.last.space.is_some_and(has_minimum_space)
+        let has_minimum_space = |space: Space| space.available >= self.reserved_bytes() / 4;
+        self.is_active(ConditionKind::DiskFull) && self.last.space.is_some_and(has_minimum_space)
     }
 
     /// Returns the free bytes at which the disk-full condition ends.
     fn recovery_threshold(&self) -> u64 {
-        self.reserve() + self.reserve() / 4
+        self.reserved_bytes() + self.reserved_bytes() / 4
     }
 
     fn evaluate(&self, kind: ConditionKind) -> bool {
-        let was_active = self.holds(kind);
+        let was_active = self.is_active(kind);
         match kind {
             ConditionKind::DiskFull => {
-                let wanted = if was_active { self.recovery_threshold() } else { self.reserve() };
+                let wanted =
+                    if was_active { self.recovery_threshold() } else { self.reserved_bytes() };
                 self.last.space.is_some_and(|space| space.available < wanted)
             }
             ConditionKind::DataDamaged => !self.damage.is_empty(),
@@ -260,7 +261,7 @@ impl FaultDetector {
     fn describe(&self, kind: ConditionKind) -> String {
         let free = self.last.space.unwrap_or_default().available >> 20;
         let Descriptors { open, limit } = self.last.descriptors.unwrap_or_default();
-        match (kind, self.holds(kind)) {
+        match (kind, self.is_active(kind)) {
             (ConditionKind::DiskFull, true) => {
                 let needed = self.recovery_threshold().div_ceil(1 << 20);
                 format!("has a full disk ({free} MiB free, needs {needed})")
@@ -289,7 +290,7 @@ impl FaultDetector {
             }
             ConditionKind::DescriptorsLow => (Level::Warning, "raise its limit on open files"),
         };
-        match self.holds(kind) {
+        match self.is_active(kind) {
             true => self.record_incident(level, name, format!("{text}; {advice}")),
             false => self.record_incident(Level::Info, &format!("{name}-ended"), text),
         }
@@ -326,8 +327,8 @@ impl FaultDetector {
         if self.incidents.len() == MAX_INCIDENTS {
             self.incidents.pop_front();
         }
-        self.number += 1;
-        let (number, level, kind) = (self.number, level.into(), kind.to_owned());
+        self.last_incident_number += 1;
+        let (number, level, kind) = (self.last_incident_number, level.into(), kind.to_owned());
         self.incidents.push_back(Incident { number, level, kind, text });
     }
 }

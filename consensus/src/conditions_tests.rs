@@ -6,10 +6,10 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// Feeds the next sample and returns the kinds of the resulting incidents.
-fn after(detector: &mut FaultDetector, gap: Duration, sample: MachineSample) -> String {
+fn observe_after(detector: &mut FaultDetector, gap: Duration, sample: MachineSample) -> String {
     detector.observe(MachineSample { now: detector.last().now + gap, ..sample });
     let kinds: Vec<String> = detector.incidents().into_iter().map(|it| it.kind).collect();
-    detector.confirmed(u64::MAX);
+    detector.acknowledge_incidents(u64::MAX);
     kinds.join(" ")
 }
 
@@ -38,12 +38,12 @@ fn disk_full_condition_has_hysteresis() {
         (1_200, "", true, false),
     ] {
         assert_eq!(
-            after(&mut detector, SAMPLE_INTERVAL, disk(16_000 * GIB, free_mib * MIB)),
+            observe_after(&mut detector, SAMPLE_INTERVAL, disk(16_000 * GIB, free_mib * MIB)),
             expected
         );
         assert_eq!(detector.has_space_for(96 * MIB), takes_snapshot, "{free_mib}");
         assert_eq!(detector.should_reclaim(), reclaims, "{free_mib}");
-        assert_eq!(after(&mut detector, SAMPLE_INTERVAL, MachineSample::default()), "");
+        assert_eq!(observe_after(&mut detector, SAMPLE_INTERVAL, MachineSample::default()), "");
     }
 }
 
@@ -51,7 +51,7 @@ fn disk_full_condition_has_hysteresis() {
 fn small_disks_and_disks_of_unknown_size_are_usable() {
     for (reserve, sample) in [(GIB, disk(GIB, 300 * MIB)), (GIB, disk(0, 0)), (0, disk(GIB, MIB))] {
         let mut detector = FaultDetector::new(reserve);
-        assert_eq!(after(&mut detector, SAMPLE_INTERVAL, sample), "");
+        assert_eq!(observe_after(&mut detector, SAMPLE_INTERVAL, sample), "");
         assert!(detector.has_space_for(MIB));
     }
 }
@@ -60,7 +60,9 @@ fn small_disks_and_disks_of_unknown_size_are_usable() {
 fn one_successful_fsync_does_not_end_a_stall() {
     let mut detector = FaultDetector::default();
     let mut stall_for = |at, samples| -> String {
-        (0..samples).map(|_| after(&mut detector, SAMPLE_INTERVAL, progress_at(at))).collect()
+        (0..samples)
+            .map(|_| observe_after(&mut detector, SAMPLE_INTERVAL, progress_at(at)))
+            .collect()
     };
     assert_eq!(stall_for(1, STALLED_SAMPLES), "");
     assert_eq!(stall_for(1, 1), "disk-stalled");
@@ -73,7 +75,7 @@ fn a_pause_is_neither_a_disk_stall_nor_a_clock_jump() {
     let mut detector = FaultDetector::default();
     let sample = MachineSample { wall_offset_ms: Some(7), ..progress_at(1) };
     for (seconds, expected) in [(9_999, ""), (9, ""), (9, ""), (600, "process-paused"), (1, "")] {
-        assert_eq!(after(&mut detector, Duration::from_secs(seconds), sample), expected);
+        assert_eq!(observe_after(&mut detector, Duration::from_secs(seconds), sample), expected);
     }
     assert_eq!((detector.conditions(), detector.pauses), (Vec::new(), 1));
 }
@@ -96,7 +98,7 @@ fn descriptors_low_condition_has_hysteresis() {
     for (open, expected) in steps.into_iter().chain([(768, "descriptors-low-ended")]) {
         let descriptors = Some(Descriptors { open, limit: 1_024 });
         let sample = MachineSample { descriptors, ..MachineSample::default() };
-        assert_eq!(after(&mut detector, SAMPLE_INTERVAL, sample), expected);
+        assert_eq!(observe_after(&mut detector, SAMPLE_INTERVAL, sample), expected);
     }
 }
 
@@ -105,7 +107,7 @@ fn the_newest_incidents_stay_queued_until_acknowledged() {
     let mut detector = FaultDetector::default();
     (0..=100).for_each(|step| detector.observe(wall(step * 1_000)));
     assert_eq!(detector.incidents().len(), MAX_INCIDENTS);
-    detector.confirmed(98);
+    detector.acknowledge_incidents(98);
     assert!(detector.incidents().iter().map(|it| it.number).eq([99, 100]));
 }
 

@@ -7,14 +7,15 @@
 //! 1. The leader's node reads placement's clock, then the digest of the quiescent groups that it
 //!    leads (see [`QuiescentGroups`]). It remembers the time and sends the digest with a heartbeat.
 //! 2. If the receiver's own digest is equal, all these groups were quiescent there, under that
-//!    leader and in the same terms, after the heartbeat was sent. It confirms this in its next one.
+//!    leader and in the same terms, after the heartbeat was sent. The receiver confirms this in its
+//!    next heartbeat.
 //! 3. Once the nodes of a quorum of a group's voters have confirmed heartbeats sent at time `t` or
-//!    later, no other leader was elected by `t`: one of them would have voted in a later term. So
-//!    the quiescent replicas have every write up to `t`.
+//!    later, no other leader was elected by `t`: one of those voters would have voted in a later
+//!    term. So the quiescent replicas have every write up to `t`.
 //! 4. The leader's node includes each node's latest confirmed time in its heartbeats. A replica
 //!    whose digest matches such a heartbeat computes `t` over its group's voters.
 //!
-//! After a group wakes up, its last result stays valid until a newer heartbeat replaces it.
+//! After a group wakes up, its last `t` stays valid until a newer heartbeat replaces it.
 //!
 //! The protocol compares only placement's clock, and does not rely on the vote promise. The same
 //! heartbeats also carry leases, which do rely on it (see [`StoreSupport`]).
@@ -38,8 +39,8 @@ use crate::view::QuiescentPeriod;
 
 /// Interval between liveness heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Heartbeats stop if a worker begins no turn (one pass over its queued input) for this long. It or
-/// its disk is hung, so the groups that it leads must not appear alive.
+/// Heartbeats stop if a worker begins no turn (one pass over its queued input) for this long. The
+/// worker or its disk is then hung, so the groups that it leads must not appear alive.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long heartbeats are sent to a node after it announced quiescent groups with a member here.
 const HEARTBEAT_REPLY_WINDOW: Duration = Duration::from_secs(2);
@@ -53,7 +54,7 @@ pub struct QuiescenceProof {
     /// are known to have been quiescent there.
     pub times: Vec<(NodeId, u64)>,
     /// When this was received, by the local clock.
-    pub received: Instant,
+    pub received_at: Instant,
 }
 
 /// Builds liveness heartbeats and tracks their confirmations.
@@ -105,10 +106,10 @@ impl StoreLiveness {
         quiescent: &QuiescentGroups,
     ) -> Vec<(NodeId, Beat)> {
         self.sequence += 1;
-        self.support.sending(self.sequence, now);
+        self.support.record_send(self.sequence, now);
         self.last_announced.retain(|_, at| now.since(*at) < HEARTBEAT_REPLY_WINDOW);
         let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
-        let round = quiescent.round();
+        let round = quiescent.begin_round();
         let digests: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
         // A group that woke up meanwhile may be missing from the digests, so claim no time.
         let time_ms = if quiescent.is_undisturbed(round) { time_ms } else { 0 };
@@ -144,7 +145,7 @@ impl StoreLiveness {
     }
 
     /// Handles a heartbeat from another node.
-    pub fn received(
+    pub fn on_heartbeat(
         &mut self,
         from: NodeId,
         heartbeat: &Beat,
@@ -163,7 +164,7 @@ impl StoreLiveness {
             0 => self.last_announced.remove(&from),
             _ => self.last_announced.insert(from, now),
         };
-        let round = quiescent.round();
+        let round = quiescent.begin_round();
         let is_equal = quiescent.follower_digest(from) == heartbeat.sleepers;
         quiescent.record_comparison(from, is_equal, now);
         // A group that woke up meanwhile may be missing from the digest; await the next heartbeat.
@@ -173,19 +174,19 @@ impl StoreLiveness {
         self.to_confirm.insert(from, (heartbeat.incarnation, heartbeat.sequence));
         let times = heartbeat.vouches.iter().map(|vouch| (NodeId(vouch.node), vouch.time_ms));
         self.received
-            .insert(from, (round, QuiescenceProof { times: times.collect(), received: now }));
+            .insert(from, (round, QuiescenceProof { times: times.collect(), received_at: now }));
     }
 
     /// Returns the confirmed times that apply to a local group with this period of quiescence.
-    pub fn proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
-        if quiesced.leader != self.me {
-            let (round, proof) = self.received.get(&quiesced.leader)?;
-            return quiesced.covers_round(*round).then(|| proof.clone());
+    pub fn proof(&self, period: QuiescentPeriod) -> Option<QuiescenceProof> {
+        if period.leader != self.me {
+            let (round, proof) = self.received.get(&period.leader)?;
+            return period.covers_round(*round).then(|| proof.clone());
         }
-        let seen = self.confirmed.iter().filter(|(_, (_, round, _))| quiesced.covers_round(*round));
+        let seen = self.confirmed.iter().filter(|(_, (_, round, _))| period.covers_round(*round));
         let times: Vec<(NodeId, u64)> = seen.map(|(node, (time, _, _))| (*node, *time)).collect();
         let received = self.confirmed.get(&self.me).map(|(_, _, received)| *received)?;
-        Some(QuiescenceProof { times, received })
+        Some(QuiescenceProof { times, received_at: received })
     }
 }
 

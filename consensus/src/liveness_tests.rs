@@ -17,7 +17,7 @@ struct World {
     quiescent: Vec<QuiescentGroups>,
     marks: Vec<QuiescentMark>,
     /// The quiescence period in each node's view of the group.
-    quiesced: Vec<QuiescentPeriod>,
+    periods: Vec<QuiescentPeriod>,
 }
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -36,19 +36,19 @@ impl World {
             liveness: NODES.iter().map(|node| start(*node, node.0 * 100)).collect(),
             quiescent: NODES.iter().map(|_| QuiescentGroups::default()).collect(),
             marks,
-            quiesced: vec![QuiescentPeriod::default(); 3],
+            periods: vec![QuiescentPeriod::default(); 3],
         }
     }
 
     fn quiesce(&mut self, on: &[usize]) {
         for node in on {
             let since = self.quiescent[*node].enter(&self.marks[*node]);
-            self.quiesced[*node] = QuiescentPeriod { leader: NODES[0], since, until: u64::MAX };
+            self.periods[*node] = QuiescentPeriod { leader: NODES[0], since, until: u64::MAX };
         }
     }
 
     fn wake(&mut self, on: usize) {
-        self.quiesced[on].until = self.quiescent[on].leave(&self.marks[on]);
+        self.periods[on].until = self.quiescent[on].leave(&self.marks[on]);
     }
 
     /// Sends all nodes' heartbeats at `time_ms`. Those between the pairs in `cut` are lost.
@@ -61,7 +61,7 @@ impl World {
             for (node, beat) in heartbeats {
                 let to = node.0 as usize - 1;
                 if !cut.contains(&(from, to)) && !cut.contains(&(to, from)) {
-                    self.liveness[to].received(me, &beat, now, &self.quiescent[to]);
+                    self.liveness[to].on_heartbeat(me, &beat, now, &self.quiescent[to]);
                 }
             }
         }
@@ -69,7 +69,7 @@ impl World {
 
     /// Returns the group's closed timestamp on that node.
     fn closed_timestamp(&self, on: usize) -> u64 {
-        let time_proof = self.liveness[on].proof(self.quiesced[on]);
+        let time_proof = self.liveness[on].proof(self.periods[on]);
         time_proof.map_or(0, |time_proof| quorum_time(&time_proof.times, &NODES))
     }
 }
@@ -81,7 +81,8 @@ fn heartbeats_from_all_three_voters_advance_the_closed_timestamp() {
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
     }
-    // Followers confirm a heartbeat in their next one, and learn each other's one round later.
+    // Each follower confirms the leader's heartbeat in its own next heartbeat. The followers learn
+    // of each other's confirmations one round later.
     assert_eq!(
         [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
         [1_200, 1_100, 1_100]
@@ -121,7 +122,7 @@ fn a_leader_without_a_majority_closes_no_timestamp() {
             world.liveness[0].heartbeats(&[NODES[2]], time, now, &world.quiescent[0])
         };
         let now = Instant::from_millis(time);
-        world.liveness[2].received(NODES[0], &heartbeats[0].1, now, &world.quiescent[2]);
+        world.liveness[2].on_heartbeat(NODES[0], &heartbeats[0].1, now, &world.quiescent[2]);
     }
     assert_eq!([world.closed_timestamp(0), world.closed_timestamp(2)], [1_200, 1_200]);
 }
@@ -140,8 +141,8 @@ fn a_node_that_voted_for_another_leader_confirms_nothing() {
     }
     // Node 3 still confirms, and forms a quorum with the leader.
     assert_eq!(world.closed_timestamp(2), 2_100);
-    // Node 3 also voted, as a quorum requires, so no node confirms any more. Its closed
-    // timestamp stays as it was when it woke up.
+    // Electing node 2 needs node 3's vote, so node 3 wakes too and no follower confirms any more.
+    // Node 3's closed timestamp stays as it was when it woke up.
     world.wake(2);
     for time in [3_000, 3_100, 3_200] {
         world.round(time, &[]);
@@ -192,7 +193,7 @@ fn closed_timestamps_stop_advancing_after_the_leaders_node_restarts() {
     // The leader's node restarts, and the group is no longer quiescent there.
     world.liveness[0] = start(NODES[0], 999);
     world.quiescent[0] = QuiescentGroups::default();
-    world.quiesced[0] = QuiescentPeriod::default();
+    world.periods[0] = QuiescentPeriod::default();
     for time in [2_000, 2_100] {
         world.round(time, &[]);
     }
@@ -216,7 +217,7 @@ fn a_node_without_groups_responds_to_announced_quiescent_groups() {
     world.quiesce(&[0]);
     let at = Instant::from_millis;
     let sent = world.liveness[0].heartbeats(&[NODES[1]], 5, at(1), &world.quiescent[0]);
-    world.liveness[1].received(NODES[0], &sent[0].1, at(1), &world.quiescent[1]);
+    world.liveness[1].on_heartbeat(NODES[0], &sent[0].1, at(1), &world.quiescent[1]);
     let mut recipients = |now| -> Vec<NodeId> {
         let heartbeats = world.liveness[1].heartbeats(&[], 0, at(now), &world.quiescent[1]);
         assert!(heartbeats.iter().all(|(_, beat)| beat.sleepers == 0), "no response is requested");

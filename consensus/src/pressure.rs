@@ -26,8 +26,8 @@ const RECOVERED: Pressure = Pressure(50);
 /// A report expires after this long. A node that is down is sent no data, so it must not throttle
 /// writes.
 const REPORT_EXPIRY: Duration = Duration::from_secs(2);
-/// How long a silent node is remembered as overloaded. A stalled node may miss heartbeats, and must
-/// not throttle a quorum anew whenever it returns.
+/// How long a silent node is remembered as overloaded. A stalled node may miss heartbeats, and if
+/// it were forgotten, leaders would throttle writes for it again each time it returned.
 const OVERLOAD_EXPIRY: Duration = Duration::from_secs(60);
 /// The node id of the heartbeat entry (`Vouch`) that carries the pressure, because the released
 /// `Beat` message cannot gain fields. No process has this id, so older releases ignore the entry.
@@ -91,7 +91,7 @@ pub enum WriteLoad {
 #[derive(Debug, Default)]
 pub struct NodePressures {
     /// The time of each node's last report.
-    reported: BTreeMap<NodeId, Instant>,
+    reported_at: BTreeMap<NodeId, Instant>,
     /// The nodes whose last report was not [`Pressure::NONE`].
     pressured: BTreeMap<NodeId, PressuredNode>,
 }
@@ -106,7 +106,7 @@ struct PressuredNode {
 impl NodePressures {
     /// Records a node's report.
     pub fn record(&mut self, node: NodeId, pressure: Pressure, now: Instant) {
-        self.reported.insert(node, now);
+        self.reported_at.insert(node, now);
         if pressure == Pressure::NONE {
             self.pressured.remove(&node);
             return;
@@ -119,10 +119,10 @@ impl NodePressures {
             || state.stalled_since.is_some_and(|since| now.since(since) >= OVERLOAD_TIMEOUT);
     }
 
-    /// Forgets the nodes that have been silent for long. Call it periodically.
+    /// Forgets the nodes that have been silent for `OVERLOAD_EXPIRY`. Call it periodically.
     pub fn forget_silent(&mut self, now: Instant) {
-        self.reported.retain(|_, at| now.since(*at) < OVERLOAD_EXPIRY);
-        self.pressured.retain(|node, _| self.reported.contains_key(node));
+        self.reported_at.retain(|_, at| now.since(*at) < OVERLOAD_EXPIRY);
+        self.pressured.retain(|node, _| self.reported_at.contains_key(node));
     }
 
     /// Returns true if no node is under pressure.
@@ -137,7 +137,7 @@ impl NodePressures {
 
     /// Returns a node's current load.
     pub fn load(&self, node: NodeId, now: Instant) -> WriteLoad {
-        if self.reported.get(&node).is_none_or(|at| now.since(*at) >= REPORT_EXPIRY) {
+        if self.reported_at.get(&node).is_none_or(|at| now.since(*at) >= REPORT_EXPIRY) {
             return WriteLoad::Unknown;
         }
         match self.pressured.get(&node) {

@@ -6,10 +6,11 @@
 //! leader digest and the receiver compares it, so one small message shows that any number of groups
 //! are unchanged (see [`StoreLiveness`](crate::liveness::StoreLiveness)).
 //!
-//! A lasting mismatch means that a local replica is quiescent under a node that does not lead it,
-//! usually because it missed its own removal. No group between the two nodes can then advance its
-//! closed timestamp, and the replica would stay quiescent forever. So the followers of that node
-//! repeat their quiescence acknowledgements, and those that are rejected wake up.
+//! A lasting mismatch means that a quiescent local replica still follows a node that no longer
+//! leads it, usually because the replica missed its own removal. No group between the two nodes can
+//! then advance its closed timestamp, and the replica would stay quiescent forever. So the replicas
+//! that follow that node repeat their quiescence acknowledgements, and a replica wakes up if its
+//! acknowledgement is rejected.
 //!
 //! Raft workers update the digests within a step, before any message of that step is sent. Network
 //! threads read them.
@@ -75,7 +76,7 @@ impl QuiescentGroups {
 
     /// Removes a group that woke up. Returns the first round that may not include it.
     pub(crate) fn leave(&self, mark: &QuiescentMark) -> u64 {
-        let first = self.round();
+        let first = self.begin_round();
         self.toggle(mark);
         first
     }
@@ -83,11 +84,11 @@ impl QuiescentGroups {
     fn toggle(&self, mark: &QuiescentMark) {
         match &mark.leader {
             Ok(leader) => {
-                self.of(*leader).followed.fetch_xor(mark.hash, Ordering::SeqCst);
+                self.digests_for(*leader).followed.fetch_xor(mark.hash, Ordering::SeqCst);
             }
             Err(others) => {
                 for node in others {
-                    self.of(*node).led.fetch_xor(mark.hash, Ordering::SeqCst);
+                    self.digests_for(*node).led.fetch_xor(mark.hash, Ordering::SeqCst);
                 }
             }
         }
@@ -95,7 +96,7 @@ impl QuiescentGroups {
 
     /// Begins a comparison round (one read of the digests for a liveness heartbeat) and returns its
     /// number. Digests read afterwards include all groups that entered before.
-    pub fn round(&self) -> u64 {
+    pub fn begin_round(&self) -> u64 {
         self.rounds.fetch_add(1, Ordering::SeqCst) + 1
     }
 
@@ -106,7 +107,7 @@ impl QuiescentGroups {
 
     /// Records whether a node's heartbeat matched the local digest.
     pub(crate) fn record_comparison(&self, node: NodeId, equal: bool, now: Instant) {
-        let since = &self.of(node).mismatch_since;
+        let since = &self.digests_for(node).mismatch_since;
         if equal {
             since.store(0, Ordering::Relaxed);
         } else {
@@ -139,7 +140,7 @@ impl QuiescentGroups {
         nodes.get(&node).map_or(0, |digests| digest_of(digests).load(Ordering::SeqCst))
     }
 
-    fn of(&self, node: NodeId) -> Arc<QuiescentDigests> {
+    fn digests_for(&self, node: NodeId) -> Arc<QuiescentDigests> {
         if let Some(digests) = self.nodes.read().get(&node) {
             return Arc::clone(digests);
         }
@@ -210,13 +211,13 @@ mod tests {
     fn a_round_covers_groups_that_were_quiescent_before_it() {
         let quiescent = QuiescentGroups::default();
         let mark = QuiescentMark::led(RegionId(1), 6, 10, vec![NodeId(2)]);
-        let before = quiescent.round();
+        let before = quiescent.begin_round();
         let first = quiescent.enter(&mark);
-        let after = quiescent.round();
+        let after = quiescent.begin_round();
         assert!(before < first && first <= after);
-        let woken = quiescent.leave(&mark);
-        assert!(after < woken);
+        let first_round_after_wake = quiescent.leave(&mark);
+        assert!(after < first_round_after_wake);
         assert!(!quiescent.is_undisturbed(after));
-        assert!(quiescent.is_undisturbed(quiescent.round()));
+        assert!(quiescent.is_undisturbed(quiescent.begin_round()));
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct RunPoint {
     /// copy.
     pub(crate) incarnation: u64,
     /// The engine's sync number.
-    pub(crate) synced: u64,
+    pub(crate) sync_number: u64,
 }
 
 impl RunPoint {
@@ -43,7 +43,7 @@ impl RunPoint {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(POINT_BYTES);
-        [self.generation, self.incarnation, self.synced]
+        [self.generation, self.incarnation, self.sync_number]
             .into_iter()
             .for_each(|it| bytes.put_u64(it));
         bytes.into()
@@ -53,7 +53,7 @@ impl RunPoint {
         let ([generation, incarnation, synced], []) = bytes.as_chunks::<8>() else { return None };
         let [generation, incarnation, synced] =
             [*generation, *incarnation, *synced].map(u64::from_be_bytes);
-        Some(Self { generation, incarnation, synced })
+        Some(Self { generation, incarnation, sync_number: synced })
     }
 }
 
@@ -67,9 +67,13 @@ impl RunHistory {
     /// one.
     pub(crate) fn begin(&mut self, incarnation: u64, recovered: u64) {
         if let Some(previous) = self.0.last_mut() {
-            previous.synced = recovered;
+            previous.sync_number = recovered;
         }
-        self.0.push(RunPoint { generation: self.next_generation(), incarnation, synced: u64::MAX });
+        self.0.push(RunPoint {
+            generation: self.next_generation(),
+            incarnation,
+            sync_number: u64::MAX,
+        });
         self.0.drain(..self.0.len().saturating_sub(MAX_RUNS));
     }
 
@@ -77,18 +81,21 @@ impl RunHistory {
     /// has seen no longer make the directory look stale.
     pub(crate) fn forget_before(&mut self, generation: u64) {
         let generation = generation.max(self.next_generation());
-        self.0 = vec![RunPoint { generation, incarnation: 0, synced: 0 }];
+        self.0 = vec![RunPoint { generation, incarnation: 0, sync_number: 0 }];
     }
 
     /// Returns the beginning of the current run.
     pub(crate) fn current(&self) -> Option<RunPoint> {
-        self.0.last().map(|run| RunPoint { synced: 0, ..*run })
+        self.0.last().map(|run| RunPoint { sync_number: 0, ..*run })
     }
 
     /// Returns true if the directory has provably lost a point that a peer has `seen`.
     pub(crate) fn has_lost(&self, seen: &RunPoint) -> bool {
         self.0.first().is_some_and(|oldest| oldest.generation <= seen.generation)
-            && !self.0.iter().any(|run| run.is_same_run(seen) && run.synced >= seen.synced)
+            && !self
+                .0
+                .iter()
+                .any(|run| run.is_same_run(seen) && run.sync_number >= seen.sync_number)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -178,7 +185,7 @@ mod tests {
     }
 
     fn at(history: &RunHistory, synced: u64) -> RunPoint {
-        RunPoint { synced, ..history.current().unwrap() }
+        RunPoint { sync_number: synced, ..history.current().unwrap() }
     }
 
     #[test]

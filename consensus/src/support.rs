@@ -4,7 +4,8 @@
 //! A node *supports* every node whose liveness heartbeats it receives. Support is given in
 //! *epochs*. A node may withdraw an epoch only after it has received no heartbeat for the duration
 //! of the *vote promise* (the time after hearing from a leader during which a follower grants no
-//! vote), and never resumes it: the next heartbeat begins a new one. Epochs differ across restarts.
+//! vote). A withdrawn epoch is never resumed: the next heartbeat begins a new epoch. Epochs differ
+//! across restarts.
 //!
 //! Each heartbeat echoes the last heartbeat from its receiver, with the epoch that the echoed
 //! heartbeat extended. An echo of a heartbeat sent at time `t` proves that the epoch is not
@@ -82,7 +83,8 @@ pub(crate) struct SupportQuorum {
     pub(crate) supporters: Vec<Arc<ReceivedSupport>>,
     /// Number of supporters that form a majority with the leader.
     pub(crate) needed: usize,
-    /// If less than this is left, heartbeats are late, and the group renews its own lease.
+    /// If the support ends within this time, heartbeats are late, and the group renews its own
+    /// lease.
     pub(crate) margin: Duration,
 }
 
@@ -100,7 +102,7 @@ impl StoreSupport {
     }
 
     /// Records that the heartbeats with this sequence number are about to be sent.
-    pub(crate) fn sending(&self, sequence: u64, now: Instant) {
+    pub(crate) fn record_send(&self, sequence: u64, now: Instant) {
         let sent = &mut self.state.lock().sent;
         if sent.len() == MAX_UNECHOED {
             sent.pop_front();
@@ -167,7 +169,7 @@ impl StoreSupport {
 
 impl GivenSupport {
     /// Returns the time of the last heartbeat while the epoch lasts. Withdraws the epoch if that
-    /// was a vote promise ago, so a result of `None` is final.
+    /// heartbeat is older than the vote promise, so a result of `None` is final.
     pub(crate) fn check(&self, now: Instant) -> Option<Instant> {
         let mut last = self.last_heartbeat.lock();
         *last = last.filter(|last| now.since(*last) < self.vote_promise);

@@ -1,4 +1,5 @@
-//! Tests the support between two nodes: extension, withdrawal, restarts and older releases.
+//! Tests store support, the basis of leader leases, between two nodes: extension, withdrawal,
+//! restarts and older releases.
 
 use super::*;
 
@@ -15,7 +16,7 @@ fn start(incarnation: u64) -> StoreSupport {
 
 /// Builds a heartbeat at `millis`, which is also its sequence number.
 fn heartbeat(from: &StoreSupport, to: NodeId, millis: u64) -> Beat {
-    from.sending(millis, at(millis));
+    from.record_send(millis, at(millis));
     let vouches = from.echo(to).to_vec();
     Beat { incarnation: from.incarnation, sequence: millis, vouches, ..Beat::default() }
 }
@@ -70,7 +71,7 @@ fn a_restarted_leader_ignores_echoes_of_its_earlier_run() {
     let follower = start(20);
     let epoch = exchange(&start(10), &follower, 1_000);
     let restarted = start(11);
-    restarted.sending(1_000, at(9_000));
+    restarted.record_send(1_000, at(9_000));
     restarted.on_heartbeat(FOLLOWER, &heartbeat(&follower, LEADER, 9_010), at(9_020));
     assert!(restarted.received(FOLLOWER, epoch).is_none());
 }

@@ -49,7 +49,7 @@ pub struct GroupView {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationStatus {
     /// The leader's last log index.
-    pub last: LogIndex,
+    pub last_index: LogIndex,
     /// The leader's commit index.
     pub committed: LogIndex,
     /// All members but the leader.
@@ -67,7 +67,7 @@ pub struct PeerProgress {
     /// election or since the group woke up. Older versions never report it.
     pub applied: Option<LogIndex>,
     /// True while the member is being sent a snapshot, or needs a rebuild.
-    pub snapshot: bool,
+    pub needs_snapshot: bool,
     /// True if its node is alive, but it lacks entries and has accepted none for three seconds.
     pub stalled: bool,
     /// Since when the member or its node has been unresponsive, to within about a second.
@@ -132,7 +132,7 @@ pub struct Lease {
     generation: u64,
     /// True if the lease expires soon, so the caller should send
     /// [`crate::multi_raft::RaftEvent::RenewLease`]. Only one caller per expiry gets true.
-    pub renew: bool,
+    pub should_renew: bool,
 }
 
 impl GroupView {
@@ -211,8 +211,8 @@ impl GroupView {
     pub fn is_quarantined(&self) -> bool {
         self.quarantined.load(Ordering::Acquire)
     }
-    /// Starts or ends a quarantine. Only the state machine calls this. A quiescent group must be
-    /// woken.
+    /// Starts or ends a quarantine. Only the state machine calls this. The caller must wake the
+    /// group if it is quiescent.
     pub fn set_quarantined(&self, quarantined: bool) {
         self.quarantined.store(quarantined, Ordering::SeqCst);
     }
@@ -267,7 +267,8 @@ impl GroupView {
         self.replication.lock().as_deref().cloned()
     }
     /// Returns the lease if it is valid at `now` and all known committed entries are applied here.
-    /// A follower may already have applied such an entry and served it to a client.
+    /// The second condition is needed because a follower may already have applied a committed entry
+    /// and served it to a client.
     pub fn lease(&self, now: Instant) -> Option<Lease> {
         let generation = self.generation.load(Ordering::Acquire);
         if !self.holds_lease(now) {
@@ -280,7 +281,7 @@ impl GroupView {
                 .renew_at
                 .compare_exchange(at, u64::MAX, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok();
-        Some(Lease { generation, renew })
+        Some(Lease { generation, should_renew: renew })
     }
     /// Returns true if [`GroupView::lease`] would return a lease. Does not request a renewal.
     pub fn holds_lease(&self, now: Instant) -> bool {

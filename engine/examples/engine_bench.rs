@@ -3,7 +3,7 @@
 //! ```text
 //! cargo run --release -p quorate-engine --example engine_bench [name=value ...]
 //! ```
-//! Names: `seconds` (per benchmark), `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (WAL
+//! Options: `seconds` (per benchmark), `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (WAL
 //! files), `memtable` (MiB), `sync_bytes` (KiB), `dir` (data directory), `reads` (0: only writes).
 //! CPU time includes RocksDB's own threads. Compare results only within one run, or between
 //! alternating runs.
@@ -47,7 +47,7 @@ fn main() -> Result<(), Failure> {
     let engine = Arc::new(RocksEngine::open(dir.path(), &options)?);
     let value = Bytes::from((0..VALUE_BYTES).map(|at| (at * 7 % 251) as u8).collect::<Vec<_>>());
 
-    // Warm up until log files are recycled, as they are on a store that has run for a minute.
+    // Warm up until WAL files are recycled, as they are on a store that has run for a minute.
     let mut next = 0;
     while next < 900_000 {
         engine.write(log_batch(&mut next, 256, &value))?;
@@ -56,16 +56,16 @@ fn main() -> Result<(), Failure> {
     std::thread::sleep(Duration::from_secs(1));
     let mut report = Report { duration };
     for size in [1, 16, 128] {
-        report.line(&format!("synced log batch of {size}"), size, || {
+        report.measure(&format!("synced log batch of {size}"), size, || {
             engine.write_synced(log_batch(&mut next, size, &value))?;
             Ok(())
         })?;
     }
-    report.line("unsynced log batch of 32", 32, || {
+    report.measure("unsynced log batch of 32", 32, || {
         Ok(engine.write(log_batch(&mut next, 32, &value))?)
     })?;
     let mut random = 1;
-    report.line("unsynced data batch of 32", 32, || {
+    report.measure("unsynced data batch of 32", 32, || {
         Ok(engine.write(data_batch(&mut random, 32, &value))?)
     })?;
     with_concurrent_apply(&mut report, &engine, &mut next, &value)?;
@@ -79,12 +79,12 @@ fn main() -> Result<(), Failure> {
         engine.write(batch)?;
     }
     for source in ["memtable and files", "files"] {
-        report.line(&format!("get, {source}"), 1, || {
+        report.measure(&format!("get, {source}"), 1, || {
             assert!(engine.get(Cf::Data, &data_key(next_random(&mut random) % KEYS))?.is_some());
             Ok(())
         })?;
         let mut from_disk = 0;
-        report.line(&format!("non-blocking get, {source}"), 1, || {
+        report.measure(&format!("non-blocking get, {source}"), 1, || {
             let key = data_key(next_random(&mut random) % KEYS);
             let found = match engine.get_nonblocking(Cf::Data, &key) {
                 Err(EngineError::Incomplete) => {
@@ -99,22 +99,22 @@ fn main() -> Result<(), Failure> {
         println!("{from_disk} of them were not in memory");
         engine.flush()?;
     }
-    report.line("get of a missing key", 1, || {
+    report.measure("get of a missing key", 1, || {
         assert!(engine.get(Cf::Data, &data_key(KEYS + next_random(&mut random)))?.is_none());
         Ok(())
     })?;
-    report.line("multi_get of 32", 32, || {
+    report.measure("multi_get of 32", 32, || {
         let keys: Vec<_> = (0..32).map(|_| data_key(next_random(&mut random) % KEYS)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(|key| key.as_ref()).collect();
         assert_eq!(engine.multi_get(Cf::Data, &keys)?.len(), 32);
         Ok(())
     })?;
-    report.line("snapshot and get", 1, || {
+    report.measure("snapshot and get", 1, || {
         let snapshot = engine.snapshot();
         assert!(snapshot.get(Cf::Data, &data_key(next_random(&mut random) % KEYS))?.is_some());
         Ok(())
     })?;
-    report.line("scan of 50", 1, || {
+    report.measure("scan of 50", 1, || {
         let mut left = 50;
         let start = data_key(next_random(&mut random) % KEYS);
         engine.scan(Cf::Data, &start, &[], Direction::Forward, &mut |_, _| {
@@ -144,7 +144,7 @@ fn with_concurrent_apply(
             }
         })
     };
-    report.line("synced log batch of 16, and applied", 16, || {
+    report.measure("synced log batch of 16, and applied", 16, || {
         engine.write_synced(log_batch(next, 16, value))?;
         permits.send(())?;
         Ok(())
@@ -160,7 +160,7 @@ struct Report {
 
 impl Report {
     /// Repeats `work`, which performs `operations` operations, and prints the cost of one.
-    fn line(
+    fn measure(
         &mut self,
         name: &str,
         operations: u64,

@@ -25,7 +25,7 @@ impl Damage {
     }
 
     /// Returns the part of this damage inside a range of a column family, if any.
-    pub fn inside(&self, cf: Cf, range: &KeyRange) -> Option<Self> {
+    pub fn intersection(&self, cf: Cf, range: &KeyRange) -> Option<Self> {
         self.range().intersection(range).filter(|_| cf == self.cf).map(|part| self.part(part))
     }
 
@@ -37,7 +37,7 @@ impl Damage {
 
     /// Returns true if this is a strict subrange of `whole`, with the same family and reason.
     pub(super) fn is_part_of(&self, whole: &Self) -> bool {
-        self != whole && whole.inside(self.cf, &self.range()).as_ref() == Some(self)
+        self != whole && whole.intersection(self.cf, &self.range()).as_ref() == Some(self)
     }
 
     fn part(&self, KeyRange { start, end }: KeyRange) -> Self {

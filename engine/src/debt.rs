@@ -8,7 +8,7 @@ pub struct Backlog {
     /// The largest amount that is expected while background work keeps up.
     pub normal: u64,
     /// The amount at which a write stall is imminent, or 0 if the engine never stalls.
-    pub stall: u64,
+    pub stall_threshold: u64,
 }
 
 impl Backlog {
@@ -16,7 +16,7 @@ impl Backlog {
     /// exceeds 100 beyond the stall threshold.
     pub fn percent(self) -> u64 {
         let excess = self.current.saturating_sub(self.normal).saturating_mul(100);
-        excess.checked_div(self.stall.saturating_sub(self.normal)).unwrap_or(0)
+        excess.checked_div(self.stall_threshold.saturating_sub(self.normal)).unwrap_or(0)
     }
 
     /// Returns the backlog that is closer to its stall threshold.
@@ -51,11 +51,15 @@ mod tests {
 
     #[test]
     fn percent_runs_from_the_normal_level_to_the_stall_threshold() {
-        let files = |current| Backlog { current, normal: 8, stall: 20 };
+        let files = |current| Backlog { current, normal: 8, stall_threshold: 20 };
         assert_eq!([0, 8, 14, 20, 26].map(|it| files(it).percent()), [0, 0, 50, 100, 150]);
-        assert_eq!(Backlog { stall: 0, ..files(99) }.percent(), 0, "there is no threshold");
+        assert_eq!(
+            Backlog { stall_threshold: 0, ..files(99) }.percent(),
+            0,
+            "there is no threshold"
+        );
 
-        let immutable_memtables = Backlog { current: 2, normal: 1, stall: 3 };
+        let immutable_memtables = Backlog { current: 2, normal: 1, stall_threshold: 3 };
         let debt = |level0_files| WriteDebt { immutable_memtables, level0_files, ..<_>::default() };
         assert_eq!([9, 17].map(|it| debt(files(it)).percent()), [50, 75]);
     }

@@ -71,13 +71,13 @@ impl Cf {
     pub fn region(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
         let encode_bound =
             |key: &[u8]| if key.is_empty() { Vec::new() } else { memcomparable::encode(key) };
-        let mut parts = Cf::contents(start, end);
+        let mut parts = Cf::user_data_ranges(start, end);
         parts.push((Cf::Journal, KeyRange::new(encode_bound(start), encode_bound(end))));
         parts
     }
 
     /// Returns [`Cf::region`] without the journal, that is, only the ranges of user data.
-    pub fn contents(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
+    pub fn user_data_ranges(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
         let range = KeyRange::new(start.to_vec(), end.to_vec());
         let rounded = memcomparable::round(&range);
         let mut parts = Vec::with_capacity(Cf::REGIONAL.len());

@@ -130,7 +130,13 @@ pub trait Reader {
     ///
     /// # Errors
     /// As [`Reader::scan`].
-    fn sweep(&self, cf: Cf, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), EngineError> {
+    fn scan_uncached(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), EngineError> {
         self.scan(cf, start, end, Direction::Forward, visit)
     }
 }
@@ -195,13 +201,13 @@ pub trait Engine: Reader + Send + Sync + 'static {
     ///
     /// # Errors
     /// The directory cannot be read.
-    fn unfinished(&self) -> Result<Vec<(String, Bytes)>, EngineError>;
+    fn unfinished_files(&self) -> Result<Vec<(String, Bytes)>, EngineError>;
 
     /// Returns the names of the finished staged files, sorted.
     ///
     /// # Errors
     /// The directory cannot be read.
-    fn staged(&self) -> Result<Vec<String>, EngineError>;
+    fn staged_files(&self) -> Result<Vec<String>, EngineError>;
 
     /// Removes a staged file, finished or not, if it exists.
     ///
@@ -249,7 +255,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// # Errors
     /// As [`Reader::get`].
     fn approximate_region_size(&self, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
-        let parts = Cf::contents(start, end).into_iter();
+        let parts = Cf::user_data_ranges(start, end).into_iter();
         parts.map(|(cf, range)| self.approximate_size(cf, &range.start, &range.end)).sum()
     }
 
@@ -335,7 +341,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
 /// A staged file being written. If it is dropped unfinished, only the data up to its last
 /// checkpoint remains.
 pub trait Stage: Send {
-    /// Adds an entry to a family of [`Cf::REGIONAL`]. Families must be added in that order.
+    /// Adds an entry to a family of [`Cf::REGIONAL`]. Families must be added in the order of that
+    /// list.
     ///
     /// # Errors
     /// [`EngineError::Unordered`] if the family or key is out of order;

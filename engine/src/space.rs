@@ -18,7 +18,7 @@ pub fn space(dir: &Path) -> Option<Space> {
     let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
     // SAFETY: statvfs is a plain structure of integers, valid when zeroed.
     let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: `path` ends with a zero byte, and both live through the call.
+    // SAFETY: `path` ends with a zero byte, and `path` and `stats` outlive the call.
     let failed = unsafe { libc::statvfs(path.as_ptr(), &mut stats) } != 0;
     let block = stats.f_frsize as u64;
     (!failed).then(|| Space {

@@ -75,7 +75,7 @@ fn main() {
         for id in 1..=stores {
             let report = report(StoreId(id), &tree);
             alive.record_report(&report, at);
-            loads.report(&report, at);
+            loads.record_report(&report, at);
         }
     }
     println!("regions {} KiB, rates {} KiB", tree_bytes / 1_024, (in_use() - before) / 1_024);
@@ -83,8 +83,8 @@ fn main() {
     let now = now + Duration::from_secs(11);
     let sources = Sources {
         tree: &tree,
-        known: &known,
-        alive: &alive,
+        stores: &known,
+        contacts: &alive,
         loads: &loads,
         limits: &limits,
         policy: &policy,
@@ -112,7 +112,8 @@ fn main() {
     print(&format!("to plan {planned} moves"), plan_times);
 
     // The worst case: the stores are unbalanced, but the rules forbid every move. The new store is
-    // eligible for a key range that has no regions, so it counts but can receive nothing.
+    // eligible for a key range that has no regions, so the schedulers consider it but can move
+    // nothing to it.
     let text = format!("3 voters where host!=h{stores}; 1 voter from \"zzz\" where host=h{stores}");
     let rules = RuleSet::parse(&text, 3).unwrap();
     let policy = Arc::new(Policy { rules, ..Policy::of_replicas(3).unwrap() });

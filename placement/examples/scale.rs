@@ -258,7 +258,7 @@ impl Cluster {
         };
         let report =
             ReceivedReport::try_from(report).expect("a store leads at most 50,000 regions");
-        steps.time(|| leader.report(&self.state.stores()[&store], report, self.now));
+        steps.time(|| leader.handle_report(&self.state.stores()[&store], report, self.now));
     }
 
     /// Computes the parts of `quorate status` that depend on the regions' health.

@@ -228,7 +228,7 @@ impl PlacementConfig {
             [("join", &self.join[..]), ("advertise", std::slice::from_ref(&self.advertise))]
         {
             for text in addresses.iter().filter(|text| !text.is_empty()) {
-                listen::dialable(text).map_err(|reason| bad_address(key, text, reason))?;
+                listen::check_dialable(text).map_err(|reason| bad_address(key, text, reason))?;
             }
         }
         let group = self.group()?;
@@ -263,7 +263,7 @@ impl PlacementConfig {
             let (id, address) = parsed.ok_or_else(|| {
                 format!("member {text:?} is not ID=HOST:PORT; write it as 1=10.0.0.1:2379")
             })?;
-            listen::dialable(&address)
+            listen::check_dialable(&address)
                 .map_err(|reason| bad_address("members", &address, reason))?;
             let own = id.0 == self.id;
             let name = if own { self.effective_name() } else { default_name(id) };

@@ -77,10 +77,10 @@ pub const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024 - 64 * 1024;
 pub const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
 /// The size in bytes at which a page of a change feed ends.
 pub const MAX_FEED_PAGE_BYTES: usize = 1 << 20;
-/// Maximum size of such a page, whose last change may have two values of the largest size.
+/// Maximum size of a change feed page, whose last change may have two values of the largest size.
 pub const MAX_FEED_RESPONSE_BYTES: usize = MAX_FEED_PAGE_BYTES + 2 * MAX_ENTRY_BYTES;
-/// Maximum number of locks in such a page, and of pushed transactions (those whose `min_commit_ts`
-/// the client has raised) in the request for it.
+/// Maximum number of locks in a change feed page, and of pushed transactions (those whose
+/// `min_commit_ts` the client has raised) in the request for it.
 pub const MAX_FEED_LOCKS: usize = 1_024;
 /// Maximum size of a recovery message, which lists all regions of a store or of the cluster.
 pub const MAX_RECOVERY_BYTES: usize = 256 << 20;

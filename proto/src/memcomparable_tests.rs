@@ -24,12 +24,12 @@ fn boundary() -> impl Strategy<Value = Vec<u8>> {
             bound.extend(suffix);
             bound
         });
-    let cut = (key(), any::<prop::sample::Index>()).prop_map(|(key, at)| {
+    let truncated = (key(), any::<prop::sample::Index>()).prop_map(|(key, at)| {
         let mut bound = encode(&key);
         bound.truncate(at.index(bound.len() + 1));
         bound
     });
-    prop_oneof![key(), key().prop_map(|key| encode(&key)), mangled, cut]
+    prop_oneof![key(), key().prop_map(|key| encode(&key)), mangled, truncated]
 }
 
 /// Returns keys whose encodings may be adjacent to `boundary`: its data bytes, truncated or with an
@@ -58,14 +58,14 @@ fn keys_near(boundary: &[u8]) -> Vec<Vec<u8>> {
 
 #[test]
 fn encoding_matches_tikv() {
-    let forms: [(&[u8], &[u8]); 5] = [
+    let cases: [(&[u8], &[u8]); 5] = [
         (b"", b"\0\0\0\0\0\0\0\0\xf7"),
         (b"abc", b"abc\0\0\0\0\0\xfa"),
         (b"abcdefgh", b"abcdefgh\xff\0\0\0\0\0\0\0\0\xf7"),
         (b"abcdefghi", b"abcdefgh\xffi\0\0\0\0\0\0\0\xf8"),
         (b"\xff", crate::limits::SENTINEL_START),
     ];
-    for (key, encoded) in forms {
+    for (key, encoded) in cases {
         assert_eq!(encode(key), encoded);
         assert_eq!(decode(encoded).unwrap(), key);
     }

@@ -1,7 +1,7 @@
 //! Low-priority threads for snapshot IO, backups and restores.
 //!
 //! Each such task runs on its own thread, at a lower priority than the threads that serve requests.
-//! If all cores are busy, it gets only the remaining CPU time.
+//! If all cores are busy, the task gets only a small share of the CPU time.
 
 use tokio::sync::oneshot;
 

@@ -33,7 +33,7 @@ const MAX_RESPONSE_UNITS: usize = units(MAX_READ_BYTES);
 pub(crate) const MIN_RESPONSE_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// A connection's quota is the response memory divided by this, but at least the largest response.
 const QUOTA_DIVISOR: usize = 8;
-/// The store may stream one response at a time for each this many units of response memory.
+/// The number of concurrently streamed responses is limited to the response memory divided by this.
 /// Streamed responses then use less than half of the memory unless their rows are very large, so
 /// other reads do not wait for them.
 const UNITS_PER_STREAMED: usize = (8 << 20) / UNIT;
@@ -96,10 +96,10 @@ impl Budget {
         })
     }
 
-    /// Returns true if a stream with `own` requests in flight may start another. The check is not
+    /// Returns true if a stream with `in_flight` requests may start another. The check is not
     /// atomic with [`Self::take`], so the limit can be exceeded by at most one request per stream.
-    pub(crate) fn has_capacity(&self, own: usize) -> bool {
-        own < GUARANTEED_REQUESTS
+    pub(crate) fn has_capacity(&self, in_flight: usize) -> bool {
+        in_flight < GUARANTEED_REQUESTS
             || (self.requests.load(Ordering::Relaxed) < self.max_requests
                 && self.bytes.load(Ordering::Relaxed) < self.max_bytes)
     }
@@ -115,8 +115,8 @@ impl Budget {
     /// Returns the response quota of `caller`'s connection, or a fresh quota if there is no caller.
     pub(crate) fn quota(&self, caller: Option<&Caller>) -> ResponseQuota {
         let max = (self.response_units / QUOTA_DIVISOR).max(MAX_RESPONSE_UNITS);
-        let own = || Arc::new(Semaphore::new(max));
-        ResponseQuota(caller.map_or_else(own, |caller| caller.response_quota(max)), None)
+        let new_quota = || Arc::new(Semaphore::new(max));
+        ResponseQuota(caller.map_or_else(new_quota, |caller| caller.response_quota(max)), None)
     }
 
     /// Reserves memory for a response of `bytes` bytes. Returns `None` if it is not available now.

@@ -29,7 +29,8 @@ pub use ranges::RANGES;
 pub use sizing::{DERIVED, MIN_MEMORY_MIB};
 
 /// The default of `log.slow_request_ms`. Like the other log settings, it is not a field of
-/// [`StoreConfig`]; the source that is passed to [`run_with`](crate::run_with) provides it.
+/// [`StoreConfig`]; the configuration source that is passed to [`run_with`](crate::run_with)
+/// provides it.
 pub const DEFAULT_SLOW_REQUEST_MS: u64 = 500;
 
 /// Settings of a store node. Unknown keys are rejected.
@@ -313,10 +314,10 @@ mod tests {
     fn descriptions_match_the_settings() {
         let mut settings = Vec::new();
         leaf_keys("", &serde_json::to_value(StoreConfig::default()).unwrap(), &mut settings);
-        let mut explained: Vec<&str> = HELP.iter().map(|(key, _)| *key).collect();
+        let mut described_keys: Vec<&str> = HELP.iter().map(|(key, _)| *key).collect();
         settings.sort();
-        explained.sort_unstable();
-        assert_eq!(settings, explained);
+        described_keys.sort_unstable();
+        assert_eq!(settings, described_keys);
     }
 
     #[test]
@@ -325,7 +326,7 @@ mod tests {
         let mut config = StoreConfig::default();
         config.split.concurrent = 0;
         assert!(config.check().unwrap_err().contains("split.concurrent"));
-        let set: [fn(&mut StoreConfig); 6] = [
+        let changes: [fn(&mut StoreConfig); 6] = [
             |config| config.shutdown_secs = u64::MAX,
             |config| config.network_threads = 1_000_000,
             |config| config.raft_mailbox_mib = u64::MAX,
@@ -333,9 +334,9 @@ mod tests {
             |config| config.raft.lease_ms = u64::MAX,
             |config| config.engine.block_cache_mib = u64::MAX,
         ];
-        for set in set {
+        for change in changes {
             let mut config = StoreConfig::default();
-            set(&mut config);
+            change(&mut config);
             assert!(config.check().unwrap_err().contains("or less"));
         }
         let mut config = StoreConfig::default();

@@ -49,7 +49,7 @@ impl CheckHost for StoreCheckHost {
 
     fn peer(&self, region: RegionId) -> Option<PeerId> {
         let local = self.handler.directory().get(region)?;
-        local.replicated().map(|_| local.peer())
+        local.replicated_region().map(|_| local.peer())
     }
 
     fn led_members(&self, region: RegionId) -> Option<Vec<GroupMember>> {
@@ -80,7 +80,7 @@ impl CheckHost for StoreCheckHost {
         checksum(&source, |_| true, throttle)
     }
 
-    fn diverged(&self, region: RegionId, peer: PeerId, reason: String) {
+    fn on_diverged(&self, region: RegionId, peer: PeerId, reason: String) {
         tracing::error!(%region, %peer, reason, "rebuilding a divergent replica");
         self.damage.rebuild(region, peer);
     }

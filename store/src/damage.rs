@@ -9,7 +9,7 @@ use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{PeerId, RegionId};
 
-use crate::core::quarantine::{DamageFinding, rebuilding, repair};
+use crate::core::quarantine::{DamageFinding, rebuilding_regions, repair};
 use crate::core::{RegionDirectory, SharedApplier};
 use crate::fatal::FatalErrors;
 use crate::placement::AgentDriver;
@@ -43,7 +43,7 @@ impl DamageHandler {
                 match tokio::task::spawn_blocking(move || handler.poll()).await {
                     Ok(Ok(())) => tokio::time::sleep(POLL_INTERVAL).await,
                     Ok(Err(error)) => return fatal.report(error.into()),
-                    Err(error) => return fatal.task(&error),
+                    Err(error) => return fatal.report_panic(&error),
                 }
             }
         });
@@ -120,7 +120,7 @@ impl DamageHandler {
     /// Updates the health condition that lists the damaged replicas, and wakes their Raft groups so
     /// that they request snapshots.
     fn report_rebuilds(&self) {
-        let regions = rebuilding(&self.directory);
+        let regions = rebuilding_regions(&self.directory);
         regions.iter().for_each(|region| self.node.wake(*region));
         let text = || format!("has damaged replicas that wait for a rebuild: {}", list(&regions));
         self.node.monitor().set_damage("replicas", (!regions.is_empty()).then(text));

@@ -40,14 +40,14 @@ impl FatalErrors {
         let (fatal, task) = (self.clone(), tokio::spawn(task));
         tokio::spawn(async move {
             if let Err(error) = task.await {
-                fatal.task(&error);
+                fatal.report_panic(&error);
             }
         });
     }
 
     /// Reports a task that panicked. Ignores cancellation, which means that the runtime is
     /// stopping.
-    pub(crate) fn task(&self, error: &JoinError) {
+    pub(crate) fn report_panic(&self, error: &JoinError) {
         if error.is_panic() {
             self.report(StoreError::Panicked(error.to_string()));
         }

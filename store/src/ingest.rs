@@ -95,9 +95,9 @@ impl IngestService {
             for region in
                 swept.inspect_err(|error| fatal.report_engine_error(error)).unwrap_or_default()
             {
-                if let Some(_idle) = self.claim(region)
+                if let Some(_guard) = self.claim(region)
                     && let Some(command) =
-                        ingest::abort(self.handler.directory(), region, self.time_ms())
+                        ingest::abort_command(self.handler.directory(), region, self.time_ms())
                 {
                     // On failure, the next sweep retries.
                     let _ = timeout(STALL_TIMEOUT, self.handler.replicate(region, command)).await;
@@ -199,7 +199,7 @@ impl IngestService {
             loop {
                 match parts.blocking_recv() {
                     Some(Part::Records(records)) => {
-                        monitor.admit(records.len() as u64).map_err(refused)?;
+                        monitor.check_space(records.len() as u64).map_err(refused)?;
                         writer.add(records).map_err(refused)?;
                     }
                     Some(Part::End(_)) => return writer.finish().map_err(refused),
@@ -227,7 +227,7 @@ impl Ingest for IngestService {
         for timestamp in [&mut header.start_ts, &mut header.commit_ts] {
             *timestamp = self
                 .cluster
-                .timestamp()
+                .fetch_timestamp()
                 .await
                 .ok_or_else(|| refused("cannot get a timestamp from placement"))?
                 .0;
@@ -236,7 +236,7 @@ impl Ingest for IngestService {
         let files = self.stage_all(plan.headers(), chunks).await?;
         // The role may have been revoked during the upload.
         if let Err(denial) = caller.permissions().check(Requirement::Admin) {
-            caller.security().denied(&caller, &denial);
+            caller.security().record_denial(&caller, &denial);
             return Err(Status::permission_denied(denial.to_string()));
         }
         plan.check_no_feed().map_err(refused)?;

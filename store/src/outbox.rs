@@ -1,8 +1,9 @@
 //! A side channel from a call to its HTTP response body, which bypasses tonic's encoder.
 //!
 //! tonic builds each message in one buffer and does not signal when the client has received it. The
-//! [`Outbox`] of a call carries what tonic cannot: responses that are sent while they are read, the
-//! memory reservations of encoded responses, and the time since the client last accepted data.
+//! [`Outbox`] of a call carries what tonic cannot: responses that are sent while they are still
+//! being read from the engine, the memory reservations of encoded responses, and the time since the
+//! client last accepted data.
 //!
 //! HTTP/2 cannot take back data that is queued for a client, so a client that does not read is
 //! disconnected: after [`STALL_TIMEOUT_UNDER_PRESSURE`] if the store is out of response memory, and

@@ -68,7 +68,7 @@ impl Performance for PerformanceService {
         }
         let kinds = || RequestKind::ALL.into_iter().filter(|kind| !OMITTED.contains(kind));
         let count = |outcome| kinds().map(|kind| self.metrics.requests.get(kind, outcome)).sum();
-        let (replicas, leaders, _) = status_pages::count(self.handler.directory());
+        let (replicas, leaders, _) = status_pages::count_regions(self.handler.directory());
         Ok(Response::new(PerformanceSample {
             incarnation: self.incarnation,
             uptime_ms: self.started.elapsed().as_millis() as u64,

@@ -66,7 +66,7 @@ impl Raft for Node<RequestToken> {
 }
 
 /// Writes the Raft node's metrics to `page`.
-pub(crate) fn write(node: &Node<RequestToken>, page: &mut Exposition) {
+pub(crate) fn write_metrics(node: &Node<RequestToken>, page: &mut Exposition) {
     node.counters().write(page);
     let seconds = node.counters().log_nanoseconds.get() as f64 / 1e9;
     page.counter(

@@ -63,13 +63,14 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
         token.reply(reply);
     }
 
-    fn proposing(&self, token: &mut RequestToken, now: Instant) {
-        // Only `applying` can divide this wait between the local disk and the followers. A proposal
-        // that is refused or dropped before then may have waited for either.
+    fn before_propose(&self, token: &mut RequestToken, now: Instant) {
+        // The stage is unknown until `applying` divides the elapsed time into the wait for the
+        // local fsync and the wait for the followers. A proposal that is refused or dropped before
+        // then may have waited for either.
         token.timeline.enter(Stage::Unknown, now);
     }
 
-    fn applying(&self, tokens: &mut [RequestToken], syncs: &RecentSyncs, now: Instant) {
+    fn before_apply(&self, tokens: &mut [RequestToken], syncs: &RecentSyncs, now: Instant) {
         // The entry was proposed together with its last command.
         let Some(proposed) = tokens.last().map(|token| token.timeline.since()) else { return };
         self.metrics.replication.record(now.since(proposed));
@@ -87,7 +88,7 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
         }
     }
 
-    fn changed(&self, region: RegionId) {
+    fn on_group_changed(&self, region: RegionId) {
         self.changed_regions.add(region);
     }
 
@@ -130,9 +131,13 @@ mod tests {
         for (is_applied, expected) in [(true, [Some(7), None]), (false, [None, Some(7)])] {
             let permit = store.handler.budget().take(0);
             let (mut token, _receiver) = RequestToken::for_call(permit, Timeline::new(start));
-            callbacks.proposing(&mut token, start);
+            callbacks.before_propose(&mut token, start);
             if is_applied {
-                callbacks.applying(std::slice::from_mut(&mut token), &RecentSyncs::default(), end);
+                callbacks.before_apply(
+                    std::slice::from_mut(&mut token),
+                    &RecentSyncs::default(),
+                    end,
+                );
             }
             token.timeline.enter(Stage::Resume, end);
             let millis = |stage| token.timeline.spent(stage).map(|spent| spent.as_millis());

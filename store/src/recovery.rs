@@ -65,9 +65,9 @@ impl StoreRecoveryService {
         work: impl FnOnce(&Self) -> Result<T, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let this = self.clone();
-        let done = tokio::task::spawn_blocking(move || work(&this)).await;
-        let done = done.inspect_err(|error| self.fatal.task(error));
-        done.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
+        let result = tokio::task::spawn_blocking(move || work(&this)).await;
+        let result = result.inspect_err(|error| self.fatal.report_panic(error));
+        result.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
     }
 
     fn check_cluster(&self, theirs: u64) -> Result<(), Status> {
@@ -84,21 +84,25 @@ impl StoreRecoveryService {
     }
 
     fn collect_survey(&self) -> Result<StoreSurvey, EngineError> {
-        let mut all = survey(self.engine.snapshot().as_ref(), &self.directory)?;
-        (all.cluster_id, all.data_id) = (self.identity.cluster_id, self.identity.data_id);
-        all.time_ms = all.time_ms.max(self.time.latest(clock::now())).max(clock::wall_ms());
-        all.roles = crate::roles::load(self.engine.as_ref())?;
-        all.hears_placement = self.addresses.placement_connected.load(Ordering::Relaxed);
-        self.addresses.cluster.fill_survey(&mut all);
-        Ok(all)
+        let mut store_survey = survey(self.engine.snapshot().as_ref(), &self.directory)?;
+        (store_survey.cluster_id, store_survey.data_id) =
+            (self.identity.cluster_id, self.identity.data_id);
+        store_survey.time_ms =
+            store_survey.time_ms.max(self.time.upper_bound_at(clock::now())).max(clock::wall_ms());
+        store_survey.roles = crate::roles::load(self.engine.as_ref())?;
+        store_survey.hears_placement = self.addresses.placement_connected.load(Ordering::Relaxed);
+        self.addresses.cluster.fill_survey(&mut store_survey);
+        Ok(store_survey)
     }
 }
 
 #[tonic::async_trait]
 impl StoreRecovery for StoreRecoveryService {
     async fn survey(&self, _: Request<SurveyRequest>) -> Result<Response<StoreSurvey>, Status> {
-        self.blocking(|this| this.collect_survey().map_err(|bad| Status::internal(bad.to_string())))
-            .await
+        self.blocking(|this| {
+            this.collect_survey().map_err(|error| Status::internal(error.to_string()))
+        })
+        .await
     }
 
     async fn fence(

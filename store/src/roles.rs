@@ -1,4 +1,5 @@
-//! Persists the role bindings last received from placement, so that a store can start without it.
+//! Persists the role bindings last received from placement, so that a store can start while
+//! placement is unreachable.
 //!
 //! A persisted empty set is not trusted at startup: the first role may have been granted since, and
 //! the store would then serve every client. In that case TLS clients get a retryable error until
@@ -17,14 +18,14 @@ const GRANTS_KEY: &[u8] = b"grants";
 
 /// Reads the persisted role bindings.
 pub(crate) fn load(engine: &dyn Engine) -> Result<Option<RoleBindings>, EngineError> {
-    let kept = engine.get(Cf::Meta, GRANTS_KEY)?.map(RoleBindings::decode);
-    kept.transpose().map_err(|error| unreadable(error.to_string()))
+    let persisted = engine.get(Cf::Meta, GRANTS_KEY)?.map(RoleBindings::decode);
+    persisted.transpose().map_err(|error| unreadable(error.to_string()))
 }
 
 /// Enforces the persisted role bindings, unless they are empty.
 pub(crate) fn restore(engine: &dyn Engine, security: &Security) -> Result<(), EngineError> {
-    let Some(kept) = load(engine)? else { return Ok(()) };
-    let rules = AccessRules::try_from(kept).map_err(unreadable)?;
+    let Some(persisted) = load(engine)? else { return Ok(()) };
+    let rules = AccessRules::try_from(persisted).map_err(unreadable)?;
     if !rules.is_empty() {
         security.enforce(&Arc::new(rules));
     }

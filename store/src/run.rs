@@ -236,21 +236,21 @@ impl Store {
                 return Ok(());
             }
         };
-        let service = self.start(applier, groups, placement)?;
-        self.stop_on_raft_failure(&service);
+        let running = self.start(applier, groups, placement)?;
+        self.stop_on_raft_failure(&running);
         let health = ProcessHealth::serving(&SERVICES).await;
-        let limits = ListenerLimits::serving(self.config.limits.connections);
+        let limits = ListenerLimits::for_grpc(self.config.limits.connections);
         let incoming = Incoming::new(listener, limits, &self.joiner.security).map_err(|error| {
             StoreError::System { what: "accept connections on the listen address", error }
         })?;
         let connections = incoming.open();
-        let (stop_accepting, server) = self.serve(&service, incoming, &health);
-        self.publish_status(&service, connections);
+        let (stop_accepting, server) = self.serve(&running, incoming, &health);
+        self.publish_status(&running, connections);
         tracing::info!(
             store = %self.identity.store,
             cluster = self.identity.cluster_id,
             address = self.joiner.address,
-            regions = service.handler.directory().len(),
+            regions = running.handler.directory().len(),
             "serving"
         );
 
@@ -265,22 +265,22 @@ impl Store {
         health.set_not_serving().await;
         self.pages.set_phase(StorePhase::Stopping);
         // After a failure, skip the graceful shutdown: acknowledged writes are already durable.
-        service.conditions.report_exit(result).await?;
+        running.conditions.report_exit(result).await?;
         // One deadline covers the whole shutdown. The last quarter is reserved for the Raft
         // workers.
         let (shutdown_timeout, now) =
             (Duration::from_secs(self.config.shutdown_secs), Instant::now());
         tokio::select! {
             () = shutdown::drain_store(
-                &service.drain_sender,
-                &service.handler,
+                &running.drain_sender,
+                &running.handler,
                 &self.metrics,
                 stop_accepting,
                 now + shutdown_timeout / 4 * 3,
             ) => {}
             error = self.fatal.wait() => return Err(error),
         }
-        let (node, engine) = (Arc::clone(&service.node), Arc::clone(&self.engine));
+        let (node, engine) = (Arc::clone(&running.node), Arc::clone(&self.engine));
         let stopped = tokio::task::spawn_blocking(move || {
             node.shutdown();
             engine.sync()
@@ -429,16 +429,16 @@ impl Store {
         })
     }
 
-    /// Starts the gRPC server. Returns a sender that stops it from accepting, and the server's
-    /// task.
+    /// Starts the gRPC server. Returns a sender that stops it from accepting connections, and the
+    /// server's task.
     fn serve(
         &self,
-        service: &RunningStore,
+        running: &RunningStore,
         incoming: Incoming,
         health: &ProcessHealth,
     ) -> (watch::Sender<bool>, tokio::task::JoinHandle<Result<(), tonic::transport::Error>>) {
         let (stop_accepting, mut stopping) = watch::channel(false);
-        let tikv = TikvServer::new(TikvService::new(Arc::clone(&service.handler)))
+        let tikv = TikvServer::new(TikvService::new(Arc::clone(&running.handler)))
             // The limit also bounds the decompressed size. Responses are not compressed.
             .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
             .max_decoding_message_size(MAX_REQUEST_BYTES)
@@ -455,16 +455,16 @@ impl Store {
             ))
             .add_service(ConfigService::server(
                 self.source.clone(),
-                service.dynamic_settings.clone(),
+                running.dynamic_settings.clone(),
             ))
             .add_service(health.server())
-            .add_service(FeedSourceService::start(&service.handler))
-            .add_service(FeedGateway::server(Arc::clone(&service.placement), &self.config.limits))
-            .add_service(service.performance.clone())
-            .add_service(service.recovery.server())
-            .add_service(service.ingest.clone())
-            .add_service(service.consistency.server())
-            .add_service(service.node.peer_service());
+            .add_service(FeedSourceService::start(&running.handler))
+            .add_service(FeedGateway::server(Arc::clone(&running.placement), &self.config.limits))
+            .add_service(running.performance.clone())
+            .add_service(running.recovery.server())
+            .add_service(running.ingest.clone())
+            .add_service(running.consistency.server())
+            .add_service(running.node.peer_service());
         let server = server.serve_with_incoming_shutdown(incoming, async move {
             // An error means that the sender was dropped; stop in that case too.
             let _ = stopping.wait_for(|stop| *stop).await;
@@ -473,19 +473,19 @@ impl Store {
     }
 
     /// Makes a storage failure in a Raft worker stop the process.
-    fn stop_on_raft_failure(&self, service: &RunningStore) {
-        let (node, fatal) = (Arc::clone(&service.node), self.fatal.clone());
+    fn stop_on_raft_failure(&self, running: &RunningStore) {
+        let (node, fatal) = (Arc::clone(&running.node), self.fatal.clone());
         self.fatal.spawn(async move {
-            let error = node.failed().await;
+            let error = node.wait_for_failure().await;
             fatal.report(StoreError::Engine(error.as_ref().clone()));
         });
     }
 
-    fn publish_status(&self, service: &RunningStore, connections: Arc<AtomicUsize>) {
-        let node = Arc::clone(&service.node);
+    fn publish_status(&self, running: &RunningStore, connections: Arc<AtomicUsize>) {
+        let node = Arc::clone(&running.node);
         self.pages.set_running(RunningComponents {
-            handler: Arc::clone(&service.handler),
-            raft: Box::new(move |page: &mut Exposition| crate::raft::write(&node, page)),
+            handler: Arc::clone(&running.handler),
+            raft: Box::new(move |page: &mut Exposition| crate::raft::write_metrics(&node, page)),
             connections,
         });
     }

@@ -44,10 +44,10 @@ pub(crate) async fn drain_store(
 /// Asks the driver to transfer all leaders away within `time`. Returns the number of leaders left,
 /// or `None` if the driver has not responded shortly after that time.
 async fn drain_leaders(driver: &mpsc::Sender<DrainRequest>, time: Duration) -> Option<usize> {
-    let (done, left) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let request = async {
-        driver.send((clock::now() + time, done)).await.ok()?;
-        left.await.ok()
+        driver.send((clock::now() + time, reply)).await.ok()?;
+        response.await.ok()
     };
     tokio::time::timeout(time + time / 4, request).await.ok().flatten()
 }
@@ -99,7 +99,7 @@ mod tests {
         );
         assert_eq!(drain_leaders(&driver, time).await, None, "the driver's queue is full");
         drop(request.recv().await);
-        let responder = async { request.recv().await.map(|(_, done)| done.send(2)) };
+        let responder = async { request.recv().await.map(|(_, reply)| reply.send(2)) };
         assert_eq!(tokio::join!(drain_leaders(&driver, time), responder).0, Some(2));
     }
 }

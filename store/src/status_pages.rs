@@ -195,7 +195,7 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
         running.handler.directory().expired_keys.load(std::sync::atomic::Ordering::Relaxed);
     let help = "Keys removed from local replicas because their TTL expired.";
     page.counter("quorate_store_expired_keys_total", help, expired);
-    let (regions, leaders, quiescent) = count(running.handler.directory());
+    let (regions, leaders, quiescent) = count_regions(running.handler.directory());
     let budget = running.handler.budget();
     let connections = running.connections.load(Ordering::Relaxed);
     let all = running.handler.directory().all();
@@ -231,7 +231,7 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
 }
 
 /// Returns the numbers of regions, leaders and quiescent regions.
-pub(crate) fn count(directory: &RegionDirectory) -> (u64, u64, u64) {
+pub(crate) fn count_regions(directory: &RegionDirectory) -> (u64, u64, u64) {
     directory.all().iter().fold((0, 0, 0), |(regions, leaders, quiescent), local| {
         let view = local.view();
         let (leads, is_quiescent) = (u64::from(view.is_leader()), u64::from(view.is_quiescent()));

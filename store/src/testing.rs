@@ -61,8 +61,8 @@ pub(crate) enum HeldRequest {
 pub(crate) struct FakeRaft {
     machine: Mutex<StoreMachine<RequestToken, ApplyNotifier>>,
     /// The last log index of each region.
-    last: Mutex<BTreeMap<RegionId, u64>>,
-    holding: Mutex<Option<Vec<HeldRequest>>>,
+    last_indexes: Mutex<BTreeMap<RegionId, u64>>,
+    held_requests: Mutex<Option<Vec<HeldRequest>>>,
     /// If set, every request is refused with this.
     pub(crate) refusal: Mutex<Option<RaftRefusal>>,
     /// Number of requested lease renewals.
@@ -75,17 +75,17 @@ pub(crate) struct FakeRaft {
 impl FakeRaft {
     /// Holds requests back from now on.
     pub(crate) fn hold(&self) {
-        *self.holding.lock() = Some(Vec::new());
+        *self.held_requests.lock() = Some(Vec::new());
     }
 
     /// Takes the held requests. Later requests are still held.
-    pub(crate) fn held(&self) -> Vec<HeldRequest> {
-        self.holding.lock().as_mut().map(std::mem::take).unwrap_or_default()
+    pub(crate) fn take_held(&self) -> Vec<HeldRequest> {
+        self.held_requests.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the number of held requests.
     pub(crate) fn count(&self) -> usize {
-        self.holding.lock().as_ref().map_or(0, Vec::len)
+        self.held_requests.lock().as_ref().map_or(0, Vec::len)
     }
 
     /// Applies a write, or grants a read its read index.
@@ -93,7 +93,7 @@ impl FakeRaft {
         match held {
             HeldRequest::Write(region, data, token) => {
                 let index = {
-                    let mut last = self.last.lock();
+                    let mut last = self.last_indexes.lock();
                     let index = last.entry(region).or_insert(INITIAL_INDEX);
                     *index += 1;
                     LogIndex(*index)
@@ -110,7 +110,7 @@ impl FakeRaft {
         }
     }
 
-    fn take(&self, held: HeldRequest) {
+    fn hold_or_finish(&self, held: HeldRequest) {
         if let Some(refusal) = self.refusal.lock().clone() {
             match held {
                 HeldRequest::Write(_, _, token) | HeldRequest::Read(_, token) => {
@@ -119,7 +119,7 @@ impl FakeRaft {
             }
             return;
         }
-        if let Some(holding) = self.holding.lock().as_mut() {
+        if let Some(holding) = self.held_requests.lock().as_mut() {
             return holding.push(held);
         }
         self.finish(held);
@@ -134,10 +134,10 @@ impl Raft for FakeRaft {
         token: RequestToken,
         _suspends_lease: bool,
     ) {
-        self.take(HeldRequest::Write(region, command, token));
+        self.hold_or_finish(HeldRequest::Write(region, command, token));
     }
     fn read(&self, region: RegionId, token: RequestToken) {
-        self.take(HeldRequest::Read(region, token));
+        self.hold_or_finish(HeldRequest::Read(region, token));
     }
     fn renew_lease(&self, _region: RegionId) {
         self.renewals.fetch_add(1, Ordering::Relaxed);
@@ -158,7 +158,7 @@ impl Raft for FakeRaft {
 struct FakeCluster(AtomicU64);
 
 impl ClusterServices for FakeCluster {
-    fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
+    fn fetch_timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
         // Start above the timestamps that tests hard-code.
         let next = (1 << 40) + self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(std::future::ready(Some(Tso(next))))
@@ -215,8 +215,8 @@ impl TestStore {
         directory.set_cluster_version(KNOWN_VERSION);
         let raft = Arc::new(FakeRaft {
             machine: Mutex::new(StoreMachine::new(applier, ApplyNotifier::default())),
-            last: Mutex::default(),
-            holding: Mutex::default(),
+            last_indexes: Mutex::default(),
+            held_requests: Mutex::default(),
             refusal: Mutex::default(),
             renewals: AtomicUsize::new(0),
             pressures: Mutex::default(),
@@ -257,16 +257,16 @@ impl TestStore {
     }
 
     /// Revokes this store's lease on the region, but keeps it the leader.
-    pub(crate) fn revoke(&self, region: RegionId) {
+    pub(crate) fn revoke_lease(&self, region: RegionId) {
         self.directory.get(region).unwrap().view().revoke();
     }
 }
 
 impl TestStore {
     /// Returns a stream that receives all these requests in one message, with ids starting at 1.
-    pub(crate) fn stream(&self, request: Vec<RequestCmd>) -> BatchStream {
-        let request_ids = (1..=request.len() as u64).collect();
-        let requests = request.into_iter().map(|request| Request { cmd: Some(request) }).collect();
+    pub(crate) fn stream(&self, commands: Vec<RequestCmd>) -> BatchStream {
+        let request_ids = (1..=commands.len() as u64).collect();
+        let requests = commands.into_iter().map(|cmd| Request { cmd: Some(cmd) }).collect();
         let inbound = stream::iter([Ok(BatchCommandsRequest { requests, request_ids })]);
         let inbound = inbound.chain(stream::pending::<Result<_, Status>>());
         BatchStream::new(Arc::clone(&self.handler), inbound)

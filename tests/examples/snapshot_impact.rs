@@ -40,21 +40,21 @@ struct Arguments {
 
 fn arguments() -> Arguments {
     let (rounds, seconds, mib, rate) = (5, 60, 256, 500);
-    let mut found = Arguments { rounds, seconds, mib, rate, store_flags: Vec::new() };
+    let mut parsed = Arguments { rounds, seconds, mib, rate, store_flags: Vec::new() };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
         let value = words.next().unwrap_or_else(|| panic!("{word} needs a value"));
         let number = || value.parse::<u64>().unwrap_or_else(|_| panic!("{word} {value}"));
         match word.as_str() {
-            "--rounds" => found.rounds = number() as usize,
-            "--seconds" => found.seconds = number(),
-            "--mib" => found.mib = number(),
-            "--rate" => found.rate = number().max(1),
-            "--store-flag" => found.store_flags.push(value),
+            "--rounds" => parsed.rounds = number() as usize,
+            "--seconds" => parsed.seconds = number(),
+            "--mib" => parsed.mib = number(),
+            "--rate" => parsed.rate = number().max(1),
+            "--store-flag" => parsed.store_flags.push(value),
             _ => panic!("unknown argument {word}"),
         }
     }
-    found
+    parsed
 }
 
 fn key(letter: u8, number: u64) -> Bytes {
@@ -106,14 +106,14 @@ impl Writers {
         tokio::spawn(async move {
             let mut random = SmallRng::seed_from_u64(7);
             let origin = Instant::now();
-            let all: Vec<u8> = key_prefixes().collect();
+            let prefixes: Vec<u8> = key_prefixes().collect();
             for number in 0u64.. {
                 let due = origin + Duration::from_nanos(number * 1_000_000_000 / rate);
                 tokio::time::sleep_until(due.into()).await;
                 if stopped.load(Ordering::Relaxed) {
                     return;
                 }
-                let letter = all[random.random_range(0..all.len())];
+                let letter = prefixes[random.random_range(0..prefixes.len())];
                 let (key, value) = (key(letter, random.random_range(0..keys)), value(&mut random));
                 let (client, recorded, failed) = (client.clone(), recorded.clone(), failed.clone());
                 tokio::spawn(async move {
@@ -170,12 +170,12 @@ fn mean_sync(from: (f64, f64), to: (f64, f64)) -> f64 {
 }
 
 /// Returns the bytes that the processes have written to disk.
-fn written(nodes: &[TestProcess]) -> u64 {
-    let of = |node: &TestProcess| {
+fn disk_bytes_written(nodes: &[TestProcess]) -> u64 {
+    let bytes_written = |node: &TestProcess| {
         let text = std::fs::read_to_string(format!("/proc/{}/io", node.pid()?)).ok()?;
         text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
     };
-    nodes.iter().filter_map(of).sum()
+    nodes.iter().filter_map(bytes_written).sum()
 }
 
 /// Waits for flushes and compactions to finish: until the disk write rate over three seconds is at
@@ -183,9 +183,9 @@ fn written(nodes: &[TestProcess]) -> u64 {
 async fn await_idle_disks(nodes: &[TestProcess], usual: u64) {
     const SPAN: u64 = 3;
     for _ in 0..TRANSFER_TIMEOUT.as_secs() / SPAN {
-        let before = written(nodes);
+        let before = disk_bytes_written(nodes);
         tokio::time::sleep(Duration::from_secs(SPAN)).await;
-        if written(nodes) - before <= usual * SPAN * 3 / 2 {
+        if disk_bytes_written(nodes) - before <= usual * SPAN * 3 / 2 {
             return;
         }
     }
@@ -216,9 +216,9 @@ async fn main() {
     let mut ratios = Vec::new();
     let stopped_store = 2;
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let (initial, window) = (written(&cluster.stores[..stopped_store]), 5);
+    let (initial, window) = (disk_bytes_written(&cluster.stores[..stopped_store]), 5);
     tokio::time::sleep(Duration::from_secs(window)).await;
-    let usual = (written(&cluster.stores[..stopped_store]) - initial) / window;
+    let usual = (disk_bytes_written(&cluster.stores[..stopped_store]) - initial) / window;
     for round in 1..=arguments.rounds {
         cluster.wait_healthy().await;
         cluster.stores[stopped_store].kill();

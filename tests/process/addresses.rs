@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::process::{
-    ClusterPermit, FakeDns, TestProcess, finish, free_port, isolated, program, run, until,
+    ClusterPermit, FakeDns, TestProcess, free_port, isolated, program, run, run_to_exit, until,
 };
 
 use crate::RECOVERY_TIMEOUT;
@@ -18,10 +18,11 @@ fn serves_at(host: &str, dns: Option<&FakeDns>) {
     let home = tempfile::tempdir().unwrap();
     let free = || format!("{host}:{}", free_port());
     let member = free();
-    let node = |role: &str, number: usize, listen: &str, more: &[String]| {
-        let more = more.to_vec();
+    let node = |role: &str, number: usize, listen: &str, extra_flags: &[String]| {
+        let extra_flags = extra_flags.to_vec();
         let name = format!("{role}-{number}");
-        let mut node = TestProcess::at(home.path(), role, &name, (listen.to_owned(), free()), more);
+        let mut node =
+            TestProcess::at(home.path(), role, &name, (listen.to_owned(), free()), extra_flags);
         if let Some(dns) = dns {
             dns.install(&mut node);
             // Otherwise a store would advertise its IP address, and its name would never be
@@ -38,7 +39,7 @@ fn serves_at(host: &str, dns: Option<&FakeDns>) {
         if let Some(dns) = dns {
             dns.install_in_command(&mut command);
         }
-        finish(command.args(arguments), arguments)
+        run_to_exit(command.args(arguments), arguments)
     };
     let ready = |node: &TestProcess| {
         until(&format!("{} is ready at {}", node.name, node.address), RECOVERY_TIMEOUT, || {
@@ -63,8 +64,12 @@ fn serves_at(host: &str, dns: Option<&FakeDns>) {
     assert!(!log.contains("panicked"), "{log}");
     run_cli(&["kv", "put", "a", "b", "--placement", &member]).with_code(0);
     let members = until("the second member has joined", RECOVERY_TIMEOUT, || {
-        let ran = run_cli(&["status", "-o", "plain", "--placement", &member]);
-        if ran.stdout.contains(&second) { Ok(ran.stdout) } else { Err(ran.stdout + &ran.stderr) }
+        let output = run_cli(&["status", "-o", "plain", "--placement", &member]);
+        if output.stdout.contains(&second) {
+            Ok(output.stdout)
+        } else {
+            Err(output.stdout + &output.stderr)
+        }
     });
     assert!(members.contains(&member), "{members}");
     assert!(dns.is_none() || members.contains(&store.address), "{members}");
@@ -113,20 +118,20 @@ fn invalid_addresses_are_rejected_with_a_hint() {
                         arguments.extend([other, address]);
                     }
                 }
-                let ran = run(home.path(), &arguments).with_code(1);
-                let output = ran.stderr.lines().last().unwrap_or_default();
-                assert!(output.contains(bad), "{role} {flag} {bad}: {}", ran.stderr);
+                let output = run(home.path(), &arguments).with_code(1);
+                let last_line = output.stderr.lines().last().unwrap_or_default();
+                assert!(last_line.contains(bad), "{role} {flag} {bad}: {}", output.stderr);
                 let hints = ["write", "scheme or a path", "needs brackets"];
                 assert!(
-                    hints.iter().any(|help| output.contains(help)),
-                    "{role} {flag} {bad}: {output}"
+                    hints.iter().any(|help| last_line.contains(help)),
+                    "{role} {flag} {bad}: {last_line}"
                 );
             }
         }
     }
     for bad in ["localhost", "::1:2379", "host:port"] {
-        let ran = run(home.path(), &["status", "--placement", bad, "--timeout", "1"]);
-        ran.assert_fails(1, &[bad, "expected HOST:PORT"]);
+        let output = run(home.path(), &["status", "--placement", bad, "--timeout", "1"]);
+        output.assert_fails(1, &[bad, "expected HOST:PORT"]);
     }
 }
 

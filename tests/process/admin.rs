@@ -13,8 +13,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
     let mut all = arguments.to_vec();
     all.extend(["-o", "json"]);
-    let ran = cluster.quorate(&all).with_code(0);
-    serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {}", ran.stdout))
+    let output = cluster.quorate(&all).with_code(0);
+    serde_json::from_str(&output.stdout)
+        .unwrap_or_else(|error| panic!("{error}: {}", output.stdout))
 }
 
 /// The region of a key and the ids of the stores with and without a replica.
@@ -23,7 +24,7 @@ struct RegionLayout {
     leader: String,
     follower: String,
     /// The store without a replica.
-    fourth: String,
+    spare_store: String,
 }
 
 impl RegionLayout {
@@ -38,7 +39,7 @@ impl RegionLayout {
         RegionLayout {
             region: text(&shown["region"]),
             follower: hosts.iter().find(|host| **host != leader).cloned().unwrap(),
-            fourth: ids.into_iter().find(|id| !hosts.contains(id)).unwrap(),
+            spare_store: ids.into_iter().find(|id| !hosts.contains(id)).unwrap(),
             leader,
         }
     }
@@ -77,9 +78,9 @@ fn settings(cluster: &Cluster) {
 }
 
 async fn replicas(cluster: &Cluster) {
-    let RegionLayout { region, follower, fourth, .. } = RegionLayout::of(cluster, "a");
-    let ran = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
-    let operator = ran.with_code(0).stdout.trim().to_owned();
+    let RegionLayout { region, follower, spare_store: fourth, .. } = RegionLayout::of(cluster, "a");
+    let output = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
+    let operator = output.with_code(0).stdout.trim().to_owned();
     let shown = cluster.quorate(&["operator", "show", &operator, "-o", "table"]).with_code(0);
     assert!(shown.stdout.contains("move-replica"), "{}", shown.stdout);
     let repeated_move = cluster.quorate(&["region", "move-replica", &region, &follower, &fourth]);
@@ -92,24 +93,24 @@ async fn replicas(cluster: &Cluster) {
         let (old, new) = (format!("\t{follower}\t"), format!("\t{fourth}\tvoter"));
         if peers.contains(&new) && !peers.contains(&old) { Ok(()) } else { Err(peers) }
     });
-    let reported =
+    let explanation =
         cluster.quorate(&["region", "explain", &region, "-o", "table"]).with_code(0).stdout;
     for message in ["voters     3 of 3", "STORE STATE", "DECISION"] {
-        assert!(reported.contains(message), "{message:?} is not in\n{reported}");
+        assert!(explanation.contains(message), "{message:?} is not in\n{explanation}");
     }
     let ended = json(cluster, &["operator", "list", "--ended"]);
     let moved = ended
         .as_array()
         .unwrap()
         .iter()
-        .find(|one| one["operator"].as_u64() == operator.parse().ok());
+        .find(|row| row["operator"].as_u64() == operator.parse().ok());
     assert_eq!(moved.expect("the finished operator is listed")["ended"], "done", "{ended}");
 
     // Add a permanent learner on the store that lost the replica.
     let add = ["region", "add-replica", &region, &follower, "--learner"];
     eventually("adding a learner is accepted", RECOVERY_TIMEOUT, || async {
-        let ran = cluster.quorate(&add);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        let output = cluster.quorate(&add);
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     })
     .await;
     let member = format!("{region}/{follower}");
@@ -134,12 +135,13 @@ async fn replicas(cluster: &Cluster) {
     unknown_region.assert_fails(1, &["r999999"]);
     cluster.quorate(&["region", "explain", "999999"]).assert_fails(1, &["r999999"]);
     cluster.quorate(&["operator", "cancel", &operator]).assert_fails(1, &[&operator]);
-    let member = cluster.quorate(&["member", "list", "placement"]).with_code(0).stdout;
-    assert!(member.lines().count() == 3 && member.contains("placement/1\t"), "{member}");
+    let members = cluster.quorate(&["member", "list", "placement"]).with_code(0).stdout;
+    assert!(members.lines().count() == 3 && members.contains("placement/1\t"), "{members}");
 }
 
 fn leaders(cluster: &Cluster) {
-    let RegionLayout { region, leader, follower, fourth } = RegionLayout::of(cluster, "a");
+    let RegionLayout { region, leader, follower, spare_store: fourth } =
+        RegionLayout::of(cluster, "a");
     cluster.quorate(&["region", "transfer-leader", &region, &follower]).with_code(0);
     until("another store leads", CHANGE_TIMEOUT, || {
         let shown = json(cluster, &["region", "show", &region]);
@@ -151,18 +153,18 @@ fn leaders(cluster: &Cluster) {
 
     let placement_leader = |status: &Value| {
         let members = status["placement"].as_array().unwrap().clone();
-        members.into_iter().find(|one| one["role"] == "leader").map(|one| one["placement"].clone())
+        members.into_iter().find(|row| row["role"] == "leader").map(|row| row["placement"].clone())
     };
     let before = placement_leader(&json(cluster, &["status"])).expect("a member leads");
-    let ran = cluster.quorate(&["placement", "transfer-leader"]).with_code(0);
-    assert!(ran.stderr.contains("placement/"), "{}", ran.stderr);
+    let output = cluster.quorate(&["placement", "transfer-leader"]).with_code(0);
+    assert!(output.stderr.contains("placement/"), "{}", output.stderr);
     // The cluster is unhealthy until the stores have reported to the new leader.
     until("another member leads placement", CHANGE_TIMEOUT, || {
-        let ran = cluster.quorate(&["status", "-o", "json"]);
-        if ran.code != 0 {
-            return Err(ran.stdout);
+        let output = cluster.quorate(&["status", "-o", "json"]);
+        if output.code != 0 {
+            return Err(output.stdout);
         }
-        match placement_leader(&serde_json::from_str(&ran.stdout).unwrap()) {
+        match placement_leader(&serde_json::from_str(&output.stdout).unwrap()) {
             Some(after) if after != before => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -175,9 +177,9 @@ fn check_store_removal(cluster: &Cluster) {
     let replace = ["store", "replace", &follower, "--with", "s1"];
     let refused = cluster.quorate(&replace);
     assert_eq!(refused.code, 1, "{refused:?}");
-    let left = cluster.quorate(&["store", "remove", &follower, "--watch"]).with_code(0);
-    assert!(left.stderr.contains(&format!("{follower} is leaving")), "{}", left.stderr);
-    assert!(left.stderr.contains(&format!("{follower} has left")), "{}", left.stderr);
+    let removal = cluster.quorate(&["store", "remove", &follower, "--watch"]).with_code(0);
+    assert!(removal.stderr.contains(&format!("{follower} is leaving")), "{}", removal.stderr);
+    assert!(removal.stderr.contains(&format!("{follower} has left")), "{}", removal.stderr);
     let others = json(cluster, &["store", "list"]);
     let other = others.as_array().unwrap().iter().find(|store| store["state"] == "up").unwrap();
     let other = other["store"].as_str().unwrap();

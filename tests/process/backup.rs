@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, Timestamp, Ttl};
 use quorate_tests::process::{
-    BackgroundCommand, Cluster, ClusterShape, CommandOutput, eventually, finish, free_port,
-    isolated, program, until,
+    BackgroundCommand, Cluster, ClusterShape, CommandOutput, eventually, free_port, isolated,
+    program, run_to_exit, until,
 };
 use serde_json::Value;
 use tikv_client::{Config, RawClient, TransactionClient};
@@ -38,12 +38,12 @@ fn command(cluster: &Cluster, line: &str) -> Command {
 }
 
 fn backup(cluster: &Cluster, line: &str) -> CommandOutput {
-    finish(&mut command(cluster, line), &[line])
+    run_to_exit(&mut command(cluster, line), &[line])
 }
 
 #[track_caller]
-fn json(ran: CommandOutput) -> Value {
-    serde_json::from_str(&ran.with_code(0).stdout).unwrap()
+fn json(output: CommandOutput) -> Value {
+    serde_json::from_str(&output.with_code(0).stdout).unwrap()
 }
 
 /// Starts a cluster whose `repo` directory links to `repository`.
@@ -74,19 +74,19 @@ async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
 
 /// Returns the inodes of all chunk files. A rewritten chunk has a new inode.
 fn chunks(repository: &tempfile::TempDir) -> BTreeSet<u64> {
-    let inside = |dir: PathBuf| dir.read_dir().unwrap().map(|item| item.unwrap().path());
-    let files = inside(repository.path().join("chunks")).flat_map(inside);
+    let entries = |dir: PathBuf| dir.read_dir().unwrap().map(|item| item.unwrap().path());
+    let files = entries(repository.path().join("chunks")).flat_map(entries);
     files.map(|file| file.metadata().unwrap().ino()).collect()
 }
 
 /// Starts a backup and kills it after its first checkpoint. Returns its name and timestamp.
-fn interrupted(cluster: &Cluster) -> (String, Timestamp) {
+fn start_and_kill_backup(cluster: &Cluster) -> (String, Timestamp) {
     let _running = BackgroundCommand::start(command(cluster, SLOW_BACKUP));
-    unfinished(cluster)
+    wait_for_checkpoint(cluster)
 }
 
 /// Waits for a backup that has stored something.
-fn unfinished(cluster: &Cluster) -> (String, Timestamp) {
+fn wait_for_checkpoint(cluster: &Cluster) -> (String, Timestamp) {
     until("a checkpoint", TIMEOUT, || {
         let listed = json(backup(cluster, "list repo"));
         let last = listed.as_array().unwrap().last();
@@ -144,7 +144,7 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
     let wanted = contents(&client).await;
 
     // The backup excludes later commits, and holds back GC.
-    let (name, at) = interrupted(&source);
+    let (name, at) = start_and_kill_backup(&source);
     backup(&source, "restore repo latest").assert_fails(1, &["no complete backup"]);
     commit(&client, &[(vec![0xff; 3].into(), "later".into()), ("z".into(), "later".into())]).await;
     assert_eq!(advance_safe_point(&source, at.as_u64()).await, at);
@@ -156,7 +156,7 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
     // A backup whose safe point hold has expired starts over, and stores only changed chunks.
     let before = chunks(&repository);
     client.delete_range("k/00100", "k/00110").await.unwrap();
-    let (late, at) = interrupted(&source);
+    let (late, at) = start_and_kill_backup(&source);
     client
         .placement()
         .hold_safe_point(&format!("backup {late}"), at, Duration::ZERO)
@@ -210,7 +210,7 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(40_000)).await.unwrap();
-    let (name, _) = interrupted(&cluster);
+    let (name, _) = start_and_kill_backup(&cluster);
     // Make the checkpoint look old, although none of its versions were collected.
     let pending = repository.path().join(format!("pending/{}", client.cluster_id()));
     let text = std::fs::read_to_string(&pending).unwrap();
@@ -222,14 +222,14 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
     let partial = ["old", "new"].map(|id| pending.with_file_name(format!(".chunk-{id}")));
     std::fs::File::create(&partial[0]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     std::fs::File::create(&partial[1]).unwrap();
-    let again = backup(&cluster, "create repo --chunk-kib 16");
+    let rerun = backup(&cluster, "create repo --chunk-kib 16");
     assert_eq!(
         partial.map(|file| file.exists()),
         [false, true],
-        "another run may write the new one"
+        "the recent partial chunk is kept, because another run may be writing it"
     );
-    assert!(again.stderr.contains("abandoned too long ago"), "{again:?}");
-    assert_ne!(json(again)["name"], name);
+    assert!(rerun.stderr.contains("abandoned too long ago"), "{rerun:?}");
+    assert_ne!(json(rerun)["name"], name);
 
     let overwrite = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
     let running = BackgroundCommand::start(overwrite);
@@ -251,7 +251,7 @@ async fn first_of_two_concurrent_backups_wins() {
     let mut slow = BackgroundCommand::start(slow);
     // SAFETY: the pid is that of a child process that has not been reaped yet.
     let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
-    let (name, _) = unfinished(&cluster);
+    let (name, _) = wait_for_checkpoint(&cluster);
     signal(libc::SIGSTOP);
     let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
@@ -268,20 +268,20 @@ async fn first_of_two_concurrent_backups_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_corrupt_chunk_is_reported_never_restored_and_repaired() {
+async fn a_corrupt_chunk_is_reported_and_blocks_a_restore_until_it_is_repaired() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(10)).await.unwrap();
     let name = json(backup(&cluster, "create repo"))["name"].as_str().unwrap().to_owned();
-    let only = |dir: PathBuf| dir.read_dir().unwrap().next().unwrap().unwrap().path();
+    let only_entry = |dir: PathBuf| dir.read_dir().unwrap().next().unwrap().unwrap().path();
     let flip = |file: &std::path::Path| {
         let mut bytes = std::fs::read(file).unwrap();
         bytes[40] ^= 1;
         std::fs::write(file, bytes).unwrap();
     };
-    let manifest = only(repository.path().join("backups"));
+    let manifest = only_entry(repository.path().join("backups"));
     let restore = format!("restore repo {name} --into-prefix old/");
-    for file in [&only(only(repository.path().join("chunks"))), &manifest] {
+    for file in [&only_entry(only_entry(repository.path().join("chunks"))), &manifest] {
         flip(file);
         let message = format!("{} is damaged", file.file_name().unwrap().display());
         assert!(backup(&cluster, "verify repo").with_code(1).stdout.contains(&message));
@@ -291,7 +291,7 @@ async fn a_corrupt_chunk_is_reported_never_restored_and_repaired() {
     backup(&cluster, "list repo").assert_fails(2, &[&name, "is damaged"]);
     flip(&manifest);
     // Make a chunk unreadable even for root, as on a bad sector.
-    let chunk = only(only(repository.path().join("chunks")));
+    let chunk = only_entry(only_entry(repository.path().join("chunks")));
     std::fs::remove_file(&chunk).unwrap();
     std::os::unix::fs::symlink(&chunk, &chunk).unwrap();
     let verified = backup(&cluster, "verify repo").with_code(1).stdout;
@@ -301,7 +301,7 @@ async fn a_corrupt_chunk_is_reported_never_restored_and_repaired() {
     backup(&cluster, &restore).with_code(0);
     assert_eq!(client.scan("old/", "", 99).await.unwrap().len(), 10);
 
-    // A key that has expired since does not come back.
+    // A key that has expired since the backup is not restored.
     client.put_with_ttl("brief", "", Duration::from_secs(2)).await.unwrap();
     let keys = json(backup(&cluster, "create repo"))["keys"].as_u64().unwrap();
     let over_ms = client.placement().timestamp().await.unwrap().physical_ms + 3_000;
@@ -334,8 +334,8 @@ async fn restore_ingests_on_all_replicas_or_falls_back_to_writes() {
     let (mut target, client) = start(3, &repository).await;
     target.split(client.placement(), vec!["k/02000".into()]).await;
     target.wait_healthy().await;
-    let ran = backup(&target, "restore repo latest --concurrency 1");
-    let (notes, restored) = (ran.stderr.clone(), json(ran));
+    let output = backup(&target, "restore repo latest --concurrency 1");
+    let (notes, restored) = (output.stderr.clone(), json(output));
     assert_eq!(restored["ingested_bytes"], restored["bytes"], "{notes}");
     // Kill each store in turn, so that other replicas serve the data.
     for store in 0..3 {
@@ -350,13 +350,13 @@ async fn restore_ingests_on_all_replicas_or_falls_back_to_writes() {
     commit(&client, &[("k/00007".into(), "later".into())]).await;
     assert_eq!(client.begin().await.unwrap().get("k/00007").await.unwrap().unwrap(), "later");
 
-    let ran = backup(&target, "restore repo latest --into-prefix old/");
-    assert!(ran.stderr.contains("falling back to ordinary writes"), "{ran:?}");
-    assert_eq!(json(ran)["ingested_bytes"], 0);
+    let output = backup(&target, "restore repo latest --into-prefix old/");
+    assert!(output.stderr.contains("falling back to ordinary writes"), "{output:?}");
+    assert_eq!(json(output)["ingested_bytes"], 0);
     assert_eq!(contents(&client).await.map(|all| all.len()), wanted.map(|all| 2 * all.len()));
 }
 
-/// Starts moto with the bucket `vault`, and returns it with its endpoint.
+/// Starts moto, a mock S3 server, with the bucket `vault`, and returns it with its endpoint.
 fn s3_server() -> (BackgroundCommand, String) {
     let moto = std::env::var_os("QUORATE_MOTO")
         .expect("QUORATE_MOTO names moto_server, as in scripts/test.sh");
@@ -384,7 +384,7 @@ async fn s3_backup_resolves_locks_of_crashed_clients() {
         let mut crashing = Command::new(std::env::current_exe().unwrap());
         crashing.args(["--ignored", "--exact", "transactions::crashed_clients::crashing_client"]);
         crashing.env("TEST_DEATH", format!("{crash_point}@{}", cluster.placement_addresses()[0]));
-        finish(&mut crashing, &[crash_point]).with_code(0);
+        run_to_exit(&mut crashing, &[crash_point]).with_code(0);
     }
     client.batch_put(rows(500)).await.unwrap();
     let (_server, endpoint) = s3_server();
@@ -392,7 +392,7 @@ async fn s3_backup_resolves_locks_of_crashed_clients() {
         let mut command = command(&cluster, &format!("{line} --s3-endpoint {endpoint}"));
         // Keep any credential lookup on the mock server.
         command.env("AWS_METADATA_ENDPOINT", &endpoint).envs(credentials.iter().copied());
-        finish(&mut command, &[line])
+        run_to_exit(&mut command, &[line])
     };
     let key = &[("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")];
     s3("list s3://vault/a/b", &[]).assert_fails(1, &["no credentials", "AWS_ACCESS_KEY_ID"]);

@@ -15,7 +15,7 @@ use quorate_tests::process::{
 
 use crate::RECOVERY_TIMEOUT;
 
-/// Timeout for a process that cannot start to exit with an error.
+/// How long to wait for a process to exit after a startup failure.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Prepares another store of this cluster without starting it.
@@ -160,7 +160,7 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
         &[&found_format, &supported_format, "newer version"],
     );
 
-    // A member does not start on a store's directory.
+    // A placement member does not start on a store's directory.
     let mut misconfigured =
         TestProcess::new(cluster.home(), "placement", 9, vec!["--id=1".to_owned()]);
     misconfigured.replace_flag(&format!("--data={}", copy.display()));

@@ -37,7 +37,7 @@ async fn a_tikv_client_batches_mixed_requests() {
     let cluster = Cluster::start(ClusterShape::default()).await;
     let mut client = TikvClient::connect(&cluster).await;
     let (mut store, context) = client.route(b"batch/").await;
-    let mut stream = store.batches().await.unwrap();
+    let mut stream = store.open_batch_stream().await.unwrap();
 
     // Three full messages at once, before any response is read.
     for message in 0..3 {
@@ -49,12 +49,12 @@ async fn a_tikv_client_batches_mixed_requests() {
     for (id, response) in responses {
         assert_eq!(response, RawResponse::Put(RawPutResponse::default()), "{id}");
     }
-    mixed(&mut stream, &context).await;
+    check_mixed_message(&mut stream, &context).await;
     check_writes(&mut stream, &context).await;
-    refusals(&mut stream, &context).await;
+    check_refusals(&mut stream, &context).await;
 
     // A second stream works concurrently.
-    let mut second = store.batches().await.unwrap();
+    let mut second = store.open_batch_stream().await.unwrap();
     let id = second.send(vec![get(&context, key(1))])[0];
     stream.send(vec![get(&context, key(2))]);
     assert!(
@@ -64,7 +64,7 @@ async fn a_tikv_client_batches_mixed_requests() {
 }
 
 /// Sends every request kind in one full message. Its reads and writes touch different keys.
-async fn mixed(stream: &mut BatchStream, context: &Context) {
+async fn check_mixed_message(stream: &mut BatchStream, context: &Context) {
     let request_context = || Some(context.clone());
     let cf = String::new;
     let mut requests: Vec<RawRequest> =
@@ -184,7 +184,7 @@ async fn check_writes(stream: &mut BatchStream, context: &Context) {
 }
 
 /// Checks that a rejected request does not affect the others in its message.
-async fn refusals(stream: &mut BatchStream, context: &Context) {
+async fn check_refusals(stream: &mut BatchStream, context: &Context) {
     let epoch = RegionEpoch { conf_ver: 1, version: 1_000 };
     let unknown_region = Context { region_id: 999_999, ..context.clone() };
     let stale = Context { region_epoch: Some(epoch), ..context.clone() };

@@ -10,8 +10,8 @@ async fn workloads_run_and_their_results_are_compared() {
     let quorate = |line: &str| cluster.quorate(&line.split(' ').collect::<Vec<_>>());
     let bench = |more: &str| quorate(&format!("bench --keys 100 --warm-up 0 -o json {more}"));
     let run = |more: &str| {
-        let ran = bench(&format!("--ops 200 {more}")).with_code(0);
-        let result: Value = serde_json::from_str(&ran.stdout).unwrap();
+        let output = bench(&format!("--ops 200 {more}")).with_code(0);
+        let result: Value = serde_json::from_str(&output.stdout).unwrap();
         assert!(result["operations"] == 200 && result["misses"] == 0, "{result}");
         result
     };

@@ -102,13 +102,13 @@ impl Browser {
     }
 
     /// Waits until the first element matching `css` contains `text`.
-    pub(crate) async fn shows(&self, css: &str, text: &str) {
+    pub(crate) async fn wait_for_text(&self, css: &str, text: &str) {
         self.until(&format!("$({})?.innerText.includes({})", json!(css), json!(text))).await;
     }
 
     /// Waits for an element matching `css` and clicks its centre.
     pub(crate) async fn click(&self, css: &str) {
-        self.shows(css, "").await;
+        self.wait_for_text(css, "").await;
         let found = self.post("/element", json!({ "using": "css selector", "value": css })).await;
         let id = found.as_object().and_then(|found| found.values().next()?.as_str());
         self.post(&format!("/element/{}/click", id.expect("an element")), json!({})).await;
@@ -127,7 +127,7 @@ impl Browser {
         let log = self.post("/se/log", json!({ "type": "browser" })).await;
         let entries = log.as_array().expect("a log").iter();
         entries
-            .filter(|one| one["level"] == "SEVERE" && one["source"] != "network")
+            .filter(|entry| entry["level"] == "SEVERE" && entry["source"] != "network")
             .cloned()
             .collect()
     }

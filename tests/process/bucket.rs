@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_proto::tls::{Certificates, TlsFiles};
 use quorate_tests::process::{
-    Cluster, ClusterShape, CommandOutput, finish, isolated, program, run,
+    Cluster, ClusterShape, CommandOutput, isolated, program, run, run_to_exit,
 };
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
@@ -29,13 +29,13 @@ impl MockBucket {
         let scheme = if tls.is_some() { "https" } else { "http" };
         let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap());
         let bucket = Arc::new(Mutex::new(Self::default()));
-        let served = Arc::clone(&bucket);
+        let server_bucket = Arc::clone(&bucket);
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 // Ignore IO errors here: the client under test reports them.
                 let _ = match tls.clone().map(|tls| ServerConnection::new(tls).unwrap()) {
-                    Some(tls) => Self::serve(&served, StreamOwned::new(tls, socket)),
-                    None => Self::serve(&served, socket),
+                    Some(tls) => Self::serve(&server_bucket, StreamOwned::new(tls, socket)),
+                    None => Self::serve(&server_bucket, socket),
                 };
             }
         });
@@ -102,7 +102,7 @@ fn backup(home: &Path, endpoint: &str, line: &str, variables: &[(&str, &str)]) -
     let mut command = Command::new(program());
     command.env_clear().arg("backup").args(line.split(' ')).args(["--s3-endpoint", endpoint]);
     command.envs([("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")]);
-    finish(isolated(command, home).envs(variables.iter().copied()), &[line])
+    run_to_exit(isolated(command, home).envs(variables.iter().copied()), &[line])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,9 +9,9 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually, key_prefixes, pr
 
 use crate::RECOVERY_TIMEOUT;
 
-/// Writes and reads `times` keys under every prefix.
-async fn write_and_read(client: &Client, times: usize, tag: &str) {
-    for number in 0..times {
+/// Writes and reads `count` keys under every prefix.
+async fn write_and_read(client: &Client, count: usize, tag: &str) {
+    for number in 0..count {
         for letter in key_prefixes() {
             let (key, value) =
                 (prefixed_key(letter, number), Bytes::from(format!("{tag}{number}")));
@@ -26,10 +26,10 @@ async fn write_and_read(client: &Client, times: usize, tag: &str) {
 async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     // This client caches the single initial region.
-    let old = cluster.client().await;
-    write_and_read(&old, 1, "one region").await;
+    let stale_client = cluster.client().await;
+    write_and_read(&stale_client, 1, "one region").await;
     cluster.split_and_spread_leaders().await;
-    write_and_read(&old, 2, "after the splits").await;
+    write_and_read(&stale_client, 2, "after the splits").await;
 
     // Transfer every leader without the client's knowledge.
     let placement = cluster.placement().await;
@@ -49,17 +49,21 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
                 waiting.push(char::from(*letter));
             }
         }
-        if waiting.is_empty() { Ok(()) } else { Err(format!("{waiting:?} stay")) }
+        if waiting.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("the leaders of {waiting:?} have not moved"))
+        }
     })
     .await;
-    write_and_read(&old, 2, "after the moves").await;
+    write_and_read(&stale_client, 2, "after the moves").await;
 
     // Pause placement. Requests with cached routes must not time out.
     for node in &cluster.placements {
         node.pause();
     }
     let started_at = Instant::now();
-    write_and_read(&old, 5, "placement paused").await;
+    write_and_read(&stale_client, 5, "placement paused").await;
     println!("120 operations while placement was paused: {:?}", started_at.elapsed());
     for node in &cluster.placements {
         node.resume();
@@ -70,7 +74,7 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     }
     let outage_start = Instant::now();
     while outage_start.elapsed() < Duration::from_secs(2) {
-        write_and_read(&old, 1, "placement killed").await;
+        write_and_read(&stale_client, 1, "placement killed").await;
     }
     let options = ["--timeout", "1"];
     cluster
@@ -80,6 +84,6 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
         node.start();
     }
     cluster.wait_healthy().await;
-    write_and_read(&old, 1, "placement is back").await;
+    write_and_read(&stale_client, 1, "placement is back").await;
     write_and_read(&cluster.client().await, 1, "a new client").await;
 }

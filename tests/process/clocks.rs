@@ -7,7 +7,7 @@ use quorate_tests::process::tikv::TikvConnection;
 use quorate_tests::process::{Cluster, ClusterShape, WallClock, eventually};
 
 use crate::RECOVERY_TIMEOUT;
-use crate::conditions::{event, metric};
+use crate::conditions::{await_event, metric};
 use crate::placement::TimestampLoad;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -79,7 +79,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     replicas_serve(&cluster, "an hour ahead").await;
 
     let name = cluster.placements[skewed_member].name.clone();
-    event(&cluster, "clock-jumped", &[&name, "ahead by 3600 s"]).await;
+    await_event(&cluster, "clock-jumped", &[&name, "ahead by 3600 s"]).await;
 
     // Correct the clock by an hour. Timestamps must not go back.
     clock.set_ahead(Duration::ZERO).unwrap();
@@ -87,7 +87,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     assert!(after > ahead, "{after:?} after {ahead:?}");
     timestamp_load.await_progress("after the clock is corrected").await;
     replicas_serve(&cluster, "corrected").await;
-    event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
+    await_event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
     assert_eq!(metric(&cluster.placements[skewed_member], "quorate_clock_jumps_total"), 2);
     assert_eq!(metric(&cluster.stores[0], "quorate_clock_jumps_total"), 0);
     // Restart a store and change the leader, so that processes that never saw the wrong clock

@@ -16,7 +16,7 @@ fn description(cluster: &UpCluster) -> [Vec<String>; 4] {
 
 #[test]
 fn up_creates_a_cluster_and_restarts_it() {
-    let _alone = SERIAL.lock();
+    let _guard = SERIAL.lock();
     let cluster = UpCluster::new();
     let up = cluster.up(&[]).with_code(0);
     for words in ["placement-1..3", "store-1..3", "2 regions, 3/3 replicas", "kv put hello world"] {
@@ -68,15 +68,15 @@ fn up_creates_a_cluster_and_restarts_it() {
     cluster.up(&[]).with_code(0);
     assert_eq!(description(&cluster), before.0, "the addresses are the same");
     assert_eq!(cluster.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
-    let again = cluster.run(&["region", "list"]).with_code(0).stdout;
-    assert_eq!(again.lines().count(), 4, "{again}");
+    let regions = cluster.run(&["region", "list"]).with_code(0).stdout;
+    assert_eq!(regions.lines().count(), 4, "{regions}");
     cluster.up(&["--stores", "4"]).assert_fails(1, &["has 3 store processes, not 4", "--data"]);
     cluster.down().with_code(0);
 }
 
 #[test]
 fn an_added_store_is_recorded_and_a_rolling_restart_covers_it() {
-    let _alone = SERIAL.lock();
+    let _guard = SERIAL.lock();
     let cluster = UpCluster::new();
     cluster.up(&["--placements", "1"]).with_code(0);
     cluster.run(&["kv", "put", "hello", "world"]).with_code(0);

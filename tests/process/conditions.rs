@@ -13,7 +13,7 @@ use quorate_tests::process::{Cluster, TestProcess, eventually, until};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits for an event of `kind` that contains all of `fragments`, and returns all events so far.
-pub(crate) async fn event(cluster: &Cluster, kind: &str, fragments: &[&str]) -> Vec<Event> {
+pub(crate) async fn await_event(cluster: &Cluster, kind: &str, fragments: &[&str]) -> Vec<Event> {
     let placement = cluster.placement().await;
     eventually(&format!("an event {kind} says {fragments:?}"), TIMEOUT, || async {
         let events = placement.events(EventsRequest::default()).await;
@@ -39,12 +39,12 @@ pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
 /// `quorate status`.
 pub(crate) async fn await_condition(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
     let name = await_condition_state(cluster, node, kind, true).await;
-    event(cluster, kind, &[&format!("{name} ")]).await;
+    await_event(cluster, kind, &[&format!("{name} ")]).await;
     eventually("the status names the condition", TIMEOUT, || async {
-        let ran = cluster.quorate(&["status", "-o", "plain"]);
+        let output = cluster.quorate(&["status", "-o", "plain"]);
         let is_named =
-            ["has", "uses"].iter().any(|it| ran.stdout.contains(&format!("· {name} {it}")));
-        if ran.code == 2 && is_named { Ok(ran.stdout) } else { Err(ran.stdout) }
+            ["has", "uses"].iter().any(|it| output.stdout.contains(&format!("· {name} {it}")));
+        if output.code == 2 && is_named { Ok(output.stdout) } else { Err(output.stdout) }
     })
     .await
 }
@@ -52,7 +52,7 @@ pub(crate) async fn await_condition(cluster: &Cluster, node: &TestProcess, kind:
 /// Waits until the condition is reported as ended.
 pub(crate) async fn await_condition_end(cluster: &Cluster, node: &TestProcess, kind: &str) {
     let name = await_condition_state(cluster, node, kind, false).await;
-    event(cluster, &format!("{kind}-ended"), &[&format!("{name} ")]).await;
+    await_event(cluster, &format!("{kind}-ended"), &[&format!("{name} ")]).await;
 }
 
 /// Waits until the process and placement agree on a condition. Returns the process's name in
@@ -103,9 +103,9 @@ mod on_linux {
     fn set_soft_limit(node: &TestProcess, rlim_cur: u64) {
         let (pid, limit) = (node.pid().unwrap(), libc::rlimit { rlim_cur, rlim_max: HARD_LIMIT });
         // SAFETY: the structure is only read. The pid is that of a child that was not waited for.
-        let failed =
+        let status =
             unsafe { libc::prlimit(pid as i32, libc::RLIMIT_NOFILE, &limit, std::ptr::null_mut()) };
-        assert_eq!(failed, 0);
+        assert_eq!(status, 0);
     }
 
     async fn descriptors_run_out(cluster: &mut Cluster) {
@@ -155,7 +155,8 @@ mod on_linux {
             !member.data.join("FAILURE").exists(),
             "the failure would be reported at every start"
         );
-        event(cluster, "disk-failed", &["placement-1 restarted after", "Input/output error"]).await;
+        await_event(cluster, "disk-failed", &["placement-1 restarted after", "Input/output error"])
+            .await;
     }
 
     async fn everything_is_suspended(cluster: &mut Cluster) {
@@ -174,9 +175,10 @@ mod on_linux {
         clock.set_suspended(HOUR).unwrap();
         // Placement resumes first, with no store heartbeat for longer than `store.down_ms`.
         member.resume();
-        event(cluster, "process-paused", &["placement-1 did not run for 36"]).await;
+        await_event(cluster, "process-paused", &["placement-1 did not run for 36"]).await;
         store.resume();
-        let events = event(cluster, "process-paused", &[&format!("{id} did not run for 36")]).await;
+        let events =
+            await_event(cluster, "process-paused", &[&format!("{id} did not run for 36")]).await;
         let is_wrong = |it: &&Event| it.kind == "store-down" || it.kind == "clock-jumped";
         assert_eq!(events.iter().find(is_wrong), None);
         assert!(metric(store, "quorate_pauses_total") > 0);

@@ -8,7 +8,7 @@ use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting, rec
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
 use serde_json::{Value, json};
 
-use crate::conditions::{TIMEOUT, event, metric};
+use crate::conditions::{TIMEOUT, await_event, metric};
 use crate::run_cli;
 
 const UNRESOLVED: &str = "quorate_consistency_unresolved";
@@ -33,21 +33,21 @@ fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
 /// rows.
 fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) {
     until(&format!("{target} is checked"), TIMEOUT, || {
-        let ran = run_cli(cluster, &format!("region check {target} -o json"));
-        let rows: Vec<Value> = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
+        let output = run_cli(cluster, &format!("region check {target} -o json"));
+        let rows: Vec<Value> = serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
         let members = cluster.placements.len();
         let expected = |row: &Value| if row["region"] == "placement" { members } else { replicas };
         let is_complete =
             rows.iter().all(|row| row["checked"].as_array().unwrap().len() == expected(row));
-        if is_complete { Ok((ran.code, rows)) } else { Err(ran.stdout) }
+        if is_complete { Ok((output.code, rows)) } else { Err(output.stdout) }
     })
 }
 
 /// Returns the first row of a check, after comparing its exit code and verdict.
 #[track_caller]
-fn expect(cluster: &Cluster, target: &str, code: i32, outcome: &str) -> Value {
+fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
     let (found, rows) = check(cluster, target, 3);
-    assert!(found == code && rows.iter().all(|row| row["verdict"] == outcome), "{found}: {rows:?}");
+    assert!(found == code && rows.iter().all(|row| row["verdict"] == verdict), "{found}: {rows:?}");
     rows[0].clone()
 }
 
@@ -69,7 +69,8 @@ async fn cluster_with_data(placements: usize) -> Cluster {
     cluster
 }
 
-/// Waits until every store reports `regions` unresolved regions. Followers learn the result late.
+/// Waits until every store reports `regions` unresolved regions. Followers learn the verdict after
+/// the leader does.
 fn await_unresolved(cluster: &Cluster, regions: u64) {
     until("all stores know the verdict", TIMEOUT, || {
         let counts: Vec<_> = cluster.stores.iter().map(|store| metric(store, UNRESOLVED)).collect();
@@ -107,7 +108,7 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
         assert_eq!(row["divergent"], json!([store.to_string()]));
         assert!(row["note"].as_str().unwrap().contains(&format!("({part})")), "{row}");
         let region = format!("of {} ", row["region"].as_str().unwrap());
-        event(&cluster, "replica-diverged", &[&format!("{store} "), &region, part]).await;
+        await_event(&cluster, "replica-diverged", &[&format!("{store} "), &region, part]).await;
         // The event precedes the quarantine, so one more check can find the same difference.
         until("the replica is rebuilt", TIMEOUT, || {
             match check(&cluster, &format!("--key {key}"), 3) {
@@ -124,15 +125,19 @@ async fn periodic_check_alerts_if_no_checksum_has_a_majority() {
     tamper(&mut cluster.stores[0], Cf::Data, b"b", Some(b"one\0"));
     tamper(&mut cluster.stores[1], Cf::Data, b"b", Some(b"two\0"));
     run_cli(&cluster, "settings set consistency.interval_ms=2000").with_code(0);
-    let events = event(&cluster, "replicas-differ", &["without a majority"]).await;
+    let events = await_event(&cluster, "replicas-differ", &["without a majority"]).await;
     assert!(events.iter().all(|event| event.kind != "replica-diverged"), "{events:?}");
     run_cli(&cluster, "settings set consistency.interval_ms=0").with_code(0);
     let region = expect(&cluster, "--key b", 2, "unresolved")["region"].clone();
     await_unresolved(&cluster, 1);
     until("the status names the region", TIMEOUT, || {
-        let ran = run_cli(&cluster, "status -o plain");
-        let named = format!("without a majority ({})", region.as_str().unwrap());
-        if ran.code == 2 && ran.stdout.contains(&named) { Ok(()) } else { Err(ran.stdout) }
+        let output = run_cli(&cluster, "status -o plain");
+        let expected = format!("without a majority ({})", region.as_str().unwrap());
+        if output.code == 2 && output.stdout.contains(&expected) {
+            Ok(())
+        } else {
+            Err(output.stdout)
+        }
     });
 
     // Overwriting the key makes the replicas equal again.
@@ -140,7 +145,7 @@ async fn periodic_check_alerts_if_no_checksum_has_a_majority() {
     crate::retried("a put", TIMEOUT, || client.put("b", "three")).await;
     expect(&cluster, "--key b", 0, "consistent");
     await_unresolved(&cluster, 0);
-    event(&cluster, "replicas-differ-ended", &["agrees again"]).await;
+    await_event(&cluster, "replicas-differ-ended", &["agrees again"]).await;
 
     cluster.stores[2].kill();
     let (code, rows) = check(&cluster, "--key b", 2);
@@ -159,5 +164,5 @@ async fn a_divergent_placement_member_stops_and_stays_stopped() {
     member.assert_exits_with_error(TIMEOUT, &advice);
     member.start();
     member.assert_exits_with_error(TIMEOUT, &advice);
-    event(&cluster, "replica-diverged", &["placement-2 "]).await;
+    await_event(&cluster, "replica-diverged", &["placement-2 "]).await;
 }

@@ -32,7 +32,7 @@ fn longest_key() -> Bytes {
 async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
-    // Rejected until the stores learn that the cluster version allows long keys.
+    // The split is rejected until the stores learn that the cluster version allows long keys.
     eventually("the regions are split", RECOVERY_TIMEOUT, || async {
         let keys = vec![MARKUP.into(), "hot".into(), "read".into(), longest_key()];
         let request = SplitRegionRequest { keys, region_id: 0 };
@@ -40,7 +40,7 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     })
     .await;
     let client = cluster.client().await;
-    // Far below the hot-region scheduler's threshold.
+    // This load is far below the hot-region scheduler's threshold.
     let load = tokio::spawn(async move {
         loop {
             let _ = tokio::join!(client.put("hot/1", "v"), client.get("read/1"));
@@ -51,9 +51,9 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     let follower = (cluster.placement_leader().await + 1) % 3;
     browser.emulate(1200, "light").await;
     browser.open(&format!("http://{}", cluster.placements[follower].status_address)).await;
-    browser.shows("#health", "Healthy").await;
+    browser.wait_for_text("#health", "Healthy").await;
     for store in &cluster.stores {
-        browser.shows("#store-list", &store.address).await;
+        browser.wait_for_text("#store-list", &store.address).await;
     }
 
     is_read_only_and_rejects_invalid_input(&browser).await;
@@ -83,7 +83,7 @@ async fn go_to(browser: &Browser, view: &str) {
 }
 
 /// Waits until the page has drawn newer data.
-async fn refreshed(browser: &Browser) {
+async fn await_refresh(browser: &Browser) {
     let before = browser.evaluate("$('#as-of').innerText").await;
     browser.until(&format!("$('#as-of').innerText !== {before}")).await;
 }
@@ -110,26 +110,26 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
 
 async fn keys_are_searchable_and_never_parsed_as_markup(browser: &Browser, cluster: &Cluster) {
     browser.press(&(TAB.repeat(5) + ENTER)).await;
-    browser.shows("#region-list", MARKUP).await;
+    browser.wait_for_text("#region-list", MARKUP).await;
     // Set the field directly, because typing 32,768 characters takes too long.
     let search = async |text: &str, css: &str, expected: &str| {
         let paste = format!("$('#key').value = {}, $('#key').focus()", json!(text));
         browser.evaluate(&paste).await;
         browser.press(ENTER).await;
-        browser.shows(css, expected).await;
+        browser.wait_for_text(css, expected).await;
     };
     for key in [MARKUP.into(), longest_key()] {
         let written = key::display(&key);
         search(&written, "#region h2", &region_of(cluster, key).await).await;
-        browser.shows("#region .key", &written).await;
-        browser.shows("#region", "3 of 3").await;
+        browser.wait_for_text("#region .key", &written).await;
+        browser.wait_for_text("#region", "3 of 3").await;
     }
     assert_eq!(browser.evaluate("$('main img')").await, Value::Null);
     search("r999999", "#region", "r999999 is not known").await;
     search(r"a\q", "form", "bad escape at byte 1").await;
 
     browser.evaluate("getSelection().selectAllChildren($('#region-list .key'))").await;
-    refreshed(browser).await;
+    await_refresh(browser).await;
     let selection_and_input = browser.evaluate("[String(getSelection()), $('#key').value]").await;
     assert_eq!(selection_and_input, json!([MARKUP, r"a\q"]));
 }
@@ -137,16 +137,16 @@ async fn keys_are_searchable_and_never_parsed_as_markup(browser: &Browser, clust
 async fn scheduling_is_explained(browser: &Browser, cluster: &Cluster) {
     cluster.quorate(&["scheduler", "pause", "hot-region"]).with_code(0);
     go_to(browser, "scheduling").await;
-    browser.shows("[data-key=hot-region]", "paused").await;
+    browser.wait_for_text("[data-key=hot-region]", "paused").await;
     let ended = cluster.placement().await.operators(0, true).await.unwrap();
     let split = ended.iter().find(|operator| operator.kind == "split").unwrap();
-    browser.shows("#ended", &split.reason).await;
+    browser.wait_for_text("#ended", &split.reason).await;
 }
 
 async fn the_heat_map_leads_to_the_hot_region(browser: &Browser, cluster: &Cluster) {
     go_to(browser, "heat").await;
-    browser.shows("#readout", "hot → read").await;
-    browser.shows("#readout a", &region_of(cluster, "hot").await).await;
+    browser.wait_for_text("#readout", "hot → read").await;
+    browser.wait_for_text("#readout a", &region_of(cluster, "hot").await).await;
     // In the heat map's newest column, only the third of five rows (the hot region) is coloured.
     browser
         .until(
@@ -156,18 +156,20 @@ async fn the_heat_map_leads_to_the_hot_region(browser: &Browser, cluster: &Clust
         )
         .await;
     browser.click("a[href*='metric=read_keys']").await;
-    browser.shows("#readout", r"read → \xfe").await;
+    browser.wait_for_text("#readout", r"read → \xfe").await;
     browser.click("#plot").await;
-    browser.shows("#readout", "hot → read").await;
+    browser.wait_for_text("#readout", "hot → read").await;
     browser.press(ESCAPE).await;
-    browser.shows("#readout", r"read → \xfe").await;
+    browser.wait_for_text("#readout", r"read → \xfe").await;
 
     browser.click("#plot").await;
-    refreshed(browser).await;
+    await_refresh(browser).await;
     browser.press(UP).await;
-    browser.shows("#readout", &format!("{MARKUP} → hot")).await;
+    browser.wait_for_text("#readout", &format!("{MARKUP} → hot")).await;
     browser.press(ENTER).await;
-    browser.shows("#region-list tbody tr:only-child", &region_of(cluster, MARKUP).await).await;
+    browser
+        .wait_for_text("#region-list tbody tr:only-child", &region_of(cluster, MARKUP).await)
+        .await;
 }
 
 async fn charts_show_the_load(browser: &Browser) {
@@ -190,15 +192,15 @@ async fn charts_show_the_load(browser: &Browser) {
 async fn each_store_has_a_page(browser: &Browser, cluster: &Cluster) {
     let store = cluster.store_ids()[1];
     browser.click(&format!("#by-store [data-key={store}] a")).await;
-    browser.shows("#store", &cluster.stores[1].address).await;
+    browser.wait_for_text("#store", &cluster.stores[1].address).await;
     let regions = cluster.placement().await.status().await.unwrap().regions;
     browser.until(&format!("$('#replicas .values b')?.innerText === '{regions}'")).await;
-    browser.shows("#store-regions", MARKUP).await;
-    browser.shows("#store-events", &format!("{store} has joined")).await;
+    browser.wait_for_text("#store-regions", MARKUP).await;
+    browser.wait_for_text("#store-events", &format!("{store} has joined")).await;
     browser.until("$('#store-events').innerText.match(/has joined/g).length === 1").await;
     let unknown = format!("location.hash = 'stores?id=' + encodeURIComponent({})", json!(MARKUP));
     browser.evaluate(&unknown).await;
-    browser.shows("#store", &format!("There is no store {MARKUP}")).await;
+    browser.wait_for_text("#store", &format!("There is no store {MARKUP}")).await;
 }
 
 async fn an_import_does_not_wash_out_the_heat_map(browser: &Browser, cluster: &Cluster) {
@@ -216,7 +218,7 @@ async fn an_import_does_not_wash_out_the_heat_map(browser: &Browser, cluster: &C
 /// Returns a transaction that still holds locks.
 async fn locks_are_listed_with_their_waiters(browser: &Browser, cluster: &Cluster) -> Transaction {
     go_to(browser, "locks").await;
-    browser.shows("#lock-list", "No transaction holds a lock").await;
+    browser.wait_for_text("#lock-list", "No transaction holds a lock").await;
     let client = cluster.client().await;
     let (holder, waiter) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     holder.get_for_update(MARKUP).await.unwrap();
@@ -227,20 +229,20 @@ async fn locks_are_listed_with_their_waiters(browser: &Browser, cluster: &Cluste
     let row = format!("#lock-list [data-key='{}']", holder.start().as_u64());
     eventually("a scan finds the waiter", RECOVERY_TIMEOUT, || async {
         browser.click("form button").await;
-        browser.shows(&row, MARKUP).await;
+        browser.wait_for_text(&row, MARKUP).await;
         let text = browser.evaluate("$('#lock-list').innerText").await.to_string();
         if text.contains(&waiter_id) { Ok(()) } else { Err(text) }
     })
     .await;
     waiting.abort();
-    browser.shows(&row, "many/300 update contended").await;
-    browser.shows("#lock-list", "Only the first 500 locks").await;
+    browser.wait_for_text(&row, "many/300 update contended").await;
+    browser.wait_for_text("#lock-list", "Only the first 500 locks").await;
     assert_eq!(browser.evaluate("$('main img')").await, Value::Null);
 
     browser.click("#prefix").await;
     browser.press(&format!("many/50{ENTER}")).await;
-    browser.shows("#lock-list", "10 locks").await;
-    browser.shows(&row, "many/500").await;
+    browser.wait_for_text("#lock-list", "10 locks").await;
+    browser.wait_for_text(&row, "many/500").await;
     holder
 }
 
@@ -261,7 +263,7 @@ async fn fits_a_narrow_dark_window(browser: &Browser, cluster: &Cluster) {
         ("overview", "#store-list table"),
     ] {
         browser.evaluate(&format!("location.hash = '{view}'")).await;
-        browser.shows(last, "").await;
+        browser.wait_for_text(last, "").await;
         let scrolls = "[...document.querySelectorAll('html, .table')]
             .some((it) => it.scrollWidth > it.clientWidth)";
         assert_eq!(browser.evaluate(scrolls).await, false, "{view} scrolls sideways");
@@ -273,18 +275,20 @@ async fn a_lost_store_is_explained(browser: &Browser, cluster: &mut Cluster) {
     let store = cluster.store_ids()[2];
     cluster.quorate(&["settings", "set", "store.suspect_ms=4000"]).with_code(0);
     cluster.stores[2].kill();
-    browser.shows("#health", &format!("Start {store} at {}", cluster.stores[2].address)).await;
-    browser.shows("#health", &format!("{store} suspect")).await;
-    browser.shows("#state", "Degraded").await;
-    browser.shows("#throughput", "1 store missing").await;
+    browser
+        .wait_for_text("#health", &format!("Start {store} at {}", cluster.stores[2].address))
+        .await;
+    browser.wait_for_text("#health", &format!("{store} suspect")).await;
+    browser.wait_for_text("#state", "Degraded").await;
+    browser.wait_for_text("#throughput", "1 store missing").await;
     browser.evaluate("location.hash = 'regions?unhealthy=true'").await;
-    browser.shows("#region-list", "2 of 3 voters are alive").await;
+    browser.wait_for_text("#region-list", "2 of 3 voters are alive").await;
 
     go_to(browser, "events").await;
-    browser.shows("#event-log", "store-joined").await;
+    browser.wait_for_text("#event-log", "store-joined").await;
     browser.click("#filter").await;
     browser.press("suspect").await;
-    browser.shows("#event-log", "store-suspect").await;
+    browser.wait_for_text("#event-log", "store-suspect").await;
     browser.until("!$('#event-log').innerText.includes('store-joined')").await;
 }
 
@@ -314,9 +318,9 @@ async fn data_is_marked_stale_without_a_leader(
     browser
         .open(&format!("http://{}/console", cluster.placements[serving_member].status_address))
         .await;
-    browser.shows("#notice", "reaches no placement leader. This data is stale").await;
-    browser.shows(".old #health", "Last known").await;
-    browser.shows(".old #store-list", &cluster.stores[0].address).await;
+    browser.wait_for_text("#notice", "reaches no placement leader. This data is stale").await;
+    browser.wait_for_text(".old #health", "Last known").await;
+    browser.wait_for_text(".old #store-list", &cluster.stores[0].address).await;
     // The charts keep the earlier load, and get new points without a leader.
     let charts = || {
         let page = cluster.placements[serving_member].page("/console/api/charts").unwrap();
@@ -335,9 +339,9 @@ async fn data_is_marked_stale_without_a_leader(
     browser.until("!$('#notice').innerText && !$('.old')").await;
     go_to(browser, "heat").await;
     // The heat map still shows the client load, which stopped before the leader changed.
-    browser.shows("figcaption", "keys/s").await;
+    browser.wait_for_text("figcaption", "keys/s").await;
 
     cluster.placements[serving_member].kill();
-    browser.shows("#state", "Disconnected").await;
-    browser.shows(".old figcaption", "keys/s").await;
+    browser.wait_for_text("#state", "Disconnected").await;
+    browser.wait_for_text(".old figcaption", "keys/s").await;
 }

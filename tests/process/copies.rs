@@ -25,7 +25,7 @@ async fn a_copy_of_a_running_placement_member_refuses_to_start() {
         .collect();
     let copy = cluster.home().join("copy");
     copy_dir(&cluster.placements[1].data, &copy);
-    let known = cluster.placements[1].address.clone();
+    let original_address = cluster.placements[1].address.clone();
     // Start the copy with the original member list, and with only its data directory.
     for list in [vec![format!("--members={}", members.join(","))], Vec::new()] {
         let flags = [&list[..], &["--id=2".to_owned()]].concat();
@@ -33,7 +33,7 @@ async fn a_copy_of_a_running_placement_member_refuses_to_start() {
             TestProcess::at(cluster.home(), "placement", "twin", free_pair(), flags);
         duplicate.replace_flag(&format!("--data={}", copy.display()));
         duplicate.start();
-        let words = ["placement-2", "runs at", &known, "stop that one first", "--join"];
+        let words = ["placement-2", "runs at", &original_address, "stop that one first", "--join"];
         duplicate.assert_exits_with_error(EXIT_TIMEOUT, &words);
     }
     cluster.wait_healthy().await;
@@ -83,8 +83,8 @@ async fn a_lone_placement_member_is_started_at_another_port() {
 
 async fn remove_store(cluster: &Cluster, store: StoreId) {
     eventually("a store leaves", RECOVERY_TIMEOUT * 3, || async {
-        let ran = cluster.quorate(&["store", "remove", &store.to_string(), "--watch"]);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        let output = cluster.quorate(&["store", "remove", &store.to_string(), "--watch"]);
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     })
     .await;
 }
@@ -176,10 +176,10 @@ fn a_low_open_file_limit_is_refused_with_a_remedy() {
         let data = format!("--data={}", home.path().join(role).display());
         let mut command = Command::new("sh");
         command.args(["-c", "ulimit -n 700 && exec \"$0\" \"$@\""]).arg(program());
-        let ran = command.args([role, &data, "--listen=127.0.0.1:0"]).output().unwrap();
-        let output = String::from_utf8_lossy(&ran.stderr);
-        assert_eq!(ran.status.code(), Some(1), "{output}");
-        let last = output.lines().last().unwrap_or_default();
+        let output = command.args([role, &data, "--listen=127.0.0.1:0"]).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        let last = stderr.lines().last().unwrap_or_default();
         for message in ["open files", "the system allows this process 700", "raise its hard limit"]
         {
             assert!(last.contains(message), "{message:?} is not in {last}");

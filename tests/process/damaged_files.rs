@@ -57,8 +57,8 @@ impl TrialCluster {
         .await;
         let setting = format!("settings set merge.min_age_ms={}", 7_000_000 + seed);
         until("a setting", TIMEOUT, || {
-            let ran = run_cli(&self.cluster, &setting);
-            if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+            let output = run_cli(&self.cluster, &setting);
+            if output.code == 0 { Ok(()) } else { Err(output.stderr) }
         });
         self.values.extend(pairs);
         self.seed = seed;
@@ -73,8 +73,8 @@ impl TrialCluster {
                 return Ok(());
             }
             if !is_store {
-                let ran = run_cli(&self.cluster, "placement transfer-leader 1");
-                return if ran.code == 0 { Ok(()) } else { Err(ran.stderr) };
+                let output = run_cli(&self.cluster, "placement transfer-leader 1");
+                return if output.code == 0 { Ok(()) } else { Err(output.stderr) };
             }
             let info = placement.get_region("key").await.map_err(|error| error.to_string())?;
             if info.leader.is_some_and(|leader| leader.store == store) {
@@ -95,15 +95,15 @@ impl TrialCluster {
             retried("a read", TIMEOUT, || async { client.begin().await?.get("seed").await }).await;
         assert_eq!(found, Some(self.seed.to_string().into()), "{trial}");
         let settings = until("the settings", TIMEOUT, || {
-            let ran = run_cli(&self.cluster, "settings list -o plain");
-            if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+            let output = run_cli(&self.cluster, "settings list -o plain");
+            if output.code == 0 { Ok(output.stdout) } else { Err(output.stderr) }
         });
         let expected = format!("merge.min_age_ms\t{}\t", 7_000_000 + self.seed);
         assert!(settings.contains(&expected), "{trial}: {settings}");
     }
 }
 
-/// Returns true if that child process has exited. It stays waitable.
+/// Returns true if that child process has exited. Does not reap it.
 fn has_ended(pid: u32) -> bool {
     // SAFETY: `info` is plain data that outlives the call.
     unsafe {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use quorate_tests::process::tikv::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
-use quorate_tests::process::{Cluster, ClusterShape, CommandOutput, finish, until};
+use quorate_tests::process::{Cluster, ClusterShape, CommandOutput, run_to_exit, until};
 use quorate_tests::tidy::{Workspace, names};
 
 use crate::wire::TikvClient;
@@ -30,7 +30,7 @@ async fn unusual_data_round_trips() {
 }
 
 fn bash(cluster: &Cluster, line: &str) -> CommandOutput {
-    finish(&mut interactive::script("bash", cluster, line), &[line])
+    run_to_exit(&mut interactive::script("bash", cluster, line), &[line])
 }
 
 async fn largest_pairs_round_trip_through_every_read(cluster: &Cluster, client: &Client) {
@@ -50,7 +50,7 @@ async fn largest_pairs_round_trip_through_every_read(cluster: &Cluster, client: 
     let found = client.batch_get(pairs.iter().map(|(key, _)| key.clone()).collect()).await.unwrap();
     assert!(found.iter().zip(&pairs).all(|(found, pair)| found.1.as_ref() == Some(&pair.1)));
 
-    // As with TiKV, any client with a large enough message limit can read it.
+    // As with TiKV, any client with a large enough message limit can read such a pair.
     let mut tikv = TikvClient::connect(cluster).await;
     let (mut store, context) = tikv.route(&key(b'4')).await;
     let (context, cf) = (Some(context), String::new());
@@ -83,20 +83,20 @@ async fn keys_of_any_bytes(cluster: &Cluster, client: &Client) {
     client.put(Bytes::from(key.clone()), Bytes::from(key.clone())).await.unwrap();
     client.put("-5", "-1").await.unwrap();
     client.put("--all", "-").await.unwrap();
-    let shown = cluster.quorate(&["kv", "scan", "-o", "plain"]).with_code(0).stdout;
-    std::fs::write(cluster.home().join("all.tsv"), &shown).unwrap();
+    let output = cluster.quorate(&["kv", "scan", "-o", "plain"]).with_code(0).stdout;
+    std::fs::write(cluster.home().join("all.tsv"), &output).unwrap();
     let json = cluster.quorate(&["kv", "scan", "-o", "json"]).with_code(0).stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let pairs = json.as_array().unwrap();
-    assert_eq!((pairs.len(), shown.lines().count()), (3, 3));
-    let written = pairs[0]["key"].as_str().unwrap();
-    assert_eq!(quorate_proto::key::parse(written).unwrap(), key);
-    let got = cluster.quorate(&["kv", "get", written, "-o", "plain"]).with_code(0).stdout;
-    assert_eq!(got.trim_end_matches('\n'), written);
+    assert_eq!((pairs.len(), output.lines().count()), (3, 3));
+    let escaped_key = pairs[0]["key"].as_str().unwrap();
+    assert_eq!(quorate_proto::key::parse(escaped_key).unwrap(), key);
+    let got = cluster.quorate(&["kv", "get", escaped_key, "-o", "plain"]).with_code(0).stdout;
+    assert_eq!(got.trim_end_matches('\n'), escaped_key);
 
     client.delete_range("", "").await.unwrap();
     cluster.quorate(&["kv", "import", "all.tsv", "--verify"]).with_code(0);
-    assert_eq!(cluster.quorate(&["kv", "scan"]).with_code(0).stdout, shown);
+    assert_eq!(cluster.quorate(&["kv", "scan"]).with_code(0).stdout, output);
 
     // Negative numbers are values. Keys that look like flags need `--`.
     assert_eq!(cluster.quorate(&["kv", "get", "-5"]).with_code(0).stdout, "-1\n");
@@ -137,10 +137,12 @@ async fn ranges_without_bounds(client: &Client) {
 async fn import_handles_common_encodings(cluster: &Cluster, client: &Client) {
     let text = "é\teins\r\nb\tzwei\r\n\r\nb\tdrei\r\n";
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let marked = ["\u{feff}".as_bytes(), text.as_bytes()].concat();
-    for (name, bytes) in
-        [("plain", text.into()), ("marked", marked), ("utf16", [b"\xff\xfe", &utf16[..]].concat())]
-    {
+    let with_bom = ["\u{feff}".as_bytes(), text.as_bytes()].concat();
+    for (name, bytes) in [
+        ("plain", text.into()),
+        ("marked", with_bom),
+        ("utf16", [b"\xff\xfe", &utf16[..]].concat()),
+    ] {
         client.delete_range("", "").await.unwrap();
         std::fs::write(cluster.home().join(name), bytes).unwrap();
         cluster.quorate(&["kv", "import", name, "--verify"]).with_code(0);
@@ -200,12 +202,12 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
             }
             let script = format!("$Q {command} {output_flag} | true; exit ${{PIPESTATUS[0]}}");
             assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {output_flag}");
-            let shown = in_a_narrow_window(cluster, &format!("{command} {output_flag}"));
+            let output = in_a_narrow_window(cluster, &format!("{command} {output_flag}"));
             // The first line may wrap at most once, even if `too_wide` would exempt it.
-            let first = shown.lines().next().unwrap_or_default();
+            let first = output.lines().next().unwrap_or_default();
             let fits = first.chars().count() <= 2 * COLUMNS;
             assert!(output_flag.contains("json") || fits, "{command}: {first}");
-            let wide = too_wide(command, &shown);
+            let wide = too_wide(command, &output);
             assert!(
                 output_flag.contains("json") || wide.is_empty(),
                 "{command} {output_flag}: {wide:#?}"
@@ -223,9 +225,9 @@ fn in_a_narrow_window(cluster: &Cluster, command: &str) -> String {
 
 /// Returns the lines that are too wide for a narrow terminal. Output is never truncated, so a line
 /// with a single word, key or value may have any width.
-fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
+fn too_wide<'a>(command: &str, output: &'a str) -> Vec<&'a str> {
     let mut wide = Vec::new();
-    for paragraph in shown.split("\n\n") {
+    for paragraph in output.split("\n\n") {
         let first = paragraph.lines().next().unwrap_or_default();
         let has_header = !first.chars().any(|it| it.is_lowercase() || it.is_ascii_digit());
         let fits = |line: &str| {
@@ -272,11 +274,11 @@ fn only_prose_is_wrapped(cluster: &Cluster) {
         ("kv scan".to_owned(), 2),
         ("region list".to_owned(), 2),
     ] {
-        let shown = in_a_narrow_window(cluster, &command);
-        assert_eq!(shown.matches(text.as_str()).count(), times, "{command}: {shown}");
+        let output = in_a_narrow_window(cluster, &command);
+        assert_eq!(output.matches(text.as_str()).count(), times, "{command}: {output}");
     }
-    let shown = in_a_narrow_window(cluster, &format!("region explain {region}"));
-    assert!(shown.contains(&format!("\nstart      {text}\n")), "{shown}");
+    let output = in_a_narrow_window(cluster, &format!("region explain {region}"));
+    assert!(output.contains(&format!("\nstart      {text}\n")), "{output}");
 }
 
 /// Checks that the metrics and HTTP endpoints mentioned in docs and scripts exist, as do the
@@ -289,14 +291,15 @@ fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
     let known: Vec<&str> = names.filter_map(|line| line.split(['{', ' ']).next()).collect();
     let workspace = Workspace::open().unwrap();
     let is_page = |page: &str| nodes().all(|node| node.page(page).unwrap().status != 404);
-    let (mut checked, mut wrong) = (0, Vec::new());
-    for ending in ["md", "sh"] {
-        for (path, text) in workspace.texts(ending).unwrap() {
+    let (mut checked, mut problems) = (0, Vec::new());
+    for extension in ["md", "sh"] {
+        for (path, text) in workspace.texts(extension).unwrap() {
             let missing = names::metrics(&text).into_iter().filter(|name| !known.contains(name));
-            wrong.extend(missing.map(|name| format!("{path} names the metric {name}")));
+            problems.extend(missing.map(|name| format!("{path} names the metric {name}")));
             checked += names::metrics(&text).len();
-            let missing = names::pages(&text).into_iter().filter(|page| !is_page(page));
-            wrong.extend(missing.map(|page| format!("{path} names the page {page}")));
+            let missing =
+                names::mentioned_endpoints(&text).into_iter().filter(|page| !is_page(page));
+            problems.extend(missing.map(|page| format!("{path} names the page {page}")));
         }
     }
     let mut in_sources = 0;
@@ -305,9 +308,9 @@ fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
             let pages = names::pages_in_source(&path, &text);
             in_sources += pages.len();
             let missing = pages.iter().filter(|page| !is_page(page));
-            wrong.extend(missing.map(|page| format!("{path} names the page {page}")));
+            problems.extend(missing.map(|page| format!("{path} names the page {page}")));
         }
     }
     assert!(in_sources >= 5, "only {in_sources} pages found in sources");
-    assert!(checked >= 5 && wrong.is_empty(), "{checked} found; not there: {wrong:#?}");
+    assert!(checked >= 5 && problems.is_empty(), "{checked} found; not there: {problems:#?}");
 }

@@ -18,34 +18,34 @@ fn demo(name: &str, records: usize) -> CommandOutput {
     demo_with(name, records, &[])
 }
 
-fn demo_with(name: &str, records: usize, more: &[&str]) -> CommandOutput {
+fn demo_with(name: &str, records: usize, extra_args: &[&str]) -> CommandOutput {
     let home = tempfile::Builder::new().prefix("quorate-demo-test-").tempdir().unwrap();
     let file = home.path().join("records.tsv");
     std::fs::write(&file, lines(records)).unwrap();
-    demo_in(home.path(), name, &[&["--records", file.to_str().unwrap()][..], more].concat())
+    demo_in(home.path(), name, &[&["--records", file.to_str().unwrap()][..], extra_args].concat())
 }
 
 /// Runs a demo with `home` as its working directory, and checks that it leaves no files behind.
-fn demo_in(home: &Path, name: &str, more: &[&str]) -> CommandOutput {
+fn demo_in(home: &Path, name: &str, extra_args: &[&str]) -> CommandOutput {
     let _permit = ClusterPermit::take();
     let limit = LIMIT.as_secs().to_string();
     let mut arguments = vec!["demo", name, "--limit", &limit];
-    arguments.extend(more);
+    arguments.extend(extra_args);
     let temporary = home.join("temporary");
     std::fs::create_dir(&temporary).unwrap();
     let mut command = isolated(Command::new(program()), home);
     command.args(&arguments).env("TMPDIR", &temporary);
-    let ran = finish_within(&mut command, &arguments, LIMIT + Duration::from_secs(60));
-    println!("{}{}", ran.stderr, ran.stdout);
-    if ran.code == 0 {
+    let output = finish_within(&mut command, &arguments, LIMIT + Duration::from_secs(60));
+    println!("{}{}", output.stderr, output.stdout);
+    if output.code == 0 {
         assert!(
-            ran.stderr.contains(temporary.to_str().unwrap()),
+            output.stderr.contains(temporary.to_str().unwrap()),
             "the demo ran in another directory"
         );
         let left: Vec<_> = temporary.read_dir().unwrap().collect();
         assert!(left.is_empty(), "left behind: {left:?}");
     }
-    ran
+    output
 }
 
 /// Generates records like a package index: long shared prefixes and varied value lengths.
@@ -61,18 +61,18 @@ fn lines(count: usize) -> String {
 }
 
 /// Asserts that stdout is a single PASS line that contains `fragments`.
-fn passed(ran: CommandOutput, name: &str, fragments: &[&str]) {
-    let ran = ran.with_code(0);
-    let last = ran.stdout.lines().last().unwrap_or_default();
+fn assert_passed(output: CommandOutput, name: &str, fragments: &[&str]) {
+    let output = output.with_code(0);
+    let last = output.stdout.lines().last().unwrap_or_default();
     assert!(last.starts_with(&format!("PASS: {name}: ")), "{last}");
     assert_eq!(
-        ran.stdout.lines().count(),
+        output.stdout.lines().count(),
         1,
         "stdout must contain only the verdict: {}",
-        ran.stdout
+        output.stdout
     );
-    for word in fragments.iter().chain(&["0 of", "acknowledged writes lost", "records equal"]) {
-        assert!(last.contains(word), "{word:?} is not in {last}");
+    for fragment in fragments.iter().chain(&["0 of", "acknowledged writes lost", "records equal"]) {
+        assert!(last.contains(fragment), "{fragment:?} is not in {last}");
     }
 }
 
@@ -86,46 +86,50 @@ fn split_generates_its_records_and_runs_no_script_from_a_parent_directory() {
     std::fs::write(&script, "#!/bin/sh\ntouch \"$0.ran\"\n").unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
 
-    let ran = demo_in(&home, "split", &["--count", "40000"]);
+    let output = demo_in(&home, "split", &["--count", "40000"]);
     assert!(!scripts.join("dataset.sh.ran").exists(), "the demo ran {}", script.display());
-    passed(ran, "split", &["→", "regions", "40000 records equal"]);
+    assert_passed(output, "split", &["→", "regions", "40000 records equal"]);
 }
 
 #[test]
 fn failover() {
     // A loose limit, since other tests run concurrently.
-    let ran = demo_with("failover", 20_000, &["--within", "10000"]);
-    passed(ran, "failover", &["3 stores killed, longest gap", "(wanted: under"]);
+    let output = demo_with("failover", 20_000, &["--within", "10000"]);
+    assert_passed(output, "failover", &["3 stores killed, longest gap", "(wanted: under"]);
 }
 
 #[test]
 fn rebalance() {
-    passed(demo("rebalance", 10_000), "rebalance", &["skew of replicas", "nothing moved for"]);
+    assert_passed(
+        demo("rebalance", 10_000),
+        "rebalance",
+        &["skew of replicas", "nothing moved for"],
+    );
 }
 
 #[test]
 fn join() {
-    let message = ["3→5 voters in 6 regions", "6 lone learners", "0 even voter sets seen"];
-    passed(demo("join", 10_000), "join", &message);
+    let fragments = ["3→5 voters in 6 regions", "6 lone learners", "0 even voter sets seen"];
+    assert_passed(demo("join", 10_000), "join", &fragments);
 }
 
 #[test]
 fn decommission() {
-    let message = ["left in", "a removal that could not finish was refused"];
-    passed(demo("decommission", 10_000), "decommission", &message);
+    let fragments = ["left in", "a removal that could not finish was refused"];
+    assert_passed(demo("decommission", 10_000), "decommission", &fragments);
 }
 
 #[test]
 fn analytics() {
-    let message = ["12 learners stayed learners", "with scans from learners"];
-    passed(demo("analytics", 10_000), "analytics", &message);
+    let fragments = ["12 learners stayed learners", "with scans from learners"];
+    assert_passed(demo("analytics", 10_000), "analytics", &fragments);
 }
 
 #[test]
 fn bank() {
-    let ran = demo("bank", 4_000).with_code(0);
-    let last = ran.stdout.lines().last().unwrap_or_default();
-    let message = [
+    let output = demo("bank", 4_000).with_code(0);
+    let last = output.stdout.lines().last().unwrap_or_default();
+    let fragments = [
         "PASS: bank: ",
         "3 stores killed",
         "0 of",
@@ -133,8 +137,8 @@ fn bank() {
         "sums wrong",
         "transfers p50",
     ];
-    for word in message {
-        assert!(last.contains(word), "{word:?} is not in {last}");
+    for fragment in fragments {
+        assert!(last.contains(fragment), "{fragment:?} is not in {last}");
     }
 }
 
@@ -151,10 +155,10 @@ fn restore() {
 #[test]
 fn a_demo_with_too_few_records_suggests_a_remedy() {
     let home = tempfile::tempdir().unwrap();
-    let ran = run(home.path(), &["demo", "split", "--count", "10"]).with_code(1);
+    let output = run(home.path(), &["demo", "split", "--count", "10"]).with_code(1);
     let verdict =
         "FAIL: split: the generated sample has 10 records, a demo needs 1000: raise --count";
-    assert!(ran.stdout.starts_with(verdict), "{}", ran.stdout);
+    assert!(output.stdout.starts_with(verdict), "{}", output.stdout);
 }
 
 /// Returns the command lines of store processes that mention `dir`.
@@ -171,12 +175,12 @@ fn a_terminated_demo_cleans_up() {
     let _permit = ClusterPermit::take();
     // Terminate the demo while its stores are starting, and again once all are running.
     for stores in [1, 3] {
-        interrupted(stores);
+        interrupt_demo(stores);
     }
 }
 
 /// Sends SIGTERM to a demo as soon as `stores` stores are running.
-fn interrupted(stores: usize) {
+fn interrupt_demo(stores: usize) {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("records.tsv");
     std::fs::write(&file, lines(40_000)).unwrap();
@@ -198,11 +202,11 @@ fn interrupted(stores: usize) {
     });
     // SAFETY: the pid is that of a child process that has not been reaped yet.
     assert_eq!(unsafe { libc::kill(child.id().cast_signed(), libc::SIGTERM) }, 0);
-    let ended = child.wait_with_output().unwrap();
-    let printed = String::from_utf8_lossy(&ended.stdout);
-    println!("{stores} stores: {printed}{}", String::from_utf8_lossy(&ended.stderr));
-    assert_eq!(ended.status.code(), Some(1), "{printed}");
-    assert!(printed.starts_with("FAIL: split: interrupted"), "{printed}");
+    let output = child.wait_with_output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    println!("{stores} stores: {stdout}{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(output.status.code(), Some(1), "{stdout}");
+    assert!(stdout.starts_with("FAIL: split: interrupted"), "{stdout}");
     until("the demo's processes have exited", LIMIT, || {
         let running = processes_of(&dir);
         if running.is_empty() { Ok(()) } else { Err(format!("{running:?}")) }

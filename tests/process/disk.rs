@@ -14,7 +14,7 @@ use quorate_tests::process::{Cluster, ClusterShape, copy_dir, eventually, until}
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-use crate::conditions::{TIMEOUT, await_condition, await_condition_end, event, metric};
+use crate::conditions::{TIMEOUT, await_condition, await_condition_end, await_event, metric};
 use crate::retried;
 
 const DISK_MIB: u64 = 320;
@@ -43,19 +43,19 @@ impl Disk {
 
     /// Resizes a filler file so that `mib` MiB are free.
     fn set_free_mib(&self, mib: u64) {
-        let other =
+        let filler =
             File::options().create(true).append(true).open(self.path.join("other")).unwrap();
-        let taken = other.metadata().unwrap().len();
+        let taken = filler.metadata().unwrap().len();
         let wanted = (taken + space(&self.path).unwrap().available).saturating_sub(mib << 20);
         match wanted.checked_sub(taken) {
             // Ignore a failed write: the store may have used up the space first.
-            Some(more) => drop((&other).write_all(&vec![0; more as usize])),
-            None => other.set_len(wanted).unwrap(),
+            Some(more) => drop((&filler).write_all(&vec![0; more as usize])),
+            None => filler.set_len(wanted).unwrap(),
         }
     }
 
     /// Keeps slightly less than the reserve free while `scenario` runs.
-    async fn kept_full(&self, scenario: impl Future<Output = ()>) {
+    async fn keep_full_during(&self, scenario: impl Future<Output = ()>) {
         let filling = async {
             loop {
                 self.set_free_mib(RESERVE_MIB - 2);
@@ -112,8 +112,8 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     retried("a write is accepted", TIMEOUT, || client.put(key.clone(), value.clone())).await;
 }
 
-/// Checks that with `leader`, puts are rejected because of the `full` store, but reads and deletes
-/// work.
+/// Moves the region's leadership to the store `leader`. Then checks that puts are rejected because
+/// the store `full` has no space, and that reads and deletes still work.
 async fn only_puts_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
     let message = format!("disk full on {full}");
@@ -124,16 +124,16 @@ async fn only_puts_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId
                 placement.transfer_leader(info.region.id, leader).await?;
             }
             let raw = client.put("more", "x").await;
-            let adding = client.begin().await?;
-            adding.put("txn/more", "x")?;
-            let added = adding.commit().await;
-            let removing = client.begin().await?;
-            removing.get_for_update("txn/gone").await?;
-            removing.delete("txn/gone")?;
-            removing.commit().await?;
+            let put_txn = client.begin().await?;
+            put_txn.put("txn/more", "x")?;
+            let txn_result = put_txn.commit().await;
+            let delete_txn = client.begin().await?;
+            delete_txn.get_for_update("txn/gone").await?;
+            delete_txn.delete("txn/gone")?;
+            delete_txn.commit().await?;
             client.delete("more").await?;
             assert!(client.get(key(0)).await? == Some(value(0)));
-            Ok::<_, Box<dyn std::error::Error>>((raw, added))
+            Ok::<_, Box<dyn std::error::Error>>((raw, txn_result))
         };
         match attempt.await {
             Ok((Err(Error::Refused { reason, .. }), Err(error)))
@@ -176,12 +176,12 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     }
 
     // The filler file takes the space, including any that compactions free.
-    let is_full = async {
+    let while_full = async {
         await_condition(&cluster, &cluster.stores[0], "disk-full").await;
         only_puts_are_refused(&cluster, ids[0], ids[0]).await;
         only_puts_are_refused(&cluster, ids[1], ids[0]).await;
     };
-    disk.kept_full(is_full).await;
+    disk.keep_full_during(while_full).await;
 
     // Deleting data frees space without manual intervention.
     retried("most keys are deleted", TIMEOUT, || client.delete_range(key(KEPT), key(WRITES))).await;
@@ -189,7 +189,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     put(&client, "more", "room").await;
 
     // The others continue without the full store, which accepts no snapshot until it has space.
-    disk.kept_full(only_puts_are_refused(&cluster, ids[1], ids[0])).await;
+    disk.keep_full_during(only_puts_are_refused(&cluster, ids[1], ids[0])).await;
     cluster.stores[0].kill();
     for number in KEPT..KEPT + MISSED_WRITES {
         put(&client, key(number), value(number)).await;
@@ -229,7 +229,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     store.assert_exits_with_error(TIMEOUT, &message);
     disk.free();
     store.start();
-    event(&cluster, "disk-failed", &[&format!("{} ", ids[0])]).await;
+    await_event(&cluster, "disk-failed", &[&format!("{} ", ids[0])]).await;
     let placement = cluster.placement().await;
     eventually("the store leads again", TIMEOUT, || async {
         let info = placement.get_region(key(0)).await.map_err(|error| error.to_string())?;

@@ -10,10 +10,10 @@ use crate::run_cli;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[track_caller]
-fn shows(cluster: &Cluster, line: &str, message: &str) {
+fn await_output(cluster: &Cluster, line: &str, message: &str) {
     until(&format!("{line} shows {message}"), TIMEOUT, || {
-        let ran = run_cli(cluster, line);
-        if ran.stdout.contains(message) { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+        let output = run_cli(cluster, line);
+        if output.stdout.contains(message) { Ok(()) } else { Err(output.stdout + &output.stderr) }
     });
 }
 
@@ -27,7 +27,7 @@ async fn dynamic_settings_apply_at_once_and_persist() {
         .store_flag("--engine-block-cache-mib=1")
         .store_flag("--engine-memtable-mib=1");
     let mut cluster = Cluster::start(shape).await;
-    for (line, words) in [
+    for (line, expected_error) in [
         ("s1 split.concurrent=2 listen=a:1", "with --listen, and restart"),
         ("s1 split.concurrent=0", "set it to 1 or more"),
         ("s1 split.concurrent=-1", "write 0 or more"),
@@ -38,16 +38,20 @@ async fn dynamic_settings_apply_at_once_and_persist() {
         ("placement log.level=debgu", "is invalid"),
         ("s9 log.level=debug", "no such process"),
     ] {
-        run_cli(&cluster, &format!("config set {line}")).assert_fails(1, &[words]);
+        run_cli(&cluster, &format!("config set {line}")).assert_fails(1, &[expected_error]);
     }
     assert!(!run_cli(&cluster, "config get s1").with_code(0).stdout.contains("config set"));
 
     let member = &cluster.placements[0];
     assert!(!member.log_text().contains("DEBUG"));
     run_cli(&cluster, "config set placement/1 log.level=debug").with_code(0);
-    shows(&cluster, "config reset placement log.level", "placement/1\tlog.level\tinfo\tdefault");
+    await_output(
+        &cluster,
+        "config reset placement log.level",
+        "placement/1\tlog.level\tinfo\tdefault",
+    );
     assert!(member.log_text().contains("DEBUG"));
-    shows(&cluster, "events", r#"placement-1 changed log.level from "info" to "debug""#);
+    await_output(&cluster, "events", r#"placement-1 changed log.level from "info" to "debug""#);
 
     // Write 6 MiB. Most of it is flushed, so that reading it fills the block cache.
     let client = cluster.client().await;
@@ -80,22 +84,26 @@ async fn dynamic_settings_apply_at_once_and_persist() {
         }
     })
     .await;
-    shows(&cluster, "events", "s1 changed split.region_keys from 960000 to 100");
+    await_output(&cluster, "events", "s1 changed split.region_keys from 960000 to 100");
 
     // If one store rejects a value, none gets it. A store that is down does not block the others.
     let second = cluster.join_store(&["--engine-block-cache-mib=64"]);
     run_cli(&cluster, "config set stores engine.block_cache_mib=100").assert_fails(1, &["s1: "]);
-    shows(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tflag");
+    await_output(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tflag");
     cluster.stores[0].kill();
     run_cli(&cluster, "config set stores snapshot.sending=1").assert_fails(2, &["s1 at", "repeat"]);
-    shows(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");
+    await_output(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");
     run_cli(&cluster, "config get s1").assert_fails(3, &["does not respond"]);
 
     let persisted_override = "block_cache_mib\t6\tconfig set";
-    shows(&cluster, "config show store --data store-1 --origin", persisted_override);
+    await_output(&cluster, "config show store --data store-1 --origin", persisted_override);
     cluster.stores[0].start();
-    shows(&cluster, "config get s1", persisted_override);
-    shows(&cluster, "config reset s1 engine.block_cache_mib", "\t1\tflag --engine-block-cache-mib");
+    await_output(&cluster, "config get s1", persisted_override);
+    await_output(
+        &cluster,
+        "config reset s1 engine.block_cache_mib",
+        "\t1\tflag --engine-block-cache-mib",
+    );
 
     let store = &mut cluster.stores[0];
     store.kill();

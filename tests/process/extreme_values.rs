@@ -1,4 +1,5 @@
-//! Numbers from users: units and limits in settings, and locks that would never expire.
+//! Tests of extreme user-supplied numbers: units and limits in settings, and locks that would never
+//! expire.
 
 use bytes::Bytes;
 use quorate_client::Client;
@@ -74,49 +75,52 @@ impl AbandoningClient {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stuck_transaction_is_resolved_through_its_primary() {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    let mut dead = AbandoningClient::connect(&cluster).await;
-    let (open, committed) = (dead.now().await, dead.now().await);
-    dead.prewrite(open, "a", &["a", "b", "c"], 0).await;
-    dead.prewrite(committed, "x", &["x", "y", "z"], 0).await;
-    let now = dead.now().await;
-    let refusal = dead.commit(committed, "x", now + (DAY_MS << 18)).await;
+    let mut dead_client = AbandoningClient::connect(&cluster).await;
+    let (open, committed) = (dead_client.now().await, dead_client.now().await);
+    dead_client.prewrite(open, "a", &["a", "b", "c"], 0).await;
+    dead_client.prewrite(committed, "x", &["x", "y", "z"], 0).await;
+    let now = dead_client.now().await;
+    let refusal = dead_client.commit(committed, "x", now + (DAY_MS << 18)).await;
     assert!(refusal.unwrap().contains("in the future"));
-    assert_eq!(dead.commit(committed, "x", now).await, None);
+    assert_eq!(dead_client.commit(committed, "x", now).await, None);
 
     run(&cluster, "txn resolve nothing").assert_fails(1, &["no transaction holds"]);
     run(&cluster, "txn resolve b").assert_fails(1, &["may still be running", "--force"]);
-    assert_eq!(dead.client.txn_locks("", "", 9).await.unwrap().len(), 5);
+    assert_eq!(dead_client.client.txn_locks("", "", 9).await.unwrap().len(), 5);
     let shown = run(&cluster, "txn resolve b --force").with_code(0).stdout;
     assert!(shown.starts_with(&format!("{open}\trolled back\t")), "{shown}");
     let shown = run(&cluster, "txn resolve z --force").with_code(0).stdout;
     assert_eq!(shown, format!("{committed}\tcommitted\t{now}\t2\n"));
 
-    assert_eq!(dead.client.txn_locks("", "", 9).await.unwrap(), []);
-    assert!(dead.commit(open, "a", dead.now().await).await.is_some(), "the rollback is final");
-    assert!(!dead.has_value("c").await && dead.has_value("y").await);
+    assert_eq!(dead_client.client.txn_locks("", "", 9).await.unwrap(), []);
+    assert!(
+        dead_client.commit(open, "a", dead_client.now().await).await.is_some(),
+        "the rollback is final"
+    );
+    assert!(!dead_client.has_value("c").await && dead_client.has_value("y").await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gc_resolves_malformed_transactions() {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    let mut dead = AbandoningClient::connect(&cluster).await;
+    let mut dead_client = AbandoningClient::connect(&cluster).await;
     // Two locks that name each other as the primary.
-    let start = dead.now().await;
-    dead.prewrite(start, "b", &["a"], 0).await;
-    dead.prewrite(start, "a", &["b"], 0).await;
+    let start = dead_client.now().await;
+    dead_client.prewrite(start, "b", &["a"], 0).await;
+    dead_client.prewrite(start, "a", &["b"], 0).await;
     // A primary that commits below the `min_commit_ts` of its secondary.
-    let (start, commit) = (dead.now().await, dead.now().await);
-    dead.prewrite(start, "x", &["x"], 0).await;
-    dead.prewrite(start, "x", &["y"], commit + 1).await;
-    assert_eq!(dead.commit(start, "x", commit).await, None);
+    let (start, commit) = (dead_client.now().await, dead_client.now().await);
+    dead_client.prewrite(start, "x", &["x"], 0).await;
+    dead_client.prewrite(start, "x", &["y"], commit + 1).await;
+    assert_eq!(dead_client.commit(start, "x", commit).await, None);
 
     run(&cluster, "settings set gc.retention_ms=1000").with_code(0);
     eventually("all locks are resolved", RECOVERY_TIMEOUT, || async {
-        let locks = dead.client.txn_locks("", "", 9).await.unwrap();
+        let locks = dead_client.client.txn_locks("", "", 9).await.unwrap();
         if locks.is_empty() { Ok(()) } else { Err(format!("{locks:?}")) }
     })
     .await;
-    let values = async |key| dead.client.key_versions(key, 1).await.unwrap().len();
+    let values = async |key| dead_client.client.key_versions(key, 1).await.unwrap().len();
     assert_eq!([values("a").await, values("b").await, values("y").await], [0, 0, 1]);
 }
 

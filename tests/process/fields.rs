@@ -129,8 +129,8 @@ async fn request_fields_are_honoured_or_rejected() {
         assert_eq!(error.is_some_and(|it| it.locked.is_some()), need_commit_ts);
     }
 
-    let own = client.placement().members().await.unwrap().header.unwrap().cluster_id;
-    for (cluster_id, is_refused) in [(own ^ 1, true), (own, false)] {
+    let actual_id = client.placement().members().await.unwrap().header.unwrap().cluster_id;
+    for (cluster_id, is_refused) in [(actual_id ^ 1, true), (actual_id, false)] {
         let context = Some(Context { cluster_id, ..replica.raw });
         let put = RawPutRequest { context, key: "b".into(), ..Default::default() };
         let put = replica.store.raw_put(put).await.unwrap().into_inner().error;

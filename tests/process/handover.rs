@@ -11,7 +11,7 @@ use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried, running_load};
 
 /// Timeout for a store to transfer its leaders and exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Less than the 600 ms after a leader's last message during which no election can succeed.
+/// A time too short for an election: none can succeed within 600 ms of a leader's last message.
 const BEFORE_ELECTIONS: Duration = Duration::from_millis(500);
 /// The duration of a pause, longer than the leader lease and the vote promise.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -97,18 +97,18 @@ async fn paused_leader_serves_no_stale_read() {
         probed += 1;
 
         cluster.stores[number].pause();
-        let paused = Instant::now();
+        let paused_at = Instant::now();
         // A new leader acknowledges a write while the old one is paused.
         load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
         put_until_acknowledged(&client, &key, "new").await;
         // This read waits in the old leader's socket until it resumes.
-        let waiting =
+        let pending_read =
             tokio::spawn(
                 async move { direct.kv::<_, tikv::RawGetResponse>("RawGet", request).await },
             );
-        tokio::time::sleep(PAUSE.saturating_sub(paused.elapsed())).await;
+        tokio::time::sleep(PAUSE.saturating_sub(paused_at.elapsed())).await;
         cluster.stores[number].resume();
-        let response = waiting.await.unwrap().unwrap();
+        let response = pending_read.await.unwrap().unwrap();
         assert!(
             response.region_error.is_some() || response.value == b"new",
             "the old leader served a stale read: {response:?}"

@@ -8,7 +8,7 @@ use quorate_proto::wire::kvrpcpb::RawPutResponse;
 use quorate_tests::process::tikv::{CachingClient, RawPutRequest, TikvConnection};
 use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, StuckDisk, TestLoad, eventually};
 
-use crate::conditions::{TIMEOUT, await_condition, await_condition_end, event, metric};
+use crate::conditions::{TIMEOUT, await_condition, await_condition_end, await_event, metric};
 use crate::handover::context_of;
 use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried};
 
@@ -119,7 +119,7 @@ async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, lo
     disk.set_failing(false).unwrap();
     // If the failure report did not reach placement in time, the restarted process sends it.
     cluster.stores[1].start();
-    event(cluster, "disk-failed", &[&format!("{id} "), "Input/output error"]).await;
+    await_event(cluster, "disk-failed", &[&format!("{id} "), "Input/output error"]).await;
     cluster.wait_healthy().await;
     let leader = &cluster.placements[cluster.placement_leader().await];
     assert!(metric(leader, "quorate_placement_events_total{kind=\"disk-failed\"}") > 0);
@@ -141,10 +141,10 @@ async fn clients_and_stores_fail_over_from_a_hung_placement_member() {
     assert!(after > before, "{after:?} after {before:?}");
     // A split needs ids from placement, so this checks that stores report to the new leader.
     cluster.split(&placement, vec!["m".into()]).await;
-    let shown = cluster.quorate(&["kv", "put", "n", "written by a new client"]);
-    shown.with_code(0);
-    let ran = cluster.quorate(&["status", "-o", "json"]);
-    assert!(ran.stdout.contains("\"up\""), "{}{}", ran.stdout, ran.stderr);
+    let put = cluster.quorate(&["kv", "put", "n", "written by a new client"]);
+    put.with_code(0);
+    let status = cluster.quorate(&["status", "-o", "json"]);
+    assert!(status.stdout.contains("\"up\""), "{}{}", status.stdout, status.stderr);
     cluster.placements[leader].resume();
     cluster.wait_healthy().await;
 }
@@ -191,5 +191,6 @@ async fn clients_and_stores_fail_over_from_a_placement_leader_with_a_stalled_dis
         disk.set_failing(false).unwrap();
         node.start();
     }
-    event(&cluster, "disk-failed", &[&cluster.placements[member].name, "Input/output error"]).await;
+    await_event(&cluster, "disk-failed", &[&cluster.placements[member].name, "Input/output error"])
+        .await;
 }

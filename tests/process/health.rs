@@ -17,18 +17,18 @@ async fn start(placements: usize) -> Cluster {
     cluster
 }
 
-/// Waits until the command exits with that code and prints all of the words.
+/// Waits until the command exits with `code` and prints all of the `fragments`.
 fn await_output(cluster: &Cluster, command: &str, code: i32, fragments: &[&str]) {
     let arguments: Vec<&str> = command.split(' ').collect();
     until(&format!("{command} says {fragments:?}"), TIMEOUT, || {
-        let ran = cluster.quorate(&arguments);
-        let text = format!("{}{}", ran.stdout, ran.stderr);
-        let is_expected = ran.code == code && fragments.iter().all(|word| text.contains(word));
-        if is_expected { Ok(()) } else { Err(format!("exit code {}: {text}", ran.code)) }
+        let output = cluster.quorate(&arguments);
+        let text = format!("{}{}", output.stdout, output.stderr);
+        let is_expected = output.code == code && fragments.iter().all(|word| text.contains(word));
+        if is_expected { Ok(()) } else { Err(format!("exit code {}: {text}", output.code)) }
     });
 }
 
-fn has_metric(member: &TestProcess, sample: &str) {
+fn await_metric(member: &TestProcess, sample: &str) {
     until(sample, TIMEOUT, || {
         let page = member.page("/metrics").map_err(|error| error.to_string())?.body;
         if page.lines().any(|line| line == sample) { Ok(()) } else { Err(page) }
@@ -51,12 +51,12 @@ async fn health_follows_paused_and_killed_stores() {
     let silent = format!("{} silent", ids[1]);
     await_output(&cluster, "status", 2, &["DEGRADED", &silent, "survives no store failure"]);
     await_output(&cluster, &format!("may-stop {}", cluster.stores[1].address), 0, &["yes"]);
-    has_metric(&cluster.placements[0], "quorate_placement_tolerated_store_failures 0");
+    await_metric(&cluster.placements[0], "quorate_placement_tolerated_store_failures 0");
 
     cluster.stores[2].kill();
     await_output(&cluster, "status", 3, &["UNAVAILABLE", "quorate recover plan"]);
-    has_metric(&cluster.placements[0], "quorate_placement_regions_without_quorum 2");
-    has_metric(&cluster.placements[0], "quorate_placement_stores_by_state{state=\"Silent\"} 2");
+    await_metric(&cluster.placements[0], "quorate_placement_regions_without_quorum 2");
+    await_metric(&cluster.placements[0], "quorate_placement_stores_by_state{state=\"Silent\"} 2");
     await_output(
         &cluster,
         &format!("store remove {} --dead", ids[2]),
@@ -92,7 +92,7 @@ async fn health_returns_only_when_a_wiped_store_is_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_covers_placement_members_and_rules() {
     let mut cluster = start(3).await;
-    let program = quorate_tests::process::run(&std::env::temp_dir(), &["--version"]).stdout;
+    let version_text = quorate_tests::process::run(&std::env::temp_dir(), &["--version"]).stdout;
     until("every process has its version", TIMEOUT, || {
         let status = cluster.quorate(&["status", "-o", "json"]).stdout;
         let document: serde_json::Value = serde_json::from_str(&status).unwrap_or_default();
@@ -100,11 +100,15 @@ async fn health_covers_placement_members_and_rules() {
         let builds = processes.into_iter().flatten().flatten().filter_map(|process| {
             Some(format!("{} ({})", process["version"].as_str()?, process["commit"].as_str()?))
         });
-        if builds.filter(|it| program.contains(it)).count() == 6 { Ok(()) } else { Err(status) }
+        if builds.filter(|it| version_text.contains(it)).count() == 6 {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
     let rule = "placement.rules=3 voters where zone=nowhere";
-    let warned = cluster.quorate(&["settings", "set", rule]).with_code(0).stderr;
-    assert!(warned.contains("cannot satisfy the rule"), "{warned}");
+    let warning = cluster.quorate(&["settings", "set", rule]).with_code(0).stderr;
+    assert!(warning.contains("cannot satisfy the rule"), "{warning}");
     await_output(&cluster, "status", 2, &["zone=nowhere", "add 3 matching stores"]);
 
     let leader = cluster.placement_leader().await;
@@ -114,6 +118,6 @@ async fn health_covers_placement_members_and_rules() {
     cluster.placements[stopped].kill();
     await_output(&cluster, &may_stop, 2, &["not a majority", "is unreachable"]);
     let leader = cluster.placement_leader().await;
-    has_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");
-    has_metric(&cluster.placements[leader], "quorate_placement_unsatisfiable_rules 1");
+    await_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");
+    await_metric(&cluster.placements[leader], "quorate_placement_unsatisfiable_rules 1");
 }

@@ -51,7 +51,7 @@ async fn every_process_serves_health_readiness_and_metrics() {
     let page = cluster.stores[0].page("/metrics").unwrap().body;
     let zero_counter = r#"quorate_store_requests_total{kind="raw_delete",outcome="ok"} 0"#;
     assert!(page.lines().any(|line| line == zero_counter), "{page}");
-    eventually("events are counted by kind, and once", RECOVERY_TIMEOUT, || async {
+    eventually("each event is counted once, under its kind", RECOVERY_TIMEOUT, || async {
         let page = cluster.placements[0].page("/metrics").map_err(|error| error.to_string())?;
         let has_sample = |sample: &str| page.body.lines().any(|line| line == sample);
         let joined = has_sample(r#"quorate_placement_events_total{kind="store-joined"} 1"#);

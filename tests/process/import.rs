@@ -48,8 +48,8 @@ async fn import_succeeds_while_regions_split() {
     assert_eq!(summary["records"], RECORDS);
     assert_eq!(summary["bad_lines"], 4);
     assert_eq!(summary["verified"], RECORDS);
-    for words in ["line 12: no TAB", "line 5003: an empty key", "line 10004: key:"] {
-        assert!(import.stderr.contains(words), "{words:?} is not in {}", import.stderr);
+    for fragment in ["line 12: no TAB", "line 5003: an empty key", "line 10004: key:"] {
+        assert!(import.stderr.contains(fragment), "{fragment:?} is not in {}", import.stderr);
     }
     println!("{}", import.stdout.trim());
 

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::process::{
-    ClusterPermit, CommandOutput, TestProcess, finish, free_pair, program, run, until,
+    ClusterPermit, CommandOutput, TestProcess, free_pair, program, run, run_to_exit, until,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ fn script(name: &str) -> PathBuf {
 #[track_caller]
 fn succeeds(command: &mut Command) -> CommandOutput {
     let request = format!("{command:?}");
-    finish(command, &[&request]).with_code(0)
+    run_to_exit(command, &[&request]).with_code(0)
 }
 
 /// Runs dpkg on a root that has only this package.
@@ -41,10 +41,10 @@ fn edit(file: &Path, changes: &[(&str, &str)]) {
     fs::write(file, text).unwrap();
 }
 
-fn serves(home: &Path, placement: &str) {
+fn assert_serves(home: &Path, placement: &str) {
     until("a write", TIMEOUT, || {
-        let ran = run(home, &["kv", "put", "hello", "world", "--placement", placement]);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        let output = run(home, &["kv", "put", "hello", "world", "--placement", placement]);
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
     let read = run(home, &["kv", "get", "hello", "--placement", placement]);
     assert_eq!(read.with_code(0).stdout, "world\n");
@@ -58,12 +58,12 @@ struct Unit {
 
 impl Unit {
     fn new(root: &Path, role: &str) -> Self {
-        let below = |path: &str| format!("{}{path}", root.display());
+        let under_root = |path: &str| format!("{}{path}", root.display());
         let name = format!("quorate-{role}.service");
         let unit = fs::read_to_string(root.join("usr/lib/systemd/system").join(&name)).unwrap();
         let value = |key| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         let copy = root.join(&name);
-        fs::write(&copy, unit.replace("/usr/bin/", &below("/usr/bin/"))).unwrap();
+        fs::write(&copy, unit.replace("/usr/bin/", &under_root("/usr/bin/"))).unwrap();
         // systemd-analyze only warns about unknown keys and values, so check its output.
         let printed =
             succeeds(Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(copy));
@@ -71,8 +71,9 @@ impl Unit {
 
         // The only directory that the unit may write to.
         let state = format!("/var/lib/{}", value("StateDirectory="));
-        edit(&root.join(format!("etc/quorate/{role}.toml")), &[(&state, &below(&state))]);
-        let rooted = |word: &str| if word.starts_with('/') { below(word) } else { word.to_owned() };
+        edit(&root.join(format!("etc/quorate/{role}.toml")), &[(&state, &under_root(&state))]);
+        let rooted =
+            |word: &str| if word.starts_with('/') { under_root(word) } else { word.to_owned() };
         let mut words = value("ExecStart=").split(' ').map(rooted);
         let mut process = TestProcess::new(root, role, 1, Vec::new());
         process.program = words.next().unwrap().into();
@@ -103,7 +104,7 @@ impl Unit {
             let size = self.socket.recv(&mut message);
             let size = size.unwrap_or_else(|_| panic!("no {line}: {}", self.process.log_text()));
             let message = String::from_utf8_lossy(&message[..size]);
-            if message.lines().any(|output| output == line) {
+            if message.lines().any(|received| received == line) {
                 return message.into_owned();
             }
         }
@@ -170,11 +171,11 @@ fn the_package_is_installed_serves_and_is_purged() {
     member.process.start();
     member.await_notification("READY=1");
     store.await_notification("STATUS=serving");
-    serves(root, &placement);
+    assert_serves(root, &placement);
 
     assert!(dpkg(root, &["--install", package.trim()]).contains("nothing was restarted"));
     assert!(fs::read_to_string(&settings).unwrap().contains(&placement));
-    serves(root, &placement);
+    assert_serves(root, &placement);
     for unit in [&mut store, &mut member] {
         unit.process.terminate();
         unit.await_notification("STOPPING=1");
@@ -196,8 +197,8 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
     let value = |wanted| pairs().find(|(key, _)| *key == wanted).unwrap().1.trim();
     // Map each container port to a free loopback port.
     let mut ports = BTreeMap::new();
-    let mut on_loopback = |text: &str, own: &str| -> String {
-        let text = text.replace("0.0.0.0", own).replace("localhost", own);
+    let mut on_loopback = |text: &str, hostname: &str| -> String {
+        let text = text.replace("0.0.0.0", hostname).replace("localhost", hostname);
         let separators = [' ', ',', '='];
         let translate = |part: &str| match part.trim_end_matches(separators) {
             address if address.contains(':') => part
@@ -232,8 +233,12 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
     }
     let placement = on_loopback(value("QUORATE_PLACEMENT"), "");
     until("the cluster tolerates one failure", TIMEOUT, || {
-        let ran = run(home.path(), &["status", "--placement", &placement]);
-        if ran.code == 0 && ran.stdout.contains("survives 1") { Ok(()) } else { Err(ran.stdout) }
+        let output = run(home.path(), &["status", "--placement", &placement]);
+        if output.code == 0 && output.stdout.contains("survives 1") {
+            Ok(())
+        } else {
+            Err(output.stdout)
+        }
     });
-    serves(home.path(), &placement);
+    assert_serves(home.path(), &placement);
 }

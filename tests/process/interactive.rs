@@ -30,12 +30,12 @@ fn shell(cluster: &Cluster, line: &str) -> Command {
 
 /// Runs a line of `sh`, in which `$Q` is the binary, and waits for it to exit.
 pub(crate) fn sh(cluster: &Cluster, line: &str) -> CommandOutput {
-    let ended = shell(cluster, line).output().unwrap();
+    let output = shell(cluster, line).output().unwrap();
     let [stdout, stderr] =
-        [ended.stdout, ended.stderr].map(|text| String::from_utf8(text).unwrap());
+        [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     CommandOutput {
         command_line: line.to_owned(),
-        code: ended.status.code().unwrap_or(-1),
+        code: output.status.code().unwrap_or(-1),
         stdout,
         stderr,
     }
@@ -78,13 +78,14 @@ impl InteractiveCommand {
 
     fn new(child: Child, input: File, output: impl Read + Send + 'static) -> Self {
         let unread = Arc::new(Mutex::new(Vec::new()));
-        let (seen, mut responses) = (Arc::clone(&unread), input.try_clone().unwrap());
+        let (buffer, mut responses) = (Arc::clone(&unread), input.try_clone().unwrap());
         std::thread::spawn(move || {
             for byte in io::BufReader::new(output).bytes().map_while(Result::ok) {
-                let mut seen = seen.lock();
-                seen.push(byte);
-                // Respond to a line editor's cursor position query. It may have exited already.
-                if seen.ends_with(b"\x1b[6n") {
+                let mut buffer = buffer.lock();
+                buffer.push(byte);
+                // Respond to a line editor's cursor position query. The editor may have exited, so
+                // a write error is ignored.
+                if buffer.ends_with(b"\x1b[6n") {
                     let _ = responses.write_all(b"\x1b[1;1R");
                 }
             }
@@ -120,7 +121,7 @@ impl InteractiveCommand {
 
     /// Waits for the exit code.
     #[track_caller]
-    pub(crate) fn code(&mut self) -> Option<i32> {
+    pub(crate) fn wait_for_exit(&mut self) -> Option<i32> {
         until("the command exits", RECOVERY_TIMEOUT, || {
             self.child.try_wait().unwrap().ok_or_else(String::new)
         })

@@ -76,18 +76,19 @@ async fn a_wrong_guess_of_the_key_encoding_loses_no_keys() {
     assert_eq!(found.map(Vec::from).collect::<Vec<_>>(), keys);
     reader.commit().await.unwrap();
 
-    // Region errors of raw API V2 requests have boundaries that decode, in calls and in streams.
+    // Region errors of raw API V2 requests have memcomparable boundaries, both in unary calls and
+    // in streams.
     let (address, context) = route(&cluster, &encode(b"p")).await;
     let context = Some(Context { api_version: 2, region_epoch: None, ..context });
     let get = RawGetRequest { context, key: "p".into(), ..Default::default() };
     let mut store = TikvClient::connect(format!("http://{address}")).await.unwrap();
-    let called = store.raw_get(get.clone()).await.unwrap().into_inner();
+    let unary = store.raw_get(get.clone()).await.unwrap().into_inner();
     let requests = vec![Request { cmd: Some(RequestCmd::RawGet(get)) }];
     let batch = futures::stream::iter([BatchCommandsRequest { requests, request_ids: vec![1] }]);
     let mut stream = store.batch_commands(batch).await.unwrap().into_inner();
     let streamed = stream.message().await.unwrap().unwrap().responses.remove(0).cmd;
-    assert_eq!(streamed, Some(ResponseCmd::RawGet(called.clone())));
-    let current = called.region_error.unwrap().epoch_not_match.unwrap().current_regions;
+    assert_eq!(streamed, Some(ResponseCmd::RawGet(unary.clone())));
+    let current = unary.region_error.unwrap().epoch_not_match.unwrap().current_regions;
     assert_eq!(boundaries(&current), [Vec::new(), quorate_proto::memcomparable::up(&key(600))]);
 }
 

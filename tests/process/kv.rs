@@ -1,4 +1,4 @@
-//! `quorate kv` in scripts: conditions, counters, TTLs, operations, watches and files.
+//! `quorate kv` in scripts: conditions, counters, TTLs, operation ids, watches and files.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +15,7 @@ pub(crate) fn kv(cluster: &Cluster, line: &str, code: i32) -> String {
 
 /// Runs `quorate kv` with JSON output, checks its exit code, and parses the output.
 #[track_caller]
-pub(crate) fn document(cluster: &Cluster, line: &str, code: i32) -> Value {
+pub(crate) fn kv_json(cluster: &Cluster, line: &str, code: i32) -> Value {
     serde_json::from_str(&kv(cluster, &format!("{line} -o json"), code)).unwrap()
 }
 
@@ -34,7 +34,7 @@ fn import_resumes(cluster: &Cluster) {
     fs::write(&file, "key,value\ni/a,1\nbad\ni/b,2\n").unwrap();
     kv(cluster, "import in.csv --strict", 1);
     kv(cluster, "put i/a newer", 0);
-    assert_eq!(document(cluster, "import in.csv --resume", 2)["records"], 1);
+    assert_eq!(kv_json(cluster, "import in.csv --resume", 2)["records"], 1);
     assert_eq!(kv(cluster, "export --prefix i/", 0), "i/a\tnewer\ni/b\t2\n");
     sh(cluster, "$Q kv import in.csv --resume --strict")
         .assert_fails(1, &["nothing to resume", "line 3"]);
@@ -75,10 +75,10 @@ async fn killed_export_resumes_without_loss(cluster: &Cluster) {
         kv(cluster, &format!("import - < {file}"), 0);
         assert_eq!(client.scan("f/", "f0", 1_000).await.unwrap(), pairs);
     }
-    let sum = document(cluster, "checksum --prefix f/", 0);
+    let sum = kv_json(cluster, "checksum --prefix f/", 0);
     assert_eq!((&sum["keys"], &sum["bytes"]), (&json!(600), &json!(600 * 66)));
     kv(cluster, &format!("put f/0000 {}", "x".repeat(60)), 0);
-    assert_ne!(document(cluster, "checksum f/ f0", 0)["crc64"], sum["crc64"]);
+    assert_ne!(kv_json(cluster, "checksum f/ f0", 0)["crc64"], sum["crc64"]);
 }
 
 fn writes_report_their_results(cluster: &Cluster) {
@@ -107,7 +107,7 @@ fn writes_report_their_results(cluster: &Cluster) {
         assert_eq!(kv(cluster, line, code), printed, "{line}");
     }
     let mismatch = json!({"key": "c", "swapped": false, "found": "second"});
-    assert_eq!(document(cluster, "cas c 1 --absent", 4), mismatch);
+    assert_eq!(kv_json(cluster, "cas c 1 --absent", 4), mismatch);
     for (line, hours) in [("put c 1 --ttl 2h", 2), ("cas c 2 --expect 1 --ttl 18000", 5)] {
         kv(cluster, line, 0);
         let seconds: u64 = kv(cluster, "ttl c", 0).trim().parse().unwrap();
@@ -136,13 +136,16 @@ fn watch_resumes_from_its_revision(cluster: &Cluster) {
         kv(cluster, line, 0);
     }
     assert_eq!(prefix.expect("put\tw/a\t\\x1b\n"), "put\tw/ab\t1\n");
-    assert_eq!((key.expect("to resume"), key.code()), ("put\tw/a\t\\x1b\n".to_owned(), Some(0)));
+    assert_eq!(
+        (key.expect("to resume"), key.wait_for_exit()),
+        ("put\tw/a\t\\x1b\n".to_owned(), Some(0))
+    );
     let event: Value = serde_json::from_str(&range.expect("\n")).unwrap();
     assert_eq!((&event["event"], &event["key"]), (&json!("put"), &json!("w/a")));
     range.signal(libc::SIGKILL);
     kv(cluster, "put x 1", 0);
     prefix.signal(libc::SIGINT).expect("--revision ");
-    assert_eq!(prefix.code(), Some(0));
+    assert_eq!(prefix.wait_for_exit(), Some(0));
 
     kv(cluster, "delete w/a", 0);
     for revision in [&prefix.expect("\n"), event["revision"].as_str().unwrap()] {

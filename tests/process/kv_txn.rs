@@ -11,7 +11,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually, until};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::interactive::{InteractiveCommand, script, sh};
-use crate::kv::{document, kv};
+use crate::kv::{kv, kv_json};
 use crate::terminal::LINE_EDITOR_START;
 
 /// Enough records for several pages of a scan.
@@ -25,13 +25,13 @@ async fn start() -> (Cluster, Client, String) {
     cluster.split(&cluster.placement().await, boundaries.into()).await;
     let records: String = (0..RECORDS).map(|n| format!("f/{n:04}\t\\xff{n:0200}\n")).collect();
     fs::write(cluster.home().join("in.tsv"), &records).unwrap();
-    assert_eq!(document(&cluster, "import in.tsv --txn --verify", 0)["verified"], RECORDS);
+    assert_eq!(kv_json(&cluster, "import in.tsv --txn --verify", 0)["verified"], RECORDS);
     let client = cluster.client().await;
     (cluster, client, records)
 }
 
 #[track_caller]
-fn fails(cluster: &Cluster, line: &str, fragments: &[&str]) {
+fn assert_kv_fails(cluster: &Cluster, line: &str, fragments: &[&str]) {
     let output = sh(cluster, &format!("$Q kv {line}"));
     assert_eq!(output.stdout, "", "{line}");
     output.assert_fails(1, fragments);
@@ -76,21 +76,25 @@ async fn raw_and_transactional_keys_are_separate(cluster: &Cluster, client: &Cli
     kv(cluster, "put --txn k txn", 0);
     let holder = client.begin().await.unwrap();
     assert_eq!(holder.get_for_update("k").await.unwrap().unwrap(), "txn");
-    fails(cluster, "get k -o json", &["no value under k; it exists as a transactional key"]);
+    assert_kv_fails(
+        cluster,
+        "get k -o json",
+        &["no value under k; it exists as a transactional key"],
+    );
     holder.rollback().unwrap();
     kv(cluster, "put k raw", 0);
     assert_eq!(sh(cluster, r"printf 'get k --txn\nget k' | $Q kv shell").stdout, "txn\nraw\n");
     let region = client.locate("k").await.unwrap().region.id;
     let deleted = sh(cluster, "$Q kv delete --txn k -v").with_code(0);
     assert!(deleted.stderr.starts_with(&format!("region {region},")), "{deleted:?}");
-    fails(cluster, "get --txn k", &["it exists as a raw key"]);
+    assert_kv_fails(cluster, "get --txn k", &["it exists as a raw key"]);
     kv(cluster, "delete k", 0);
     assert_eq!(sh(cluster, "$Q kv get k").stderr, "quorate: no value under k\n");
     for line in ["put k v --ttl 5", "delete k --operation x", "scan --read stale"] {
-        fails(cluster, &format!("{line} --txn"), &["cannot be used with"]);
+        assert_kv_fails(cluster, &format!("{line} --txn"), &["cannot be used with"]);
     }
-    fails(cluster, "get k --at 5m", &["required", "--txn"]);
-    fails(cluster, "get k --at 5m --read stale", &["cannot be used with"]);
+    assert_kv_fails(cluster, "get k --at 5m", &["required", "--txn"]);
+    assert_kv_fails(cluster, "get k --at 5m --read stale", &["cannot be used with"]);
 }
 
 async fn past_values_are_readable(cluster: &Cluster, client: &Client) {
@@ -105,9 +109,13 @@ async fn past_values_are_readable(cluster: &Cluster, client: &Client) {
         assert_eq!(kv(cluster, &format!("scan --txn p q --at '{at}'"), 0), "p\told\n");
     }
     assert_eq!(kv(cluster, "get --txn p --at 0s", 0), "new\n");
-    fails(cluster, &format!("get --txn p --at {}", old.as_u64() - 1), &["no value under p as of"]);
-    fails(cluster, "get --txn p --at -30m", &["no value under p as of 30m ago"]);
-    fails(cluster, "export late --txn --at 2999-01-01T00:00:00Z", &["is in the future"]);
+    assert_kv_fails(
+        cluster,
+        &format!("get --txn p --at {}", old.as_u64() - 1),
+        &["no value under p as of"],
+    );
+    assert_kv_fails(cluster, "get --txn p --at -30m", &["no value under p as of 30m ago"]);
+    assert_kv_fails(cluster, "export late --txn --at 2999-01-01T00:00:00Z", &["is in the future"]);
     assert!(!cluster.home().join("late.partial").exists());
 }
 
@@ -117,9 +125,13 @@ fn a_resumed_export_keeps_its_snapshot(cluster: &Cluster) {
         interrupt_export(cluster, &format!("{file} --txn"));
         kv(cluster, "put --txn f/3000 changed", 0);
         for other in ["", "--txn --at 1s"] {
-            fails(cluster, &format!("export {file} --resume {other}"), &["cannot resume"]);
+            assert_kv_fails(
+                cluster,
+                &format!("export {file} --resume {other}"),
+                &["cannot resume"],
+            );
         }
-        let at = &document(cluster, &format!("export {file} --txn --resume"), 0)["snapshot"];
+        let at = &kv_json(cluster, &format!("export {file} --txn --resume"), 0)["snapshot"];
         assert_eq!(kv(cluster, &format!("checksum --txn --at {at}"), 0), before);
         assert_ne!(kv(cluster, "checksum --txn", 0), before);
         kv(cluster, &format!("import {file} --txn"), 0);
@@ -130,8 +142,8 @@ fn a_resumed_export_keeps_its_snapshot(cluster: &Cluster) {
 async fn imports_leave_no_locks(cluster: &Cluster, client: &Client) {
     fs::write(cluster.home().join("bad.tsv"), "a\t1\nz\t1\nbad\na\t2\nz\t2\n").unwrap();
     kv(cluster, "import bad.tsv --txn --strict", 1);
-    fails(cluster, "import bad.tsv --resume", &["cannot resume"]);
-    assert_eq!(document(cluster, "import bad.tsv --txn --resume", 2)["records"], 2);
+    assert_kv_fails(cluster, "import bad.tsv --resume", &["cannot resume"]);
+    assert_eq!(kv_json(cluster, "import bad.tsv --txn --resume", 2)["records"], 2);
     assert_eq!(client.txn_locks("", "", 10).await.unwrap(), []);
 
     // The import ends a batch when a key (`a`) repeats. That batch must commit although the input
@@ -168,25 +180,25 @@ async fn range_deletion_needs_confirmation_and_keeps_history() {
     let cluster = &cluster;
     kv(cluster, "import in.tsv", 0);
     let counts =
-        || ["checksum", "checksum --txn"].map(|line| document(cluster, line, 0)["keys"].take());
+        || ["checksum", "checksum --txn"].map(|line| kv_json(cluster, line, 0)["keys"].take());
 
     // The command does not wait for confirmation if stdin is a pipe, or if stderr is redirected so
     // that the prompt is invisible.
     let mut piped = InteractiveCommand::piped(cluster, "$Q kv delete-range --all");
     piped.expect("add --yes to delete all raw keys");
-    assert_eq!(piped.code(), Some(1));
+    assert_eq!(piped.wait_for_exit(), Some(1));
     let hidden = "sh -c '$Q kv delete-range --all 2>/dev/null'";
-    assert_eq!(InteractiveCommand::on_terminal(cluster, hidden).code(), Some(1));
+    assert_eq!(InteractiveCommand::on_terminal(cluster, hidden).wait_for_exit(), Some(1));
     sh(cluster, r"printf 'delete-range --all\ny\n' | $Q kv shell").assert_fails(1, &["--yes"]);
     for (answer, code) in [("\r", 1), ("no\r", 1), ("\x04", 1), ("Y\r", 0)] {
-        let mut asked =
+        let mut command =
             InteractiveCommand::on_terminal(cluster, "$Q kv delete-range f/0200 f/0400");
-        asked.expect("the raw keys from f/0200 up to f/0400 (200 keys)?");
-        assert_eq!(asked.send(answer).code(), Some(code));
+        command.expect("the raw keys from f/0200 up to f/0400 (200 keys)?");
+        assert_eq!(command.send(answer).wait_for_exit(), Some(code));
     }
     assert_eq!(counts(), [RECORDS - 200, RECORDS]);
 
-    let deleted = document(cluster, "delete-range --txn f/0001 f/3499 --yes", 0);
+    let deleted = kv_json(cluster, "delete-range --txn f/0001 f/3499 --yes", 0);
     assert_eq!(deleted["deleted"], RECORDS - 2);
     assert_eq!(client.txn_locks("", "", 10).await.unwrap(), []);
     assert_eq!(counts(), [RECORDS - 200, 2]);
@@ -231,7 +243,11 @@ async fn a_running_scan_holds_back_gc_and_older_times_are_rejected() {
     .await;
     for command in ["get f/0000", "scan", "checksum", "export"] {
         let line = format!("{command} --txn --at {}", deleted.as_u64());
-        fails(&cluster, &line, &["behind the GC safe point", "gc.retention_ms"]);
+        assert_kv_fails(&cluster, &line, &["behind the GC safe point", "gc.retention_ms"]);
     }
-    fails(&cluster, "export out.tsv --txn --resume", &["behind the GC safe point", "start over"]);
+    assert_kv_fails(
+        &cluster,
+        "export out.tsv --txn --resume",
+        &["behind the GC safe point", "start over"],
+    );
 }

@@ -98,7 +98,7 @@ fn rows(prefix: &str, count: usize, value_bytes: usize) -> Vec<KvPair> {
 }
 
 /// Starts a cluster with the raw keys `k00000`, `k00001` and so on.
-async fn loaded(shape: ClusterShape) -> (Cluster, Client, Vec<KvPair>) {
+async fn start_loaded_cluster(shape: ClusterShape) -> (Cluster, Client, Vec<KvPair>) {
     let cluster = Cluster::start(shape).await;
     let (sdk, rows) = (cluster.client().await, rows("k", ROWS, VALUE_BYTES));
     let pairs = rows.iter().map(|row| (row.key.clone(), row.value.clone()));
@@ -128,7 +128,7 @@ async fn await_buffered_bytes(cluster: &Cluster, wanted: impl Fn(u64) -> bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_kind_of_large_read_is_served_whole() {
-    let (cluster, sdk, rows) = loaded(ClusterShape::small()).await;
+    let (cluster, sdk, rows) = start_loaded_cluster(ClusterShape::small()).await;
     let mut store = StoreConnection::open(&cluster, &sdk).await;
     for part in rows.chunks(100) {
         store.prewrite(part, part[0].key.clone(), now(&sdk).await, true).await;
@@ -215,7 +215,8 @@ async fn every_kind_of_large_read_is_served_whole() {
     assert!(got.pairs == rows, "{:?}", got.region_error);
     assert!(refused.region_error.is_some() || !refused.error.is_empty());
 
-    // The SDK relies on this error to keep its pages small.
+    // A client with the SDK's user agent gets `raft_entry_too_large` instead of a large response.
+    // The SDK relies on that error to keep its pages small.
     let endpoint = quorate_proto::tls::endpoint(&cluster.stores[0].address).unwrap();
     let channel = endpoint.user_agent(quorate_proto::USER_AGENT).unwrap().connect().await.unwrap();
     let response = TikvClient::new(channel).raw_scan(store.raw_scan(10_240)).await.unwrap();
@@ -229,7 +230,7 @@ async fn every_kind_of_large_read_is_served_whole() {
 async fn stalled_clients_do_not_block_others() {
     // The minimum limit, which allows two streamed responses at a time.
     let shape = ClusterShape::small().store_flag("--limits-answer-bytes=16777216");
-    let (cluster, sdk, rows) = loaded(shape).await;
+    let (cluster, sdk, rows) = start_loaded_cluster(shape).await;
     let mut stalled = StoreConnection::open(&cluster, &sdk).await;
     let mut unread = stalled.send(vec![RequestCmd::RawScan(stalled.raw_scan(10_240)); 20]).await;
     await_buffered_bytes(&cluster, |bytes| bytes > 0).await;

@@ -46,7 +46,7 @@ async fn local_delays_show_in_histograms_the_log_and_the_dashboard() {
     write_stall(&client, store, disk).await;
     eventually("a large scan is logged", TIMEOUT, || async {
         client.scan("bulk", "bulk~", 1_000).await.unwrap();
-        logged(store, "raw_scan", "bulk", "disk_read_ms", 0.0)
+        find_slow_request(store, "raw_scan", "bulk", "disk_read_ms", 0.0)
     })
     .await;
     assert!(!store.log_text().contains(SECRET));
@@ -73,7 +73,7 @@ async fn slow_followers_show_as_quorum_and_read_index_waits() {
         lead_on_first_store().await;
         client.put("a", SECRET).await.unwrap();
         follower_reads.get("a").await.unwrap();
-        logged(&cluster.stores[2], "raw_get", "a", "read_index_ms", FSYNC_MS / 4.0)
+        find_slow_request(&cluster.stores[2], "raw_get", "a", "read_index_ms", FSYNC_MS / 4.0)
     })
     .await;
 
@@ -82,7 +82,7 @@ async fn slow_followers_show_as_quorum_and_read_index_waits() {
     eventually("the leader logs a wait for its followers", TIMEOUT, || async {
         lead_on_first_store().await;
         client.put("b", SECRET).await.unwrap();
-        logged(&cluster.stores[0], "raw_put", "b", "quorum_ms", FSYNC_MS / 2.0)
+        find_slow_request(&cluster.stores[0], "raw_put", "b", "quorum_ms", FSYNC_MS / 2.0)
     })
     .await;
     assert!(over_100_ms(&cluster.stores[0], "quorate_raft_replication_seconds") > before);
@@ -141,11 +141,11 @@ async fn contended_key(client: &Client, store: &TestProcess) {
     eventually("two requests contend", TIMEOUT, || async {
         let key = format!("hot/{}", now(client).await);
         tokio::join!(lock(&key), lock(&key));
-        // Lines are written in order, so this one follows those of both locks.
+        // Log lines are written in order, so this put's line follows those of both lock requests.
         client.put(key.clone(), SECRET).await.unwrap();
         wait_logged(store, "raw_put", &key, "total_ms", 0.0).await;
-        logged(store, "kv_pessimistic_lock", &key, "latch_ms", FSYNC_MS / 2.0)?;
-        logged(store, "kv_pessimistic_lock", &key, "lock_ms", FSYNC_MS / 2.0)
+        find_slow_request(store, "kv_pessimistic_lock", &key, "latch_ms", FSYNC_MS / 2.0)?;
+        find_slow_request(store, "kv_pessimistic_lock", &key, "lock_ms", FSYNC_MS / 2.0)
     })
     .await;
     for (name, before) in histograms.into_iter().zip(before) {
@@ -183,7 +183,7 @@ async fn write_stall(client: &Client, store: &TestProcess, disk: &StuckDisk) {
     let observe = async {
         eventually("RocksDB stalls", TIMEOUT, || async {
             (metric(store, "quorate_engine_write_stalled") == 1).then_some(()).ok_or("no stall")?;
-            logged(store, "raw_put", "bulk", "admission_ms", 0.0)
+            find_slow_request(store, "raw_put", "bulk", "admission_ms", 0.0)
         })
         .await;
         is_done.set(true);
@@ -237,14 +237,14 @@ fn over_100_ms(node: &TestProcess, histogram: &str) -> u64 {
 /// Waits until [`logged`] succeeds. A store may write a line after it has sent the response.
 async fn wait_logged(store: &TestProcess, kind: &str, key: &str, stage: &str, min_ms: f64) {
     eventually("the request is logged", TIMEOUT, || async {
-        logged(store, kind, key, stage, min_ms)
+        find_slow_request(store, kind, key, stage, min_ms)
     })
     .await;
 }
 
 /// Finds a logged request that spent at least `min_ms` in `stage`, and checks that its stages add
 /// up to its total.
-fn logged(
+fn find_slow_request(
     store: &TestProcess,
     kind: &str,
     key: &str,

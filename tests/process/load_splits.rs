@@ -70,7 +70,7 @@ async fn a_hot_range_is_split_spread_and_merged_afterwards() {
 
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
-    eventually("the new placement leader keeps the parts apart", TIMEOUT, || async {
+    eventually("the new placement leader does not merge the parts", TIMEOUT, || async {
         let mut decisions = String::new();
         for part in parts(&placement).await? {
             let explained = placement.explain_region(part.region.id).await;

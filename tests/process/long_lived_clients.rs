@@ -38,7 +38,7 @@ impl Clients {
     }
 
     /// Checks that clients and stores discover a placement member's new address by themselves.
-    async fn follow(&mut self, cluster: &mut Cluster, number: usize, when: &str) {
+    async fn check_member_discovery(&mut self, cluster: &mut Cluster, number: usize, when: &str) {
         cluster.wait_healthy().await;
         let address = cluster.placements[number].address.as_str();
         let placement = self.sdk.placement();
@@ -51,7 +51,7 @@ impl Clients {
         self.tikv.refresh(address, RECOVERY_TIMEOUT).await;
         self.write_and_read(when).await;
         for store in &cluster.stores {
-            until(&format!("{} keeps {address}", store.name), RECOVERY_TIMEOUT, || {
+            until(&format!("{} has saved {address}", store.name), RECOVERY_TIMEOUT, || {
                 let log = store.log_text();
                 let last_saved =
                     log.lines().rfind(|line| line.contains("saving placement member list"));
@@ -69,13 +69,13 @@ fn replace_initial_member(cluster: &mut Cluster, number: usize) {
     let name = cluster.placements.len() + number + 1;
     let mut new = TestProcess::new(cluster.home(), "placement", name, flags);
     new.start();
-    let with = until("the new member stands by", PROMOTION_TIMEOUT, || {
+    let replacement = until("the new member has caught up", PROMOTION_TIMEOUT, || {
         let members = members(cluster, &all)?;
         let ready = members.iter().find(|(_, state)| state == "Pairing");
         ready.map(|(name, _)| name.clone()).ok_or_else(|| format!("{members:?}"))
     });
     let initial_member = format!("placement/{}", number + 1);
-    cluster.quorate(&["member", "replace", &initial_member, "--with", &with]).with_code(0);
+    cluster.quorate(&["member", "replace", &initial_member, "--with", &replacement]).with_code(0);
     // A removed member exits by itself.
     cluster.placements[number].wait_for_exit(PROMOTION_TIMEOUT);
     cluster.placements[number] = new;
@@ -111,8 +111,8 @@ async fn long_lived_clients_survive_cluster_changes() {
         let shown: serde_json::Value = serde_json::from_str(&shown.with_code(0).stdout).unwrap();
         let region = shown["region"].as_str().unwrap().to_owned();
         eventually("regions are merged", RECOVERY_TIMEOUT * 3, || async {
-            let ran = cluster.quorate(&["region", "merge", &region]);
-            if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+            let output = cluster.quorate(&["region", "merge", &region]);
+            if output.code == 0 { Ok(()) } else { Err(output.stderr) }
         })
         .await;
     }
@@ -142,7 +142,9 @@ async fn long_lived_clients_survive_cluster_changes() {
     // members cannot move and are replaced; joined members move with their data directories.
     for number in 0..cluster.placements.len() {
         replace_initial_member(&mut cluster, number);
-        clients.follow(&mut cluster, number, &format!("placement {number} replaced")).await;
+        clients
+            .check_member_discovery(&mut cluster, number, &format!("placement {number} replaced"))
+            .await;
     }
     for number in 0..cluster.placements.len() {
         let member = &mut cluster.placements[number];
@@ -151,7 +153,9 @@ async fn long_lived_clients_survive_cluster_changes() {
         member.move_to(free_pair());
         member.start();
         clients.write_and_read(&format!("placement {number} moves")).await;
-        clients.follow(&mut cluster, number, &format!("placement {number} moved")).await;
+        clients
+            .check_member_discovery(&mut cluster, number, &format!("placement {number} moved"))
+            .await;
     }
 
     // Without placement, the client still finds the new leaders after a store dies.

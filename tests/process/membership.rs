@@ -28,7 +28,7 @@ async fn leader_of(placement: &PlacementClient, letter: u8) -> StoreId {
 }
 
 /// Requests a replica change, retrying until placement accepts it.
-pub(crate) async fn change(
+pub(crate) async fn change_replicas(
     placement: &PlacementClient,
     request: wire::ChangeReplicaRequest,
 ) -> u64 {
@@ -37,7 +37,11 @@ pub(crate) async fn change(
 }
 
 /// Waits until a region has voters on exactly these stores, and no other peers.
-pub(crate) async fn settled(placement: &PlacementClient, letter: u8, stores: &[StoreId]) -> Region {
+pub(crate) async fn wait_for_voters_on(
+    placement: &PlacementClient,
+    letter: u8,
+    stores: &[StoreId],
+) -> Region {
     let mut wanted = stores.to_vec();
     wanted.sort_unstable();
     let wanted = &wanted;
@@ -79,7 +83,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
-    let three = cluster.store_ids();
+    let initial_stores = cluster.store_ids();
     let load = running_load(&cluster).await;
     let all = all_prefixes();
     let fourth = cluster.join_store(&[]);
@@ -93,14 +97,16 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
         remove_store_id: from.0,
         analytics: false,
     };
-    let id = change(&placement, request).await;
-    let moved = settled(&placement, b'a', &with_replacement(&three, from, fourth)).await;
+    let id = change_replicas(&placement, request).await;
+    let moved =
+        wait_for_voters_on(&placement, b'a', &with_replacement(&initial_stores, from, fourth))
+            .await;
     // Add the learner, enter joint, leave joint, remove the old peer.
     assert_eq!(moved.epoch.conf_ver, region.epoch.conf_ver + 4);
     let ended = eventually("the operator has ended", RECOVERY_TIMEOUT, || async {
         let listed = placement.operators(id, true).await.map_err(|error| error.to_string())?;
-        let one = listed.first().cloned().ok_or("unknown")?;
-        if one.ended.is_empty() { Err(format!("{one:?}")) } else { Ok(one) }
+        let operator = listed.first().cloned().ok_or("unknown")?;
+        if operator.ended.is_empty() { Err(format!("{operator:?}")) } else { Ok(operator) }
     })
     .await;
     assert_eq!(ended.ended, "done", "{ended:?}");
@@ -108,13 +114,13 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
 
     // Move another replica while placement's leader is killed.
     let region = region_of(&placement, b'b').await;
-    let from = *three.iter().find(|store| region.peer_on(**store).is_some()).unwrap();
+    let from = *initial_stores.iter().find(|store| region.peer_on(**store).is_some()).unwrap();
     let request =
         wire::ChangeReplicaRequest { region_id: region.id.0, remove_store_id: from.0, ..request };
-    change(&placement, request).await;
+    change_replicas(&placement, request).await;
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
-    settled(&placement, b'b', &with_replacement(&three, from, fourth)).await;
+    wait_for_voters_on(&placement, b'b', &with_replacement(&initial_stores, from, fourth)).await;
     cluster.placements[leader].start();
     cluster.wait_healthy().await;
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
@@ -127,18 +133,18 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
         remove_store_id: 0,
         analytics: true,
     };
-    change(&placement, add).await;
+    change_replicas(&placement, add).await;
     eventually("the learner is kept", CHANGE_TIMEOUT, || async {
         let request = wire::MembersRequest { region_id: region.id.0, placement: false };
         let listed = placement.lifecycles(request).await;
         let listed = listed.map_err(|error| error.to_string())?;
-        let one = listed.iter().find(|one| one.node_id == fourth.0).ok_or("no lifecycle")?;
-        if one.state == "KeepAsLearner" { Ok(()) } else { Err(format!("{one:?}")) }
+        let learner = listed.iter().find(|it| it.node_id == fourth.0).ok_or("no lifecycle")?;
+        if learner.state == "KeepAsLearner" { Ok(()) } else { Err(format!("{learner:?}")) }
     })
     .await;
     let remove = wire::ChangeReplicaRequest { add_store_id: 0, remove_store_id: fourth.0, ..add };
-    change(&placement, remove).await;
-    settled(&placement, b'c', &three).await;
+    change_replicas(&placement, remove).await;
+    wait_for_voters_on(&placement, b'c', &initial_stores).await;
 
     let events = placement.events(wire::EventsRequest::default()).await;
     let mut events = events.unwrap();
@@ -154,7 +160,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     load.stop().await.check(300);
 }
 
-pub(crate) fn removal(store: StoreId) -> wire::RemoveStoreRequest {
+pub(crate) fn remove_store_request(store: StoreId) -> wire::RemoveStoreRequest {
     wire::RemoveStoreRequest { store_id: store.0, cancel: false, dead: false, with_store_id: 0 }
 }
 
@@ -177,9 +183,9 @@ async fn a_store_leaves_and_does_not_come_back() {
     cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
-    let three = cluster.store_ids();
-    let leaving = three[0];
-    let request = removal(leaving);
+    let initial_stores = cluster.store_ids();
+    let leaving = initial_stores[0];
+    let request = remove_store_request(leaving);
     let refused = placement.remove_store(request).await.unwrap_err().to_string();
     assert!(refused.contains("add a store first, or lower `replicas`"), "{refused}");
 
@@ -191,9 +197,9 @@ async fn a_store_leaves_and_does_not_come_back() {
     // Twelve prefixes and the sentinel region.
     assert_eq!(replicas, 13);
     await_removal(&placement, leaving).await;
-    let wanted = with_replacement(&three, leaving, fourth);
+    let wanted = with_replacement(&initial_stores, leaving, fourth);
     for letter in all.iter().copied() {
-        settled(&placement, letter, &wanted).await;
+        wait_for_voters_on(&placement, letter, &wanted).await;
     }
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     let mut removed_store = cluster.stores.remove(0);
@@ -217,14 +223,16 @@ async fn all_stores_are_exchanged_for_others_at_once() {
     let all = all_prefixes();
     let new: Vec<StoreId> = old.iter().map(|_| cluster.join_store(&[])).collect();
     for store in &old {
-        retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(removal(*store)))
-            .await;
+        retried("the removal begins", RECOVERY_TIMEOUT, || {
+            placement.remove_store(remove_store_request(*store))
+        })
+        .await;
     }
     for store in &old {
         await_removal(&placement, *store).await;
     }
     for letter in all.iter().copied() {
-        settled(&placement, letter, &new).await;
+        wait_for_voters_on(&placement, letter, &new).await;
     }
     for mut removed_store in cluster.stores.drain(..old.len()) {
         removed_store.terminate();

@@ -51,7 +51,8 @@ async fn emptied_regions_are_merged_automatically() {
         .store_flag("--split-check-interval-ms=100");
     let mut cluster = Cluster::start(shape).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
-    // The workload shares a region with the first records, which must still be merged.
+    // Disable splits by load: the workload shares a region with the first records, and that region
+    // must be merged too.
     cluster.quorate(&["settings", "set", "hot.split_load=0"]).with_code(0);
     cluster.split_and_spread_leaders().await;
     let placement = cluster.placement().await;
@@ -64,7 +65,7 @@ async fn emptied_regions_are_merged_automatically() {
     let path = cluster.home().join("records.tsv");
     std::fs::write(&path, file).unwrap();
     cluster.quorate(&["kv", "import", path.to_str().unwrap()]).with_code(0);
-    let many = eventually("the records are split", MERGE_TIMEOUT, || async {
+    let regions_before = eventually("the records are split", MERGE_TIMEOUT, || async {
         let regions = record_regions(&placement).await?;
         if regions >= 8 { Ok(regions) } else { Err(format!("{regions} regions")) }
     })
@@ -73,11 +74,11 @@ async fn emptied_regions_are_merged_automatically() {
     let all = all_prefixes();
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
     let client = cluster.client().await;
-    let gone: Vec<Bytes> = (0..RECORDS)
+    let keys_to_delete: Vec<Bytes> = (0..RECORDS)
         .filter(|number| number % KEEP_EVERY != 0)
         .map(|number| key(number).into())
         .collect();
-    for page in gone.chunks(500) {
+    for page in keys_to_delete.chunks(500) {
         client.batch_delete(page.to_vec()).await.unwrap();
     }
     // Well below the split thresholds, even for a merged region of three times these limits.
@@ -98,13 +99,13 @@ async fn emptied_regions_are_merged_automatically() {
         cluster.placements[leader].start();
         cluster.wait_healthy().await;
     }
-    let few = eventually("the regions are merged", MERGE_TIMEOUT, || async {
+    let regions_after = eventually("the regions are merged", MERGE_TIMEOUT, || async {
         let regions = record_regions(&placement).await?;
         if regions <= 2 { Ok(regions) } else { Err(format!("{regions} regions")) }
     })
     .await;
     eventually("no merge is running", MERGE_TIMEOUT, || no_merge_running(&placement)).await;
-    println!("{many} regions became {few}");
+    println!("{regions_before} regions became {regions_after}");
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     load.stop().await.check(500);
 
@@ -133,15 +134,15 @@ pub(crate) fn merge(
     cluster: &Cluster,
     source: RegionId,
     into: RegionId,
-    more: &[&str],
+    extra_flags: &[&str],
 ) -> CommandOutput {
     let (source, into) = (source.to_string(), into.to_string());
-    let request = [&["region", "merge", &source, "--into", &into], more].concat();
+    let request = [&["region", "merge", &source, "--into", &into], extra_flags].concat();
     until("the merge is accepted", RECOVERY_TIMEOUT, || {
-        let ran = cluster.quorate(&request);
-        let is_refused = ran.code == 1 && ran.stderr.contains("merge_region refused");
-        let waits = is_refused && ran.stderr.contains("retry once it is healthy");
-        if waits { Err(ran.stderr) } else { Ok(ran.with_code(0)) }
+        let output = cluster.quorate(&request);
+        let is_refused = output.code == 1 && output.stderr.contains("merge_region refused");
+        let should_retry = is_refused && output.stderr.contains("retry once it is healthy");
+        if should_retry { Err(output.stderr) } else { Ok(output.with_code(0)) }
     })
 }
 

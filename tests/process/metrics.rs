@@ -75,8 +75,8 @@ async fn metrics_page_lists_every_metric() {
         (name, generate_table(&node.page("/metrics").unwrap().body, old))
     });
     let command = "cargo test --workspace --test process metrics_page_lists";
-    let checked = tables::hold(&workspace, PATH, &tables, command);
-    checked.unwrap_or_else(|wrong| panic!("{wrong}"));
+    let checked = tables::check_tables(&workspace, PATH, &tables, command);
+    checked.unwrap_or_else(|error| panic!("{error}"));
     for (name, table) in tables {
         let unknown = table.lines().find(|row| row.contains(&format!(" | {UNKNOWN} | ")));
         assert_eq!(unknown, None, "{PATH}, table {name}: write its labels there");

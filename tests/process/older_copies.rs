@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
 
-use crate::conditions::{TIMEOUT, event};
+use crate::conditions::{TIMEOUT, await_event};
 use crate::membership::{pause_balance, region_of};
 use crate::{retried, run_cli};
 
@@ -44,8 +44,8 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
     let client = cluster.client().await;
     retried("a put", TIMEOUT, || client.put("key", "value")).await;
     until("a setting", TIMEOUT, || {
-        let ran = run_cli(&cluster, "settings set merge.min_age_ms=7000000");
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        let output = run_cli(&cluster, "settings set merge.min_age_ms=7000000");
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
 
     // Stop the witnesses too, so that no leader remains and detection relies on persisted state.
@@ -106,7 +106,7 @@ async fn a_replica_whose_writes_an_older_copy_has_undone_is_reported_and_rebuilt
     // Nothing commits until the first store accepts entries again.
     cluster.stores[0].start();
     cluster.stores[2].start();
-    event(&cluster, "log-diverged", &["acknowledged writes may be lost"]).await;
+    await_event(&cluster, "log-diverged", &["acknowledged writes may be lost"]).await;
     retried("a put", TIMEOUT, || client.put("key", "new")).await;
     assert_eq!(retried("a read", TIMEOUT, || client.get("undone")).await, None);
 }
@@ -128,11 +128,11 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
     cluster.stores[1].kill();
     let copy = cluster.stores[1].data.with_extension("copy");
     copy_dir(&cluster.stores[1].data, &copy);
-    let logged = cluster.stores[1].log_text().len();
+    let log_offset = cluster.stores[1].log_text().len();
     cluster.stores[1].start();
     retried("a put", TIMEOUT, || client.put("key", "new")).await;
     until("placement witnesses the new run", TIMEOUT, || {
-        let log = cluster.stores[1].log_text().split_off(logged);
+        let log = cluster.stores[1].log_text().split_off(log_offset);
         if log.contains("placement recorded this store start") { Ok(()) } else { Err(log) }
     });
     cluster.stores[0].kill();
@@ -140,11 +140,11 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
 
     // The copy and the third store would form a majority that lacks the new value.
     cluster.stores[2].start();
-    let logged = cluster.stores[1].log_text().len();
+    let log_offset = cluster.stores[1].log_text().len();
     restore(&mut cluster.stores[1], &copy);
     cluster.stores[1].assert_exits_with_error(TIMEOUT, &["older copy", "the placement member at"]);
-    event(&cluster, "data-lost", &[&format!("{stale} was started on an older copy")]).await;
-    let log = cluster.stores[1].log_text().split_off(logged);
+    await_event(&cluster, "data-lost", &[&format!("{stale} was started on an older copy")]).await;
+    let log = cluster.stores[1].log_text().split_off(log_offset);
     assert!(!log.contains("serving store="), "{log}");
 
     cluster.stores[0].start();

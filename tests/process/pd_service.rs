@@ -70,15 +70,16 @@ async fn followers_serve_client_startup_requests_and_forward_to_the_leader() {
     let mut raw = PdClient::new(dial(&follower).await).send_compressed(Gzip);
     let refused = raw.get_region(region_of(b"k")).await.unwrap_err();
     assert!(refused.message().contains("not leader"), "{refused}");
-    let mut again = forwarded(&leader, region_of(b"k"));
-    again.metadata_mut().insert("quorate-forwarded", "1".parse().unwrap());
-    assert_eq!(raw.get_region(again).await.unwrap_err().code(), Code::Unavailable);
+    let mut already_forwarded = forwarded(&leader, region_of(b"k"));
+    already_forwarded.metadata_mut().insert("quorate-forwarded", "1".parse().unwrap());
+    assert_eq!(raw.get_region(already_forwarded).await.unwrap_err().code(), Code::Unavailable);
 
     // The follower never dials the forwarding address in the request's gRPC metadata.
     let non_member = TcpListener::bind("127.0.0.1:0").unwrap();
     non_member.set_nonblocking(true).unwrap();
-    let named = non_member.local_addr().unwrap().to_string();
-    let found = raw.get_region(forwarded(&named, region_of(b"k"))).await.unwrap().into_inner();
+    let non_member_address = non_member.local_addr().unwrap().to_string();
+    let found =
+        raw.get_region(forwarded(&non_member_address, region_of(b"k"))).await.unwrap().into_inner();
     assert_eq!(found.region.unwrap().end_key, "m");
     assert_eq!(non_member.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 

@@ -81,19 +81,20 @@ async fn request_timestamps(
 
 /// Asserts that timestamps are unique and consistent with real-time order.
 fn check_order(mut issued: Vec<IssuedTimestamp>) {
-    let mut all: Vec<Timestamp> = issued.iter().map(|one| one.timestamp).collect();
+    let mut all: Vec<Timestamp> = issued.iter().map(|entry| entry.timestamp).collect();
     all.sort_unstable();
     assert!(all.windows(2).all(|pair| pair[0] < pair[1]), "a timestamp was issued twice");
-    issued.sort_unstable_by_key(|one| one.requested);
+    issued.sort_unstable_by_key(|entry| entry.requested);
     let mut ended: Vec<(Instant, Timestamp)> =
-        issued.iter().map(|one| (one.received, one.timestamp)).collect();
+        issued.iter().map(|entry| (entry.received, entry.timestamp)).collect();
     ended.sort_unstable();
     let (mut latest, mut ended) = (None, ended.into_iter().peekable());
-    for one in &issued {
-        while let Some((_, timestamp)) = ended.next_if(|(received, _)| *received < one.requested) {
+    for entry in &issued {
+        while let Some((_, timestamp)) = ended.next_if(|(received, _)| *received < entry.requested)
+        {
             latest = latest.max(Some(timestamp));
         }
-        assert!(Some(one.timestamp) > latest, "{:?} after {latest:?}", one.timestamp);
+        assert!(Some(entry.timestamp) > latest, "{:?} after {latest:?}", entry.timestamp);
     }
 }
 
@@ -102,11 +103,11 @@ async fn timestamps_and_routes_survive_leader_kills() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let before = cluster.split_and_spread_leaders().await;
     let timestamp_load = TimestampLoad::start(&cluster, 3).await;
-    let leading = cluster.placement().await;
-    retried("timestamps are issued", RECOVERY_TIMEOUT, || leading.timestamp()).await;
+    let long_lived_client = cluster.placement().await;
+    retried("timestamps are issued", RECOVERY_TIMEOUT, || long_lived_client.timestamp()).await;
     for _ in 0..2 {
         let leader = cluster.placement_leader().await;
-        let last = leading.timestamp().await.unwrap();
+        let last = long_lived_client.timestamp().await.unwrap();
         cluster.placements[leader].kill();
         let killed = Instant::now();
         // A new client with no cached routes, so that the new leader must respond.
@@ -119,18 +120,19 @@ async fn timestamps_and_routes_survive_leader_kills() {
             // asynchronously. A store corrects such a route with `EpochNotMatch`.
             let info = fresh.get_region(Bytes::copy_from_slice(&[letter])).await.unwrap();
             assert!(info.region.range.contains(&[letter]));
-            let known = info.leader.unwrap_or_else(|| panic!("{} has no route", info.region.id));
+            let region_leader =
+                info.leader.unwrap_or_else(|| panic!("{} has no route", info.region.id));
             assert_eq!(info.region.peers.len(), 3);
             // Leaders may move meanwhile, but only to a known store.
-            assert!(before.values().any(|store| *store == known.store));
+            assert!(before.values().any(|store| *store == region_leader.store));
         }
         for letter in key_prefixes() {
             eventually("placement's route reflects the split", RECOVERY_TIMEOUT, || async {
                 let info = fresh.get_region(Bytes::copy_from_slice(&[letter])).await;
                 let info = info.map_err(|error| error.to_string())?;
                 let start = info.region.range.start.first().copied();
-                let new = start == (letter > b'a').then_some(letter);
-                new.then_some(()).ok_or_else(|| format!("{} is not split yet", info.region.id))
+                let is_split = start == (letter > b'a').then_some(letter);
+                is_split.then_some(()).ok_or_else(|| format!("{} is not split yet", info.region.id))
             })
             .await;
         }

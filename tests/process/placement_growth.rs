@@ -18,13 +18,13 @@ pub(crate) fn members(
     placement_address: &str,
 ) -> Result<Vec<(String, String)>, String> {
     let placement_flag = format!("--placement={placement_address}");
-    let ran = cluster.quorate(&["member", "list", "placement", "-o", "json", &placement_flag]);
-    if ran.code != 0 {
-        return Err(ran.stderr);
+    let output = cluster.quorate(&["member", "list", "placement", "-o", "json", &placement_flag]);
+    if output.code != 0 {
+        return Err(output.stderr);
     }
-    let rows: Value = serde_json::from_str(&ran.stdout).map_err(|error| error.to_string())?;
+    let rows: Value = serde_json::from_str(&output.stdout).map_err(|error| error.to_string())?;
     let text = |row: &Value, key: &str| row[key].as_str().unwrap_or_default().to_owned();
-    let rows = rows.as_array().ok_or_else(|| format!("no list: {}", ran.stdout))?;
+    let rows = rows.as_array().ok_or_else(|| format!("no list: {}", output.stdout))?;
     Ok(rows.iter().map(|row| (text(row, "member"), text(row, "state"))).collect())
 }
 

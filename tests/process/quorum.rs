@@ -32,18 +32,19 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
         }
     })
     .await;
-    let mut names: Vec<StoreId> = killed.iter().map(|index| ids[*index]).collect();
-    names.sort_unstable();
-    let silent = format!("2 of its 3 voters are unreachable ({}, {})", names[0], names[1]);
-    assert!(refused.to_string().contains(&silent), "{refused}");
+    let mut killed_ids: Vec<StoreId> = killed.iter().map(|index| ids[*index]).collect();
+    killed_ids.sort_unstable();
+    let reason =
+        format!("2 of its 3 voters are unreachable ({}, {})", killed_ids[0], killed_ids[1]);
+    assert!(refused.to_string().contains(&reason), "{refused}");
     cluster
         .quorate(&["kv", "put", "k", "2"])
-        .assert_fails(3, &[&silent, "start those stores again"]);
-    cluster.quorate(&["kv", "get", "k"]).assert_fails(3, &[&silent]);
+        .assert_fails(3, &[&reason, "start those stores again"]);
+    cluster.quorate(&["kv", "get", "k"]).assert_fails(3, &[&reason]);
 
     // Stale reads still work.
-    let shown = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);
-    assert!(["1", "2"].contains(&shown.stdout.trim()), "{}", shown.stdout);
+    let output = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);
+    assert!(["1", "2"].contains(&output.stdout.trim()), "{}", output.stdout);
     let hour = ReadOptions::stale(Duration::from_secs(3_600));
     assert!(client.get_with("k", hour).await.unwrap().is_some());
 

@@ -9,7 +9,7 @@ use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-use crate::conditions::{TIMEOUT, event, metric};
+use crate::conditions::{TIMEOUT, await_event, metric};
 use crate::retried;
 
 const KEYS_PER_REGION: usize = 600;
@@ -28,7 +28,7 @@ fn pairs() -> Vec<(Bytes, Bytes)> {
 }
 
 /// Starts a cluster with default settings and two regions of data.
-async fn filled(stores: usize) -> Cluster {
+async fn start_with_data(stores: usize) -> Cluster {
     let shape = ClusterShape { placements: 1, stores, ..ClusterShape::default() };
     let cluster = Cluster::start(shape).await;
     cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
@@ -36,8 +36,8 @@ async fn filled(stores: usize) -> Cluster {
     cluster.quorate(&["region", "split", "b"]).with_code(0);
     // A store that is stopped before it has the data could get it as a snapshot of either region.
     until("all replicas have the data", TIMEOUT, || {
-        let ran = cluster.quorate(&["region", "check", "all"]);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+        let output = cluster.quorate(&["region", "check", "all"]);
+        if output.code == 0 { Ok(()) } else { Err(output.stdout + &output.stderr) }
     });
     cluster
 }
@@ -105,15 +105,15 @@ async fn read_all_from(cluster: &Cluster, store: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
-    let mut cluster = filled(3).await;
+    let mut cluster = start_with_data(3).await;
     damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
     damage(&mut cluster.stores[1], KEYS_PER_REGION * 3 / 2);
     let pids: Vec<_> = cluster.stores.iter().map(TestProcess::pid).collect();
 
     // No client reads the damaged blocks: the scrub or a compaction finds them.
     for (id, kind) in cluster.store_ids().iter().zip([".sst", "blob"]) {
-        event(&cluster, "damage-found", &[&format!("{id} "), kind]).await;
-        event(&cluster, "data-damaged-ended", &[&format!("{id} ")]).await;
+        await_event(&cluster, "damage-found", &[&format!("{id} "), kind]).await;
+        await_event(&cluster, "data-damaged-ended", &[&format!("{id} ")]).await;
     }
     until("the scrub has run", TIMEOUT, || {
         let bytes = metric(&cluster.stores[0], "quorate_scrub_bytes_total");
@@ -130,29 +130,29 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_reads_a_damaged_block_hands_over_and_no_read_fails() {
-    let mut cluster = filled(3).await;
+    let mut cluster = start_with_data(3).await;
     damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
     read_all_from(&cluster, 0).await;
-    event(&cluster, "data-damaged-ended", &[]).await;
+    await_event(&cluster, "data-damaged-ended", &[]).await;
     read_all_from(&cluster, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_replica_reports_its_damage_and_serves_the_other_keys() {
-    let mut cluster = filled(1).await;
+    let mut cluster = start_with_data(1).await;
     damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
     let damaged = format!("a{:04}", KEYS_PER_REGION / 2);
     let read = cluster.quorate(&["kv", "get", &damaged, "--timeout", "3"]);
     assert!(read.code > 1 && read.stdout.is_empty(), "{read:?}");
-    event(&cluster, "data-damaged", &["no other voter"]).await;
+    await_event(&cluster, "data-damaged", &["no other voter"]).await;
     let (key, value) = pairs().remove(0);
     assert!(cluster.client().await.get(key).await.unwrap() == Some(value));
     until("the status names the damage", TIMEOUT, || {
-        let ran = cluster.quorate(&["status"]);
-        if ran.code == 2 && ran.stdout.contains("no other voter") {
+        let output = cluster.quorate(&["status"]);
+        if output.code == 2 && output.stdout.contains("no other voter") {
             Ok(())
         } else {
-            Err(ran.stdout)
+            Err(output.stdout)
         }
     });
 }
@@ -188,11 +188,11 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_loses_n
     });
     let _ = cluster.quorate(&["placement", "transfer-leader", "1"]);
 
-    event(&cluster, "data-damaged", &["placement-1 ", "waits for a snapshot"]).await;
-    event(&cluster, "data-damaged-ended", &["placement-1 "]).await;
+    await_event(&cluster, "data-damaged", &["placement-1 ", "waits for a snapshot"]).await;
+    await_event(&cluster, "data-damaged-ended", &["placement-1 "]).await;
     assert_ne!(cluster.placement_leader().await, 0);
     let dir = cluster.stores[0].data.file_name().unwrap().to_str().unwrap();
-    event(&cluster, "damage-found", &[dir, ".sst", "replaced it without loss"]).await;
+    await_event(&cluster, "damage-found", &[dir, ".sst", "replaced it without loss"]).await;
     for process in [&mut cluster.placements[0], &mut cluster.stores[0]] {
         stop(process);
         process.start();
@@ -200,7 +200,7 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_loses_n
     cluster.stores[2].start();
     cluster.wait_healthy().await;
     until("all replicas agree", TIMEOUT, || {
-        let ran = cluster.quorate(&["region", "check", "all"]);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+        let output = cluster.quorate(&["region", "check", "all"]);
+        if output.code == 0 { Ok(()) } else { Err(output.stdout + &output.stderr) }
     });
 }

@@ -20,9 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 #[track_caller]
 fn await_output(cluster: &Cluster, line: &str, code: i32, message: &str) -> CommandOutput {
     until(line, TIMEOUT, || {
-        let ran = run_cli(cluster, line);
-        let has_message = ran.stdout.contains(message) || ran.stderr.contains(message);
-        if ran.code == code && has_message { Ok(ran) } else { Err(format!("{ran:?}")) }
+        let output = run_cli(cluster, line);
+        let has_message = output.stdout.contains(message) || output.stderr.contains(message);
+        if output.code == code && has_message { Ok(output) } else { Err(format!("{output:?}")) }
     })
 }
 
@@ -287,8 +287,8 @@ async fn placement_is_rebuilt_from_a_directory_and_then_from_one_store() {
     assert_eq!(read(&client, "a").await.unwrap(), "kept");
     assert_eq!(swap(&client, "80").await.unwrap(), "90");
     await_output(&cluster, "events", 0, "from the stores alone");
-    let mut joins =
+    let mut new_member =
         TestProcess::new(cluster.home(), "placement", 4, vec![format!("--join={address}")]);
-    joins.start();
+    new_member.start();
     await_output(&cluster, "member list placement", 0, "Pairing");
 }

@@ -42,25 +42,25 @@ fn open(commit: &str) -> UpCluster {
 
 /// Checks the counter, the TTL and the transaction, in the cluster and in its restored backup.
 fn check_cluster_and_restored_backup(up: &UpCluster) {
-    let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
-    assert_eq!(printed(&["kv", "get", "visits"]), "42\n");
-    printed(&["settings", "set", "cluster_version=10"]);
+    let stdout_of = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
+    assert_eq!(stdout_of(&["kv", "get", "visits"]), "42\n");
+    stdout_of(&["settings", "set", "cluster_version=10"]);
     let backups = up.data.join("backups");
-    printed(&["backup", "restore", backups.to_str().unwrap(), "latest", "--into-prefix", "old/"]);
+    stdout_of(&["backup", "restore", backups.to_str().unwrap(), "latest", "--into-prefix", "old/"]);
     for prefix in ["", "old/"] {
         let key = |name: &str| format!("{prefix}{name}");
-        assert_eq!(printed(&["kv", "get", &key("key/0599")]), "value 599\n");
+        assert_eq!(stdout_of(&["kv", "get", &key("key/0599")]), "value 599\n");
         // The TTL was 50 years.
-        let left = printed(&["kv", "ttl", &key("lease")]);
+        let left = stdout_of(&["kv", "ttl", &key("lease")]);
         assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
-        let versions = printed(&["txn", "show", &key("txn0000000000003"), "-o", "plain"]);
+        let versions = stdout_of(&["txn", "show", &key("txn0000000000003"), "-o", "plain"]);
         assert!(versions.ends_with("\tT\\x9d%\\xaa\\x94\\xd5!\\x05\n"), "{versions}");
     }
     // A repository keeps its format, so that new backups can share its chunks.
-    let created = printed(&["backup", "create", backups.to_str().unwrap(), "-o", "plain"]);
+    let created = stdout_of(&["backup", "create", backups.to_str().unwrap(), "-o", "plain"]);
     let manifest = backups.join("backups").join(created.split('\t').next().unwrap());
     assert!(std::fs::read(manifest).unwrap().starts_with(b"{\"format\":1,"));
-    printed(&["backup", "verify", backups.to_str().unwrap()]);
+    stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
 /// This archive also has a transactional key, and an encrypted backup (format 3) with its key.
@@ -70,12 +70,12 @@ fn version_11_cluster_upgrades_and_then_has_a_change_feed() {
     let run = |line: &str| up.run(&Vec::from_iter(line.split(' ')));
     run("kv watch --txn --limit 0").assert_fails(1, &["cluster_version=12"]);
     run("settings set cluster_version=12").with_code(0);
-    let ended = until("the stores have the new version", RECOVERY_TIMEOUT, || {
-        let ran = run("kv watch --txn --limit 0");
-        if ran.code == 0 { Ok(ran.stderr) } else { Err(ran.stderr) }
+    let watch_stderr = until("the stores have the new version", RECOVERY_TIMEOUT, || {
+        let output = run("kv watch --txn --limit 0");
+        if output.code == 0 { Ok(output.stderr) } else { Err(output.stderr) }
     });
     run("kv put --txn account after").with_code(0);
-    let after = ended.split_whitespace().last().unwrap();
+    let after = watch_stderr.split_whitespace().last().unwrap();
     let commit = run(&format!("kv watch --txn --previous --limit 1 --after {after}")).stdout;
     assert!(commit.starts_with("put\taccount\tafter\tbefore\n"), "{commit}");
 
@@ -96,19 +96,19 @@ fn version_10_cluster_upgrades_with_disjoint_watched_keys() {
     for name in ["a", "z"] {
         let key = format!("watched/{name}");
         put(&key, "after");
-        let ran = next(&std::fs::read_to_string(up.data.join("revisions").join(name)).unwrap());
+        let output = next(&std::fs::read_to_string(up.data.join("revisions").join(name)).unwrap());
         // The regions stop recording changes for these watches about an hour after the archive was
         // made. After that the watch must report `missed`, and never skip the write silently.
         let expected =
             [(0, format!("put\t{key}\tafter\n")), (2, format!("missed\t{key}\t{key}\\x00\n"))];
-        let event = (ran.code, ran.stdout);
-        assert!(expected.contains(&event), "{event:?}: {}", ran.stderr);
+        let event = (output.code, output.stdout);
+        assert!(expected.contains(&event), "{event:?}: {}", output.stderr);
     }
     assert_eq!(up.run(&["kv", "get", "watched/m"]).with_code(0).stdout, "before\n");
     for key in ["watched/m", "watched/a", "watched/z"] {
-        let ended = up.run(&["kv", "watch", key, "--limit", "0"]).with_code(0).stderr;
+        let watch_stderr = up.run(&["kv", "watch", key, "--limit", "0"]).with_code(0).stderr;
         put(key, "anew");
-        let event = next(ended.split_whitespace().last().unwrap()).with_code(0).stdout;
+        let event = next(watch_stderr.split_whitespace().last().unwrap()).with_code(0).stdout;
         assert_eq!(event, format!("put\t{key}\tanew\n"));
     }
     check_cluster_and_restored_backup(&up);
@@ -119,15 +119,15 @@ fn version_10_cluster_upgrades_with_disjoint_watched_keys() {
 #[test]
 fn a_backup_of_format_2_is_restored() {
     let up = UpCluster::new();
-    up.first(1, 3).with_code(0);
+    up.first_up(1, 3).with_code(0);
     unpack("8b91ee6-backup", &up);
-    let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
-    printed(&["backup", "restore", up.data.join("backups").to_str().unwrap(), "latest"]);
-    let pairs = printed(&["kv", "scan", "--prefix", "key/", "--limit", "1000", "-o", "plain"]);
+    let stdout_of = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
+    stdout_of(&["backup", "restore", up.data.join("backups").to_str().unwrap(), "latest"]);
+    let pairs = stdout_of(&["kv", "scan", "--prefix", "key/", "--limit", "1000", "-o", "plain"]);
     assert!(pairs.lines().eq((0..600).map(|n| format!("key/{n:04}\tvalue {n}"))), "{pairs}");
-    let left = printed(&["kv", "ttl", "lease"]);
+    let left = stdout_of(&["kv", "ttl", "lease"]);
     assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
-    let versions = printed(&["txn", "show", "key0000000000003", "-o", "plain"]);
+    let versions = stdout_of(&["txn", "show", "key0000000000003", "-o", "plain"]);
     assert!(versions.contains("\t>\\xe8\\xdeH1"), "{versions}");
 }
 
@@ -140,21 +140,21 @@ fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup
 fn version_7_cluster_gets_cas_ttls_and_watches_after_the_upgrade() {
     let up = open("09dba6d");
     up.run(&["kv", "put", "visits", "41"]).with_code(0);
-    let count = ["kv", "incr", "visits", "--operation", "first", "-o", "plain"];
-    up.run(&count).assert_fails(1, &["cluster_version=8"]);
+    let increment = ["kv", "incr", "visits", "--operation", "first", "-o", "plain"];
+    up.run(&increment).assert_fails(1, &["cluster_version=8"]);
     up.run(&["settings", "set", "cluster_version=8"]).with_code(0);
-    let counts_once = || {
+    let assert_incremented_once = || {
         until("the increment", RECOVERY_TIMEOUT, || {
-            let ran = up.run(&count);
-            if ran.stdout == "42\n" { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+            let output = up.run(&increment);
+            if output.stdout == "42\n" { Ok(()) } else { Err(output.stdout + &output.stderr) }
         })
     };
-    counts_once();
+    assert_incremented_once();
     up.run(&["kv", "put", "session", "ada", "--ttl", "1day"]).with_code(0);
     up.run(&["settings", "set", "cluster_version=9"]).with_code(0);
     up.down().with_code(0);
     up.up(&[]).with_code(0);
-    counts_once();
+    assert_incremented_once();
     let left = up.run(&["kv", "ttl", "session"]).with_code(0).stdout;
     assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
     up.run(&["settings", "set", "cluster_version=8"]).assert_fails(1, &["cannot be lowered"]);
@@ -171,9 +171,9 @@ fn version_6_cluster_gets_transactions_after_the_upgrade() {
     );
     up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
     until("transactions", RECOVERY_TIMEOUT, || {
-        let ran =
+        let output =
             up.run(&["bench", "--target", "transactions", "--keys", "50", "--load", "--prepare"]);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
     up.down().with_code(0);
     up.up(&[]).with_code(0);
@@ -190,8 +190,8 @@ fn version_5_cluster_upgrades() {
     up.run(&put).assert_fails(1, &["1048576"]);
     up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
     until("the stores know the cluster version", RECOVERY_TIMEOUT, || {
-        let ran = up.run(&put);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        let output = up.run(&put);
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
     up.down().with_code(0);
     up.up(&[]).with_code(0);

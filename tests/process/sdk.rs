@@ -19,7 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_fake_and_a_cluster_conform() {
+async fn the_fake_behaves_like_a_cluster() {
     let fake = Fake::new();
     check_conformance(&fake, |time| fake.advance(time)).await;
 
@@ -47,11 +47,11 @@ async fn the_examples_run() {
         ("configuration", "{b\"config/level\": b\"info\"}\n{b\"config/level\": b\"debug\"}\n{}\n"),
         ("transfer", "3 of 5 transfers done\nada 10, bob 90\n"),
     ] {
-        assert!(dir.join(name).is_file(), "first: cargo build --workspace --examples");
+        assert!(dir.join(name).is_file(), "run `cargo build --workspace --examples` first");
         let mut example = Command::new(dir.join(name));
         example.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
         assert_eq!(
-            quorate_tests::process::finish(&mut example, &[name]).with_code(0).stdout,
+            quorate_tests::process::run_to_exit(&mut example, &[name]).with_code(0).stdout,
             expected
         );
     }
@@ -60,7 +60,7 @@ async fn the_examples_run() {
 /// Runs the conformance suite. `advance_clock` affects only the fake, not a real cluster.
 async fn check_conformance(kv: &impl RawKv, advance_clock: impl Fn(Duration)) {
     ranges(kv).await;
-    conditions(kv).await;
+    swaps_and_increments(kv).await;
     watches(kv).await;
     times_to_live(kv, advance_clock).await;
 }
@@ -113,7 +113,7 @@ async fn ranges(kv: &impl RawKv) {
     assert_eq!(kv.checksum(..).await, Ok(sum));
 }
 
-async fn conditions(kv: &impl RawKv) {
+async fn swaps_and_increments(kv: &impl RawKv) {
     assert_eq!(kv.compare_and_swap("k", some(""), "x").await, Ok(Swap::Found(None)));
     assert_eq!(kv.compare_and_swap("k", None, "").await, Ok(Swap::Swapped));
     assert_eq!(kv.compare_and_swap("k", None, "x").await, Ok(Swap::Found(some(""))));

@@ -1,4 +1,4 @@
-//! TLS and roles as an operator sets them up: certificates, their renewal, and switching on under
+//! TLS and roles as an operator sets them up: certificates, their renewal, and enabling TLS under
 //! load.
 
 mod foreign;
@@ -142,8 +142,9 @@ fn a_local_cluster_changes_its_authority_without_a_restart() {
 
     await_text("\"tls\"", || https(&dialer(&certs, "admin"), &pages[0], "/console/api/overview"));
 
-    let (old, own) = (dialer(&certs, "admin"), fs::read(certs.join("node.crt")).unwrap());
-    fs::write(certs.join("node.crt"), &own[..100]).unwrap();
+    let (old_dialer, node_cert) =
+        (dialer(&certs, "admin"), fs::read(certs.join("node.crt")).unwrap());
+    fs::write(certs.join("node.crt"), &node_cert[..100]).unwrap();
     await_text("s1 keeps its old certificates", || run("status").stdout);
     for event in [
         "certificate-reload-failed\ts1",
@@ -153,10 +154,10 @@ fn a_local_cluster_changes_its_authority_without_a_restart() {
         await_text(event, || run("events").stdout);
     }
     for page in &pages {
-        await_text("\nquorate_tls_reload_failing 1\n", || https(&old, page, "/metrics"));
+        await_text("\nquorate_tls_reload_failing 1\n", || https(&old_dialer, page, "/metrics"));
     }
     run("kv get hello").with_code(0);
-    fs::write(certs.join("node.crt"), own).unwrap();
+    fs::write(certs.join("node.crt"), node_cert).unwrap();
 
     for file in ["ca.crt", "admin.crt"] {
         fs::copy(certs.join(file), up.home().join(file)).unwrap();
@@ -164,15 +165,15 @@ fn a_local_cluster_changes_its_authority_without_a_restart() {
     run("cert ca --rotate").with_code(0);
     run("cert node node --renew --days=10").with_code(0);
     for address in addresses.iter().chain(&pages) {
-        await_text("UnknownIssuer", || https(&old, address, "/ready"));
+        await_text("UnknownIssuer", || https(&old_dialer, address, "/ready"));
     }
     get("--tls-ca=ca.crt").assert_fails(1, &["unknown authority"]);
     await_text("expires in 9 days: renew it", || run("status").stdout);
     run("cert client admin --renew").with_code(0);
-    let former = "--tls-ca=certs/ca.crt --tls-cert=admin.crt --tls-key=certs/admin.key";
-    get(former).with_code(0);
+    let old_cert_flags = "--tls-ca=certs/ca.crt --tls-cert=admin.crt --tls-key=certs/admin.key";
+    get(old_cert_flags).with_code(0);
     run("cert ca --retire").with_code(0);
-    await_text("UnknownCA", || get(former).stderr);
+    await_text("UnknownCA", || get(old_cert_flags).stderr);
 
     // Moving the replicas also sends snapshots over TLS.
     run("store add").with_code(0);

@@ -32,7 +32,7 @@ fn bom_and_crlf_are_accepted() {
 fn config_errors_take_one_line() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("bad.toml");
-    let wide: Vec<u8> = "[raft]\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf16: Vec<u8> = "[raft]\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (bytes, words) in [
         (
             &b"[raft]\r\ntik_ms = 1\r\n"[..],
@@ -47,13 +47,13 @@ fn config_errors_take_one_line() {
         (b"placement = ['a:1'\n", &["bad.toml line", "correct it"]),
         (b"data = C:\\data\n", &["bad.toml line 1", "correct it"]),
         (b"data = 'a'\ndata = 'b'\n", &["bad.toml line 2", "duplicate key"]),
-        (&wide, &["bad.toml is not UTF-8", "save it as UTF-8"]),
+        (&utf16, &["bad.toml is not UTF-8", "save it as UTF-8"]),
     ] {
         std::fs::write(&file, bytes).unwrap();
-        let ran = show(home.path(), &file, &[]).with_code(1);
-        let printed = &ran.stderr;
+        let output = show(home.path(), &file, &[]).with_code(1);
+        let printed = &output.stderr;
         let text = String::from_utf8_lossy(bytes);
-        assert_eq!((ran.stdout.as_str(), printed.lines().count()), ("", 1), "{text}: {printed}");
+        assert_eq!((output.stdout.as_str(), printed.lines().count()), ("", 1), "{text}: {printed}");
         assert!(words.iter().all(|word| printed.contains(word)), "{text}: {printed}");
     }
     show(home.path(), home.path(), &[])

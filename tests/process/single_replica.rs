@@ -6,7 +6,8 @@ use quorate_proto::{Role, StoreId};
 use quorate_tests::process::{Cluster, ClusterShape, VoterMonitor, eventually};
 
 use crate::membership::{
-    CHANGE_TIMEOUT, await_removal, pause_balance, region_of, removal, settled,
+    CHANGE_TIMEOUT, await_removal, pause_balance, region_of, remove_store_request,
+    wait_for_voters_on,
 };
 use crate::{RECOVERY_TIMEOUT, all_prefixes, retried, running_load};
 
@@ -27,7 +28,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
     let first = cluster.store_ids()[0];
-    let request = removal(first);
+    let request = remove_store_request(first);
     let refused = placement.remove_store(request).await.unwrap_err().to_string();
     assert!(refused.contains("add a store first"), "{refused}");
 
@@ -51,7 +52,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     await_removal(&placement, first).await;
     cluster.placements[leader].start();
     for letter in all.iter().copied() {
-        let region = settled(&placement, letter, &[second]).await;
+        let region = wait_for_voters_on(&placement, letter, &[second]).await;
         assert_eq!(region.peers[0].role, Role::Voter);
     }
     // The first store is no longer needed.
@@ -62,14 +63,15 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
 
     // Every move's outcome is recorded, including those finished by the former placement leader.
     let ended_operators = placement.operators(0, true).await.unwrap();
-    let moves =
-        ended_operators.iter().filter(|one| one.kind == "move-replica" && one.ended == "done");
-    let mut regions: Vec<u64> = moves.map(|one| one.region_id).collect();
+    let moves = ended_operators
+        .iter()
+        .filter(|operator| operator.kind == "move-replica" && operator.ended == "done");
+    let mut regions: Vec<u64> = moves.map(|operator| operator.region_id).collect();
     regions.sort_unstable();
     regions.dedup();
     assert_eq!(regions.len(), 13, "{ended_operators:#?}");
 
     let seen = monitor.stop().await;
-    assert!(seen.polls > 0 && seen.even.is_empty(), "{seen:?}");
+    assert!(seen.polls > 0 && seen.even_voter_sets.is_empty(), "{seen:?}");
     load.stop().await.check(300);
 }

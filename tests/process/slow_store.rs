@@ -4,7 +4,7 @@
 
 use quorate_tests::process::{Cluster, ClusterShape, StuckDisk, eventually};
 
-use crate::conditions::{TIMEOUT, event, metric};
+use crate::conditions::{TIMEOUT, await_event, metric};
 use crate::led_by;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -29,7 +29,7 @@ async fn leaders_leave_a_slow_store_and_return() {
     // The cluster is idle throughout, so only the store's disk probe can detect the slow disk.
     disk.set_slow(true).unwrap();
     let slow = format!("{id} has a slow disk");
-    event(cluster, "store-slow", &[&slow]).await;
+    await_event(cluster, "store-slow", &[&slow]).await;
     await_leading(false).await;
     let status = cluster.quorate(&["status", "-o", "plain"]);
     assert!(status.code != 0 && status.stdout.contains(&slow), "{}", status.stdout);
@@ -37,6 +37,6 @@ async fn leaders_leave_a_slow_store_and_return() {
     assert_eq!(metric(&cluster.placements[0], &sample), 1);
 
     disk.set_slow(false).unwrap();
-    event(cluster, "store-slow-ended", &[&format!("{id} no longer counts as slow")]).await;
+    await_event(cluster, "store-slow-ended", &[&format!("{id} no longer counts as slow")]).await;
     await_leading(true).await;
 }

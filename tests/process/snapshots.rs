@@ -8,7 +8,7 @@ use quorate_proto::wire::placement as wire;
 use quorate_proto::{Role, StoreId};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::membership::{change, pause_balance};
+use crate::membership::{change_replicas, pause_balance};
 
 /// The stall timeout of a learner, shorter than the snapshot transfer.
 const STALL_MS: u64 = 4_000;
@@ -30,13 +30,13 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
         let value = vec![n as u8; 256 << 10];
         client.put(format!("a{n:04}"), value).await.unwrap();
     }
-    let three = cluster.store_ids();
+    let initial_stores = cluster.store_ids();
     let fourth = cluster.join_store(&["--snapshot-send-mib-per-sec=1"]);
     let region = placement.get_region(Bytes::from_static(b"a")).await.unwrap().region;
     let follower = {
         let info = placement.get_region(Bytes::from_static(b"a")).await.unwrap();
         let leader = info.leader.map(|leader| leader.store);
-        three.iter().copied().find(|store| Some(*store) != leader).unwrap()
+        initial_stores.iter().copied().find(|store| Some(*store) != leader).unwrap()
     };
     let request = wire::ChangeReplicaRequest {
         region_id: region.id.0,
@@ -44,13 +44,13 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
         remove_store_id: follower.0,
         analytics: false,
     };
-    let id = change(&placement, request).await;
+    let id = change_replicas(&placement, request).await;
 
     let incoming_replica = |reported: &wire::ExplainRegionResponse| {
-        let is_there = |replica: &&wire::ReplicaStatus| {
+        let is_on_fourth_store = |replica: &&wire::ReplicaStatus| {
             replica.peer.as_ref().is_some_and(|peer| StoreId(peer.store_id) == fourth)
         };
-        reported.replicas.iter().find(is_there).cloned()
+        reported.replicas.iter().find(is_on_fourth_store).cloned()
     };
     let seen = eventually("part of the snapshot has arrived", TRANSFER_TIMEOUT, || async {
         let reported =
@@ -67,8 +67,8 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
 
     let ended = eventually("the move has ended", TRANSFER_TIMEOUT, || async {
         let reported = placement.operators(id, true).await.map_err(|error| error.to_string())?;
-        let one = reported.first().cloned().ok_or("unknown")?;
-        if one.ended.is_empty() { Err(format!("{one:?}")) } else { Ok(one) }
+        let operator = reported.first().cloned().ok_or("unknown")?;
+        if operator.ended.is_empty() { Err(format!("{operator:?}")) } else { Ok(operator) }
     })
     .await;
     assert_eq!(ended.ended, "done", "{ended:?}");

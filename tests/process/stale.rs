@@ -13,9 +13,9 @@ use crate::RECOVERY_TIMEOUT;
 
 /// The acknowledgement time of each number that the writer wrote.
 #[derive(Default)]
-struct Written(Mutex<BTreeMap<u64, Instant>>);
+struct AcknowledgedWrites(Mutex<BTreeMap<u64, Instant>>);
 
-impl Written {
+impl AcknowledgedWrites {
     /// Returns the highest number acknowledged by `then`.
     fn before(&self, then: Instant) -> u64 {
         let written = self.0.lock();
@@ -26,7 +26,7 @@ impl Written {
 /// Writes ascending numbers to `k` until stopped.
 fn write(
     client: Client,
-    written: Arc<Written>,
+    written: Arc<AcknowledgedWrites>,
     stop: Arc<AtomicBool>,
 ) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
@@ -43,7 +43,11 @@ fn write(
 }
 
 /// Reads `k` and asserts that it reflects all writes acknowledged at least `bound` ago.
-async fn read(client: &Client, written: &Written, bound: Duration) -> Result<u64, String> {
+async fn read(
+    client: &Client,
+    written: &AcknowledgedWrites,
+    bound: Duration,
+) -> Result<u64, String> {
     let started_at = Instant::now();
     let options =
         ReadOptions { deadline: Some(Duration::from_secs(3)), ..ReadOptions::stale(bound) };
@@ -59,7 +63,11 @@ async fn read(client: &Client, written: &Written, bound: Duration) -> Result<u64
 ///
 /// The SDK prefers the fastest replica, which may be the leader. Only every 16th read picks its
 /// replica round-robin, so reaching all three takes 48 reads.
-async fn read_from_all(client: &Client, written: &Written, bound: Duration) -> Result<u64, String> {
+async fn read_from_all(
+    client: &Client,
+    written: &AcknowledgedWrites,
+    bound: Duration,
+) -> Result<u64, String> {
     let mut lowest = u64::MAX;
     for _ in 0..16 * 3 {
         lowest = lowest.min(read(client, written, bound).await?);
@@ -69,16 +77,16 @@ async fn read_from_all(client: &Client, written: &Written, bound: Duration) -> R
 
 /// Returns the sum of a metric over the running stores.
 fn metric(cluster: &Cluster, name: &str) -> u64 {
-    let of = |page: String| {
+    let value_in = |page: String| {
         let sample = |line: &str| line.strip_prefix(name)?.trim().parse::<u64>().ok();
         page.lines().find_map(sample).unwrap_or(0)
     };
     let pages = cluster.stores.iter().filter_map(|store| store.page("/metrics").ok());
-    pages.map(|page| of(page.body)).sum()
+    pages.map(|page| value_in(page.body)).sum()
 }
 
 /// Returns the number of stale reads served without a leader lease.
-fn served(cluster: &Cluster) -> u64 {
+fn stale_read_count(cluster: &Cluster) -> u64 {
     metric(cluster, "quorate_store_stale_reads_total")
 }
 
@@ -87,12 +95,17 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
     let client = cluster.client().await;
-    let (written, stop) = (Arc::new(Written::default()), Arc::new(AtomicBool::new(false)));
+    let (written, stop) =
+        (Arc::new(AcknowledgedWrites::default()), Arc::new(AtomicBool::new(false)));
     let writer = write(cluster.client().await, Arc::clone(&written), Arc::clone(&stop));
     let second = Duration::from_secs(1);
     eventually("followers serve", RECOVERY_TIMEOUT, || async {
         read_from_all(&client, &written, second).await?;
-        if served(&cluster) > 0 { Ok(()) } else { Err("only the leader served".to_owned()) }
+        if stale_read_count(&cluster) > 0 {
+            Ok(())
+        } else {
+            Err("only the leader served".to_owned())
+        }
     })
     .await;
 
@@ -116,11 +129,15 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
         if asleep == all { Ok(()) } else { Err(format!("{asleep} of {all}")) }
     })
     .await;
-    let before = served(&cluster);
+    let before = stale_read_count(&cluster);
     eventually("a quiescent group is fresh", RECOVERY_TIMEOUT, || async {
         let number = read_from_all(&client, &written, second).await?;
         assert!(number >= last, "read {number} after {last}");
-        if served(&cluster) > before { Ok(()) } else { Err("only the leader served".to_owned()) }
+        if stale_read_count(&cluster) > before {
+            Ok(())
+        } else {
+            Err("only the leader served".to_owned())
+        }
     })
     .await;
 
@@ -144,9 +161,9 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     })
     .await;
     // The closed timestamp from before the second store died still applies.
-    let minute = read(&client, &written, Duration::from_secs(60)).await;
+    let result = read(&client, &written, Duration::from_secs(60)).await;
     assert!(
-        minute.is_ok_and(|number| number >= last),
+        result.is_ok_and(|number| number >= last),
         "the replica was fresh less than a minute ago"
     );
     let shown = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);

@@ -21,7 +21,9 @@ use quorate_tests::process::{Cluster, eventually};
 
 use self::progress::{ChangeGoal, ChangeProgress, Step};
 use self::scenario::{Change, KillScenario, Killed, Victim};
-use crate::membership::{CHANGE_TIMEOUT, change, region_of, settled, with_replacement};
+use crate::membership::{
+    CHANGE_TIMEOUT, change_replicas, region_of, wait_for_voters_on, with_replacement,
+};
 
 /// Maximum number of regions to grow from three voters to five. At least two are needed.
 const MAX_GROWTHS: usize = 5;
@@ -64,21 +66,21 @@ async fn grow(scenario: &mut KillScenario, letter: u8, rules: String) -> RegionI
     scenario.set(&[ADDITIONS]).await;
 
     // Until the second learner is released, the first one has no partner.
-    let first = scenario.fetch_progress(change).await.with(Role::Learner)[0];
+    let first = scenario.fetch_progress(change).await.stores_with_role(Role::Learner)[0];
     let second = eventually("a second learner is added", CHANGE_TIMEOUT, || async {
-        let progress = ChangeProgress::at(&scenario.placement, region).await?;
+        let progress = ChangeProgress::fetch(&scenario.placement, region).await?;
         let mut others = progress.states.iter().filter(|(store, _)| *store != first);
         others.next().map(|(store, _)| *store).ok_or_else(|| format!("{progress:?}"))
     })
     .await;
     scenario.hold(change, second, true).await;
-    if scenario.ready(change, &[first, second]).await {
+    if scenario.wait_until_caught_up(change, &[first, second]).await {
         kill_in_joint(scenario, change, &[first, second], second, Step::Joint).await;
     }
 
     scenario.kill_at_step(change, Step::Left).await;
     let stores = scenario.stores.clone();
-    settled(&scenario.placement, letter, &stores).await;
+    wait_for_voters_on(&scenario.placement, letter, &stores).await;
     scenario.await_idle().await;
     region
 }
@@ -101,9 +103,9 @@ async fn move_survives_a_leader_kill_at_every_step() {
 async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
     let region = region_of(&scenario.placement, letter).await;
     let to = scenario.stores[3];
-    let progress = ChangeProgress::at(&scenario.placement, region.id).await.unwrap();
+    let progress = ChangeProgress::fetch(&scenario.placement, region.id).await.unwrap();
     let from = progress
-        .with(Role::Voter)
+        .stores_with_role(Role::Voter)
         .into_iter()
         .find(|store| Some(*store) != progress.leader)
         .unwrap();
@@ -114,19 +116,19 @@ async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
         analytics: false,
     };
     let wanted = ChangeGoal::Swap { from, to };
-    let moving = Change { region: region.id, wanted };
-    change(&scenario.placement, request).await;
-    scenario.hold(moving, to, true).await;
-    scenario.kill_at_step(moving, Step::Added).await;
-    if scenario.ready(moving, &[to]).await {
+    let replica_move = Change { region: region.id, wanted };
+    change_replicas(&scenario.placement, request).await;
+    scenario.hold(replica_move, to, true).await;
+    scenario.kill_at_step(replica_move, Step::Added).await;
+    if scenario.wait_until_caught_up(replica_move, &[to]).await {
         let step =
-            if scenario.outstanding(Step::Joint).is_some() { Step::Joint } else { Step::Left };
-        kill_in_joint(scenario, moving, &[to], to, step).await;
+            if scenario.next_victim(Step::Joint).is_some() { Step::Joint } else { Step::Left };
+        kill_in_joint(scenario, replica_move, &[to], to, step).await;
     }
 
-    scenario.kill_at_step(moving, Step::Removed).await;
+    scenario.kill_at_step(replica_move, Step::Removed).await;
     let stores: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();
-    settled(&scenario.placement, letter, &with_replacement(&stores, from, to)).await;
+    wait_for_voters_on(&scenario.placement, letter, &with_replacement(&stores, from, to)).await;
     scenario.await_idle().await;
     region.id
 }
@@ -135,8 +137,9 @@ async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
 /// region has left it.
 ///
 /// With the new voters and one old voter paused, the old majority can enter the joint configuration
-/// but the new majority cannot leave it. After it is left, placement persists the members' states
-/// before it orders the next step, so pausing placement's followers holds the region there.
+/// but the new majority cannot leave it. After the region has left the joint configuration,
+/// placement persists the members' states before it orders the next step, so pausing placement's
+/// followers holds the region there.
 async fn kill_in_joint(
     scenario: &mut KillScenario,
     change: Change,
@@ -144,7 +147,7 @@ async fn kill_in_joint(
     held: StoreId,
     step: Step,
 ) {
-    let Some(victim) = scenario.outstanding(step) else {
+    let Some(victim) = scenario.next_victim(step) else {
         return scenario.hold(change, held, false).await;
     };
     let leader = scenario.cluster.placement_leader().await;
@@ -156,17 +159,17 @@ async fn kill_in_joint(
     let is_remaining_follower =
         |store: &StoreId| Some(*store) != progress.leader && Some(*store) != departing;
     let mut paused = newcomers.to_vec();
-    paused.extend(progress.with(Role::Voter).into_iter().find(is_remaining_follower));
+    paused.extend(progress.stores_with_role(Role::Voter).into_iter().find(is_remaining_follower));
 
     scenario.pause(&paused);
     scenario.hold(change, held, false).await;
     let joint = scenario.await_brief_step(change, Step::Joint).await;
-    let down = match (joint, step) {
+    let killed = match (joint, step) {
         (Some(joint), Step::Joint) => {
-            let down = scenario.kill(victim, leader, &joint);
+            let killed = scenario.kill(victim, leader, &joint);
             scenario.record_kill(step, victim);
             scenario.resume(&paused);
-            down
+            killed
         }
         (Some(_), _) => kill_after_joint(scenario, change, &paused, victim, leader).await,
         (None, _) => {
@@ -174,7 +177,7 @@ async fn kill_in_joint(
             None
         }
     };
-    scenario.restart(down).await;
+    scenario.restart(killed).await;
 }
 
 async fn kill_after_joint(
@@ -189,12 +192,12 @@ async fn kill_after_joint(
     followers.iter().for_each(|member| members[*member].pause());
     scenario.resume(paused);
     let left = scenario.await_brief_step(change, Step::Left).await;
-    let down = left.and_then(|left| scenario.kill(victim, leader, &left));
-    if down.is_some() {
+    let killed = left.and_then(|left| scenario.kill(victim, leader, &left));
+    if killed.is_some() {
         scenario.record_kill(Step::Left, victim);
     }
     followers.iter().for_each(|member| scenario.cluster.placements[*member].resume());
-    down
+    killed
 }
 
 /// Writes random bytes to the region of a key prefix.

@@ -27,14 +27,17 @@ fn a_script_ends_at_its_first_failure(cluster: &Cluster) {
     let script =
         "# why\r\nput a\\x00 'b c'\r\n\nget a\\x00\nget none\nimport -\nput a it's\nget a\\x00";
     std::fs::write(cluster.home().join("script"), script).unwrap();
-    let ran = sh(cluster, "$Q kv shell < script").with_code(1);
-    assert_eq!((&*ran.stdout, &*ran.stderr), ("b c\n", "quorate: line 5: no value under none\n"));
-    let ran = sh(cluster, "$Q kv shell --keep-going < script");
-    assert_eq!(ran.stdout, "b c\nb c\n");
-    ran.assert_fails(1, &["line 6: stdin holds", "line 7: a quote is not closed"]);
-    let ran = sh(cluster, r"yes 'get a\x00' | { $Q kv shell; echo ended $? >&2; } | head -1");
-    assert_eq!((&*ran.stdout, ran.stderr.contains("quorate")), ("b c\n", false));
-    assert!(ran.stderr.contains("ended 1"), "{}", ran.stderr);
+    let output = sh(cluster, "$Q kv shell < script").with_code(1);
+    assert_eq!(
+        (&*output.stdout, &*output.stderr),
+        ("b c\n", "quorate: line 5: no value under none\n")
+    );
+    let output = sh(cluster, "$Q kv shell --keep-going < script");
+    assert_eq!(output.stdout, "b c\nb c\n");
+    output.assert_fails(1, &["line 6: stdin holds", "line 7: a quote is not closed"]);
+    let output = sh(cluster, r"yes 'get a\x00' | { $Q kv shell; echo ended $? >&2; } | head -1");
+    assert_eq!((&*output.stdout, output.stderr.contains("quorate")), ("b c\n", false));
+    assert!(output.stderr.contains("ended 1"), "{}", output.stderr);
 }
 
 fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
@@ -58,16 +61,16 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     shell.send("\r").expect("Lovelace");
     shell.expect(LINE_EDITOR_START);
     assert!(shell.is_raw());
-    assert_eq!(shell.signal(libc::SIGTERM).code(), Some(1));
+    assert_eq!(shell.signal(libc::SIGTERM).wait_for_exit(), Some(1));
     assert!(!shell.is_raw());
 
     let mut shell = InteractiveCommand::on_terminal(cluster, "$Q kv shell");
     shell.expect(LINE_EDITOR_START);
     shell.send("\x1b[A\r").expect("Lovelace");
     shell.expect(LINE_EDITOR_START);
-    assert_eq!(shell.send("\x04").code(), Some(0));
+    assert_eq!(shell.send("\x04").wait_for_exit(), Some(0));
     let history = cluster.home().join("state/quorate/history").metadata().unwrap();
-    assert_eq!(history.mode() & 0o077, 0, "others can read values");
+    assert_eq!(history.mode() & 0o077, 0, "other users can read the shell's history");
 }
 
 fn top_puts_the_hot_range_first(cluster: &Cluster) {
@@ -93,13 +96,13 @@ fn top_restores_the_terminal_on_any_exit(cluster: &Cluster) {
     let narrow = top.expect("by key");
     assert!(narrow.contains("WRITES/S") && !narrow.contains("ADDRESS"), "{narrow:?}");
     top.send("q").expect(LEAVE_ALTERNATE_SCREEN);
-    assert_eq!((top.code(), top.is_raw()), (Some(0), false));
+    assert_eq!((top.wait_for_exit(), top.is_raw()), (Some(0), false));
 
     for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT] {
         let mut top = InteractiveCommand::on_terminal(cluster, "$Q top");
         assert!(top.expect("q quit").contains("\x1b[7m") && top.is_raw());
         top.signal(signal).expect(LEAVE_ALTERNATE_SCREEN);
-        assert_eq!((top.code(), top.is_raw()), (Some(0), false));
+        assert_eq!((top.wait_for_exit(), top.is_raw()), (Some(0), false));
     }
 }
 

@@ -65,7 +65,7 @@ async fn tikv_transactional_client_reads_writes_and_conflicts() {
     assert_eq!(reader.get("long".to_owned()).await.unwrap().unwrap().len(), 100_000);
     let rows: Vec<KvPair> =
         reader.scan(account(0)..account(ACCOUNTS), 100).await.unwrap().collect();
-    assert_eq!(rows.len(), ACCOUNTS as usize - 1, "over all regions, without the deleted one");
+    assert_eq!(rows.len(), ACCOUNTS as usize - 1, "the scan omits only the deleted key");
     assert_eq!(rows[1].value(), b"new");
     let backwards = reader.scan_keys_reverse(account(0)..account(ACCOUNTS), 3).await.unwrap();
     assert_eq!(Vec::<u8>::from(backwards.last().unwrap()), account(9));
@@ -90,7 +90,7 @@ async fn lock_waiters_are_listed(cluster: &Cluster, client: &TransactionClient) 
     holder.put(account(5), "held").await.unwrap();
     let waiter = cluster.client().await.begin().await.unwrap();
     let name = waiter.start().as_u64().to_string();
-    let waits = tokio::spawn(async move { waiter.get_for_update(account(5)).await });
+    let lock_task = tokio::spawn(async move { waiter.get_for_update(account(5)).await });
     eventually("the wait is seen", RECOVERY_TIMEOUT, || async {
         let locks = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
         let is_seen = |line: &str| line.starts_with("account05\t") && line.ends_with(&name);
@@ -98,7 +98,7 @@ async fn lock_waiters_are_listed(cluster: &Cluster, client: &TransactionClient) 
     })
     .await;
     holder.rollback().await.unwrap();
-    assert_eq!(waits.await.unwrap().unwrap().unwrap(), "5");
+    assert_eq!(lock_task.await.unwrap().unwrap().unwrap(), "5");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,7 +112,7 @@ async fn write_only_closure_uses_its_prefetched_commit_timestamp() {
         client.transaction(put).await.unwrap();
         let start = client.transaction(put).await.unwrap().as_u64();
         let committed = client.key_versions("k", 1).await.unwrap()[0].committed.as_u64();
-        // The SDK prefetches this timestamp with the start timestamp, and offers it for the commit.
+        // The SDK prefetches `start + 2` with the start timestamp, and offers it for the commit.
         (committed == start + 2).then_some(()).ok_or(format!("from {start} to {committed}"))
     })
     .await;
@@ -125,13 +125,13 @@ async fn write_only_closure_uses_its_prefetched_commit_timestamp() {
         writer.commit().await.unwrap();
         assert_eq!(reader.get(key).await.unwrap(), None);
         let client = &client;
-        let waits = |txn: Transaction| async move {
+        let suspending_delete = |txn: Transaction| async move {
             txn.delete(key)?;
             // Yield, or the timestamp could be ready on the first poll.
             tokio::task::yield_now().await;
             client.begin().await
         };
-        let reader = client.transaction(waits).await.unwrap();
+        let reader = client.transaction(suspending_delete).await.unwrap();
         assert_eq!(reader.get(key).await.unwrap().unwrap(), "new");
     }
 }

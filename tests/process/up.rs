@@ -33,14 +33,14 @@ pub(crate) fn kill_9(pids: &[u32]) {
     }
 }
 
-fn assert_one_line_error(ran: &CommandOutput) {
-    assert_eq!(ran.stderr.trim_end().lines().count(), 1, "{}", ran.stderr);
+fn assert_one_line_error(output: &CommandOutput) {
+    assert_eq!(output.stderr.trim_end().lines().count(), 1, "{}", output.stderr);
 }
 
 #[test]
 fn up_handles_moved_directories_copies_and_dead_processes() {
     let mut up = UpCluster::new();
-    let output = up.first(1, 1).with_code(0).stdout;
+    let output = up.first_up(1, 1).with_code(0).stdout;
     let console =
         format!("\nConsole http://{}/console/\n", up.manifest_values("status_address")[0]);
     assert!(output.contains(&console), "{output}");
@@ -53,10 +53,10 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     // A copy is a separate cluster with no running processes.
     let copy = up.home().join("copy");
     copy_dir(&up.data, &copy);
-    let of_copy = copy.display().to_string();
-    let down = up.run(&["down", "--data", &of_copy]).with_code(0);
+    let copy_path = copy.display().to_string();
+    let down = up.run(&["down", "--data", &copy_path]).with_code(0);
     assert!(down.stdout.starts_with("not running"), "{}", down.stdout);
-    let refused = up.run(&["up", "--data", &of_copy]);
+    let refused = up.run(&["up", "--data", &copy_path]);
     assert_one_line_error(&refused);
     refused.assert_fails(
         1,
@@ -109,7 +109,7 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
 #[test]
 fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
     let up = UpCluster::new();
-    up.first(1, 1).with_code(0);
+    up.first_up(1, 1).with_code(0);
     up.down().with_code(0);
     let taken = TcpListener::bind(&up.manifest_values("address")[1]).unwrap();
     let refused = up.up(&[]);
@@ -120,14 +120,14 @@ fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
     drop(taken);
     let both: Vec<CommandOutput> = std::thread::scope(|scope| {
         let started = [(); 2].map(|()| scope.spawn(|| up.up(&[])));
-        started.map(|one| one.join().unwrap()).into()
+        started.map(|thread| thread.join().unwrap()).into()
     });
     let (done, refused): (Vec<CommandOutput>, Vec<CommandOutput>) =
-        both.into_iter().partition(|ran| ran.code == 0);
+        both.into_iter().partition(|output| output.code == 0);
     assert!(!done.is_empty(), "{refused:?}");
-    for ran in refused {
-        assert_one_line_error(&ran);
-        ran.assert_fails(1, &["another `quorate` command is using", "wait for it to finish"]);
+    for output in refused {
+        assert_one_line_error(&output);
+        output.assert_fails(1, &["another `quorate` command is using", "wait for it to finish"]);
     }
     up.run(&["status"]).with_code(0);
     up.down().with_code(0);
@@ -144,9 +144,9 @@ fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
     status.args(["status", "--timeout", "2"]).env("QUORATE_CLUSTER", &up.data);
     let printed = status.env_remove("QUORATE_PLACEMENT").output().unwrap();
     up.run(&["down", "--data", &other]).with_code(0);
-    let words = String::from_utf8_lossy(&printed.stderr);
-    assert_eq!(printed.status.code(), Some(1), "{words}");
-    assert!(words.contains("another cluster"), "{words}");
+    let stderr = String::from_utf8_lossy(&printed.stderr);
+    assert_eq!(printed.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("another cluster"), "{stderr}");
 }
 
 #[test]
@@ -162,8 +162,8 @@ fn invalid_settings_are_rejected_before_anything_starts() {
 }
 
 /// Returns the number of active placement members in a listing.
-fn active(ran: &CommandOutput) -> usize {
-    ran.stdout.lines().filter(|line| line.contains("\tActive\t")).count()
+fn active(output: &CommandOutput) -> usize {
+    output.stdout.lines().filter(|line| line.contains("\tActive\t")).count()
 }
 
 fn placement(up: &UpCluster, number: usize, join: &str) -> TestProcess {
@@ -176,20 +176,20 @@ fn placement(up: &UpCluster, number: usize, join: &str) -> TestProcess {
 #[test]
 fn placement_grows_and_its_first_member_is_removed() {
     let up = UpCluster::new();
-    up.first(1, 1).with_code(0);
+    up.first_up(1, 1).with_code(0);
     up.run(&["kv", "put", "hello", "world"]).with_code(0);
     let first = up.manifest_values("address")[0].clone();
     let mut joined = vec![placement(&up, 2, &first), placement(&up, 3, &first)];
     until("three members vote", PROMOTION_TIMEOUT, || {
-        let ran = up.run(&["member", "list", "placement", "-o", "plain"]);
-        if active(&ran) == 3 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+        let output = up.run(&["member", "list", "placement", "-o", "plain"]);
+        if active(&output) == 3 { Ok(()) } else { Err(output.stdout + &output.stderr) }
     });
 
     // Kill the only member that `up` started.
     kill_9(&up.pids()[..1]);
     until("commands succeed with the other members", RECOVERY_TIMEOUT, || {
-        let ran = up.run(&["kv", "get", "hello", "--timeout", "2"]);
-        if ran.stdout == "world\n" { Ok(()) } else { Err(ran.stderr) }
+        let output = up.run(&["kv", "get", "hello", "--timeout", "2"]);
+        if output.stdout == "world\n" { Ok(()) } else { Err(output.stderr) }
     });
     let added = up.run(&["store", "add"]).with_code(0).stdout;
     assert!(added.starts_with("store-2 joined as s"), "{added}");
@@ -199,21 +199,21 @@ fn placement_grows_and_its_first_member_is_removed() {
     // Replace the first member. `up` must not start it again.
     joined.push(placement(&up, 4, &first));
     let id = until("a fourth member is on standby", PROMOTION_TIMEOUT, || {
-        let ran = up.run(&["member", "list", "placement", "-o", "json"]);
+        let output = up.run(&["member", "list", "placement", "-o", "json"]);
         let rows: serde_json::Value =
-            serde_json::from_str(&ran.stdout).map_err(|error| error.to_string())?;
+            serde_json::from_str(&output.stdout).map_err(|error| error.to_string())?;
         let rows = rows.as_array().cloned().unwrap_or_default();
         let ready = |row: &&serde_json::Value| {
             ["Pairing", "StandbyLearner"].contains(&row["state"].as_str().unwrap_or_default())
         };
-        let one = rows.iter().find(ready).and_then(|row| row["member"].as_str());
-        one.map(str::to_owned).ok_or(ran.stdout)
+        let standby = rows.iter().find(ready).and_then(|row| row["member"].as_str());
+        standby.map(str::to_owned).ok_or(output.stdout)
     });
     up.run(&["member", "replace", "placement/1", "--with", &id]).with_code(0);
     until("the first member has left", PROMOTION_TIMEOUT, || {
-        let ran = up.run(&["member", "list", "placement", "-o", "plain"]);
-        let is_replaced = active(&ran) == 3 && !is_alive(up.pids()[0]);
-        if is_replaced { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+        let output = up.run(&["member", "list", "placement", "-o", "plain"]);
+        let is_replaced = active(&output) == 3 && !is_alive(up.pids()[0]);
+        if is_replaced { Ok(()) } else { Err(output.stdout + &output.stderr) }
     });
     up.down().with_code(0);
     let last = up.up(&[]).with_code(0);

@@ -35,26 +35,27 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     let version = cluster.wait_healthy().await.cluster_version;
     assert!(version < KNOWN_VERSION, "the older program knows version {version} already");
     let options = LoadOptions { pause: Duration::from_millis(20), ..LoadOptions::default() };
-    let (load, all) = (TestLoad::start(&clients(&cluster).await, options), all_prefixes());
+    let (load, prefixes) = (TestLoad::start(&clients(&cluster).await, options), all_prefixes());
     let raise = ["settings", "set", &format!("cluster_version={KNOWN_VERSION}")];
-    load.wait_for_progress(&all, 20, TIMEOUT).await;
+    load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
 
     // Upgrade machine by machine, so that old and new stores meet old and new members.
     for machine in 0..3 {
         restart(&mut cluster.stores[machine], &program());
         cluster.wait_healthy().await;
-        load.wait_for_progress(&all, 20, TIMEOUT).await;
+        load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
         restart(&mut cluster.placements[machine], &program());
         cluster.wait_healthy().await;
-        load.wait_for_progress(&all, 20, TIMEOUT).await;
+        load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
         if machine == 1 {
             let store = format!("{} runs an older program", cluster.store_ids()[2]);
             until("a newer leader names the processes that block the version", TIMEOUT, || {
                 cluster.quorate(&["placement", "transfer-leader", "1"]);
-                let ran = cluster.quorate(&raise);
-                assert_ne!(ran.code, 0, "raised too early");
-                let named = [&store, "placement-3 runs an older"].map(|it| ran.stderr.contains(it));
-                if named == [true; 2] { Ok(()) } else { Err(ran.stderr) }
+                let output = cluster.quorate(&raise);
+                assert_ne!(output.code, 0, "raised too early");
+                let named =
+                    [&store, "placement-3 runs an older"].map(|it| output.stderr.contains(it));
+                if named == [true; 2] { Ok(()) } else { Err(output.stderr) }
             });
             let config_output = cluster.quorate(&["config", "get", "stores"]);
             assert!(config_output.stdout.contains("log.level"), "{config_output:?}");
@@ -65,7 +66,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
             );
         }
         // A store of one release proposes a split, and stores of the other release apply it.
-        let key = vec![all[machine], b'~'];
+        let key = vec![prefixes[machine], b'~'];
         cluster.split(&cluster.placement().await, vec![key.into()]).await;
     }
     // Binaries that know cluster version 8 have the current on-disk format, so a downgrade works
@@ -75,17 +76,18 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
             restart(&mut cluster.stores[0], next);
             restart(&mut cluster.placements[0], next);
             cluster.wait_healthy().await;
-            load.wait_for_progress(&all, 20, TIMEOUT).await;
+            load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
         }
     }
     assert_eq!(cluster.wait_healthy().await.cluster_version, version);
     until("all processes have responded, and the version is raised", TIMEOUT, || {
-        let ran = cluster.quorate(&raise);
-        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+        let output = cluster.quorate(&raise);
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
     until("the new features work", TIMEOUT, || {
-        let ran = cluster.quorate(&["kv", "incr", "visits", "--operation", "first", "-o", "plain"]);
-        if ran.stdout == "1\n" { Ok(()) } else { Err(ran.stderr) }
+        let output =
+            cluster.quorate(&["kv", "incr", "visits", "--operation", "first", "-o", "plain"]);
+        if output.stdout == "1\n" { Ok(()) } else { Err(output.stderr) }
     });
     let lower = ["settings", "set", &format!("cluster_version={version}")];
     cluster.quorate(&lower).assert_fails(1, &["cannot be lowered"]);
@@ -98,7 +100,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         late.start();
         assert_start_refused(&mut late, &["too old", &format!("cluster_version {KNOWN_VERSION}")]);
     }
-    load.wait_for_progress(&all, 100, TIMEOUT).await;
+    load.wait_for_progress(&prefixes, 100, TIMEOUT).await;
     // The older binary rejects a directory of the newer one, and leaves it usable.
     for process in [&mut cluster.stores[0], &mut cluster.placements[0]] {
         restart(process, &older);
@@ -108,7 +110,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     }
     let status = cluster.wait_healthy().await;
     assert_eq!((status.stores.len(), status.members.len()), (3, 3));
-    load.wait_for_progress(&all, 20, TIMEOUT).await;
+    load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
     load.stop().await.check(1_000);
     cluster.covering_regions().await;
 }

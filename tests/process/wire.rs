@@ -51,8 +51,8 @@ impl TikvClient {
         assert!(region.end_key.is_empty() || key < region.end_key.as_slice());
         assert!(region.peers.contains(&leader));
         let by_id = GetRegionByIdRequest { header: self.header.clone(), region_id: region.id };
-        let again: GetRegionResponse = self.pd.pd("GetRegionByID", by_id).await.unwrap();
-        assert_eq!(again.region.as_ref(), Some(&region));
+        let found_by_id: GetRegionResponse = self.pd.pd("GetRegionByID", by_id).await.unwrap();
+        assert_eq!(found_by_id.region.as_ref(), Some(&region));
         let request = GetStoreRequest { header: self.header.clone(), store_id: leader.store_id };
         let store: GetStoreResponse = self.pd.pd("GetStore", request).await.unwrap();
         let store = store.store.expect("TiKV's clients unwrap this field");
@@ -141,11 +141,11 @@ async fn a_tikv_client_starts_reads_and_writes() {
     assert_eq!(deleted, RawDeleteResponse::default());
     assert!(client.get(b"one").await.not_found);
 
-    refusals(&mut cluster, &mut client).await;
+    check_routing_errors(&mut cluster, &mut client).await;
 }
 
 /// Checks that routing errors are region errors with details, not gRPC statuses.
-async fn refusals(cluster: &mut Cluster, client: &mut TikvClient) {
+async fn check_routing_errors(cluster: &mut Cluster, client: &mut TikvClient) {
     let get = |context: &Context| RawGetRequest {
         context: Some(context.clone()),
         key: b"scan5".to_vec(),
@@ -174,11 +174,11 @@ async fn refusals(cluster: &mut Cluster, client: &mut TikvClient) {
 
     // A new lookup returns the new route once the split is done.
     let found = eventually("the new route is known", RECOVERY_TIMEOUT, || async {
-        let mut again = TikvClient::connect(cluster).await;
-        let (_, context) = again.route(b"scan5").await;
+        let mut new_client = TikvClient::connect(cluster).await;
+        let (_, context) = new_client.route(b"scan5").await;
         let is_old_route =
             context.region_id == old.region_id && context.region_epoch == old.region_epoch;
-        if is_old_route { Err(format!("{context:?}")) } else { Ok(again.get(b"scan5").await) }
+        if is_old_route { Err(format!("{context:?}")) } else { Ok(new_client.get(b"scan5").await) }
     });
     assert_eq!(found.await.value, b"v");
 

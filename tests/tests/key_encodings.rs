@@ -27,7 +27,8 @@ const OPERATIONS: usize = 40;
 
 type Key = Vec<u8>;
 
-/// Returns a non-empty key. Few distinct bytes put keys near boundaries and their rounded forms.
+/// Returns a non-empty key. It uses only a few distinct byte values, so that keys often fall near
+/// region boundaries and their rounded forms.
 fn random_key(rng: &mut SmallRng) -> Key {
     let short = |rng: &mut SmallRng| -> Key {
         (0..rng.random_range(1..=3)).map(|_| *[0, 1, b'p', 0xff].choose(rng).unwrap()).collect()
@@ -120,10 +121,10 @@ fn run_seed(
             }
             7 if is_raw => {
                 let deleted = client.delete_range(&mut cluster, &start, &end);
-                let left = cluster.raw_keys();
+                let remaining = cluster.raw_keys();
                 // After a failure, any part of the range may be gone, but nothing else.
-                keys.retain(|key| !is_inside(key) || (deleted.is_err() && left.contains(key)));
-                let is_right = left == keys;
+                keys.retain(|key| !is_inside(key) || (deleted.is_err() && remaining.contains(key)));
+                let is_right = remaining == keys;
                 keys.extend(inside);
                 cluster.put(&keys);
                 ("delete range", if is_right { deleted.map(|()| true) } else { Ok(false) })

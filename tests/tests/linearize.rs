@@ -18,10 +18,15 @@ use quorate_tests::linearize::{Operation, Verdict, check, check_within};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use generate::{KeyOperation, Simulated, arbitrary, brute_force};
+use generate::{HistoryGenerator, KeyOperation, arbitrary, brute_force};
 
-const CONTENDED: Simulated =
-    Simulated { clients: 6, operations: 60, latency: 12, unknown: 0, all_kinds: true };
+const CONTENDED: HistoryGenerator = HistoryGenerator {
+    clients: 6,
+    operations: 60,
+    latency: 12,
+    unknown_percent: 0,
+    all_kinds: true,
+};
 
 #[test]
 fn agrees_with_brute_force_on_arbitrary_histories() {
@@ -38,7 +43,13 @@ fn agrees_with_brute_force_on_arbitrary_histories() {
 
 #[test]
 fn agrees_with_brute_force_when_one_response_is_changed() {
-    let small = Simulated { clients: 3, operations: 7, latency: 8, unknown: 15, all_kinds: true };
+    let small = HistoryGenerator {
+        clients: 3,
+        operations: 7,
+        latency: 8,
+        unknown_percent: 15,
+        all_kinds: true,
+    };
     let mut tally = [0u32; 2];
     for seed in 0..10_000 {
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -78,7 +89,7 @@ fn accepts_linearizable_histories() {
 
 #[test]
 fn accepts_linearizable_histories_with_unknown_outcomes() {
-    let lossy = Simulated { unknown: 15, ..CONTENDED };
+    let lossy = HistoryGenerator { unknown_percent: 15, ..CONTENDED };
     for seed in 0..500 {
         let history = lossy.run(&mut SmallRng::seed_from_u64(seed));
         assert!(history.iter().any(|op| op.output.is_none()), "seed {seed} has no unknown outcome");
@@ -94,7 +105,8 @@ fn refuses_every_mutation() {
         for seed in 0..400 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let unknown = if seed % 2 == 0 { 0 } else { 8 };
-            let mut history = Simulated { unknown, ..CONTENDED }.run(&mut rng);
+            let mut history =
+                HistoryGenerator { unknown_percent: unknown, ..CONTENDED }.run(&mut rng);
             if !(mutation.apply)(&mut history, &mut rng) {
                 continue;
             }
@@ -120,16 +132,21 @@ fn names_the_operations_of_a_violation() {
         assert!(check(&KvModel::default(), &prefix).is_linearizable(), "seed {seed}: {why:?}");
         assert_eq!(why.stuck, bad, "seed {seed}: {}", why.explanation);
         let returned_earlier = |op: &KeyOperation| op.ret < history[bad].ret;
-        let explained = (0..history.len()).filter(|&i| returned_earlier(&history[i]));
-        assert!(explained.into_iter().all(|i| why.prefix.contains(&i)), "seed {seed}: {why:?}");
+        let earlier = (0..history.len()).filter(|&i| returned_earlier(&history[i]));
+        assert!(earlier.into_iter().all(|i| why.prefix.contains(&i)), "seed {seed}: {why:?}");
         assert!(why.explanation.starts_with("cannot be placed: "), "{}", why.explanation);
     }
 }
 
 /// 10,000 operations of 16 clients on 50 keys, as one history.
 fn many_keys(unknown: u32) -> Vec<KvOperation> {
-    let clients =
-        Simulated { clients: 16, operations: 10_000, latency: 40, unknown, all_kinds: true };
+    let clients = HistoryGenerator {
+        clients: 16,
+        operations: 10_000,
+        latency: 40,
+        unknown_percent: unknown,
+        all_kinds: true,
+    };
     let history = clients.run_on(50, &mut SmallRng::seed_from_u64(0x5eed));
     history.into_iter().map(|(key, op)| keyed(&format!("key{key:02}"), op)).collect()
 }
@@ -151,14 +168,14 @@ fn a_big_history_takes_few_steps() {
 
 #[test]
 fn a_long_history_of_one_key_takes_few_steps() {
-    let long = Simulated { operations: 20_000, clients: 8, ..CONTENDED };
+    let long = HistoryGenerator { operations: 20_000, clients: 8, ..CONTENDED };
     let history = long.run(&mut SmallRng::seed_from_u64(1));
     assert_eq!(check_within(&KvModel::default(), &history, 1_000_000), Verdict::Linearizable);
 }
 
 #[test]
 fn thousands_of_writes_with_unknown_outcomes_do_not_hide_a_violation() {
-    let one_at_a_time = Simulated { clients: 1, operations: 1_000, ..CONTENDED };
+    let one_at_a_time = HistoryGenerator { clients: 1, operations: 1_000, ..CONTENDED };
     let mut history = one_at_a_time.run(&mut SmallRng::seed_from_u64(3));
     let lost = |i: usize| KeyOperation {
         client: 2 + i as u64,
@@ -203,8 +220,12 @@ fn reports_the_first_non_linearizable_key() {
     let outcome = check_kv(&history);
     let KvVerdict::Illegal { key, why } = &outcome else { panic!("{outcome}") };
     assert_eq!(key, b"key07");
-    let named: BTreeSet<&[u8]> =
+    let reported_keys: BTreeSet<&[u8]> =
         why.prefix.iter().chain([&why.stuck]).map(|&i| history[i].input.key.as_slice()).collect();
-    assert_eq!(named, BTreeSet::from([b"key07".as_slice()]), "indices are of the whole history");
+    assert_eq!(
+        reported_keys,
+        BTreeSet::from([b"key07".as_slice()]),
+        "indices refer to the whole history"
+    );
     assert!(outcome.to_string().contains("key \"key07\" is not linearizable"), "{outcome}");
 }

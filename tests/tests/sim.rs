@@ -6,7 +6,7 @@
 //!
 //! The mutation score counts the seeds that detect each mutant:
 //! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score
-//! --nocapture` (`QUORATE_SEEDS=200` seeds for each instead of a hundred).
+//! --nocapture` (`QUORATE_SEEDS` sets the number of seeds per mutant, by default 100).
 #![allow(clippy::unwrap_used)]
 
 use std::cell::Cell;
@@ -26,7 +26,7 @@ fn from_environment(name: &str) -> Option<u64> {
 }
 
 /// Maps `items` in parallel on all CPUs, preserving their order.
-fn for_all<T: Sync, R: Send>(items: &[T], act: impl Fn(&T) -> R + Sync) -> Vec<R> {
+fn parallel_map<T: Sync, R: Send>(items: &[T], act: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let work = || {
         let mut done = Vec::new();
@@ -94,11 +94,10 @@ fn sweep_seeds(count: u64, case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcom
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(count) as usize;
     let cases: Vec<Case> = (first..).filter_map(case).take(count).collect();
-    let results = for_all(&cases, |case| {
+    let results = parallel_map(&cases, |case| {
         run_case(case.clone()).map_err(|message| format!("QUORATE_SEED={}: {message}", case.seed))
     });
-    let failures: Vec<String> =
-        results.iter().filter_map(|results| results.clone().err()).collect();
+    let failures: Vec<String> = results.iter().filter_map(|result| result.clone().err()).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     results.into_iter().flatten().collect()
 }
@@ -110,7 +109,7 @@ fn unsafe_recovery_restores_a_lost_majority() {
     let lossless = recoveries.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
     let counts = recoveries.iter().map(|it| [it.ranges, it.holes, it.merging, it.crashes]);
     let [ranges, holes, merging, crashes] =
-        counts.fold([0; 4], |sum, one| std::array::from_fn(|at| sum[at] + one[at]));
+        counts.fold([0; 4], |sum, counts| std::array::from_fn(|at| sum[at] + counts[at]));
     println!(
         "{ranges} ranges, {holes} holes, {merging} merging, {crashes} crashes; {lossless} without loss"
     );
@@ -185,7 +184,7 @@ fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
         Some(if seed % 3 == 0 { case.with_ingestion() } else { case })
     });
     let count = outcomes.len() as u64;
-    let compared: u64 = outcomes.iter().map(|outcome| outcome.compared).sum();
+    let compared: u64 = outcomes.iter().map(|outcome| outcome.consistency_checks).sum();
     let found: u64 = outcomes.iter().map(|outcome| outcome.divergences).sum();
     println!("{compared} comparisons and {found} divergences in {count} seeds");
     assert!(count < 30 || (compared > 5 * count && found > count / 3), "too few checks ran");
@@ -202,7 +201,7 @@ fn seeds_violate_no_invariant() {
         (!only_transactions || case.has_transactions()) && (!only_raw || case.has_single_writers())
     };
     let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
-    let results = for_all(&seeds, |seed| {
+    let results = parallel_map(&seeds, |seed| {
         run_case(Case::from_seed(*seed)).map_err(|message| {
             let message = format!("seed {seed}: {message}");
             // Print at once, since a long sweep may be interrupted.
@@ -210,11 +209,10 @@ fn seeds_violate_no_invariant() {
             format!("{message}\nreplay it with:\n  QUORATE_SEED={seed} {REPLAY}\n")
         })
     });
-    let failures: Vec<String> =
-        results.iter().filter_map(|results| results.clone().err()).collect();
+    let failures: Vec<String> = results.iter().filter_map(|result| result.clone().err()).collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     let outcomes: Vec<SeedOutcome> = results.into_iter().flatten().collect();
-    let sum = |of: fn(&SeedOutcome) -> u64| outcomes.iter().map(of).sum::<u64>();
+    let sum = |field: fn(&SeedOutcome) -> u64| outcomes.iter().map(field).sum::<u64>();
     // Minimum coverage of each kind of event, well below the typical counts.
     let mut rare = Vec::new();
     for (what, seen, min) in [
@@ -230,8 +228,8 @@ fn seeds_violate_no_invariant() {
         ),
         ("follower reads", sum(|outcome| outcome.follower_reads), count),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
-        ("collected versions", sum(|outcome| outcome.collected), count),
-        ("stale reads", sum(|outcome| outcome.stale), count),
+        ("collected versions", sum(|outcome| outcome.collected_versions), count),
+        ("stale reads", sum(|outcome| outcome.stale_reads), count),
         ("redirects by a stalled store", sum(|outcome| outcome.redirected), count / 20),
         ("elections", sum(|outcome| outcome.elections), count),
         ("resumed snapshots", sum(|outcome| outcome.transfers.resumed), count / 10),
@@ -240,7 +238,7 @@ fn seeds_violate_no_invariant() {
         ("stopped snapshots", sum(|outcome| outcome.transfers.stopped), count / 20),
         ("removals", sum(|outcome| outcome.removals), count / 20),
         ("placement voters added", sum(|outcome| outcome.joined_voters), count / 5),
-        ("processes lost", sum(|outcome| outcome.lost), count / 20),
+        ("processes lost", sum(|outcome| outcome.lost_processes), count / 20),
     ] {
         println!("{what}: {seen} in {count} seeds");
         if count >= 50 && !only_raw && seen < min {
@@ -267,7 +265,7 @@ fn read(path: &Path) -> Case {
 
 #[test]
 fn pinned_cases_pass() {
-    let failures = for_all(&pinned(), |(path, case)| {
+    let failures = parallel_map(&pinned(), |(path, case)| {
         run_case(case.clone()).err().map(|message| {
             let (name, story) = (path.display(), &case.story);
             format!(
@@ -283,13 +281,13 @@ fn pinned_cases_pass() {
 /// events, so its bug may now show in another seed.
 const NEARBY_SEEDS: u64 = 400;
 
-/// `QUORATE_REWRITE=1` saves the seed that was found, and `QUORATE_SEEDS` then sets how many to
-/// try.
+/// Checks that each pinned case still detects its mutant. `QUORATE_REWRITE=1` saves the detecting
+/// seed in the case file, and `QUORATE_SEEDS` then sets how many seeds to try.
 #[test]
 fn pinned_cases_show_their_bugs() {
     let rewrites = std::env::var("QUORATE_REWRITE").is_ok();
     let max_seeds = from_environment("QUORATE_SEEDS").filter(|_| rewrites).unwrap_or(NEARBY_SEEDS);
-    let not_reproduced = for_all(&pinned(), |(path, case)| {
+    let not_reproduced = parallel_map(&pinned(), |(path, case)| {
         let mutant = case.bug_mutant?;
         let reproduces = |seed: &u64| {
             let case = case.with_seed(*seed);
@@ -380,7 +378,7 @@ fn mutants_are_noticed() {
     assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
     let mutants: Vec<Mutant> =
         Mutant::ALL.into_iter().filter(|mutant| !RARELY_DETECTED.contains(mutant)).collect();
-    let undetected = for_all(&mutants, |mutant| {
+    let undetected = parallel_map(&mutants, |mutant| {
         let found = (0..MAX_SEEDS).find_map(|seed| detect(*mutant, seed));
         found.is_none().then(|| format!("{mutant:?} goes unnoticed in {MAX_SEEDS} seeds"))
     });
@@ -400,14 +398,14 @@ fn mutation_score() {
             continue;
         }
         let seeds: Vec<u64> = (0..count).collect();
-        let message = for_all(&seeds, |seed| match &template {
+        let violations = parallel_map(&seeds, |seed| match &template {
             Some(case) => run_case(case.with_seed(*seed).with_mutant(mutant)).err(),
             None => detect(mutant, *seed),
         });
-        let noticed = message.iter().flatten().count();
-        let first = message.iter().position(Option::is_some);
+        let noticed = violations.iter().flatten().count();
+        let first = violations.iter().position(Option::is_some);
         let (first, message) = match first {
-            Some(at) => (at.to_string(), message[at].clone().unwrap_or_default()),
+            Some(at) => (at.to_string(), violations[at].clone().unwrap_or_default()),
             None => ("never".to_owned(), String::new()),
         };
         let message: String = message.lines().next().unwrap_or_default().chars().take(90).collect();

@@ -215,7 +215,7 @@ fn random(rng: &mut SmallRng) -> Vec<Transaction> {
 
 #[test]
 fn a_correct_history_passes_and_each_mutation_is_detected() {
-    let mut noticed = 0;
+    let mut detected = 0;
     for seed in 0..300 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let history = random(&mut rng);
@@ -225,7 +225,7 @@ fn a_correct_history_passes_and_each_mutation_is_detected() {
         let reads: Vec<_> = changed
             .iter()
             .enumerate()
-            .flat_map(|(at, of)| (0..of.steps.len()).map(move |step| (at, step)))
+            .flat_map(|(at, txn)| (0..txn.steps.len()).map(move |step| (at, step)))
             .filter(|(at, step)| matches!(history[*at].steps[*step], Step::Read { .. }))
             .collect();
         let Some((at, step)) = reads.choose(&mut rng).copied() else { continue };
@@ -237,15 +237,15 @@ fn a_correct_history_passes_and_each_mutation_is_detected() {
         assert_eq!(kinds(check(&changed)), [ViolationKind::WrongRead].into(), "seed {seed}");
         // Mark one aborted writer as committed, after all others.
         let mut changed = history;
-        let aborted_writer = changed.iter_mut().find(|of| {
-            of.outcome == Outcome::Aborted
-                && of.steps.iter().any(|step| matches!(step, Step::Write { .. }))
+        let aborted_writer = changed.iter_mut().find(|txn| {
+            txn.outcome == Outcome::Aborted
+                && txn.steps.iter().any(|step| matches!(step, Step::Write { .. }))
         });
         if let Some(aborted_writer) = aborted_writer {
             aborted_writer.outcome = Outcome::Committed(u64::MAX);
             assert_eq!(kinds(check(&changed)), [ViolationKind::LostUpdate].into(), "seed {seed}");
-            noticed += 1;
+            detected += 1;
         }
     }
-    assert!(noticed > 100, "{noticed}");
+    assert!(detected > 100, "{detected}");
 }

@@ -6,57 +6,59 @@ use std::path::Path;
 use quorate_tests::tidy::{Workspace, crates, docs, layers, source};
 
 /// Fails with all problems, not only the first.
-fn assert_none(wrong: &[String]) {
-    assert!(wrong.is_empty(), "\n  {}\n", wrong.join("\n  "));
+fn assert_none(problems: &[String]) {
+    assert!(problems.is_empty(), "\n  {}\n", problems.join("\n  "));
 }
 
 #[test]
 fn source_files_are_tidy() {
     let files = Workspace::open().unwrap().texts("rs").unwrap();
     assert!(files.len() > 50, "only {} source files found", files.len());
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for (path, text) in &files {
-        let rules = [source::check_module_doc(text), source::is_pure(path, text)];
-        wrong.extend(rules.into_iter().filter_map(Result::err).map(|why| format!("{path} {why}")));
+        let rules = [source::check_module_doc(text), source::check_purity(path, text)];
+        problems
+            .extend(rules.into_iter().filter_map(Result::err).map(|why| format!("{path} {why}")));
     }
     assert!(files.iter().any(|(path, _)| source::is_core(path)), "no core found");
-    assert_none(&wrong);
+    assert_none(&problems);
 }
 
 #[test]
 fn dependencies_point_down() {
     let manifests = Workspace::open().unwrap().texts("toml").unwrap();
     let mut checked = 0;
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for (path, text) in &manifests {
         let Some(dir) = path.strip_suffix("/Cargo.toml") else { continue };
         checked += 1;
         if let Err(why) = crates::check_dependencies(dir, text) {
-            wrong.push(format!("{dir} {why}"));
+            problems.push(format!("{dir} {why}"));
         }
     }
     assert_eq!(checked, crates::ALLOWED_DEPENDENCIES.len(), "every crate has a manifest");
-    assert_none(&wrong);
+    assert_none(&problems);
 }
 
 #[test]
 fn placement_layers_import_downwards() {
     let files = Workspace::open().unwrap().texts("rs").unwrap();
     assert!(files.iter().any(|(path, _)| path.starts_with(layers::PLACEMENT_CORE)));
-    let wrong = files.iter().filter_map(|(path, text)| {
+    let problems = files.iter().filter_map(|(path, text)| {
         layers::imports_point_down(path, text).err().map(|why| format!("{path} {why}"))
     });
-    assert_none(&wrong.collect::<Vec<_>>());
+    assert_none(&problems.collect::<Vec<_>>());
 }
 
 #[test]
 fn doc_links_and_paths_exist() {
     let workspace = Workspace::open().unwrap();
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for (page, text) in workspace.texts("md").unwrap() {
         for target in docs::links(&page, &text) {
             if !workspace.has(&target) {
-                wrong.push(format!("{page} links to {}, which does not exist", target.display()));
+                problems
+                    .push(format!("{page} links to {}, which does not exist", target.display()));
             }
         }
     }
@@ -64,21 +66,22 @@ fn doc_links_and_paths_exist() {
         for target in docs::mentions(&text).iter().filter(|target| !workspace.has(target)) {
             // The link checker's unit tests mention made-up paths.
             if path != "tests/tidy/src/docs.rs" {
-                wrong.push(format!("{path} mentions {}, which does not exist", target.display()));
+                problems
+                    .push(format!("{path} mentions {}, which does not exist", target.display()));
             }
         }
     }
-    assert_none(&wrong);
+    assert_none(&problems);
 }
 
 #[test]
 fn scripts_can_be_run_and_stop_at_errors() {
     use std::os::unix::fs::PermissionsExt as _;
     let workspace = Workspace::open().unwrap();
-    let mut scripts = workspace.below("scripts");
-    scripts.extend(workspace.below(".ci"));
+    let mut scripts = workspace.files_under("scripts");
+    scripts.extend(workspace.files_under(".ci"));
     assert!(scripts.iter().any(|(path, _)| path == "scripts/up.sh"));
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for (path, full) in &scripts {
         let text = std::fs::read_to_string(full).unwrap();
         // `lib.sh` is only sourced, and the packaging files are inputs of dpkg, systemd and Docker.
@@ -87,12 +90,12 @@ fn scripts_can_be_run_and_stop_at_errors() {
         }
         let executable = std::fs::metadata(full).unwrap().permissions().mode() & 0o111 != 0;
         if !executable {
-            wrong.push(format!("{path} is not executable: chmod +x {path}"));
+            problems.push(format!("{path} is not executable: chmod +x {path}"));
         }
         if !text.starts_with("#!/usr/bin/env bash\n") || !text.contains("\nset -euo pipefail\n") {
-            wrong.push(format!("{path} does not begin with bash and `set -euo pipefail`"));
+            problems.push(format!("{path} does not begin with bash and `set -euo pipefail`"));
         }
     }
-    assert_none(&wrong);
+    assert_none(&problems);
     assert!(workspace.has(Path::new("scripts/test.sh")));
 }

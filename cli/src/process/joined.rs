@@ -21,7 +21,9 @@ pub(super) fn announce(config: &StoreConfig) {
     if addresses.is_empty() {
         return;
     }
-    let Ok(dialer) = Security::open(&config.tls, []).map(|own| own.dialer()) else { return };
+    let Ok(dialer) = Security::open(&config.tls, []).map(|security| security.dialer()) else {
+        return;
+    };
     let placement = config.placement.clone();
     let poll_status = move || {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
@@ -48,8 +50,8 @@ fn addresses(config: &StoreConfig) -> Vec<String> {
     if !config.advertise.is_empty() {
         return vec![config.advertise.clone()];
     }
-    let resolved = listen::resolved(&config.listen).unwrap_or_default();
-    resolved.iter().filter(|one| one.port() != 0).map(ToString::to_string).collect()
+    let resolved = listen::resolve_all(&config.listen).unwrap_or_default();
+    resolved.iter().filter(|address| address.port() != 0).map(ToString::to_string).collect()
 }
 
 async fn poll(dialer: &Dialer, placement: &[String], addresses: &[String]) -> Option<String> {
@@ -69,7 +71,9 @@ fn announcement(status: &StatusResponse, addresses: &[String]) -> Option<String>
     let id = entry.store.as_ref()?.id;
     let hosted = entry.last.as_ref().map_or(0, |report| report.region_count);
     match (entry.state.as_str(), status.bootstrapped, hosted) {
-        (store_state::UP, true, 0) => Some(format!("joined as s{id}; {}", cluster::share(status))),
+        (store_state::UP, true, 0) => {
+            Some(format!("joined as s{id}; {}", cluster::describe_rebalance(status)))
+        }
         (store_state::UP, true, hosted) => {
             Some(format!("serving as s{id} with {}", output::plural(u64::from(hosted), "region")))
         }
@@ -128,13 +132,13 @@ mod tests {
 
     #[test]
     fn a_store_is_found_by_its_resolved_address() {
-        let of = |listen: &str, advertise: &str| {
+        let addresses_of = |listen: &str, advertise: &str| {
             let (listen, advertise) = (listen.to_owned(), advertise.to_owned());
             addresses(&StoreConfig { listen, advertise, ..StoreConfig::default() })
         };
-        assert!(of("localhost:7", "").contains(&"127.0.0.1:7".to_owned()));
-        assert_eq!(of("[::1]:7", ""), ["[::1]:7"]);
-        assert_eq!(of("0.0.0.0:7", "store-1.local:7"), ["store-1.local:7"]);
-        assert_eq!(of("127.0.0.1:0", ""), [""; 0]);
+        assert!(addresses_of("localhost:7", "").contains(&"127.0.0.1:7".to_owned()));
+        assert_eq!(addresses_of("[::1]:7", ""), ["[::1]:7"]);
+        assert_eq!(addresses_of("0.0.0.0:7", "store-1.local:7"), ["store-1.local:7"]);
+        assert_eq!(addresses_of("127.0.0.1:0", ""), [""; 0]);
     }
 }

@@ -29,11 +29,12 @@ const FORCED_EXIT_CODE: i32 = 130;
 ///
 /// # Errors
 /// The CPU is unsupported, the settings are invalid, or the member fails.
-pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
+pub(crate) async fn run_placement(matches: &ArgMatches) -> CliResult {
     cpu_features::check()?;
-    let (node, source) = settings::<PlacementConfig>(matches)?;
-    let ended = quorate_placement::run_with(node, admin::console, source, shutdown()).await;
-    exit_result(ended.map_err(|error| error.to_string()))
+    let (config, source) = load_settings::<PlacementConfig>(matches)?;
+    let result =
+        quorate_placement::run_with(config, admin::console, source, shutdown_signal()).await;
+    exit_result(result.map_err(|error| error.to_string()))
 }
 
 /// Runs a store until it stops. Blocks, because a store creates its own runtime.
@@ -42,19 +43,19 @@ pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
 /// The CPU is unsupported, the settings are invalid, or the store fails.
 pub(crate) fn store(matches: &ArgMatches) -> CliResult {
     cpu_features::check()?;
-    let (node, source) = settings::<StoreConfig>(matches)?;
-    let announced = node.clone();
-    let ended = quorate_store::run_with(node, source, async move {
-        joined::announce(&announced);
-        shutdown().await;
+    let (node, source) = load_settings::<StoreConfig>(matches)?;
+    let config = node.clone();
+    let result = quorate_store::run_with(node, source, async move {
+        joined::announce(&config);
+        shutdown_signal().await;
     });
-    exit_result(ended.map_err(|error| error.to_string()))
+    exit_result(result.map_err(|error| error.to_string()))
 }
 
 /// Loads this process's settings and starts logging accordingly.
-fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSettings>)> {
+fn load_settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSettings>)> {
     let layers = Layers::of_process::<S>(matches)?;
-    let misspelt = layers.misspelt();
+    let misspelt = layers.misspelt_variables();
     let Layered { node, log, settings } = layers.clone().apply::<S>()?;
     let filter = logging::start(&log)?;
     for (variable, suggestion) in misspelt {
@@ -66,8 +67,8 @@ fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSetti
     Ok((node, Arc::new(RunningSettings::new(layers, &settings, filter))))
 }
 
-fn exit_result(ended: Result<(), String>) -> CliResult {
-    match ended {
+fn exit_result(result: Result<(), String>) -> CliResult {
+    match result {
         Ok(()) => {
             info!("ended");
             Ok(())
@@ -80,7 +81,7 @@ fn exit_result(ended: Result<(), String>) -> CliResult {
 }
 
 /// Resolves at the first shutdown signal. A second one exits the process immediately.
-async fn shutdown() {
+async fn shutdown_signal() {
     let listen = || {
         let terminate = signal(SignalKind::terminate())?;
         let interrupt = signal(SignalKind::interrupt())?;
@@ -94,7 +95,7 @@ async fn shutdown() {
         }
     };
     let name = next_signal(&mut terminate, &mut interrupt).await;
-    supervisor::stopping();
+    supervisor::notify_stopping();
     info!(signal = name, "shutting down gracefully; a second signal exits immediately");
     tokio::spawn(async move {
         next_signal(&mut terminate, &mut interrupt).await;

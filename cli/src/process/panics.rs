@@ -10,7 +10,7 @@ pub(crate) fn install() {
     std::panic::set_hook(Box::new(|info| {
         quorate_commands::terminal::restore();
         let payload = info.payload();
-        let what = payload
+        let message = payload
             .downcast_ref::<&str>()
             .copied()
             .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
@@ -23,7 +23,7 @@ pub(crate) fn install() {
             format!(
                 "quorate: aborting on a broken promise (internal invariant violated: {}{location}); no acknowledged \
                  data is lost: start it again, and report this line as a bug\n",
-                what.replace('\n', " ")
+                message.replace('\n', " ")
             )
             .as_bytes(),
         );

@@ -271,13 +271,13 @@ impl FeedDriver {
         let (mut routes, mut first_keys) = (Vec::new(), BTreeMap::new());
         let mut key = self.range.start.clone();
         loop {
-            let mut attempt = inner.transactional(OPERATION);
+            let mut attempt = inner.txn_retry_state(OPERATION);
             let route =
                 inner.route(&mut attempt, &RegionLookup::At(keys.routing_key(&key))).await?;
             let Some(leader) = route.target() else {
-                inner.routers.of(keys).write().invalidate(&route.region);
+                inner.routers.for_mode(keys).write().invalidate(&route.region);
                 attempt.last_error = format!("{} has no voters", route.region.id);
-                return Err(attempt.timeout());
+                return Err(attempt.timeout_error());
             };
             first_keys.insert(route.region.id.0, key);
             key = lower_end(&self.range.end, &keys.plain_key(&route.region.range.end));

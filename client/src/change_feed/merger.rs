@@ -33,7 +33,7 @@ pub struct FeedMerger {
     /// The timestamp of the last round.
     to_ts: Tso,
     /// The `min_commit_ts` of pushed transactions, by start timestamp.
-    pushed: BTreeMap<Tso, Tso>,
+    pushed_txns: BTreeMap<Tso, Tso>,
 }
 
 /// The regions that one store leads, and their buffered changes.
@@ -80,7 +80,7 @@ impl FeedMerger {
             delivered: Position { commit_ts: after.next().0, ..Position::default() },
             commit: None,
             to_ts: after,
-            pushed: BTreeMap::new(),
+            pushed_txns: BTreeMap::new(),
         }
     }
 
@@ -102,8 +102,8 @@ impl FeedMerger {
     /// feed's unread commits from expiring.
     pub fn start_round(&mut self, to_ts: Tso, wants_locks: bool) -> Vec<ReadRequest> {
         self.to_ts = to_ts;
-        self.pushed.retain(|_, min_commit_ts| min_commit_ts.0 >= self.delivered.commit_ts);
-        let pushed = self.pushed.iter().map(|(&Tso(start_ts), &Tso(min_commit_ts))| {
+        self.pushed_txns.retain(|_, min_commit_ts| min_commit_ts.0 >= self.delivered.commit_ts);
+        let pushed = self.pushed_txns.iter().map(|(&Tso(start_ts), &Tso(min_commit_ts))| {
             read_request::PushedTxn { start_ts, min_commit_ts }
         });
         let request = |(store, source): (&StoreId, &Source)| ReadRequest {
@@ -140,12 +140,12 @@ impl FeedMerger {
 
     /// Records that the transaction that started at `start_ts` can only commit above `past`.
     pub fn on_pushed(&mut self, start_ts: Tso, past: Tso) {
-        self.pushed.insert(start_ts, past.next());
+        self.pushed_txns.insert(start_ts, past.next());
         // Forget the oldest push. If a store still needs it, the store reports that lock again.
-        if self.pushed.len() > MAX_FEED_LOCKS
-            && let Some((&oldest, _)) = self.pushed.iter().min_by_key(|(_, at)| **at)
+        if self.pushed_txns.len() > MAX_FEED_LOCKS
+            && let Some((&oldest, _)) = self.pushed_txns.iter().min_by_key(|(_, at)| **at)
         {
-            self.pushed.remove(&oldest);
+            self.pushed_txns.remove(&oldest);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::{
     batch::{check_count, last_of_each},
     client::{check_key, check_pair},
     scan::{ScanRequest, check_range},
-    single::{check_swap, seconds},
+    single::{check_swap, ttl_to_seconds},
 };
 
 impl RawKv for Fake {
@@ -37,7 +37,7 @@ impl RawKv for Fake {
         value: impl Into<Bytes> + Send,
         ttl: Duration,
     ) -> Result<()> {
-        self.put_all("put", vec![(key.into(), value.into())], seconds(ttl)?).await
+        self.put_all("put", vec![(key.into(), value.into())], ttl_to_seconds(ttl)?).await
     }
 
     async fn ttl(&self, key: impl Into<Bytes> + Send) -> Result<Option<Ttl>> {
@@ -66,7 +66,7 @@ impl RawKv for Fake {
         value: impl Into<Bytes> + Send,
         ttl: Duration,
     ) -> Result<Swap> {
-        self.swap((key.into(), value.into()), expected, seconds(ttl)?).await
+        self.swap((key.into(), value.into()), expected, ttl_to_seconds(ttl)?).await
     }
 
     async fn increment(&self, key: impl Into<Bytes> + Send, by: i64) -> Result<i64> {
@@ -84,7 +84,7 @@ impl RawKv for Fake {
     }
 
     async fn batch_put_with_ttl(&self, pairs: Vec<KvPair>, ttl: Duration) -> Result<()> {
-        self.put_all("batch_put", pairs, seconds(ttl)?).await
+        self.put_all("batch_put", pairs, ttl_to_seconds(ttl)?).await
     }
 
     async fn batch_delete(&self, keys: Vec<Bytes>) -> Result<()> {
@@ -112,7 +112,7 @@ impl RawKv for Fake {
 
     async fn watch(&self, range: impl IntoKeyRange + Send) -> Result<Self::Watcher> {
         let range = checked_range(range.into_key_range())?;
-        Ok(self.watch_from(range, self.read(FakeState::changes).await?))
+        Ok(self.watch_from(range, self.read(FakeState::change_count).await?))
     }
 
     fn resume_watch(&self, revision: &Revision) -> FakeWatch {

@@ -32,8 +32,8 @@ impl FakeState {
 
     pub(super) fn ttl(&self, key: &[u8]) -> Option<Ttl> {
         let left =
-            |end: Duration| Duration::from_secs((end - self.now).as_secs_f64().ceil() as u64);
-        self.pairs.get(key).map(|(_, end)| end.map(left).map_or(Ttl::Forever, Ttl::Left))
+            |expiry: Duration| Duration::from_secs((expiry - self.now).as_secs_f64().ceil() as u64);
+        self.pairs.get(key).map(|(_, expiry)| expiry.map(left).map_or(Ttl::Forever, Ttl::Left))
     }
 
     /// Returns the pairs in `range`, which must not end before it starts.
@@ -59,13 +59,13 @@ impl FakeState {
 
     pub(super) fn increment(&mut self, key: Bytes, by: i64) -> Result<i64> {
         let refused = |why: &str| Error::Refused { operation: "increment", reason: why.to_owned() };
-        let (value, end) = self.pairs.get(&key).cloned().unwrap_or(("0".into(), None));
+        let (value, expiry) = self.pairs.get(&key).cloned().unwrap_or(("0".into(), None));
         let before: i64 = String::from_utf8_lossy(&value).parse().map_err(|_| {
             refused("the value is not a 64-bit decimal integer: put one, or delete the key")
         })?;
         let sum = before.checked_add(by);
         let sum = sum.ok_or_else(|| refused("the sum overflows a 64-bit integer"))?;
-        self.set(key, sum.to_string().into(), end);
+        self.set(key, sum.to_string().into(), expiry);
         Ok(sum)
     }
 
@@ -85,7 +85,7 @@ impl FakeState {
     pub(super) fn advance(&mut self, by: Duration) {
         self.now = self.now.saturating_add(by);
         let expired =
-            self.pairs.iter().filter(|(_, (_, end))| end.is_some_and(|end| end <= self.now));
+            self.pairs.iter().filter(|(_, (_, expiry))| expiry.is_some_and(|at| at <= self.now));
         for key in Vec::from_iter(expired.map(|(key, _)| key.clone())) {
             self.pairs.remove(&key);
             self.record(WatchEvent::Expire { key });
@@ -93,19 +93,19 @@ impl FakeState {
     }
 
     /// Returns the total number of changes so far.
-    pub(super) fn changes(&self) -> u64 {
+    pub(super) fn change_count(&self) -> u64 {
         self.trimmed + self.history.len() as u64
     }
 
     pub(super) fn forget_changes(&mut self) {
-        (self.trimmed, self.history_bytes) = (self.changes(), 0);
+        (self.trimmed, self.history_bytes) = (self.change_count(), 0);
         self.history.clear();
     }
 
     /// Returns the next change in `watched` after position `seen`, and advances `seen`.
     pub(super) fn next_change(&self, watched: &KeyRange, seen: &mut u64) -> Option<WatchEvent> {
-        if !(self.trimmed..=self.changes()).contains(seen) {
-            *seen = self.changes();
+        if !(self.trimmed..=self.change_count()).contains(seen) {
+            *seen = self.change_count();
             return Some(WatchEvent::Missed { range: watched.clone() });
         }
         self.history.range((*seen - self.trimmed) as usize..).find_map(|change| {
@@ -122,8 +122,8 @@ impl FakeState {
         })
     }
 
-    fn set(&mut self, key: Bytes, value: Bytes, end: Option<Duration>) {
-        self.pairs.insert(key.clone(), (value.clone(), end));
+    fn set(&mut self, key: Bytes, value: Bytes, expiry: Option<Duration>) {
+        self.pairs.insert(key.clone(), (value.clone(), expiry));
         self.record(WatchEvent::Put { key, value });
     }
 

@@ -8,7 +8,7 @@ use crate::{RawKv, Ttl};
 #[tokio::test]
 async fn injected_failure_is_not_applied_but_lost_response_is() {
     let kv = Fake::new();
-    let error = Error::NoQuorum { operation: "any", reason: "as told".to_owned() };
+    let error = Error::NoQuorum { operation: "any", reason: "injected".to_owned() };
     kv.lose_next_response();
     kv.fail_next(error.clone());
     assert_eq!(kv.increment("n", 1).await, Err(error.clone()));
@@ -34,7 +34,7 @@ async fn a_waiting_watcher_is_woken_when_a_key_expires() -> Result<()> {
 }
 
 #[tokio::test]
-async fn lagging_watcher_gets_missed_and_continues() -> Result<()> {
+async fn lagging_watcher_gets_a_missed_event_and_continues() -> Result<()> {
     let kv = Fake::new();
     let mut watch = kv.watch("a".."z").await?;
     let missed = Some(WatchEvent::Missed { range: KeyRange::new("a", "z") });

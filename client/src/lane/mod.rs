@@ -102,15 +102,15 @@ type ReplySender = oneshot::Sender<Outcome>;
 pub(crate) struct Lane {
     queue: Mutex<queue::LaneQueue<Request, ReplySender>>,
     /// Wakes the outgoing half.
-    sender: AtomicWaker,
+    send_waker: AtomicWaker,
     /// Wakes callers that wait for space in a full queue.
     queue_space: Notify,
     /// The reason that the lane was closed.
-    closed: OnceLock<Arc<str>>,
+    close_reason: OnceLock<Arc<str>>,
     /// The reason that the lane accepts no new requests. In-flight requests still complete.
-    retired: OnceLock<Arc<str>>,
+    retire_reason: OnceLock<Arc<str>>,
     /// Set if the store does not support `BatchCommands`.
-    unary: OnceLock<TikvClient<Channel>>,
+    unary_client: OnceLock<TikvClient<Channel>>,
     /// Number of messages received.
     messages_received: AtomicU64,
     /// Byte counters of the connection, once it is open.
@@ -120,19 +120,19 @@ pub(crate) struct Lane {
 
 impl Lane {
     fn new(options: &ClientOptions, in_flight: usize) -> Self {
-        let bounds = LaneLimits {
-            queued: options.max_queued.max(1),
+        let limits = LaneLimits {
+            max_queued: options.max_queued.max(1),
             in_flight,
-            requests: options.batch_requests.max(1),
+            max_batch_requests: options.batch_requests.max(1),
             bytes: MESSAGE_BYTES,
         };
         Self {
-            queue: Mutex::new(queue::LaneQueue::new(bounds)),
-            sender: AtomicWaker::new(),
+            queue: Mutex::new(queue::LaneQueue::new(limits)),
+            send_waker: AtomicWaker::new(),
             queue_space: Notify::new(),
-            closed: OnceLock::new(),
-            retired: OnceLock::new(),
-            unary: OnceLock::new(),
+            close_reason: OnceLock::new(),
+            retire_reason: OnceLock::new(),
+            unary_client: OnceLock::new(),
             messages_received: AtomicU64::new(0),
             activity: OnceLock::new(),
             transfer: Mutex::default(),
@@ -160,7 +160,7 @@ impl Lane {
         bytes: usize,
         deadline: AttemptDeadline,
     ) -> Result<oneshot::Receiver<Outcome>, Box<DeferredRequest>> {
-        if let Some(client) = self.unary.get() {
+        if let Some(client) = self.unary_client.get() {
             return Err(Box::new(DeferredRequest::Unary(
                 client.clone(),
                 command,
@@ -205,15 +205,15 @@ impl Lane {
 
     /// Stops accepting requests and fails all pending ones.
     pub(crate) fn close(&self, reason: &str) {
-        let reason = self.closed.get_or_init(|| Arc::from(reason));
+        let reason = self.close_reason.get_or_init(|| Arc::from(reason));
         let pending = self.queue.lock().close();
         self.fail_requests(pending, reason);
-        self.sender.wake();
+        self.send_waker.wake();
     }
 
     /// Stops accepting requests and fails the unsent ones, so that they can be retried elsewhere.
     pub(crate) fn retire(&self, reason: &str) {
-        let reason = self.retired.get_or_init(|| Arc::from(reason));
+        let reason = self.retire_reason.get_or_init(|| Arc::from(reason));
         let queued = self.queue.lock().retire();
         self.fail_requests(queued, reason);
     }
@@ -232,7 +232,7 @@ impl Lane {
 
     /// Returns true if the lane is closed.
     pub(crate) fn is_closed(&self) -> bool {
-        self.closed.get().is_some()
+        self.close_reason.get().is_some()
     }
 
     /// Returns the number of requests in flight and the number of messages received so far.
@@ -247,11 +247,11 @@ impl Lane {
 
     /// Returns true unless the lane is closed or retired.
     pub(crate) fn accepts_requests(&self) -> bool {
-        !self.is_closed() && self.retired.get().is_none()
+        !self.is_closed() && self.retire_reason.get().is_none()
     }
 
     fn reason(&self) -> Arc<str> {
-        let reason = self.closed.get().or(self.retired.get());
+        let reason = self.close_reason.get().or(self.retire_reason.get());
         reason.cloned().unwrap_or_else(|| Arc::from("the connection is closed"))
     }
 
@@ -262,7 +262,7 @@ impl Lane {
     ) -> Result<(), NotQueued<Request, ReplySender>> {
         let was_empty = self.queue.lock().push(call)?;
         if was_empty {
-            self.sender.wake();
+            self.send_waker.wake();
         }
         Ok(())
     }
@@ -281,18 +281,18 @@ impl Lane {
                     ));
                 }
             }
-            queue.ready()
+            queue.can_send()
         };
         for (reply, result) in ready {
             let _ = reply.send(Outcome::Response(result));
         }
         if can_send_more {
-            self.sender.wake();
+            self.send_waker.wake();
         }
     }
 
     /// Fails the requests whose deadline has passed.
-    fn sweep(&self, now: Instant) {
+    fn expire_requests(&self, now: Instant) {
         let received = self.activity.get().map_or(0, |activity| activity.received());
         let mut transfer = self.transfer.lock();
         transfer.observe(received, self.messages_received.load(Ordering::Relaxed), now);
@@ -308,7 +308,7 @@ impl Lane {
 
     /// Switches to unary calls. The store rejected the stream, so it executed none of the requests.
     fn fall_back(&self, client: TikvClient<Channel>) {
-        let _ = self.unary.set(client);
+        let _ = self.unary_client.set(client);
         let pending = self.queue.lock().close();
         let unsent = pending.into_iter().map(|(reply, _)| (reply, SendState::NotSent)).collect();
         self.fail_requests(unsent, &Arc::from("the store supports only unary calls"));
@@ -317,7 +317,7 @@ impl Lane {
     /// Closes the lane and fails all pending requests permanently. The store denied access to the
     /// stream, so it executed none of them.
     fn deny(&self, reason: &str) {
-        self.closed.get_or_init(|| Arc::from(reason));
+        self.close_reason.get_or_init(|| Arc::from(reason));
         let pending = self.queue.lock().close();
         for (reply, _) in pending {
             let error = Box::new(RegionError::Permanent(reason.to_owned()));
@@ -325,7 +325,7 @@ impl Lane {
             let _ = reply.send(Outcome::Response(StoreResponse::Refused(error)));
         }
         self.queue_space.notify_waiters();
-        self.sender.wake();
+        self.send_waker.wake();
     }
 }
 
@@ -342,13 +342,13 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
                     Ok(None) => return,
                     Err(reason) => {
                         debug!(%store, %reason, "cannot open a stream");
-                        directory.failed(store, &reason);
+                        directory.record_failure(store, &reason);
                         lane.close(&reason);
                         return;
                     }
                 },
                 _ = sweep.tick() => {
-                    lane.sweep(Instant::now());
+                    lane.expire_requests(Instant::now());
                     if lane.is_closed() {
                         return;
                     }
@@ -356,7 +356,7 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
             }
         }
     };
-    directory.opened(store);
+    directory.record_success(store);
     let reason = loop {
         tokio::select! {
             biased;
@@ -366,7 +366,7 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
                 Err(status) => break format!("connection to {store} lost: {}", status_message(&status)),
             },
             _ = sweep.tick() => {
-                lane.sweep(Instant::now());
+                lane.expire_requests(Instant::now());
                 if lane.is_closed() {
                     return;
                 }
@@ -399,13 +399,13 @@ async fn open(
     match client.batch_commands(requests).await {
         Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == Code::Unimplemented => {
-            directory.opened(store);
+            directory.record_success(store);
             lane.fall_back(client);
             Ok(None)
         }
         // `Unauthenticated` is retried: during a certificate rotation, another store may accept.
         Err(status) if status.code() == Code::PermissionDenied => {
-            directory.opened(store);
+            directory.record_success(store);
             lane.deny(&status_message(&status));
             Ok(None)
         }

@@ -32,14 +32,14 @@ impl Stream for Outbound {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        this.lane.sender.register(context.waker());
+        this.lane.send_waker.register(context.waker());
         if this.lane.is_closed() {
             return Poll::Ready(None);
         }
         let (mut requests, mut request_ids);
         {
             let mut queue = this.lane.queue.lock();
-            if !queue.ready() {
+            if !queue.can_send() {
                 this.yielded = false;
                 return Poll::Pending;
             }

@@ -47,11 +47,11 @@ pub(crate) enum SendState {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LaneLimits {
     /// Maximum requests waiting to be sent.
-    pub(crate) queued: usize,
+    pub(crate) max_queued: usize,
     /// Maximum requests awaiting a response.
     pub(crate) in_flight: usize,
     /// Maximum requests per message.
-    pub(crate) requests: usize,
+    pub(crate) max_batch_requests: usize,
     /// Maximum bytes per message. A single request may be larger.
     pub(crate) bytes: usize,
 }
@@ -66,7 +66,7 @@ pub(crate) enum NotQueued<C, R> {
 
 /// The unsent and in-flight requests of one connection.
 pub(crate) struct LaneQueue<C, R> {
-    bounds: LaneLimits,
+    limits: LaneLimits,
     queue: VecDeque<LaneRequest<C, R>>,
     /// The requests in flight. A key is the request's id on the wire. It includes the slot's
     /// generation, so a late or duplicate response cannot match a newer request.
@@ -75,23 +75,23 @@ pub(crate) struct LaneQueue<C, R> {
 }
 
 impl<C, R> LaneQueue<C, R> {
-    pub(crate) fn new(bounds: LaneLimits) -> Self {
-        Self { bounds, queue: VecDeque::new(), sent: SlotMap::new(), closed: false }
+    pub(crate) fn new(limits: LaneLimits) -> Self {
+        Self { limits, queue: VecDeque::new(), sent: SlotMap::new(), closed: false }
     }
 
     /// Queues a request. Returns true if the queue was empty, in which case the sender must be
     /// woken.
     #[allow(clippy::result_large_err)] // The error returns the rejected request.
-    pub(crate) fn push(&mut self, call: LaneRequest<C, R>) -> Result<bool, NotQueued<C, R>> {
+    pub(crate) fn push(&mut self, request: LaneRequest<C, R>) -> Result<bool, NotQueued<C, R>> {
         if self.closed {
-            return Err(NotQueued::Closed(call));
+            return Err(NotQueued::Closed(request));
         }
-        if self.queue.len() >= self.bounds.queued {
-            return Err(NotQueued::Full(call));
+        if self.queue.len() >= self.limits.max_queued {
+            return Err(NotQueued::Full(request));
         }
-        let first = self.queue.is_empty();
-        self.queue.push_back(call);
-        Ok(first)
+        let was_empty = self.queue.is_empty();
+        self.queue.push_back(request);
+        Ok(was_empty)
     }
 
     /// Takes the requests for one message and marks them as in flight. Requests whose caller has
@@ -103,20 +103,20 @@ impl<C, R> LaneQueue<C, R> {
         ids: &mut Vec<u64>,
     ) {
         let mut bytes = 0;
-        while let Some(call) = self.queue.front() {
-            if ids.len() >= self.bounds.requests
-                || self.sent.len() >= self.bounds.in_flight
-                || (!ids.is_empty() && bytes + call.bytes > self.bounds.bytes)
+        while let Some(request) = self.queue.front() {
+            if ids.len() >= self.limits.max_batch_requests
+                || self.sent.len() >= self.limits.in_flight
+                || (!ids.is_empty() && bytes + request.bytes > self.limits.bytes)
             {
                 break;
             }
-            let Some(call) = self.queue.pop_front() else { break };
-            if abandoned(&call.reply) {
+            let Some(request) = self.queue.pop_front() else { break };
+            if abandoned(&request.reply) {
                 continue;
             }
-            bytes += call.bytes;
-            ids.push(self.sent.insert((call.deadline, call.reply)).data().as_ffi());
-            commands.push(call.command);
+            bytes += request.bytes;
+            ids.push(self.sent.insert((request.deadline, request.reply)).data().as_ffi());
+            commands.push(request.command);
         }
     }
 
@@ -134,13 +134,13 @@ impl<C, R> LaneQueue<C, R> {
     /// Removes and returns every request whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant, is_transferring: bool) -> Vec<(R, SendState)> {
         let mut expired = Vec::new();
-        if self.queue.iter().any(|call| call.deadline.has_passed(now, is_transferring)) {
+        if self.queue.iter().any(|request| request.deadline.has_passed(now, is_transferring)) {
             let (late, waiting): (VecDeque<_>, VecDeque<_>) = self
                 .queue
                 .drain(..)
-                .partition(|call| call.deadline.has_passed(now, is_transferring));
+                .partition(|request| request.deadline.has_passed(now, is_transferring));
             self.queue = waiting;
-            expired.extend(late.into_iter().map(|call| (call.reply, SendState::NotSent)));
+            expired.extend(late.into_iter().map(|request| (request.reply, SendState::NotSent)));
         }
         let late: Vec<DefaultKey> = self
             .sent
@@ -162,7 +162,7 @@ impl<C, R> LaneQueue<C, R> {
     /// response.
     pub(crate) fn retire(&mut self) -> Vec<(R, SendState)> {
         self.closed = true;
-        self.queue.drain(..).map(|call| (call.reply, SendState::NotSent)).collect()
+        self.queue.drain(..).map(|request| (request.reply, SendState::NotSent)).collect()
     }
 
     /// Stops accepting requests and removes all of them.
@@ -174,7 +174,7 @@ impl<C, R> LaneQueue<C, R> {
 
     /// Returns an upper bound on the number of requests in the next message.
     pub(crate) fn next_batch_len(&self) -> usize {
-        self.queue.len().min(self.bounds.requests)
+        self.queue.len().min(self.limits.max_batch_requests)
     }
 
     /// Returns the number of requests awaiting a response.
@@ -183,7 +183,7 @@ impl<C, R> LaneQueue<C, R> {
     }
 
     /// Returns true if a request is queued and the in-flight limit allows sending it.
-    pub(crate) fn ready(&self) -> bool {
-        !self.queue.is_empty() && self.sent.len() < self.bounds.in_flight
+    pub(crate) fn can_send(&self) -> bool {
+        !self.queue.is_empty() && self.sent.len() < self.limits.in_flight
     }
 }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use super::queue::{AttemptDeadline, LaneLimits, LaneQueue, LaneRequest, NotQueued, SendState};
 
-const BOUNDS: LaneLimits = LaneLimits { queued: 4, in_flight: 3, requests: 2, bytes: 100 };
+const LIMITS: LaneLimits =
+    LaneLimits { max_queued: 4, in_flight: 3, max_batch_requests: 2, bytes: 100 };
 
 struct Script {
     lane: LaneQueue<&'static str, &'static str>,
@@ -14,7 +15,7 @@ struct Script {
 
 impl Script {
     fn new() -> Self {
-        Self { lane: LaneQueue::new(BOUNDS), now: Instant::now() }
+        Self { lane: LaneQueue::new(LIMITS), now: Instant::now() }
     }
     fn push(&mut self, name: &'static str, bytes: usize, deadline_ms: u64) -> Result<bool, &str> {
         let attempt = self.now + Duration::from_millis(deadline_ms);
@@ -53,7 +54,7 @@ fn a_message_is_bounded_in_requests_and_bytes_but_one_request_always_fits() {
     assert_eq!(script.drain().0, ["a"]);
     assert_eq!(script.drain().0, ["b"], "three in flight: the fourth waits");
     let (commands, ids) = script.drain();
-    assert!(commands.is_empty() && ids.is_empty() && !script.lane.ready());
+    assert!(commands.is_empty() && ids.is_empty() && !script.lane.can_send());
 }
 
 #[test]
@@ -64,10 +65,10 @@ fn response_frees_an_in_flight_slot() {
     }
     let (_, first) = script.drain();
     script.drain();
-    assert!(!script.lane.ready());
+    assert!(!script.lane.can_send());
     assert_eq!(script.lane.complete(first[1]), Some("b"));
     assert_eq!(script.lane.complete(first[1]), None, "a duplicate response is ignored");
-    assert!(script.lane.ready());
+    assert!(script.lane.can_send());
     assert_eq!(script.drain().0, ["d"]);
 }
 
@@ -93,7 +94,7 @@ fn requests_wait_until_the_operation_deadline_while_a_large_message_is_in_transi
 fn expired_requests_report_whether_they_were_sent() {
     let mut script = Script::new();
     script.push("sent", 1, 5).unwrap();
-    script.push("patient", 1, 50).unwrap();
+    script.push("long deadline", 1, 50).unwrap();
     script.drain();
     script.push("queued", 1, 5).unwrap();
     script.push("later", 1, 50).unwrap();

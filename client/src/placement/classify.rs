@@ -23,17 +23,17 @@ pub(super) enum PlacementFailure {
 
 /// Classifies the error status returned by the member at `leader`.
 pub(super) fn classify(operation: &'static str, leader: &str, status: &Status) -> PlacementFailure {
-    let last = format!("{leader}: {}", status_message(status));
+    let message = format!("{leader}: {}", status_message(status));
     let hint = status.metadata().get(LEADER_HINT).and_then(|hint| hint.to_str().ok());
     match status.code() {
         Code::Unavailable => match hint.map(strip_scheme).filter(|hint| *hint != leader) {
-            Some(hint) => PlacementFailure::Redirect(Arc::from(hint), last),
-            None => PlacementFailure::Lost(last),
+            Some(hint) => PlacementFailure::Redirect(Arc::from(hint), message),
+            None => PlacementFailure::Lost(message),
         },
         Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal | Code::Ok => {
-            PlacementFailure::Lost(last)
+            PlacementFailure::Lost(message)
         }
-        Code::Aborted | Code::ResourceExhausted => PlacementFailure::NotReady(last),
+        Code::Aborted | Code::ResourceExhausted => PlacementFailure::NotReady(message),
         Code::InvalidArgument => {
             PlacementFailure::Final(Error::InvalidArgument(status.message().to_owned()))
         }

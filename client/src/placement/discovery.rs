@@ -141,8 +141,8 @@ impl LeaderClient {
                 None => failures.push(format!("{address} knows no leader")),
             }
         }
-        // Fail only if all members reject us: one may have a bad certificate while the others are
-        // slow.
+        // Fail only if all members reject us: a single rejection may come from a member with a bad
+        // certificate, while the healthy members are only slow to respond.
         if rejections == queried
             && !confirmation_wait.is_zero()
             && let Some(reason) = failures.pop()
@@ -161,7 +161,7 @@ impl LeaderClient {
                 Some(error) if !confirmation_wait.is_zero() && failures.is_empty() => Err(error),
                 wrong_cluster => {
                     failures.extend(wrong_cluster.map(|error| error.to_string()));
-                    Err(self.unavailable(failures.join("; ")))
+                    Err(self.unavailable_error(failures.join("; ")))
                 }
             },
         }
@@ -186,11 +186,11 @@ impl LeaderClient {
         if !members.is_empty() {
             members.clone_into(&mut self.members.lock());
         }
-        for known in members {
-            let is_new = !self.channels.lock().contains_key(known.as_str());
+        for address in members {
+            let is_new = !self.channels.lock().contains_key(address.as_str());
             // Skip addresses that cannot be parsed.
-            if is_new && self.channel(&known).is_ok() {
-                info!(address = %known, "discovered a placement member");
+            if is_new && self.channel(&address).is_ok() {
+                info!(address = %address, "discovered a placement member");
             }
         }
     }
@@ -229,8 +229,8 @@ pub(super) fn get_members(
     Box::pin(async move {
         let mut client = PdClient::new(channel);
         // The header is omitted because a new client does not know the cluster id yet.
-        let queried = client.get_members(pdpb::GetMembersRequest { header: None });
-        match tokio::time::timeout_at(deadline.into(), queried).await {
+        let call = client.get_members(pdpb::GetMembersRequest { header: None });
+        match tokio::time::timeout_at(deadline.into(), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(status),
             Err(_) => Err(Status::deadline_exceeded("no response in time")),

@@ -43,7 +43,7 @@ impl PlacementClient {
     ///
     /// # Errors
     /// As [`Self::join`]. [`Error::Refused`](crate::Error::Refused) if the name or the id is
-    /// invalid or taken, or below `cluster_version` 11.
+    /// invalid or taken, or if `cluster_version` is below 11.
     pub async fn change_keyspace(&self, change: &KeyspaceChange) -> Result<KeyspaceChangeResponse> {
         let call =
             |channel| async move { KeyspacesClient::new(channel).change(change.clone()).await };

@@ -42,7 +42,7 @@ pub(super) struct LeaderClient {
     pub(super) channels: Mutex<BTreeMap<Arc<str>, Channel>>,
     leader: Mutex<Option<Arc<str>>>,
     /// The addresses that the client was configured with.
-    configured: Vec<String>,
+    configured_endpoints: Vec<String>,
     /// The most recently reported member addresses.
     pub(super) members: Mutex<Vec<String>>,
     pub(super) cluster_id: AtomicU64,
@@ -65,11 +65,11 @@ impl LeaderClient {
             dialer,
             channels: Mutex::default(),
             leader: Mutex::default(),
-            configured,
+            configured_endpoints: configured,
             members: Mutex::default(),
             cluster_id: AtomicU64::new(0),
         };
-        for address in &core.configured {
+        for address in &core.configured_endpoints {
             core.channel(address)?;
         }
         Ok(core)
@@ -142,26 +142,26 @@ impl LeaderClient {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let last = match failure {
+            let last_error = match failure {
                 PlacementFailure::Final(error) => return Err(error),
-                PlacementFailure::Redirect(leader, last) => {
+                PlacementFailure::Redirect(leader, last_error) => {
                     self.set_leader(&leader);
                     redirects += 1;
                     // Back off after every third redirect, in case two members name each other.
                     if redirects % 3 != 0 && Instant::now() < deadline {
                         continue;
                     }
-                    last
+                    last_error
                 }
-                PlacementFailure::NotReady(last) => last,
-                PlacementFailure::Lost(last) => match self.discover(deadline).await {
-                    Ok(()) => last,
-                    Err(error) => format!("{last}; {error}"),
+                PlacementFailure::NotReady(last_error) => last_error,
+                PlacementFailure::Lost(last_error) => match self.discover(deadline).await {
+                    Ok(()) => last_error,
+                    Err(error) => format!("{last_error}; {error}"),
                 },
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
             if Instant::now() + wait >= deadline {
-                return Err(self.unavailable(last));
+                return Err(self.unavailable_error(last_error));
             }
             tokio::time::sleep(wait).await;
         }
@@ -184,15 +184,15 @@ impl LeaderClient {
         };
         match failure {
             PlacementFailure::Final(error) => Err(error),
-            PlacementFailure::Redirect(leader, last) => {
+            PlacementFailure::Redirect(leader, last_error) => {
                 self.set_leader(&leader);
-                Err(self.unavailable(last))
+                Err(self.unavailable_error(last_error))
             }
-            PlacementFailure::NotReady(last) => Err(self.unavailable(last)),
-            PlacementFailure::Lost(last) => {
+            PlacementFailure::NotReady(last_error) => Err(self.unavailable_error(last_error)),
+            PlacementFailure::Lost(last_error) => {
                 // The caller retries whether or not discovery succeeds.
                 let _ = self.discover(Instant::now() + ATTEMPT_TIMEOUT).await;
-                Err(self.unavailable(last))
+                Err(self.unavailable_error(last_error))
             }
         }
     }
@@ -242,7 +242,7 @@ impl LeaderClient {
             let members = self.members.lock();
             let should_keep = |known: &Arc<str>| {
                 let is_same_address = |other: &String| other.as_str() == known.as_ref();
-                self.configured.iter().chain(members.iter()).any(is_same_address)
+                self.configured_endpoints.iter().chain(members.iter()).any(is_same_address)
             };
             channels.retain(|known, _| should_keep(known));
         }
@@ -273,7 +273,7 @@ impl LeaderClient {
         }
     }
 
-    pub(super) fn unavailable(&self, last: String) -> Error {
+    pub(super) fn unavailable_error(&self, last: String) -> Error {
         Error::Unavailable { what: format!("placement at {}", self.endpoints().join(", ")), last }
     }
 }

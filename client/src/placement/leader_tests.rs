@@ -8,7 +8,7 @@ use crate::PlacementOptions;
 
 #[tokio::test]
 async fn former_member_addresses_are_evicted() {
-    let core = LeaderClient::new(
+    let client = LeaderClient::new(
         &["given:1".to_owned()],
         PlacementOptions::default(),
         crate::Dialer::default(),
@@ -18,12 +18,12 @@ async fn former_member_addresses_are_evicted() {
     for number in 0..moves {
         let member =
             pdpb::Member { client_urls: vec![format!("http://m{number}:1")], ..Default::default() };
-        core.update_members(&pdpb::GetMembersResponse {
+        client.update_members(&pdpb::GetMembersResponse {
             members: vec![member],
             ..Default::default()
         });
     }
-    let known = core.endpoints();
+    let known = client.endpoints();
     assert!(known.contains(&format!("m{}:1", moves - 1)), "{known:?}");
     assert!(known.contains(&"given:1".to_owned()) && known.len() <= MAX_ENDPOINTS, "{known:?}");
 

@@ -2,9 +2,9 @@
 //!
 //! Any member can name the leader, and the leader serves all other calls. The client discovers the
 //! leader by sending `GetMembers` to all known addresses, follows the `quorate-leader` hint in a
-//! follower's error, and retries with backoff until the call's deadline (`leader`). It discovers
-//! new members within [`MEMBER_REFRESH_INTERVAL`]. Timestamp requests are batched on one stream
-//! (`tso`).
+//! follower's error, and retries with backoff until the call's deadline (see `leader.rs`). It
+//! discovers new members within [`MEMBER_REFRESH_INTERVAL`]. Timestamp requests are batched on one
+//! stream (see `tso.rs`).
 
 use std::{
     sync::{Arc, Weak},
@@ -203,8 +203,8 @@ impl PlacementClient {
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
-    pub(crate) async fn timestamps(&self, count: u8, allowed: Duration) -> Result<Timestamp> {
-        self.tso.next(count, allowed).await
+    pub(crate) async fn timestamps(&self, count: u8, timeout: Duration) -> Result<Timestamp> {
+        self.tso.next(count, timeout).await
     }
 
     fn deadline(&self) -> Instant {

@@ -79,8 +79,9 @@ impl PlacementClient {
         let deadline = self.deadline();
         let mut found: Vec<RegionInfo> = Vec::new();
         loop {
-            let left = if limit == 0 { PAGE } else { (limit - found.len()).min(PAGE) };
-            let page = self.regions_until(cursor.clone(), end.clone(), left, deadline).await?;
+            let page_limit = if limit == 0 { PAGE } else { (limit - found.len()).min(PAGE) };
+            let page =
+                self.regions_until(cursor.clone(), end.clone(), page_limit, deadline).await?;
             let Some(last) = page.last() else { return Ok(found) };
             let next = last.region.range.end.clone();
             found.extend(page);
@@ -190,9 +191,9 @@ impl PlacementClient {
             let beyond = Bytes::from(vec![0xff; limits::MAX_KEY_BYTES + 1]);
             return self.region_until(beyond, deadline).await;
         }
-        let at = self.region_until(end.clone(), deadline).await?;
-        if at.region.range.start < end {
-            return Ok(at);
+        let info = self.region_until(end.clone(), deadline).await?;
+        if info.region.range.start < end {
+            return Ok(info);
         }
         let call = |channel| {
             let request =

@@ -9,8 +9,8 @@ use quorate_proto::wire::access::{
 use super::PlacementClient;
 use crate::Result;
 
-/// Timeout of one attempt at a role change, during which placement waits for the stores to apply
-/// it.
+/// Timeout of one attempt at a role change. Placement waits for the stores to apply the change
+/// before it responds.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl PlacementClient {

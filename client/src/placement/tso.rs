@@ -42,33 +42,33 @@ struct TimestampStream {
 
 impl TimestampQueue {
     /// Spawns the task that serves the queue. It ends when the last handle is dropped.
-    pub(super) fn start(core: Weak<LeaderClient>) -> Self {
+    pub(super) fn start(client: Weak<LeaderClient>) -> Self {
         let (callers, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        if let Some(runtime) = core.upgrade().map(|core| core.runtime().clone()) {
-            runtime.spawn(serve(core, waiting));
+        if let Some(runtime) = client.upgrade().map(|client| client.runtime().clone()) {
+            runtime.spawn(serve(client, waiting));
         }
         Self { callers }
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
-    pub(super) async fn next(&self, count: u8, allowed: Duration) -> Result<Timestamp> {
+    pub(super) async fn next(&self, count: u8, timeout: Duration) -> Result<Timestamp> {
         let (caller, timestamp) = oneshot::channel();
         let request = async {
             self.callers.send((count, caller)).await.ok()?;
             timestamp.await.ok()
         };
-        match tokio::time::timeout(allowed, request).await {
+        match tokio::time::timeout(timeout, request).await {
             Ok(Some(timestamp)) => Ok(timestamp),
             Ok(None) | Err(_) => Err(Error::Timeout {
                 operation: "timestamp",
-                after: allowed,
+                after: timeout,
                 last: "placement returned no timestamp".to_owned(),
             }),
         }
     }
 }
 
-async fn serve(core: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCaller>) {
+async fn serve(client: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCaller>) {
     let mut waiting: Vec<TimestampCaller> = Vec::new();
     let mut stream = None;
     let mut backoff = RetryDelays::new(rand::random());
@@ -78,9 +78,9 @@ async fn serve(core: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCa
             if waiting.is_empty() {
                 break;
             }
-            let Some(core) = core.upgrade() else { return };
+            let Some(client) = client.upgrade() else { return };
             let count = waiting.iter().map(|(count, _)| u32::from(*count)).sum();
-            match batch(&core, &mut stream, count).await {
+            match batch(&client, &mut stream, count).await {
                 Ok(mut next) => {
                     for (count, caller) in waiting.drain(..) {
                         // A caller that has cancelled leaves a gap, which is harmless.
@@ -93,7 +93,7 @@ async fn serve(core: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCa
                 Err(reason) => {
                     debug!(%reason, "timestamp request failed");
                     stream = None;
-                    drop(core);
+                    drop(client);
                     tokio::time::sleep(backoff.next(BackoffKind::Ordinary, Duration::ZERO)).await;
                 }
             }
@@ -103,15 +103,15 @@ async fn serve(core: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCa
 
 /// Requests `count` timestamps and returns the first.
 async fn batch(
-    core: &LeaderClient,
+    client: &LeaderClient,
     stream: &mut Option<TimestampStream>,
     count: u32,
 ) -> Result<Timestamp, String> {
     let open = match stream {
         Some(open) => open,
-        None => stream.insert(open(core).await?),
+        None => stream.insert(open(client).await?),
     };
-    let request = pdpb::TsoRequest { header: core.header(), count };
+    let request = pdpb::TsoRequest { header: client.header(), count };
     open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, open.responses.message())
         .await
@@ -134,12 +134,12 @@ async fn batch(
     }
 }
 
-async fn open(core: &LeaderClient) -> Result<TimestampStream, String> {
+async fn open(client: &LeaderClient) -> Result<TimestampStream, String> {
     let (requests, outgoing) = mpsc::channel(1);
     // Some servers accept a stream only after its first message, so queue one now.
-    let first = pdpb::TsoRequest { header: core.header(), count: 1 };
+    let first = pdpb::TsoRequest { header: client.header(), count: 1 };
     requests.send(first).await.map_err(|_| "the stream has ended".to_owned())?;
-    let opened = core.call_once("timestamp", |channel| async move {
+    let opened = client.call_once("timestamp", |channel| async move {
         PdClient::new(channel).tso(ReceiverStream::new(outgoing)).await
     });
     let mut responses = opened.await.map_err(|error| error.to_string())?;

@@ -48,7 +48,7 @@ impl FloorMap {
     }
 
     /// Returns the region that starts exactly at `start`.
-    pub(super) fn at(&self, start: &[u8]) -> Option<&Arc<Route>> {
+    pub(super) fn starting_at(&self, start: &[u8]) -> Option<&Arc<Route>> {
         self.position(start).map(|at| &self.routes[at])
     }
 

@@ -149,7 +149,7 @@ impl Router {
 
     /// Returns the cached region with this id.
     pub fn by_id(&self, id: RegionId) -> Option<&Arc<Route>> {
-        self.by_start.at(self.starts.get(&id)?)
+        self.by_start.starting_at(self.starts.get(&id)?)
     }
 
     /// Caches a descriptor from placement or a store, and evicts older ones that overlap it. If
@@ -213,19 +213,19 @@ impl Router {
         }
     }
 
-    /// Records `by` as the leader, after it has served a write or a linearizable read.
-    pub fn confirm_leader(&mut self, id: RegionId, by: Peer) {
+    /// Records `peer` as the leader, after it has served a write or a linearizable read.
+    pub fn confirm_leader(&mut self, id: RegionId, peer: Peer) {
         if let Some(route) = self.route_mut(id)
-            && route.region.peer(by.id).is_some()
+            && route.region.peer(peer.id).is_some()
         {
-            route.leader = RegionLeader::Known(by);
+            route.leader = RegionLeader::Known(peer);
         }
     }
 
     /// The former name of [`Self::confirm_leader`].
     #[deprecated(since = "0.1.1", note = "renamed to `confirm_leader`")]
-    pub fn answered(&mut self, id: RegionId, by: Peer) {
-        self.confirm_leader(id, by);
+    pub fn answered(&mut self, id: RegionId, peer: Peer) {
+        self.confirm_leader(id, peer);
     }
 
     /// Handles an `EpochNotMatch` error for `refused`. `current` lists the regions that now hold
@@ -240,8 +240,8 @@ impl Router {
             current.iter().find(|region| region.id == refused.id).map(|region| region.epoch);
         for region in current {
             let id = region.id;
-            let fresh = self.by_id(id).is_none();
-            if self.insert(region, None) && fresh {
+            let is_new = self.by_id(id).is_none();
+            if self.insert(region, None) && is_new {
                 self.try_first(id, store);
             }
         }

@@ -61,9 +61,9 @@ fn lookup_below_finds_the_keys_before_an_end() {
 #[test]
 fn epoch_not_match_caches_a_split() {
     let mut router = router(&[(1, "a", "z")]);
-    let refused = region(1, "a", "z", 1);
+    let stale_region = region(1, "a", "z", 1);
     let children = vec![region(1, "a", "m", 2), region(7, "m", "z", 2)];
-    assert_eq!(router.epoch_not_match(&refused, StoreId(2), children), RetryAction::Now);
+    assert_eq!(router.epoch_not_match(&stale_region, StoreId(2), children), RetryAction::Now);
     assert_eq!((found(&router, "b"), found(&router, "n")), (Some(1), Some(7)));
     assert_eq!(target(&router, "b"), 1, "the parent's leader stays");
     assert_eq!(target(&router, "n"), 2, "the child is first tried on the store that responded");
@@ -72,10 +72,10 @@ fn epoch_not_match_caches_a_split() {
 #[test]
 fn second_request_with_the_old_epoch_retries_immediately() {
     let mut router = router(&[(1, "a", "z")]);
-    let refused = region(1, "a", "z", 1);
+    let stale_region = region(1, "a", "z", 1);
     let children = || vec![region(1, "a", "m", 2), region(7, "m", "z", 2)];
-    router.epoch_not_match(&refused, StoreId(2), children());
-    assert_eq!(router.epoch_not_match(&refused, StoreId(2), children()), RetryAction::Now);
+    router.epoch_not_match(&stale_region, StoreId(2), children());
+    assert_eq!(router.epoch_not_match(&stale_region, StoreId(2), children()), RetryAction::Now);
     assert_eq!(router.len(), 2);
 }
 
@@ -86,7 +86,7 @@ fn stale_epoch_from_a_store_causes_a_backoff() {
     let action =
         router.epoch_not_match(&region(1, "a", "m", 5), StoreId(1), vec![region(1, "a", "z", 4)]);
     assert_eq!(action, RetryAction::Pause);
-    assert_eq!(found(&router, "b"), Some(1), "the newer description stays");
+    assert_eq!(found(&router, "b"), Some(1), "the newer descriptor stays");
     assert_eq!(found(&router, "n"), None);
 }
 

@@ -16,7 +16,7 @@ const OVERHEAD: usize = 32;
 
 /// The state of a paged snapshot scan.
 pub(crate) struct SnapshotPaging {
-    at: Tso,
+    read_ts: Tso,
     /// The first key of the next page, or `None` at the end of the scan.
     cursor: Option<Bytes>,
     end: Bytes,
@@ -29,7 +29,7 @@ impl SnapshotPaging {
     pub(crate) fn new(KeyRange { start, end }: KeyRange, at: Timestamp) -> Result<Self> {
         check_range(&start, &end)?;
         let cursor = Some(start).filter(|start| end.is_empty() || *start < end);
-        Ok(Self { at: Tso(at.as_u64()), cursor, end, page_limit: 1, page_bytes: PAGE_BYTES })
+        Ok(Self { read_ts: Tso(at.as_u64()), cursor, end, page_limit: 1, page_bytes: PAGE_BYTES })
     }
 
     pub(crate) async fn read_next_page(
@@ -37,8 +37,11 @@ impl SnapshotPaging {
         client: &Client,
     ) -> TxnResult<Option<Vec<BulkRecord>>> {
         let Some(from) = &self.cursor else { return Ok(None) };
-        let snapshot =
-            TxnSnapshot { client, at: self.at, resolved_locks: &ResolvedLocks::default() };
+        let snapshot = TxnSnapshot {
+            client,
+            read_ts: self.read_ts,
+            resolved_locks: &ResolvedLocks::default(),
+        };
         let (pairs, next) = snapshot.page(from, &self.end, self.page_limit, false).await?;
         let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
         let records: Vec<_> = pairs.into_iter().map(record).collect();
@@ -87,8 +90,8 @@ impl Client {
             let count = if pair(&records[0]).0.is_empty() { 1 } else { fitting.count().max(1) };
             let (part, rest) = records.split_at(count);
             let put = |txn: Transaction| async move {
-                part.iter().try_for_each(|one| {
-                    txn.write(size(one), |writes| match pair(one) {
+                part.iter().try_for_each(|record| {
+                    txn.write(size(record), |writes| match pair(record) {
                         (key, Some(value)) => writes.put(key.clone(), value.clone()),
                         (key, None) => writes.delete(key.clone()),
                     })

@@ -14,7 +14,7 @@ use quorate_proto::{
 
 use crate::{
     Error, Result,
-    client::{Inner, unexpected},
+    client::{Inner, unexpected_response},
     command::StoreResponse,
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
 };
@@ -28,11 +28,11 @@ pub(super) trait TxnCall: Sized {
     fn response(wire: ResponseCmd) -> Option<Self::Response>;
 
     /// Extracts this request's response, or fails if the response has another type.
-    fn reply(attempt: &RetryState, reply: StoreResponse) -> Result<Self::Response> {
+    fn extract_response(attempt: &RetryState, reply: StoreResponse) -> Result<Self::Response> {
         match reply {
             StoreResponse::Transactional(wire) => Self::response(*wire)
-                .ok_or_else(|| unexpected(attempt, &StoreResponse::Unsupported)),
-            other => Err(unexpected(attempt, &other)),
+                .ok_or_else(|| unexpected_response(attempt, &StoreResponse::Unsupported)),
+            other => Err(unexpected_response(attempt, &other)),
         }
     }
 }
@@ -90,7 +90,7 @@ pub(super) enum RegionResponse<R> {
 
 impl Inner {
     /// Returns the retry state for a transactional request that starts now.
-    pub(crate) fn transactional(&self, operation: &'static str) -> RetryState {
+    pub(crate) fn txn_retry_state(&self, operation: &'static str) -> RetryState {
         RetryState::new(operation, OperationKind::Transactional, self.options.deadline)
     }
 
@@ -113,21 +113,22 @@ impl Inner {
         boundary: fn(&Region) -> &Bytes,
         make: impl Fn(&Bytes) -> C + Sync,
     ) -> Result<RegionResponse<C::Response>> {
-        let keys = attempt.keys();
+        let mode = attempt.key_mode();
         let end = |region: &Region| match boundary(region).is_empty() {
             true => Bytes::new(),
-            false => keys.plain_key(boundary(region)),
+            false => mode.plain_key(boundary(region)),
         };
-        let lookup = RegionLookup::At(keys.routing_key(key));
+        let lookup = RegionLookup::At(mode.routing_key(key));
         let exchanged = self
-            .exchange(attempt, &lookup, &|region, context| {
+            .send_with_retry(attempt, &lookup, &|region, context| {
                 Some(make(&end(region)).command(context))
             })
             .await?;
         match exchanged {
-            Exchange::Response(reply, route) => {
-                Ok(RegionResponse::Response(C::reply(attempt, reply)?, end(&route.region)))
-            }
+            Exchange::Response(reply, route) => Ok(RegionResponse::Response(
+                C::extract_response(attempt, reply)?,
+                end(&route.region),
+            )),
             Exchange::TooLarge(reason) => Ok(RegionResponse::TooLarge(reason)),
             Exchange::Moved => unreachable!("the request is made to fit every region"),
         }

@@ -8,8 +8,8 @@
 //!   which is the commit point.
 //!
 //! With 1PC and async commit, any prewrite whose response is lost may have committed the
-//! transaction. With 2PC, only the commit of the primary may have. In those cases the client checks
-//! the primary's status, which rolls the transaction back unless it has committed
+//! transaction. With 2PC, this is true only of the request that commits the primary. In those cases
+//! the client checks the primary's status, which rolls the transaction back unless it has committed
 //! ([`CommitStep::DetermineOutcome`]). A reported failure is therefore final.
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ use quorate_proto::{
 };
 
 use super::{
-    error::{TxnError, blocked, refused},
+    error::{TxnError, blocked_by, from_key_error},
     lock::{TxnOutcome, is_pessimistic},
 };
 use crate::Error;
@@ -71,11 +71,11 @@ pub(super) struct Committer {
     min_commit_ts: Tso,
     /// The commit timestamp that the client proposes for 1PC (see [`Committer::offer`]).
     proposed_commit_ts: Option<Tso>,
-    committed: Option<Tso>,
+    commit_ts: Option<Tso>,
     /// True if a request that may have committed the transaction got no response.
     maybe_applied: bool,
     /// True if some of the transaction's keys may be locked.
-    locked: bool,
+    may_hold_locks: bool,
     /// Start timestamps of the transactions whose locks this commit has already encountered.
     seen_txns: BTreeSet<u64>,
     failure: Option<TxnError>,
@@ -98,9 +98,9 @@ impl Committer {
             protocol,
             min_commit_ts: start.next(),
             proposed_commit_ts: None,
-            committed: None,
+            commit_ts: None,
             maybe_applied: false,
-            locked: false,
+            may_hold_locks: false,
             seen_txns: BTreeSet::new(),
             failure: None,
         }
@@ -112,7 +112,7 @@ impl Committer {
         primary: Bytes,
         pessimistic_keys: BTreeSet<Bytes>,
     ) -> Self {
-        Self { primary, locked: !pessimistic_keys.is_empty(), pessimistic_keys, ..self }
+        Self { primary, may_hold_locks: !pessimistic_keys.is_empty(), pessimistic_keys, ..self }
     }
 
     /// Returns true if the store can use a commit timestamp that the client proposes.
@@ -123,7 +123,7 @@ impl Committer {
     /// Proposes a commit timestamp for 1PC. The store fetches its own only if the keys were read at
     /// a later timestamp. This saves the store a round trip to the TSO; the client's own TSO
     /// requests are batched.
-    pub(super) fn offer(&mut self, at: Tso) {
+    pub(super) fn propose_commit_ts(&mut self, at: Tso) {
         self.proposed_commit_ts = Some(at);
     }
 
@@ -132,20 +132,23 @@ impl Committer {
         let primary = &self.primary;
         // Only the primary lock lists the secondaries.
         let lists_secondaries = self.protocol == CommitProtocol::Async
-            && mutations.iter().any(|one| one.key == *primary);
-        let secondaries = all.iter().filter(|one| lists_secondaries && one.key != *primary);
+            && mutations.iter().any(|mutation| mutation.key == *primary);
+        let secondaries =
+            all.iter().filter(|mutation| lists_secondaries && mutation.key != *primary);
         let mut mutations = mutations.to_vec();
-        for one in mutations.iter_mut().filter(|one| self.pessimistic_keys.contains(&one.key)) {
+        for mutation in
+            mutations.iter_mut().filter(|mutation| self.pessimistic_keys.contains(&mutation.key))
+        {
             // For a pessimistically locked key, the store checks only explicit assertions.
-            if one.op() == Op::Insert {
-                one.set_assertion(Assertion::NotExist);
+            if mutation.op() == Op::Insert {
+                mutation.set_assertion(Assertion::NotExist);
             }
         }
-        let level = match mutations.iter().any(|one| one.assertion != 0) {
+        let level = match mutations.iter().any(|mutation| mutation.assertion != 0) {
             true => AssertionLevel::Strict,
             false => AssertionLevel::Off,
         };
-        let action = |one: &Mutation| match self.pessimistic_keys.contains(&one.key) {
+        let action = |mutation: &Mutation| match self.pessimistic_keys.contains(&mutation.key) {
             true => PessimisticAction::DoPessimisticCheck.into(),
             false => PessimisticAction::DoConstraintCheck.into(),
         };
@@ -162,7 +165,7 @@ impl Committer {
             txn_size: all.len() as u64,
             min_commit_ts: self.proposed_commit_ts.unwrap_or(self.start.next()).0,
             use_async_commit: self.protocol == CommitProtocol::Async,
-            secondaries: secondaries.map(|one| one.key.clone()).collect(),
+            secondaries: secondaries.map(|mutation| mutation.key.clone()).collect(),
             // The region may have split since the protocol was chosen.
             try_one_pc: self.protocol == CommitProtocol::OnePhase && mutations.len() == all.len(),
             assertion_level: level.into(),
@@ -181,7 +184,7 @@ impl Committer {
     ) -> Vec<LockInfo> {
         // With 2PC, a lost prewrite can leave locks but cannot commit.
         self.maybe_applied |= maybe_applied && self.protocol != CommitProtocol::TwoPhases;
-        self.locked |= maybe_applied;
+        self.may_hold_locks |= maybe_applied;
         let response = match response {
             Ok(response) => response,
             Err(error) => {
@@ -189,12 +192,12 @@ impl Committer {
                 return Vec::new();
             }
         };
-        self.locked |= response.errors.is_empty();
+        self.may_hold_locks |= response.errors.is_empty();
         let mut locks = Vec::new();
         for error in response.errors {
             match error.locked {
                 Some(lock) => locks.push(lock),
-                None => self.fail(refused("commit", error)),
+                None => self.fail(from_key_error("commit", error)),
             }
         }
         if self.failure.is_some() || !locks.is_empty() {
@@ -204,7 +207,7 @@ impl Committer {
         self.min_commit_ts = self.min_commit_ts.max(Tso(response.min_commit_ts));
         match self.protocol {
             CommitProtocol::OnePhase if has_all_keys && response.one_pc_commit_ts > 0 => {
-                self.committed = Some(Tso(response.one_pc_commit_ts));
+                self.commit_ts = Some(Tso(response.one_pc_commit_ts));
             }
             CommitProtocol::Async if response.min_commit_ts > 0 => {}
             // The store fell back to 2PC for these locks, so the whole transaction must use 2PC.
@@ -217,16 +220,17 @@ impl Committer {
 
     /// Handles the conflicting locks of a round of prewrites, and fails the commit if waiting could
     /// deadlock. The deadlock detector does not see these waits, so a transaction that holds locks
-    /// keeps waiting only for older transactions that are committing. It tries to resolve any other
-    /// transaction's lock once, which rolls that transaction back if its client has died.
+    /// keeps waiting only for older transactions that are committing. For any other lock it makes
+    /// one attempt at resolution, which rolls back the lock's owner if its client has died, and
+    /// fails if the lock is still there.
     pub(super) fn on_conflicting_locks(&mut self, locks: &[LockInfo]) {
         let may_wait_for_this_txn = |lock: &&LockInfo| {
-            self.locked
+            self.may_hold_locks
                 && self.seen_txns.contains(&lock.lock_version)
                 && (lock.lock_version > self.start.0 || is_pessimistic(lock))
         };
         if let Some(lock) = locks.iter().find(may_wait_for_this_txn) {
-            self.fail(blocked(lock));
+            self.fail(blocked_by(lock));
         }
         self.seen_txns.extend(locks.iter().map(|lock| lock.lock_version));
     }
@@ -243,12 +247,12 @@ impl Committer {
 
     /// Returns true if the transaction may have left locks.
     pub(super) fn has_locked(&self) -> bool {
-        self.locked
+        self.may_hold_locks
     }
 
     /// Returns the step that follows the last prewrite response.
     pub(super) fn next(&mut self) -> CommitStep {
-        if let Some(at) = self.committed {
+        if let Some(at) = self.commit_ts {
             return CommitStep::Committed { at, locked: false };
         }
         match (self.failure.take(), self.protocol) {
@@ -269,7 +273,7 @@ impl Committer {
     }
 
     /// Handles the result of committing the primary at `at`.
-    pub(super) fn primary(
+    pub(super) fn on_primary_result(
         &mut self,
         at: Tso,
         maybe_applied: bool,
@@ -291,11 +295,11 @@ impl Committer {
             Ok(CommitResponse { error: Some(error), .. })
                 if maybe_applied && !error.abort.is_empty() =>
             {
-                self.fail(refused("commit", error));
+                self.fail(from_key_error("commit", error));
                 CommitStep::DetermineOutcome
             }
             Ok(CommitResponse { error: Some(error), .. }) => {
-                CommitStep::Failed(refused("commit", error))
+                CommitStep::Failed(from_key_error("commit", error))
             }
             Err(error) if self.maybe_applied => {
                 self.fail(error.into());

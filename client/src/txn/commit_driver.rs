@@ -42,17 +42,17 @@ pub(super) struct CommitDriver {
     /// The primary key, which is one of the mutations.
     pub(super) primary: Bytes,
     /// Keys that the transaction has locked pessimistically, or has tried to.
-    pub(super) held: BTreeSet<Bytes>,
+    pub(super) locked_keys: BTreeSet<Bytes>,
     /// The transaction's writes, sorted by key. Never empty.
     pub(super) mutations: Vec<Mutation>,
     /// A reserved timestamp to propose for 1PC instead of fetching a new one.
-    pub(super) offer: Option<Tso>,
+    pub(super) proposed_commit_ts: Option<Tso>,
 }
 
 /// The result of a commit, and whether locks remain to be resolved.
 struct CommitResult {
     result: TxnResult<Tso>,
-    locked: bool,
+    may_hold_locks: bool,
 }
 
 /// Returns the lock TTL in milliseconds, counted from the start of a transaction that began at
@@ -69,8 +69,8 @@ pub(super) async fn heartbeat(client: &Client, start: Tso, at: Instant, primary:
         advise_lock_ttl: lock_ttl_ms(at),
         context: None,
     };
-    let mut attempt = client.inner.transactional("heartbeat");
-    // The lock may not exist yet, or any more. The commit detects that.
+    let mut attempt = client.inner.txn_retry_state("heartbeat");
+    // The lock may not be written yet, or may already be gone. The commit detects a lost lock.
     if let Err(error) = client.inner.call_one(&mut attempt, primary, request).await {
         debug!(%error, "transaction heartbeat failed");
     }
@@ -89,32 +89,35 @@ impl CommitDriver {
     pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
         Box::pin(async move {
             // Without heartbeats, the locks would expire after a few seconds.
-            let ended = tokio::select! {
+            let commit_result = tokio::select! {
                 biased;
-                ended = self.steps() => ended,
+                commit_result = self.run_steps() => commit_result,
                 () = self.keep_alive() => unreachable!("the heartbeat loop never returns"),
             };
-            if ended.locked {
-                let awaits = self.client.inner.awaits_lock_release;
-                let task = self.release(ended.result.as_ref().ok().copied());
-                if awaits {
+            if commit_result.may_hold_locks {
+                let awaits_release = self.client.inner.awaits_lock_release;
+                let task = self.release(commit_result.result.as_ref().ok().copied());
+                if awaits_release {
                     // The outcome of the commit does not depend on the release.
                     let _ = task.await;
                 }
             }
-            ended.result
+            commit_result.result
         })
     }
 
-    fn attempt(&self) -> RetryState {
-        self.client.inner.transactional("commit")
+    fn retry_state(&self) -> RetryState {
+        self.client.inner.txn_retry_state("commit")
     }
 
-    async fn steps(&self) -> CommitResult {
+    async fn run_steps(&self) -> CommitResult {
         let mut commit = match self.prewrite().await {
             Ok(commit) => commit,
             Err(error) => {
-                return CommitResult { result: Err(error), locked: !self.held.is_empty() };
+                return CommitResult {
+                    result: Err(error),
+                    may_hold_locks: !self.locked_keys.is_empty(),
+                };
             }
         };
         let mut step = commit.next();
@@ -129,13 +132,13 @@ impl CommitDriver {
                     commit.on_outcome(outcome)
                 }
                 CommitStep::Committed { at, locked } => {
-                    return CommitResult { result: Ok(at), locked };
+                    return CommitResult { result: Ok(at), may_hold_locks: locked };
                 }
                 CommitStep::Failed(error) => {
                     // If the outcome is unknown, the transaction may have committed, so do not roll
                     // back its locks.
                     let locked = commit.has_locked() && !error.is_undetermined();
-                    return CommitResult { result: Err(error), locked };
+                    return CommitResult { result: Err(error), may_hold_locks: locked };
                 }
             };
         }
@@ -153,9 +156,9 @@ impl CommitDriver {
             commit_version: at.0,
             context: None,
         };
-        let mut attempt = self.attempt();
+        let mut attempt = self.retry_state();
         let response = self.client.inner.call_one(&mut attempt, primary, request).await;
-        commit.primary(at, attempt.maybe_applied, response)
+        commit.on_primary_result(at, attempt.maybe_applied, response)
     }
 
     /// Prewrites all keys, resolving conflicting locks, and returns the committer with the results.
@@ -163,8 +166,8 @@ impl CommitDriver {
         let inner = &self.client.inner;
         // Each lock stores a copy of the primary key.
         let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
-        let mut attempt = self.attempt();
-        let spec = BatchSpec { key, bytes, max_items, make: () };
+        let mut attempt = self.retry_state();
+        let spec = BatchSpec { key, bytes, max_items, make_request: () };
         let mut parts = 1;
         if self.mutations.len() > 1 {
             let (partitions, failed) =
@@ -172,11 +175,11 @@ impl CommitDriver {
             failed.map(|part| part.result).transpose()?;
             parts = partitions.len();
         }
-        let (start, held) = (self.txn_start.start, self.held.clone());
+        let (start, held) = (self.txn_start.start, self.locked_keys.clone());
         let mut commit = Committer::new(start, &self.mutations, parts)
             .with_pessimistic_locks(self.primary.clone(), held);
         if commit.can_propose_commit_ts() {
-            commit.offer(match self.offer {
+            commit.propose_commit_ts(match self.proposed_commit_ts {
                 Some(offer) => offer,
                 None => Tso(inner.placement.timestamps(1, inner.options.deadline).await?.as_u64()),
             });
@@ -185,18 +188,18 @@ impl CommitDriver {
         while !to_prewrite.is_empty() {
             let parts = {
                 let make = |mutations: &[Mutation], context| {
-                    let lock_ttl = lock_ttl_ms(self.txn_start.at);
+                    let lock_ttl = lock_ttl_ms(self.txn_start.instant);
                     let request = commit.prewrite(mutations, &self.mutations);
                     PrewriteRequest { lock_ttl, ..request }.command(context)
                 };
-                let spec = BatchSpec { key, bytes, max_items, make };
+                let spec = BatchSpec { key, bytes, max_items, make_request: make };
                 inner.run_parts(&attempt, std::mem::take(&mut to_prewrite), &spec).await
             };
             let mut locks = Vec::new();
             for part in parts {
                 let response = part.result;
-                let response =
-                    response.and_then(|response| PrewriteRequest::reply(&attempt, response));
+                let response = response
+                    .and_then(|response| PrewriteRequest::extract_response(&attempt, response));
                 let conflicts =
                     commit.on_prewrite_result(part.items.len(), part.maybe_applied, response);
                 if !conflicts.is_empty() {
@@ -222,15 +225,15 @@ impl CommitDriver {
     }
 
     async fn keep_alive(&self) {
-        let TxnStart { start, at, .. } = self.txn_start;
+        let TxnStart { start, instant: at, .. } = self.txn_start;
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             Box::pin(heartbeat(&self.client, start, at, &self.primary)).await;
         }
     }
 
-    /// Commits the locks at `at`, or rolls them back, in the background. Any lock that remains is
-    /// resolved by the next client that encounters it.
+    /// Spawns a task that commits the locks at `at`, or rolls them back if `at` is `None`. Any lock
+    /// that remains is resolved by the next client that encounters it.
     fn release(self, at: Option<Tso>) -> JoinHandle<()> {
         let runtime = self.client.inner.stores.directory().runtime().clone();
         runtime.spawn(async move {
@@ -248,8 +251,13 @@ impl CommitDriver {
                     }
                 }
             };
-            let spec = BatchSpec { key, bytes: |one| one.key.len(), max_items: WRITE_ITEMS, make };
-            let attempt = self.attempt();
+            let spec = BatchSpec {
+                key,
+                bytes: |mutation| mutation.key.len(),
+                max_items: WRITE_ITEMS,
+                make_request: make,
+            };
+            let attempt = self.retry_state();
             for part in self.client.inner.run_parts(&attempt, self.mutations, &spec).await {
                 if let Err(error) = part.result {
                     debug!(%error, "failed to release a transaction's locks");

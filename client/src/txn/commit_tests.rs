@@ -68,7 +68,7 @@ fn optimistic_1pc_offers_a_commit_timestamp() {
     );
     let (all, mut commit) = (puts(3), committer(3, 1));
     assert!(commit.can_propose_commit_ts());
-    commit.offer(Tso(110));
+    commit.propose_commit_ts(Tso(110));
     assert_eq!(commit.prewrite(&all, &all).min_commit_ts, 110);
     commit.on_prewrite_result(3, false, prewrite_ok(0, 120));
     assert_eq!(committed(&commit.next()), Some((120, false)));
@@ -83,8 +83,11 @@ fn split_during_1pc_falls_back_to_2pc() {
     commit.on_prewrite_result(2, true, prewrite_ok(0, 0));
     commit.on_prewrite_result(1, false, prewrite_ok(0, 0));
     assert!(matches!(commit.next(), CommitStep::CommitPrimary));
-    let done = CommitResponse { commit_version: 111, ..CommitResponse::default() };
-    assert_eq!(committed(&commit.primary(Tso(130), false, Ok(done))), Some((111, true)));
+    let response = CommitResponse { commit_version: 111, ..CommitResponse::default() };
+    assert_eq!(
+        committed(&commit.on_primary_result(Tso(130), false, Ok(response))),
+        Some((111, true))
+    );
 }
 
 #[test]
@@ -118,10 +121,13 @@ fn large_transaction_uses_2pc_and_retries_expired_commit_ts() {
     assert!(matches!(commit.next(), CommitStep::CommitPrimary));
     let expired =
         KeyError { commit_ts_expired: Some(CommitTsExpired::default()), ..KeyError::default() };
-    let early = CommitResponse { error: Some(expired), ..CommitResponse::default() };
-    assert!(matches!(commit.primary(Tso(120), true, Ok(early)), CommitStep::CommitPrimary));
-    let late = commit.primary(Tso(130), false, Ok(CommitResponse::default()));
-    assert_eq!(committed(&late), Some((130, true)));
+    let rejection = CommitResponse { error: Some(expired), ..CommitResponse::default() };
+    assert!(matches!(
+        commit.on_primary_result(Tso(120), true, Ok(rejection)),
+        CommitStep::CommitPrimary
+    ));
+    let retry_step = commit.on_primary_result(Tso(130), false, Ok(CommitResponse::default()));
+    assert_eq!(committed(&retry_step), Some((130, true)));
 }
 
 #[test]
@@ -180,7 +186,7 @@ fn primary_status_decides_after_a_lost_commit() {
         commit.on_prewrite_result(ASYNC_KEYS + 1, false, prewrite_ok(0, 0));
         assert!(matches!(commit.next(), CommitStep::CommitPrimary));
         assert!(matches!(
-            commit.primary(Tso(130), true, Err(timeout())),
+            commit.on_primary_result(Tso(130), true, Err(timeout())),
             CommitStep::DetermineOutcome
         ));
         commit
@@ -196,12 +202,12 @@ fn primary_status_decides_after_a_lost_commit() {
 fn unsent_commit_or_missing_lock_is_a_definite_failure() {
     let mut commit = committer(2, 1);
     commit.on_prewrite_result(2, false, prewrite_ok(0, 0));
-    let unsent = commit.primary(Tso(130), false, Err(timeout()));
+    let unsent = commit.on_primary_result(Tso(130), false, Err(timeout()));
     assert!(!failure(unsent).is_undetermined());
     let missing =
         KeyError { txn_lock_not_found: Some(TxnLockNotFound::default()), ..KeyError::default() };
     let lock_missing = CommitResponse { error: Some(missing), ..CommitResponse::default() };
-    let lock_missing = failure(commit.primary(Tso(130), true, Ok(lock_missing)));
+    let lock_missing = failure(commit.on_primary_result(Tso(130), true, Ok(lock_missing)));
     assert!(matches!(lock_missing, TxnError::RolledBack { .. }));
 }
 
@@ -213,7 +219,7 @@ fn older_of_two_deadlocked_commits_aborts() {
         commit.on_prewrite_result(1, false, Ok(PrewriteResponse::default()));
         let locks = [LockInfo { lock_version: other, ..LockInfo::default() }];
         commit.on_conflicting_locks(&locks);
-        assert!(!commit.has_failed(), "the other client may have died");
+        assert!(!commit.has_failed(), "one conflict may only be a dead client's lock");
         commit.on_conflicting_locks(&locks);
         assert_eq!(commit.has_failed(), gives_up);
     }

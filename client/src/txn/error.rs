@@ -120,7 +120,7 @@ impl TxnError {
 }
 
 /// Converts a `KeyError` to a transaction error. Callers try to resolve lock conflicts first.
-pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnError {
+pub(super) fn from_key_error(operation: &'static str, error: kvrpcpb::KeyError) -> TxnError {
     use kvrpcpb::write_conflict::Reason;
     if let Some(conflict) = error.conflict {
         return match conflict.reason() {
@@ -144,7 +144,7 @@ pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnE
         return lock_expired(&missing.key);
     }
     if let Some(lock) = error.locked {
-        return blocked(&lock);
+        return blocked_by(&lock);
     }
     if let Some(deadlock) = error.deadlock {
         return TxnError::Deadlock { key: deadlock.lock_key };
@@ -159,7 +159,7 @@ pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnE
 }
 
 /// Returns the error for being blocked by `lock`.
-pub(super) fn blocked(lock: &kvrpcpb::LockInfo) -> TxnError {
+pub(super) fn blocked_by(lock: &kvrpcpb::LockInfo) -> TxnError {
     TxnError::Blocked { key: lock.key.clone(), by: Timestamp::from_u64(lock.lock_version) }
 }
 

@@ -9,11 +9,11 @@ use quorate_proto::{
     wire::kvrpcpb::{GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, TxnContext},
 };
 
-use super::{TxnResult, call::RegionResponse, error::refused, lock::is_expired};
+use super::{TxnResult, call::RegionResponse, error::from_key_error, lock::is_expired};
 use crate::{
     Client, Error, Timestamp,
     client::check_key,
-    scan::{after, check_range, lower_end},
+    scan::{check_range, key_after, lower_end},
 };
 
 /// Maximum locks per scan request.
@@ -60,7 +60,7 @@ impl Client {
     ) -> TxnResult<Vec<KeyVersion>> {
         let key = key.into();
         check_key(&key)?;
-        let mut attempt = self.inner.transactional("key_versions");
+        let mut attempt = self.inner.txn_retry_state("key_versions");
         let mut found = Vec::new();
         let mut at = Tso::MAX;
         while found.len() < limit {
@@ -72,7 +72,7 @@ impl Client {
             match response.error {
                 // Older versions have been garbage-collected.
                 Some(error) if !found.is_empty() && !error.abort.is_empty() => break,
-                Some(error) => return Err(refused("key_versions", *error)),
+                Some(error) => return Err(from_key_error("key_versions", *error)),
                 None if response.not_found => break,
                 None => {}
             }
@@ -110,7 +110,7 @@ impl Client {
         for lock in locks.iter_mut().filter(|lock| lock.key != lock.primary_lock) {
             if let Entry::Vacant(entry) = primary_ttls.entry(lock.lock_version) {
                 let primary = self
-                    .scan_locks(lock.primary_lock.clone(), after(&lock.primary_lock), 1)
+                    .scan_locks(lock.primary_lock.clone(), key_after(&lock.primary_lock), 1)
                     .await?;
                 let own = primary.iter().find(|it| it.lock_version == lock.lock_version);
                 entry.insert(own.map_or(0, |it| it.lock_ttl));
@@ -126,7 +126,7 @@ impl Client {
         end: Bytes,
         limit: usize,
     ) -> TxnResult<Vec<LockInfo>> {
-        let mut attempt = self.inner.transactional("txn_locks");
+        let mut attempt = self.inner.txn_retry_state("txn_locks");
         let (mut found, mut max_page) = (Vec::new(), PAGE);
         while found.len() < limit {
             let page = (limit - found.len()).min(max_page);
@@ -149,10 +149,10 @@ impl Client {
                 }
             };
             if let Some(error) = response.error {
-                return Err(refused("txn_locks", error));
+                return Err(from_key_error("txn_locks", error));
             }
             let next = match response.locks.last() {
-                Some(last) if response.locks.len() >= page => after(&last.key),
+                Some(last) if response.locks.len() >= page => key_after(&last.key),
                 Some(_) | None => lower_end(&end, &region_end),
             };
             found.extend(response.locks);

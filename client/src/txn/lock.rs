@@ -8,7 +8,7 @@ use quorate_proto::{
     wire::kvrpcpb::{Action, CheckSecondaryLocksResponse, CheckTxnStatusResponse, LockInfo, Op},
 };
 
-use super::error::{TxnError, refused};
+use super::error::{TxnError, from_key_error};
 
 /// The status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(super) fn interpret_status(
                 if expired { TxnOutcome::RolledBack } else { TxnOutcome::Alive { pushed: false } };
             return Ok(StatusDecision::Known(outcome));
         }
-        return Err(refused("check_txn_status", error));
+        return Err(from_key_error("check_txn_status", error));
     }
     let pushed = response.action() == Action::MinCommitTsPushed;
     let outcome = match (response.lock_info, response.commit_version) {
@@ -80,19 +80,19 @@ pub(super) fn interpret_status(
 }
 
 /// Returns the outcome of an async-commit transaction from its primary lock and the responses for
-/// its secondaries, each paired with the number of keys checked. Returns `None` if it fell back to
-/// 2PC, in which case the primary determines the outcome.
+/// its secondaries, each paired with the number of keys checked. Returns `None` if the transaction
+/// fell back to 2PC, in which case the primary determines the outcome.
 pub(super) fn async_commit_outcome(
     primary: &LockInfo,
     secondaries: &[(usize, CheckSecondaryLocksResponse)],
 ) -> Option<TxnOutcome> {
-    if let Some((_, one)) = secondaries.iter().find(|(_, one)| one.commit_ts > 0) {
-        return Some(TxnOutcome::Committed(Tso(one.commit_ts)));
+    if let Some((_, response)) = secondaries.iter().find(|(_, response)| response.commit_ts > 0) {
+        return Some(TxnOutcome::Committed(Tso(response.commit_ts)));
     }
-    if secondaries.iter().any(|(keys, one)| one.locks.len() < *keys) {
+    if secondaries.iter().any(|(keys, response)| response.locks.len() < *keys) {
         return Some(TxnOutcome::RolledBack);
     }
-    let locks = || secondaries.iter().flat_map(|(_, one)| &one.locks).chain([primary]);
+    let locks = || secondaries.iter().flat_map(|(_, response)| &response.locks).chain([primary]);
     if locks().any(|lock| !lock.use_async_commit) {
         return None;
     }

@@ -80,7 +80,7 @@ fn async_commit_uses_the_largest_min_commit_ts() {
     };
     let recovered = |parts: &[_]| async_commit_outcome(&lock(5, true), parts);
     let committed = |ts| Some(TxnOutcome::Committed(Tso(ts)));
-    assert_eq!(recovered(&[]), committed(5), "the primary is its only key");
+    assert_eq!(recovered(&[]), committed(5), "the transaction has no secondaries");
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[6], 0)]), committed(8));
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[], 0)]), Some(TxnOutcome::RolledBack));
     // Another client has already resolved some of the locks.

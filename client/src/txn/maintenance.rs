@@ -9,12 +9,12 @@ use quorate_proto::{
 };
 
 use super::{
-    TxnLock, TxnResult, call::RegionResponse, error::blocked, lock::TxnOutcome,
+    TxnLock, TxnResult, call::RegionResponse, error::blocked_by, lock::TxnOutcome,
     resolve::by_transaction,
 };
 use crate::{
     Client, Error, Timestamp,
-    scan::{after, check_range, lower_end},
+    scan::{check_range, key_after, lower_end},
 };
 
 /// Number of transactions resolved concurrently, so that their writes share log entries and fsyncs.
@@ -47,7 +47,7 @@ impl Client {
         let (mut cursor, end, operation) = (start.into(), end.into(), "destroy_txn_range");
         check_range(&cursor, &end)?;
         loop {
-            let mut attempt = self.inner.transactional(operation);
+            let mut attempt = self.inner.txn_retry_state(operation);
             let make = |region_end: &Bytes| DeleteRangeRequest {
                 start_key: cursor.clone(),
                 end_key: lower_end(&end, region_end),
@@ -82,7 +82,8 @@ impl Client {
     }
 
     /// Releases the locks of transactions that have ended or expired at the fresh timestamp `now`,
-    /// and pushes the commits of the others past it. Returns one lock and the outcome of each.
+    /// and pushes the `min_commit_ts` of the others past `now`. Returns one lock and the outcome
+    /// for each transaction.
     pub(crate) async fn resolve_or_push(
         &self,
         locks: Vec<LockInfo>,
@@ -101,7 +102,7 @@ impl Client {
     /// completed if its primary key is committed, and rolled back otherwise. With `force`, a
     /// transaction whose TTL has not expired is ended too, and its client's commit fails.
     ///
-    /// It scans the locks of all keys.
+    /// To find the transaction's locks, this method scans the locks of the whole key space.
     ///
     /// # Errors
     /// [`TxnError::Blocked`](super::TxnError::Blocked) if the transaction is alive and `force` is
@@ -119,10 +120,15 @@ impl Client {
             Error::Refused { operation, reason: "the lock was released meanwhile".to_owned() }
         })?;
         match self
-            .outcome(&mut self.inner.transactional(operation), requested_lock, Tso::ZERO, now)
+            .resolve_txn_status(
+                &mut self.inner.txn_retry_state(operation),
+                requested_lock,
+                Tso::ZERO,
+                now,
+            )
             .await?
         {
-            TxnOutcome::Alive { .. } => return Err(blocked(requested_lock)),
+            TxnOutcome::Alive { .. } => return Err(blocked_by(requested_lock)),
             TxnOutcome::Committed(at) => resolved.committed = Some(Timestamp::from_u64(at.0)),
             TxnOutcome::RolledBack => {}
         }
@@ -140,16 +146,16 @@ impl Client {
     }
 
     /// Releases the locks of one transaction, as grouped by [`by_transaction`], unless it is alive
-    /// at `now`. In that case, tries to push its commit past the read timestamp `reader`.
+    /// at `now`. In that case, tries to push its `min_commit_ts` past `read_ts`.
     fn end_transaction(
         &self,
         locks: Vec<LockInfo>,
-        reader: Tso,
+        read_ts: Tso,
         now: Tso,
     ) -> BoxFuture<'_, TxnResult<TxnOutcome>> {
         Box::pin(async move {
-            let mut attempt = self.inner.transactional("end_transactions");
-            let outcome = self.outcome(&mut attempt, &locks[0], reader, now).await?;
+            let mut attempt = self.inner.txn_retry_state("end_transactions");
+            let outcome = self.resolve_txn_status(&mut attempt, &locks[0], read_ts, now).await?;
             match outcome {
                 TxnOutcome::Alive { .. } => {}
                 TxnOutcome::Committed(_) | TxnOutcome::RolledBack => {
@@ -165,7 +171,7 @@ impl Client {
         let (mut found, mut cursor) = (Vec::new(), Some(Bytes::new()));
         while let Some(from) = cursor {
             let page = self.scan_locks(from, Bytes::new(), PAGE).await?;
-            cursor = page.get(PAGE - 1).map(|last| after(&last.key));
+            cursor = page.get(PAGE - 1).map(|last| key_after(&last.key));
             found.extend(page.into_iter().filter(|lock| lock.lock_version == start.as_u64()));
         }
         Ok(found)

@@ -99,7 +99,7 @@ struct PendingTxn {
     writes: WriteBuffer,
     /// Total bytes written, including overwritten values.
     bytes: usize,
-    held: PessimisticLocks,
+    locks: PessimisticLocks,
 }
 
 impl Client {
@@ -117,7 +117,7 @@ impl Client {
         let start = Tso(start.as_u64());
         let shared = TxnShared {
             client: self.clone(),
-            txn_start: Mutex::new(TxnStart { start, at, is_fixed: false }),
+            txn_start: Mutex::new(TxnStart { start, instant: at, is_fixed: false }),
             resolved_locks: ResolvedLocks::default(),
             lock_requests: tokio::sync::Mutex::default(),
             open: Mutex::new(Some(PendingTxn::default())),
@@ -158,7 +158,7 @@ impl Client {
         F: Future<Output = TxnResult<T>>,
     {
         let started_at = Instant::now();
-        let allowed = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
+        let time_limit = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
         let mut backoff = RetryDelays::new(rand::random());
         loop {
             let error = match self.run_once(&body).await {
@@ -166,7 +166,7 @@ impl Client {
                 Err(error) => error,
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
-            if !error.is_retryable() || started_at.elapsed() + wait >= allowed {
+            if !error.is_retryable() || started_at.elapsed() + wait >= time_limit {
                 return Err(error);
             }
             tokio::time::sleep(wait).await;
@@ -210,7 +210,7 @@ impl Transaction {
     pub async fn get(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
         let key = key.into();
         check_key(&key)?;
-        if let Some(own) = self.shared.with(|pending| pending.writes.get(&key))? {
+        if let Some(own) = self.shared.with_pending(|pending| pending.writes.get(&key))? {
             return Ok(own);
         }
         self.snapshot().get(&key).await
@@ -230,7 +230,7 @@ impl Transaction {
         let key = key.into();
         check_key(&key)?;
         let committed = self.shared.lock_pessimistic(&key).await?;
-        Ok(self.shared.with(|pending| pending.writes.get(&key))?.unwrap_or(committed))
+        Ok(self.shared.with_pending(|pending| pending.writes.get(&key))?.unwrap_or(committed))
     }
 
     /// Returns the first `limit` pairs of `[start, end)` in key order. An empty `end` is unbounded.
@@ -251,7 +251,9 @@ impl Transaction {
             let (pairs, next) =
                 self.snapshot().page(&from, &end, limit - found.len(), false).await?;
             let to = next.as_ref().unwrap_or(&end);
-            found.extend(self.shared.with(|pending| pending.writes.overlay(pairs, &from, to))?);
+            found.extend(
+                self.shared.with_pending(|pending| pending.writes.overlay(pairs, &from, to))?,
+            );
             cursor = next;
         }
         found.truncate(limit);
@@ -314,13 +316,22 @@ impl Transaction {
     async fn commit_with_proposed_ts(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let mutations = pending.writes.into_mutations();
-        let Some(first) = mutations.first().map(|one| one.key.clone()) else {
+        let Some(first) = mutations.first().map(|mutation| mutation.key.clone()) else {
             return Ok(self.start());
         };
         let (client, txn_start) = (self.shared.client.clone(), *self.shared.txn_start.lock());
-        let PessimisticLocks { primary, keys: held, .. } = pending.held;
+        let PessimisticLocks { primary, keys: held, .. } = pending.locks;
         let primary = primary.unwrap_or(first);
-        let at = CommitDriver { client, txn_start, primary, held, mutations, offer }.run().await?;
+        let at = CommitDriver {
+            client,
+            txn_start,
+            primary,
+            locked_keys: held,
+            mutations,
+            proposed_commit_ts: offer,
+        }
+        .run()
+        .await?;
         Ok(Timestamp::from_u64(at.0))
     }
 
@@ -330,7 +341,7 @@ impl Transaction {
     /// [`TxnError::Ended`] if the transaction has already ended, possibly by committing.
     pub fn rollback(self) -> TxnResult<()> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
-        self.shared.release_locks(self.shared.txn_start.lock().start, pending.held.keys);
+        self.shared.release_locks(self.shared.txn_start.lock().start, pending.locks.keys);
         Ok(())
     }
 
@@ -338,12 +349,12 @@ impl Transaction {
         let TxnShared { client, txn_start, resolved_locks, .. } = &*self.shared;
         let mut txn_start = txn_start.lock();
         txn_start.is_fixed = true;
-        TxnSnapshot { client, at: txn_start.start, resolved_locks }
+        TxnSnapshot { client, read_ts: txn_start.start, resolved_locks }
     }
 
     fn write<T>(&self, bytes: usize, update: impl FnOnce(&mut WriteBuffer) -> T) -> TxnResult<T> {
         self.shared
-            .with(|pending| {
+            .with_pending(|pending| {
                 if pending.bytes + bytes > MAX_BYTES {
                     let limit = MAX_BYTES / 1024 / 1024;
                     return Err(Error::InvalidArgument(format!(
@@ -359,7 +370,7 @@ impl Transaction {
 
 impl TxnShared {
     /// Runs `update` on the buffered writes and locks. Fails if the transaction has ended.
-    fn with<T>(&self, update: impl FnOnce(&mut PendingTxn) -> T) -> TxnResult<T> {
+    fn with_pending<T>(&self, update: impl FnOnce(&mut PendingTxn) -> T) -> TxnResult<T> {
         self.open.lock().as_mut().map(update).ok_or(TxnError::Ended)
     }
 }

@@ -25,7 +25,7 @@ use quorate_proto::{
 use super::{
     TxnError, TxnResult, TxnShared,
     commit_driver::{HEARTBEAT_INTERVAL, heartbeat, lock_ttl_ms},
-    error::refused,
+    error::from_key_error,
     lock::TxnOutcome,
     resolve::LockResolver,
 };
@@ -46,7 +46,7 @@ pub(super) struct PessimisticLocks {
 pub(super) struct TxnStart {
     pub(super) start: Tso,
     /// The start by the local clock, or slightly earlier. Lock TTLs are measured from it.
-    pub(super) at: Instant,
+    pub(super) instant: Instant,
     /// True once the transaction has read something, after which its start cannot move.
     pub(super) is_fixed: bool,
 }
@@ -61,16 +61,16 @@ impl TxnShared {
             // Serialize lock requests, because the first may still move the start timestamp.
             let _guard = self.lock_requests.lock().await;
             let client = &self.client;
-            let mut attempt = client.inner.transactional("get_for_update");
+            let mut attempt = client.inner.txn_retry_state("get_for_update");
             loop {
-                let TxnStart { start, at, .. } = *self.txn_start.lock();
+                let TxnStart { start, instant: at, .. } = *self.txn_start.lock();
                 // Record the key before sending the request. Whatever the response, the commit then
                 // fails if the key has changed, and ending the transaction releases the lock.
-                let (primary, is_first) = self.with(|pending| {
+                let (primary, is_first) = self.with_pending(|pending| {
                     pending.writes.lock(key.clone());
-                    pending.held.keys.insert(key.clone());
-                    let primary = pending.held.primary.get_or_insert_with(|| key.clone());
-                    (primary.clone(), pending.held.keys.len() == 1)
+                    pending.locks.keys.insert(key.clone());
+                    let primary = pending.locks.primary.get_or_insert_with(|| key.clone());
+                    (primary.clone(), pending.locks.keys.len() == 1)
                 })?;
                 let request = PessimisticLockRequest {
                     mutations: vec![Mutation {
@@ -91,8 +91,8 @@ impl TxnShared {
                 match response.errors.pop() {
                     None => {
                         self.txn_start.lock().is_fixed = true;
-                        let had_heartbeat_task = self.with(|pending| {
-                            std::mem::replace(&mut pending.held.has_heartbeat_task, true)
+                        let had_heartbeat_task = self.with_pending(|pending| {
+                            std::mem::replace(&mut pending.locks.has_heartbeat_task, true)
                         });
                         match had_heartbeat_task {
                             Ok(true) => {}
@@ -112,7 +112,7 @@ impl TxnShared {
                             .await?;
                     }
                     Some(error) => {
-                        let error = refused("get_for_update", error);
+                        let error = from_key_error("get_for_update", error);
                         let is_conflict = matches!(error, TxnError::Conflict { .. });
                         if !(is_conflict && is_first && self.advance_start().await?) {
                             return Err(into_rollback(error));
@@ -134,7 +134,7 @@ impl TxnShared {
         let mut txn_start = self.txn_start.lock();
         let can_advance = !txn_start.is_fixed;
         if can_advance {
-            *txn_start = TxnStart { start, at, is_fixed: false };
+            *txn_start = TxnStart { start, instant: at, is_fixed: false };
         }
         Ok(can_advance)
     }
@@ -171,7 +171,7 @@ impl TxnShared {
         }
         let client = self.client.clone();
         self.runtime().spawn(async move {
-            let attempt = client.inner.transactional("rollback");
+            let attempt = client.inner.txn_retry_state("rollback");
             client.release(&attempt, locks, TxnOutcome::RolledBack).await;
         });
     }
@@ -181,7 +181,8 @@ impl TxnShared {
     }
 }
 
-/// Converts a store's rejection to `RolledBack`, because it applies to the whole transaction.
+/// Converts a store's rejection to `RolledBack`, because the rejection affects the whole
+/// transaction.
 fn into_rollback(error: TxnError) -> TxnError {
     match error {
         TxnError::Failed(Error::Refused { reason, .. }) => TxnError::RolledBack { reason },
@@ -193,7 +194,7 @@ impl Drop for TxnShared {
     fn drop(&mut self) {
         if let Some(pending) = self.open.get_mut().take() {
             let start = self.txn_start.get_mut().start;
-            self.release_locks(start, pending.held.keys);
+            self.release_locks(start, pending.locks.keys);
         }
     }
 }

@@ -9,29 +9,29 @@ use quorate_proto::{
 
 use super::{
     call::RegionResponse,
-    error::{TxnResult, refused},
+    error::{TxnResult, from_key_error},
     resolve::{LockResolver, ResolvedLocks},
 };
 use crate::{
     Client, Error, KvPair,
     execute::RetryState,
-    scan::{after, lower_end},
+    scan::{key_after, lower_end},
 };
 
 /// A read view at one timestamp.
 pub(super) struct TxnSnapshot<'a> {
     pub(super) client: &'a Client,
-    pub(super) at: Tso,
+    pub(super) read_ts: Tso,
     pub(super) resolved_locks: &'a ResolvedLocks,
 }
 
 impl TxnSnapshot<'_> {
     /// Returns the value of a key, resolving locks as necessary.
     pub(super) async fn get(&self, key: &Bytes) -> TxnResult<Option<Bytes>> {
-        let mut attempt = self.client.inner.transactional("get");
+        let mut attempt = self.client.inner.txn_retry_state("get");
         loop {
             let context = Some(self.resolved_locks.context());
-            let request = GetRequest { context, key: key.clone(), version: self.at.0 };
+            let request = GetRequest { context, key: key.clone(), version: self.read_ts.0 };
             let response = self.client.inner.call_one(&mut attempt, key, request).await?;
             match response.error {
                 None => return Ok((!response.not_found).then_some(response.value)),
@@ -50,7 +50,7 @@ impl TxnSnapshot<'_> {
         reverse: bool,
     ) -> BoxFuture<'a, TxnResult<(Vec<KvPair>, Option<Bytes>)>> {
         Box::pin(async move {
-            let mut attempt = self.client.inner.transactional("scan");
+            let mut attempt = self.client.inner.txn_retry_state("scan");
             let max_page = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
             let mut limit = u32::try_from(limit).unwrap_or(max_page).clamp(1, max_page);
             let (from, first_key) =
@@ -72,7 +72,7 @@ impl TxnSnapshot<'_> {
                     end_key: stop(boundary),
                     reverse,
                     limit,
-                    version: self.at.0,
+                    version: self.read_ts.0,
                     ..ScanRequest::default()
                 };
                 let call = self.client.inner.call_towards(&mut attempt, &first_key, boundary, make);
@@ -96,7 +96,7 @@ impl TxnSnapshot<'_> {
                 let full = response.pairs.len() >= limit as usize;
                 let next = match response.pairs.last() {
                     Some(last) if full && reverse => last.key.clone(),
-                    Some(last) if full => after(&last.key),
+                    Some(last) if full => key_after(&last.key),
                     Some(_) | None => stop(&boundary),
                 };
                 let pairs = response.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
@@ -119,14 +119,14 @@ impl TxnSnapshot<'_> {
         for mut error in errors {
             match error.locked.take() {
                 Some(lock) => locks.push(lock),
-                None => return Err(refused(attempt.operation, error)),
+                None => return Err(from_key_error(attempt.operation, error)),
             }
         }
         // Boxed to keep the future of a read small.
         Box::pin(self.client.resolve_locks(
             attempt,
             locks,
-            LockResolver::Reader(self.at, self.resolved_locks),
+            LockResolver::Reader(self.read_ts, self.resolved_locks),
         ))
         .await
     }
@@ -142,13 +142,16 @@ impl Client {
     ) -> crate::Result<()> {
         let request = ScanRequest {
             start_key: key.clone(),
-            end_key: after(&key),
+            end_key: key_after(&key),
             limit: 1,
             key_only: true,
             version: at.0,
             ..ScanRequest::default()
         };
-        self.inner.call_one(&mut self.inner.transactional(operation), &key, request).await.map(drop)
+        self.inner
+            .call_one(&mut self.inner.txn_retry_state(operation), &key, request)
+            .await
+            .map(drop)
     }
 }
 

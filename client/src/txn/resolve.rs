@@ -19,7 +19,7 @@ use tracing::debug;
 
 use super::{
     call::TxnCall,
-    error::{TxnError, TxnResult, blocked},
+    error::{TxnError, TxnResult, blocked_by},
     lock::{
         StatusDecision, TxnOutcome, async_commit_outcome, interpret_status, is_expired,
         is_pessimistic,
@@ -97,7 +97,7 @@ impl Client {
                     LockResolver::Reader(at, _) => at,
                     LockResolver::Writer => Tso::ZERO,
                 };
-                let outcome = self.outcome(attempt, &locks[0], read_ts, now).await?;
+                let outcome = self.resolve_txn_status(attempt, &locks[0], read_ts, now).await?;
                 let can_bypass = match caller {
                     LockResolver::Reader(at, resolved_locks) => {
                         resolved_locks.add(start, outcome, at)
@@ -108,7 +108,7 @@ impl Client {
                     TxnOutcome::Alive { .. } if can_bypass => {}
                     TxnOutcome::Alive { .. } => waits_for = Some(locks[0].clone()),
                     TxnOutcome::Committed(_) | TxnOutcome::RolledBack if can_bypass => {
-                        let (client, attempt) = (self.clone(), attempt.part());
+                        let (client, attempt) = (self.clone(), attempt.for_part());
                         let release = async move { client.release(&attempt, locks, outcome).await };
                         self.inner.stores.directory().runtime().spawn(release);
                     }
@@ -119,7 +119,7 @@ impl Client {
             }
             match waits_for {
                 None => Ok(()),
-                Some(lock) => attempt.pause_for_lock().await.map_err(|_| blocked(&lock)),
+                Some(lock) => attempt.pause_for_lock().await.map_err(|_| blocked_by(&lock)),
             }
         })
     }
@@ -127,7 +127,7 @@ impl Client {
     /// Returns the status of the lock's transaction, and resolves it if it has expired at `now`. If
     /// it is alive, tries to push its commit past `read_ts`, which is zero unless the caller is a
     /// read.
-    pub(super) async fn outcome(
+    pub(super) async fn resolve_txn_status(
         &self,
         attempt: &mut RetryState,
         lock: &LockInfo,
@@ -156,14 +156,14 @@ impl Client {
                 ..CheckTxnStatusRequest::default()
             };
             let response = self.inner.call_one(attempt, &primary, request).await?;
-            // A faulty client can name a primary whose lock names another key. To end its
-            // transaction anyway, follow the chain; in a cycle, the first key that is reached twice
-            // decides.
+            // A faulty client can leave a primary lock that points to yet another key as the
+            // primary. To end its transaction anyway, follow the chain. In a cycle, treat the first
+            // key that is reached twice as the primary.
             if now.is_max()
                 && !is_pessimistic(lock)
-                && let Some(named) = mismatched_primary(&response)
+                && let Some(next_primary) = mismatched_primary(&response)
             {
-                visited.insert(std::mem::replace(&mut primary, named));
+                visited.insert(std::mem::replace(&mut primary, next_primary));
                 continue;
             }
             match interpret_status(lock, now, response)? {
@@ -206,7 +206,7 @@ impl Client {
             key: |key: &Bytes| key,
             bytes: Bytes::len,
             max_items: WRITE_ITEMS,
-            make: |keys: &[Bytes], context| {
+            make_request: |keys: &[Bytes], context| {
                 let request = CheckSecondaryLocksRequest {
                     keys: keys.to_vec(),
                     start_version: primary.lock_version,
@@ -219,9 +219,9 @@ impl Client {
         keys.sort_unstable();
         let mut responses = Vec::new();
         for part in self.inner.run_parts(attempt, keys, &spec).await {
-            let response = CheckSecondaryLocksRequest::reply(attempt, part.result?)?;
+            let response = CheckSecondaryLocksRequest::extract_response(attempt, part.result?)?;
             if let Some(error) = response.error {
-                return Err(super::error::refused("check_secondary_locks", error));
+                return Err(super::error::from_key_error("check_secondary_locks", error));
             }
             responses.push((part.items.len(), response));
         }
@@ -245,7 +245,7 @@ impl Client {
             key: |lock: &LockInfo| &lock.key,
             bytes: |lock| lock.key.len(),
             max_items: WRITE_ITEMS,
-            make: |locks: &[LockInfo], context| unlock(locks, commit_version, context),
+            make_request: |locks: &[LockInfo], context| unlock(locks, commit_version, context),
         };
         for part in self.inner.run_parts(attempt, locks, &spec).await {
             if let Err(error) = part.result {
@@ -267,16 +267,20 @@ impl Client {
             key: primary.clone(),
             ..LockInfo::default()
         };
-        let within = self.inner.options.deadline.saturating_mul(super::DEADLINE_MULTIPLIER);
-        let mut attempt = RetryState::new("commit", OperationKind::Transactional, within);
+        let timeout = self.inner.options.deadline.saturating_mul(super::DEADLINE_MULTIPLIER);
+        let mut attempt = RetryState::new("commit", OperationKind::Transactional, timeout);
         loop {
-            let last = match self.outcome(&mut attempt, &abandoned_lock, Tso::ZERO, Tso::MAX).await
+            let last = match self
+                .resolve_txn_status(&mut attempt, &abandoned_lock, Tso::ZERO, Tso::MAX)
+                .await
             {
                 Ok(TxnOutcome::RolledBack) => {
                     // A garbage-collected commit also looks rolled back. In that case, a read at
                     // the start timestamp fails.
                     let resolved_locks = &ResolvedLocks::default();
-                    TxnSnapshot { client: self, at: start, resolved_locks }.get(primary).await?;
+                    TxnSnapshot { client: self, read_ts: start, resolved_locks }
+                        .get(primary)
+                        .await?;
                     return Ok(TxnOutcome::RolledBack);
                 }
                 Ok(outcome) => return Ok(outcome),

@@ -82,6 +82,6 @@ impl Snapshot {
 
     fn reader(&self) -> TxnSnapshot<'_> {
         let Self { client, at, resolved_locks } = self;
-        TxnSnapshot { client, at: Tso(at.as_u64()), resolved_locks }
+        TxnSnapshot { client, read_ts: Tso(at.as_u64()), resolved_locks }
     }
 }

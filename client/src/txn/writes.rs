@@ -151,13 +151,13 @@ mod tests {
     /// Formats all mutations as `op key=value assertion`.
     fn committed(steps: &str) -> String {
         let mutations = script(steps).into_mutations();
-        let message = mutations.iter().map(|mutation| {
+        let descriptions = mutations.iter().map(|mutation| {
             let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
             let absent = if mutation.assertion() == Assertion::NotExist { " absent" } else { "" };
             let (key, value) = (text(&mutation.key), text(&mutation.value));
             format!("{:?} {key}={value}{absent}", mutation.op())
         });
-        message.collect::<Vec<_>>().join(", ")
+        descriptions.collect::<Vec<_>>().join(", ")
     }
 
     #[test]
@@ -180,11 +180,15 @@ mod tests {
         assert_eq!((get("b"), get("d"), get("e"), get("x")), (Some(None), None, Some(None), None));
         let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
         let seen = |start: &'static str, end: &'static str| {
-            let below = vec![pair("b", "old"), pair("c", "old"), pair("d", "old")];
-            writes.overlay(below, &Bytes::from(start), &Bytes::from(end))
+            let stored = vec![pair("b", "old"), pair("c", "old"), pair("d", "old")];
+            writes.overlay(stored, &Bytes::from(start), &Bytes::from(end))
         };
         assert_eq!(seen("", ""), vec![pair("a", "1"), pair("c", "3"), pair("d", "old")]);
-        assert_eq!(seen("b", "c"), vec![pair("c", "old"), pair("d", "old")], "only its own range");
+        assert_eq!(
+            seen("b", "c"),
+            vec![pair("c", "old"), pair("d", "old")],
+            "ignores writes outside the range"
+        );
         assert_eq!(seen("z", ""), vec![pair("b", "old"), pair("c", "old"), pair("d", "old")]);
     }
 }

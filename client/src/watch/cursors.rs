@@ -22,7 +22,7 @@ pub struct Cursors {
     /// Start keys of the cursors without a poll in flight.
     idle: BTreeSet<Bytes>,
     /// The response being consumed: its cursor's start key, its changes, and the successor cursors.
-    reading: Option<(Bytes, VecDeque<Change>, Vec<Cursor>)>,
+    current_page: Option<(Bytes, VecDeque<Change>, Vec<Cursor>)>,
 }
 
 impl Cursors {
@@ -64,7 +64,7 @@ impl Cursors {
     /// # Panics
     /// Panics if the previous response still has events.
     pub fn handle_response(&mut self, polled: &Cursor, mut response: WatchResponse) {
-        assert!(self.reading.is_none(), "the previous response still has events");
+        assert!(self.current_page.is_none(), "the previous response still has events");
         if self.all.get(&polled.start) == Some(polled) {
             // Do not advance past an adjacent cursor that waits further ahead in the same region's
             // feed, or the two cursors might never merge.
@@ -85,7 +85,8 @@ impl Cursors {
                 response.changes.retain(|change| change.revision < revision);
             }
             self.idle.remove(&polled.start);
-            self.reading = Some((polled.start.clone(), response.changes.into(), response.next));
+            self.current_page =
+                Some((polled.start.clone(), response.changes.into(), response.next));
         }
     }
 
@@ -97,7 +98,7 @@ impl Cursors {
 
     /// Returns the next event of the last response.
     pub fn next_event(&mut self) -> Option<WatchEvent> {
-        let (start, changes, _) = self.reading.as_mut()?;
+        let (start, changes, _) = self.current_page.as_mut()?;
         if let Some(change) = changes.pop_front() {
             self.all.get_mut(start)?.revision = change.revision + 1;
             let (kind, Change { key, value, .. }) = (change.kind(), change);
@@ -108,7 +109,7 @@ impl Cursors {
                 Kind::DeleteRange => WatchEvent::DeleteRange { range: KeyRange::new(key, value) },
             });
         }
-        let (start, _, next) = self.reading.take()?;
+        let (start, _, next) = self.current_page.take()?;
         let before = self.all.remove(&start)?;
         // Report the gap only after recording has resumed, so that a re-read misses nothing more.
         let resubscribed = next.first().filter(|_| before.revision == 0);

@@ -36,7 +36,8 @@ use tokio::task::JoinSet;
 pub use self::cursors::Cursors;
 pub use self::timed::{TimedEvent, TimedWatcher};
 use crate::{
-    Client, Error, IntoKeyRange, ReadOptions, Result, client::unexpected, scan::check_range,
+    Client, Error, IntoKeyRange, ReadOptions, Result, client::unexpected_response,
+    scan::check_range,
 };
 
 /// Maximum bytes of changes that a watch requests at a time, across all its regions. Each poll can
@@ -117,7 +118,7 @@ impl Client {
         loop {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
             let Some(rest) = rest else { return Ok(cursors) };
-            cursors.handle_response(&rest, self.changes(&rest, tag).await?);
+            cursors.handle_response(&rest, self.poll_changes(&rest, tag).await?);
             // Discard the initial `Missed` event: a new watch does not cover the past.
             cursors.next_event();
         }
@@ -131,7 +132,7 @@ impl Client {
     }
 
     fn for_long_polls(&self) -> Self {
-        self.with(|inner| {
+        self.clone_with(|inner| {
             let options = &mut inner.options;
             options.deadline = options.deadline.saturating_add(LONG_POLL_MARGIN);
             options.read_attempt = options.read_attempt.saturating_add(LONG_POLL_MARGIN);
@@ -140,8 +141,8 @@ impl Client {
 
     /// Polls for the changes at `cursor`. The upper 32 bits of `limit_bytes` may hold
     /// `TIMED_WATCH_TAG`.
-    async fn changes(&self, cursor: &Cursor, limit_bytes: u64) -> Result<WatchResponse> {
-        let mut attempt = self.inner.read("watch", ReadOptions::default());
+    async fn poll_changes(&self, cursor: &Cursor, limit_bytes: u64) -> Result<WatchResponse> {
+        let mut attempt = self.inner.read_retry_state("watch", ReadOptions::default());
         let make = |context| {
             RequestCmd::Watch(Box::new(WatchRequest {
                 context: Some(context),
@@ -149,12 +150,13 @@ impl Client {
                 limit_bytes,
             }))
         };
-        let response = self.inner.single(&mut attempt, cursor.feed_start.clone(), make).await?;
+        let response =
+            self.inner.send_single_key(&mut attempt, cursor.feed_start.clone(), make).await?;
         match response.other() {
             Some(ResponseCmd::Watch(changes)) if !changes.next.is_empty() => {
                 Ok(WatchResponse::clone(changes))
             }
-            Some(_) | None => Err(unexpected(&attempt, &response)),
+            Some(_) | None => Err(unexpected_response(&attempt, &response)),
         }
     }
 }
@@ -182,7 +184,7 @@ impl Watcher {
         let (client, limit) = (self.client.clone(), BUFFER_BYTES / self.cursors.positions().len());
         let poll = async move {
             let _permit = client.inner.poll_permits.acquire().await;
-            let response = client.changes(&cursor, limit as u64).await;
+            let response = client.poll_changes(&cursor, limit as u64).await;
             (cursor, response)
         };
         self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());

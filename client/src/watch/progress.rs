@@ -21,7 +21,7 @@ impl WatchProgress {
     }
 
     /// Returns the time up to which the changes of `key` are complete.
-    pub(super) fn of(&self, key: &Bytes) -> Tso {
+    pub(super) fn for_key(&self, key: &Bytes) -> Tso {
         self.0.range::<Bytes, _>(..=key).next_back().map_or(Tso::ZERO, |(_, (_, at))| *at)
     }
 

@@ -98,7 +98,7 @@ impl Client {
         limit: u64,
     ) -> Result<TimedPage> {
         if cursor.revision == 0 {
-            let response = self.changes(cursor, TIMED_WATCH_TAG).await?;
+            let response = self.poll_changes(cursor, TIMED_WATCH_TAG).await?;
             return Ok(TimedPage {
                 response,
                 times: Vec::new(),
@@ -110,7 +110,7 @@ impl Client {
         let is_overdue =
             progress.is_some_and(|at| poll_ts.physical_ms() > at.physical_ms() + CONFIRM_BY_LOG_MS);
         let end = if is_overdue { self.next_revision(cursor).await } else { None };
-        let mut response = self.changes(cursor, TIMED_WATCH_TAG | limit).await?;
+        let mut response = self.poll_changes(cursor, TIMED_WATCH_TAG | limit).await?;
         // The times arrive in an extra last change, which has revision 0.
         let trailer = response.changes.pop_if(|last| last.revision == 0);
         let WatchTimes { mut times, is_current } = trailer
@@ -145,8 +145,9 @@ impl Client {
     /// Subscribes to the cursor's keys again, and returns the revision of their next change.
     /// Returns `None` if that fails or the keys span several regions.
     async fn next_revision(&self, cursor: &Cursor) -> Option<u64> {
-        let unsubscribed = Cursor { revision: 0, feed_start: cursor.start.clone(), ..cursor.clone() };
-        match &self.changes(&unsubscribed, TIMED_WATCH_TAG).await.ok()?.next[..] {
+        let unsubscribed =
+            Cursor { revision: 0, feed_start: cursor.start.clone(), ..cursor.clone() };
+        match &self.poll_changes(&unsubscribed, TIMED_WATCH_TAG).await.ok()?.next[..] {
             [only] => Some(only.revision),
             _ => None,
         }
@@ -222,7 +223,7 @@ impl TimedWatcher {
 
     fn spawn_poll(&mut self, cursor: Cursor) {
         let (client, limit) = (self.client.clone(), self.buffer_share());
-        let progress = self.progress.of(&cursor.start);
+        let progress = self.progress.for_key(&cursor.start);
         let backlog_permits =
             self.backlogged.remove(&cursor.start).then(|| Arc::clone(&self.backlog_permits));
         let poll = async move {

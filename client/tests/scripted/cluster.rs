@@ -79,7 +79,7 @@ pub(crate) struct State {
     /// Transactional versions and locks.
     pub(crate) mvcc: Mvcc,
     /// If set, the outdated regions that placement returns.
-    pub(crate) placement_is_behind: Option<Vec<(Region, Option<StoreId>)>>,
+    pub(crate) stale_regions: Option<Vec<(Region, Option<StoreId>)>>,
 }
 
 pub(crate) type Shared = Arc<Mutex<State>>;
@@ -240,9 +240,9 @@ impl State {
 
     /// Returns the regions as placement would report them.
     pub(crate) fn known_regions(&self) -> Vec<(Region, Option<StoreId>)> {
-        let now =
+        let current =
             || self.regions.iter().map(|entry| (entry.region.clone(), entry.leader)).collect();
-        self.placement_is_behind.clone().unwrap_or_else(now)
+        self.stale_regions.clone().unwrap_or_else(current)
     }
 }
 

@@ -174,11 +174,11 @@ async fn request_is_retried_during_a_merge() {
     client.put("b", "3").await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), Some(Bytes::from("2")));
     assert_eq!(client.get("z").await.unwrap(), Some(Bytes::from("1")));
-    let all = client.locate("a").await.unwrap();
-    assert_eq!(all.region.id, client.locate("z").await.unwrap().region.id);
+    let merged_route = client.locate("a").await.unwrap();
+    assert_eq!(merged_route.region.id, client.locate("z").await.unwrap().region.id);
     // If the region stays frozen, the write fails at its deadline.
     let client = cluster.client_with(short_deadline(300)).await;
-    cluster.inject(all.leader.store.0, (0..10_000).map(|_| merging()));
+    cluster.inject(merged_route.leader.store.0, (0..10_000).map(|_| merging()));
     let timed_out = client.put("a", "4").await.unwrap_err();
     assert!(
         !timed_out.is_undetermined() && timed_out.to_string().contains("merged"),
@@ -224,10 +224,10 @@ async fn a_write_that_may_have_been_applied_is_undetermined_and_never_sent_again
     client.put("k", "0").await.unwrap();
     let stale = || error(|e| e.stale_command = Some(errorpb::StaleCommand {}));
     let unknown = || error(|e| e.message = "something else".to_owned());
-    for (applied, next) in
+    for (applied, fault) in
         [(2, Fault::ApplyAndReset), (2, Fault::Reset), (2, stale()), (2, unknown())]
     {
-        cluster.inject(1, [next]);
+        cluster.inject(1, [fault]);
         let error = client.put("k", "1").await.unwrap_err();
         assert!(matches!(error, Error::Undetermined { .. }), "{error}");
         assert!(error.is_undetermined() && !error.is_retryable());
@@ -368,10 +368,10 @@ async fn cancelled_request_is_dropped() {
 #[tokio::test]
 async fn stale_placement_route_is_retried() {
     let cluster = MockCluster::new(&[]);
-    let behind: Vec<_> = cluster.state().known_regions();
+    let stale_regions: Vec<_> = cluster.state().known_regions();
     cluster.state().split("m");
     cluster.set_leader(2, Some(2));
-    cluster.state().placement_is_behind = Some(behind);
+    cluster.state().stale_regions = Some(stale_regions);
     // Placement returns the old descriptor, and the store corrects it.
     let client = cluster.client().await;
     client.put("z", "1").await.unwrap();

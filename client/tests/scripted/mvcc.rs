@@ -42,7 +42,7 @@ impl Key {
         (*op != Op::Del).then_some((*at, value))
     }
 
-    fn blocks(&self, at: u64, context: &TxnContext) -> Option<&LockInfo> {
+    fn blocking_lock(&self, at: u64, context: &TxnContext) -> Option<&LockInfo> {
         let (lock, _) = self.lock.as_ref()?;
         let changes = matches!(lock.lock_type(), Op::Put | Op::Del);
         let is_resolved = context.resolved_locks.contains(&lock.lock_version);
@@ -57,7 +57,7 @@ impl Key {
 
     /// Reads at `at`, including the values of locks that the client knows to be committed.
     fn get(&self, at: u64, context: &TxnContext) -> Result<Option<(u64, Bytes)>, KeyError> {
-        let Some(lock) = self.blocks(at, context) else {
+        let Some(lock) = self.blocking_lock(at, context) else {
             return Ok(self.read(at).map(|(at, value)| (at, value.clone())));
         };
         if context.committed_locks.contains(&lock.lock_version) {
@@ -119,7 +119,7 @@ impl Mvcc {
     }
 
     /// Returns the locked keys.
-    pub(crate) fn locked(&self) -> Vec<&Bytes> {
+    pub(crate) fn locked_keys(&self) -> Vec<&Bytes> {
         self.keys.iter().filter(|(_, key)| key.lock.is_some()).map(|(key, _)| key).collect()
     }
 
@@ -224,9 +224,10 @@ impl Mvcc {
     }
 
     fn prewrite(&mut self, m: kv::PrewriteRequest, fresh_ts: u64) -> kv::PrewriteResponse {
-        let checked = m.mutations.iter().map(|one| self.key(&one.key).check(one, &m));
+        let checked =
+            m.mutations.iter().map(|mutation| self.key(&mutation.key).check(mutation, &m));
         let checked: Vec<_> = checked.collect();
-        let errors: Vec<_> = checked.iter().filter_map(|one| one.clone().err()).collect();
+        let errors: Vec<_> = checked.iter().filter_map(|result| result.clone().err()).collect();
         if !errors.is_empty() {
             return kv::PrewriteResponse { errors, ..Default::default() };
         }
@@ -234,20 +235,21 @@ impl Mvcc {
         let wants_fast_commit = m.try_one_pc || m.use_async_commit;
         let at =
             if wants_fast_commit && !self.falls_back { repeated.unwrap_or(fresh_ts) } else { 0 };
-        for (one, _) in m.mutations.iter().zip(&checked).filter(|(_, done)| **done == Ok(None)) {
+        for (mutation, _) in m.mutations.iter().zip(&checked).filter(|(_, done)| **done == Ok(None))
+        {
             let lock = LockInfo {
                 primary_lock: m.primary_lock.clone(),
                 lock_version: m.start_version,
-                key: one.key.clone(),
+                key: mutation.key.clone(),
                 lock_ttl: m.lock_ttl,
-                lock_type: if one.op() == Op::Insert { Op::Put.into() } else { one.op },
+                lock_type: if mutation.op() == Op::Insert { Op::Put.into() } else { mutation.op },
                 use_async_commit: m.use_async_commit && at > 0,
                 min_commit_ts: at.max(m.min_commit_ts),
                 secondaries: m.secondaries.clone(),
                 ..LockInfo::default()
             };
-            let key = self.key(&one.key);
-            key.lock = Some((lock, one.value.clone()));
+            let key = self.key(&mutation.key);
+            key.lock = Some((lock, mutation.value.clone()));
             if m.try_one_pc && at > 0 {
                 key.end(m.start_version, at);
             }
@@ -350,7 +352,7 @@ impl Mvcc {
 }
 
 /// Rounds a region's boundaries for transactional clients.
-pub(crate) fn round(region: Region) -> Option<Region> {
+pub(crate) fn round_boundaries(region: Region) -> Option<Region> {
     let range = memcomparable::round(&region.range)?;
     Some(Region { range, ..region })
 }
@@ -400,10 +402,10 @@ fn range(start: &Bytes, end: &Bytes) -> (Vec<u8>, Vec<u8>) {
 kinds! {
     Get GetResponse |m| covering_range([&m.key]),
     Scan ScanResponse |m| range(&m.start_key, &m.end_key),
-    Prewrite PrewriteResponse |m| covering_range(m.mutations.iter().map(|one| &one.key)),
+    Prewrite PrewriteResponse |m| covering_range(m.mutations.iter().map(|it| &it.key)),
     Commit CommitResponse |m| covering_range(&m.keys),
     BatchRollback BatchRollbackResponse |m| covering_range(&m.keys),
-    PessimisticLock PessimisticLockResponse |m| covering_range(m.mutations.iter().map(|one| &one.key)),
+    PessimisticLock PessimisticLockResponse |m| covering_range(m.mutations.iter().map(|it| &it.key)),
     PessimisticRollback PessimisticRollbackResponse |m| covering_range(&m.keys),
     TxnHeartBeat TxnHeartBeatResponse |m| covering_range([&m.primary_lock]),
     CheckTxnStatus CheckTxnStatusResponse |m| covering_range([&m.primary_key]),

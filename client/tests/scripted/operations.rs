@@ -39,14 +39,14 @@ async fn concurrent_operations_share_messages() {
     let cluster = MockCluster::new(&[]);
     let client = cluster.client().await;
     client.put("warm", "up").await.unwrap();
-    let counted = || {
+    let counts = || {
         let state = cluster.state();
         (state.messages, state.requests)
     };
-    let before = counted();
+    let before = counts();
     let puts = (0..2_000).map(|at| client.put(format!("k{at:04}"), "v"));
     try_join_all(puts).await.unwrap();
-    let after = counted();
+    let after = counts();
     let (messages, requests) = (after.0 - before.0, after.1 - before.1);
     assert_eq!(requests, 2_000);
     assert!(messages <= 200, "{requests} requests came in {messages} messages");
@@ -141,7 +141,7 @@ async fn batches_are_partitioned_by_region_and_size() {
         (0..5_000).map(|at| pair(&format!("k{at:04}"), &format!("v{at}"))).collect();
     client.batch_put(pairs.clone()).await.unwrap();
     assert_eq!(cluster.state().data.len(), 5_000);
-    assert!(cluster.state().applied >= 5, "parts of at most 1,024");
+    assert!(cluster.state().applied >= 5, "a request has at most 1,024 pairs");
 
     let mut keys: Vec<Bytes> = pairs.iter().rev().map(|(key, _)| key.clone()).collect();
     keys.push(Bytes::from("missing"));

@@ -59,8 +59,8 @@ async fn a_store_joins_and_reports() {
     let placement = connect(&cluster).await;
     let joined = placement.join(wire::JoinRequest::default()).await.unwrap();
     assert_eq!((joined.cluster_id, joined.store_id), (CLUSTER, 4));
-    let twice = wire::JoinRequest { store_id: 2, ..Default::default() };
-    let error = placement.join(twice).await.unwrap_err();
+    let duplicate = wire::JoinRequest { store_id: 2, ..Default::default() };
+    let error = placement.join(duplicate).await.unwrap_err();
     assert!(error.to_string().contains("s2 is in use"), "{error}");
     let (reports, outgoing) = tokio::sync::mpsc::channel(4);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
@@ -111,13 +111,13 @@ async fn timestamps_increase_across_callers_and_leaders() {
     let placement = connect(&cluster).await;
     let mut last = placement.timestamp().await.unwrap();
     for round in 0..6 {
-        let many = join_all((0..100).map(|_| placement.timestamp())).await;
-        let mut many: Vec<_> = many.into_iter().map(Result::unwrap).collect();
-        many.sort_unstable();
-        many.dedup();
-        assert_eq!(many.len(), 100, "timestamps are unique");
-        assert!(many[0] > last && many[0].as_u64() > last.as_u64());
-        last = many[99];
+        let batch = join_all((0..100).map(|_| placement.timestamp())).await;
+        let mut batch: Vec<_> = batch.into_iter().map(Result::unwrap).collect();
+        batch.sort_unstable();
+        batch.dedup();
+        assert_eq!(batch.len(), 100, "timestamps are unique");
+        assert!(batch[0] > last && batch[0].as_u64() > last.as_u64());
+        last = batch[99];
         match round {
             1 => cluster.state().leader_index = 1,
             3 => {
@@ -177,9 +177,9 @@ async fn unreachable_and_invalid_addresses_give_clear_errors() {
 
 #[tokio::test]
 async fn a_cluster_that_is_starting_is_waited_for() {
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
-    drop(taken);
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    drop(listener);
     let connecting = tokio::spawn({
         let address = address.clone();
         async move { PlacementClient::connect(&[address], short_deadline(5_000)).await }

@@ -1,5 +1,5 @@
-//! A TCP proxy that can go silent without closing anything: a half-open connection. It can also
-//! limit the rate, behind an unbounded buffer like that of a tunnel.
+//! A TCP proxy that can stop forwarding without closing its sockets, to simulate a half-open
+//! connection. It can also limit the rate, buffering the excess without bound as a tunnel does.
 
 use std::{
     sync::{

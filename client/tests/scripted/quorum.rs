@@ -22,7 +22,7 @@ fn no_quorum_fault(silent: &[u64]) -> Fault {
     })
 }
 
-async fn fails(client: &Client) -> Error {
+async fn put_fails_fast(client: &Client) -> Error {
     let started_at = Instant::now();
     let error = client.put("k", "2").await.unwrap_err();
     assert!(started_at.elapsed() < FAIL_FAST_LIMIT, "{error} after {:?}", started_at.elapsed());
@@ -36,7 +36,7 @@ async fn lost_quorum_fails_after_one_retry() {
     client.put("k", "1").await.unwrap();
     let lookups = cluster.state().region_lookups;
     cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
-    let error = fails(&client).await;
+    let error = put_fails_fast(&client).await;
     assert!(matches!(error, Error::NoQuorum { .. }) && error.is_retryable(), "{error}");
     assert!(!error.is_undetermined(), "nothing was written");
     assert!(error.to_string().contains("start s2 and s3 again"), "{error}");
@@ -54,7 +54,7 @@ async fn write_avoids_a_store_reported_as_unreachable() {
     cluster.state().regions[0].leader = Some(StoreId(2));
     cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
     cluster.inject(2, [Fault::NoResponse]);
-    let error = fails(&client).await;
+    let error = put_fails_fast(&client).await;
     assert!(matches!(error, Error::NoQuorum { .. }), "{error}");
     assert_eq!(cluster.state().faults[&StoreId(2)].len(), 1);
 }

@@ -1,4 +1,5 @@
-//! Large values on a link that needs longer for them than an attempt or the keepalive allows.
+//! Tests of large values on a slow link, where a transfer outlasts the attempt timeout and the
+//! keepalive.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use quorate_proto::StoreId;
 
 use crate::{cluster::MockCluster, proxy::Proxy};
 
-/// The value takes five seconds at this rate.
+/// Transferring `large_value()` takes five seconds at this rate.
 const BYTES_PER_SEC: u64 = 400_000;
 
 fn large_value() -> Bytes {

@@ -81,6 +81,7 @@ async fn stale_reads_work_without_a_leader() {
     let error = get(&client, options).await.unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error}");
     // A bound of zero is enforced too: only the leader could serve this read.
-    let none = ReadOptions { deadline: options.deadline, ..ReadOptions::stale(Duration::ZERO) };
-    assert!(get(&client, none).await.is_err());
+    let zero_bound =
+        ReadOptions { deadline: options.deadline, ..ReadOptions::stale(Duration::ZERO) };
+    assert!(get(&client, zero_bound).await.is_err());
 }

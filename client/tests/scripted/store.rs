@@ -77,7 +77,7 @@ impl Store {
 
     fn serve(&self, state: &mut State, command: RequestCmd) -> ResponseCmd {
         match self.check(state, &command) {
-            Ok(()) => bounded(command.clone(), apply(state, command)),
+            Ok(()) => reject_oversized(command.clone(), apply(state, command)),
             Err(error) => refuse(&command, error),
         }
     }
@@ -112,14 +112,17 @@ impl Store {
             let regions = state.regions.iter().map(|it| it.region.clone());
             let current_regions = match mvcc::is_transactional(command) {
                 false => regions.map(|region| (&region).into()).collect(),
-                true => regions.filter_map(mvcc::round).map(|region| (&region).into()).collect(),
+                true => regions
+                    .filter_map(mvcc::round_boundaries)
+                    .map(|region| (&region).into())
+                    .collect(),
             };
             let epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
             return Err(errorpb::Error { epoch_not_match, ..Default::default() });
         }
         let region_range = match mvcc::is_transactional(command) {
             false => target.region.range.clone(),
-            true => mvcc::round(target.region.clone()).unwrap().range,
+            true => mvcc::round_boundaries(target.region.clone()).unwrap().range,
         };
         assert!(region_range.covers(&range), "{range} is not in {region_range}");
         if context.stale_read {
@@ -216,7 +219,7 @@ fn refuse(command: &RequestCmd, error: errorpb::Error) -> ResponseCmd {
 
 /// Rejects a response that is too large for clients to decode, like a real store. It never
 /// truncates one.
-fn bounded(command: RequestCmd, response: ResponseCmd) -> ResponseCmd {
+fn reject_oversized(command: RequestCmd, response: ResponseCmd) -> ResponseCmd {
     let pairs = match &response {
         ResponseCmd::RawBatchGet(response) => &response.pairs,
         ResponseCmd::RawScan(response) => &response.kvs,

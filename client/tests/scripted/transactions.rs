@@ -40,8 +40,8 @@ async fn all(client: &Client) -> String {
 /// Waits until the background release of locks has finished.
 async fn wait_until_unlocked(cluster: &MockCluster) {
     let until = Instant::now() + Duration::from_secs(5);
-    while !cluster.state().mvcc.locked().is_empty() {
-        assert!(Instant::now() < until, "{:?} are left", cluster.state().mvcc.locked());
+    while !cluster.state().mvcc.locked_keys().is_empty() {
+        assert!(Instant::now() < until, "{:?} are left", cluster.state().mvcc.locked_keys());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -161,7 +161,7 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
     wait_until_unlocked(&cluster).await;
     let (first, second) = (client.begin().await.unwrap(), client.begin().await.unwrap());
     assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"1"[..]));
-    assert_eq!(cluster.state().mvcc.locked(), ["a"]);
+    assert_eq!(cluster.state().mvcc.locked_keys(), ["a"]);
     first.put("a", "2").unwrap();
     first.put("h", "2").unwrap();
     assert_eq!(
@@ -276,12 +276,12 @@ async fn split_during_a_transaction_is_retried() {
 #[tokio::test]
 async fn locks_of_a_dead_client_are_resolved() {
     // Cases: 2PC locks, all locks of an async commit, and some locks of an async commit.
-    let left: [(&[&str], bool, &str); 3] = [
+    let cases: [(&[&str], bool, &str); 3] = [
         (&KEYS, false, "a=1 h=1 q=1"),
         (&KEYS, true, "a=left h=left q=left"),
         (&["a", "h"], true, "a=1 h=1 q=1"),
     ];
-    for (locked, async_commit, expected) in left {
+    for (locked, async_commit, expected) in cases {
         let cluster = MockCluster::new(&["g", "p"]);
         let client = cluster.client_with(short_deadline()).await;
         write(&client, &KEYS, "1").await;
@@ -318,8 +318,8 @@ async fn live_locks_block_writers_but_not_readers() {
     let txn = client.begin().await.unwrap();
     txn.put("h", "2").unwrap();
     let error = txn.commit().await.unwrap_err();
-    let by = |by: &quorate_client::Timestamp| by.as_u64() == start;
-    assert!(matches!(&error, TxnError::Blocked { by: one, .. } if by(one)), "{error}");
+    let is_lock_owner = |by: &quorate_client::Timestamp| by.as_u64() == start;
+    assert!(matches!(&error, TxnError::Blocked { by, .. } if is_lock_owner(by)), "{error}");
     let locks = client.txn_locks("", "", 10).await.unwrap();
     let keys: Vec<_> = locks.iter().map(|lock| (lock.key.as_ref(), lock.expired)).collect();
     assert_eq!(keys, [(&b"a"[..], false), (b"h", false), (b"q", false)]);

@@ -16,7 +16,7 @@ use crate::{
 /// A generous upper bound on the test's duration.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns options under which only the health check can fail: no timeout expires during the test.
+/// Returns options whose timeouts outlast the test, so only the health check can detect a hang.
 fn without_timeouts() -> ClientOptions {
     let long = Duration::from_secs(600);
     ClientOptions { deadline: long, keepalive: long, read_attempt: long, ..Default::default() }

@@ -72,7 +72,7 @@ struct SelectedProcess {
 type ConfigResponse = (SelectedProcess, Result<Vec<ConfigEntry>, Error>);
 
 fn selector(text: &str) -> Result<ProcessSelector, String> {
-    let member = id::target(&text.replacen("placement-", "placement/", 1));
+    let member = id::parse_member(&text.replacen("placement-", "placement/", 1));
     let (placement, node) = match (text, id::store_id(text), member) {
         ("stores" | "store", ..) => (false, None),
         ("placement", ..) => (true, None),

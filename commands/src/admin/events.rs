@@ -46,26 +46,26 @@ pub async fn events(args: &EventsArgs) -> CliResult {
         let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
         return follow(&placement, request, show).await;
     }
-    let kept = retained(&placement, request).await?;
+    let events = fetch_retained(&placement, request).await?;
     let mut table = Table::new(&["at", "severity", "event", "what"]).with_sentences(&["what"]);
-    kept.iter().for_each(|event| table.push(row(event)));
+    events.iter().for_each(|event| table.push(row(event)));
     output::emit(&match format {
-        Format::Json => format!("{}\n", Value::Array(kept.iter().map(to_json).collect())),
+        Format::Json => format!("{}\n", Value::Array(events.iter().map(to_json).collect())),
         Format::Table | Format::Plain => table.render(format),
     })
 }
 
 /// Returns the events that placement has retained, oldest first.
-pub(super) async fn retained(
+pub(super) async fn fetch_retained(
     placement: &PlacementClient,
     request: EventsRequest,
 ) -> CliResult<Vec<Event>> {
-    let mut kept = Vec::new();
+    let mut events = Vec::new();
     let mut stream = placement.events(request).await?;
     while let Some(event) = stream.message().await.map_err(stream_error)? {
-        kept.push(event);
+        events.push(event);
     }
-    Ok(kept)
+    Ok(events)
 }
 
 fn stream_error(status: impl std::fmt::Display) -> CliFailure {
@@ -84,10 +84,10 @@ pub async fn follow(
     let mut attempts = 0;
     loop {
         let mut stream = placement.events(request).await?;
-        let ended = loop {
+        let end_reason = loop {
             match stream.message().await {
                 Ok(Some(event)) => {
-                    // Sequence 0 is a keepalive.
+                    // Skip duplicates, and keepalives, which have sequence number 0.
                     if event.sequence <= request.after {
                         continue;
                     }
@@ -105,7 +105,7 @@ pub async fn follow(
         request.limit = 0;
         attempts += 1;
         if attempts >= MAX_RECONNECTS {
-            return Err(stream_error(ended));
+            return Err(stream_error(end_reason));
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }

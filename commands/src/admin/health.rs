@@ -71,7 +71,7 @@ pub(crate) struct Health {
     /// Regions with fewer live replicas than their target.
     pub(crate) under_replicated: u64,
     /// Operators in flight.
-    pub(crate) moving: u32,
+    pub(crate) running_operators: u32,
     /// Share of the fullest store's disk that is used, in percent.
     pub(crate) fullest_percent: Option<u64>,
     /// Operations per second, summed over all stores.
@@ -107,7 +107,7 @@ impl fmt::Display for Health {
             " · {} · {} under-replicated · {} moving",
             output::plural(self.regions, "region"),
             self.under_replicated,
-            self.moving
+            self.running_operators
         )?;
         if let Some(percent) = self.fullest_percent {
             write!(f, " · fullest store {percent} %")?;
@@ -144,8 +144,8 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     }
     // An older placement release reports neither number, so both are 0.
     if status.reported_stores < status.reporting_stores {
-        let (reported, of) = (status.reported_stores, status.reporting_stores);
-        unknown.push(format!("only {reported} of {of} stores have reported to the new leader"));
+        let (reported, total) = (status.reported_stores, status.reporting_stores);
+        unknown.push(format!("only {reported} of {total} stores have reported to the new leader"));
     }
     minor.extend(status.stores.iter().filter_map(|store| store_problem(report, store)));
     let mut tolerable = Vec::new();
@@ -186,7 +186,8 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         problems: severe,
         tolerated_store_failures: match &report.resilience {
             Some(measured) => measured.tolerated_store_failures.into(),
-            // An older leader does not measure this: claim fault tolerance only if healthy.
+            // A leader of an older release does not measure this: claim fault tolerance only if
+            // healthy.
             None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
             None => 0,
         },
@@ -194,7 +195,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         tolerable_problems,
         regions: status.regions,
         under_replicated: status.under_replicated,
-        moving: status.operators,
+        running_operators: status.operators,
         fullest_percent: status.stores.iter().filter_map(used_percent).max(),
         operations_per_second: status.operations_per_second,
     }

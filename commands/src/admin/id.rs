@@ -54,19 +54,19 @@ impl fmt::Display for MemberId {
 }
 
 /// Parses `r7/s4` or `placement/4`.
-pub(crate) fn target(text: &str) -> Result<MemberId, String> {
-    let wrong = || {
+pub(crate) fn parse_member(text: &str) -> Result<MemberId, String> {
+    let syntax_error = || {
         "a member is written as r7/s4 (the replica of region r7 on store s4) or placement/4 (the \
          placement member 4)"
             .to_owned()
     };
-    let (group, node) = text.split_once('/').ok_or_else(wrong)?;
+    let (group, node) = text.split_once('/').ok_or_else(syntax_error)?;
     if group == "placement" {
-        return number(node, 'm').map(MemberId::Placement).ok_or_else(wrong);
+        return number(node, 'm').map(MemberId::Placement).ok_or_else(syntax_error);
     }
     match (region_id(group), store_id(node)) {
         (Ok(region), Ok(store)) => Ok(MemberId::Replica(region, store)),
-        (Err(_), _) | (_, Err(_)) => Err(wrong()),
+        (Err(_), _) | (_, Err(_)) => Err(syntax_error()),
     }
 }
 
@@ -80,7 +80,7 @@ pub enum GroupId {
 }
 
 /// Parses `r7` or `placement`.
-pub(crate) fn group(text: &str) -> Result<GroupId, String> {
+pub(crate) fn parse_group(text: &str) -> Result<GroupId, String> {
     if text == "placement" {
         return Ok(GroupId::Placement);
     }
@@ -105,22 +105,22 @@ mod tests {
     #[test]
     fn a_target_names_a_replica_or_a_placement_member() {
         let replica = MemberId::Replica(RegionId(7), StoreId(4));
-        assert_eq!(target("r7/s4"), Ok(replica));
-        assert_eq!(target("7/4"), Ok(replica));
-        assert_eq!(target("placement/4"), Ok(MemberId::Placement(4)));
+        assert_eq!(parse_member("r7/s4"), Ok(replica));
+        assert_eq!(parse_member("7/4"), Ok(replica));
+        assert_eq!(parse_member("placement/4"), Ok(MemberId::Placement(4)));
         for wrong in ["r7", "s4/r7", "placement/", "placement/x", "r7/s4/1", ""] {
-            assert!(target(wrong).is_err_and(|message| message.contains("r7/s4")), "{wrong}");
+            assert!(parse_member(wrong).is_err_and(|message| message.contains("r7/s4")), "{wrong}");
         }
         for shown in ["r7/s4", "placement/4"] {
-            let parsed = target(shown).map(|target| (target.to_string(), target.to_wire()));
+            let parsed = parse_member(shown).map(|target| (target.to_string(), target.to_wire()));
             let (text, (region, node)) = parsed.unwrap_or_default();
             assert_eq!(
                 (text.as_str(), MemberId::from_wire(region, node).to_string().as_str()),
                 (shown, shown)
             );
         }
-        assert_eq!(group("placement"), Ok(GroupId::Placement));
-        assert_eq!(group("r3"), Ok(GroupId::Region(RegionId(3))));
-        assert!(group("s3").is_err());
+        assert_eq!(parse_group("placement"), Ok(GroupId::Placement));
+        assert_eq!(parse_group("r3"), Ok(GroupId::Region(RegionId(3))));
+        assert!(parse_group("s3").is_err());
     }
 }

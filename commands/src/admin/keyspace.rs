@@ -44,7 +44,7 @@ pub enum KeyspaceCommand {
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateArgs {
     /// Keyspace name: up to 64 letters, digits, - and _
-    #[arg(value_parser = new_name)]
+    #[arg(value_parser = parse_name)]
     name: String,
     /// Keyspace id [default: the next unused one]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ID)))]
@@ -59,7 +59,7 @@ pub struct CreateArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub struct RemoveArgs {
     /// Keyspace name
-    #[arg(value_parser = new_name)]
+    #[arg(value_parser = parse_name)]
     name: String,
     /// Confirm that the keyspace's data is to be deleted permanently
     #[arg(long)]
@@ -68,7 +68,7 @@ pub struct RemoveArgs {
     common: AdminArgs,
 }
 
-fn new_name(name: &str) -> Result<String, String> {
+fn parse_name(name: &str) -> Result<String, String> {
     keyspace::check_name(name).map(|()| name.to_owned())
 }
 
@@ -128,7 +128,10 @@ async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
     // Warn of grants whose prefix is shorter than the keyspace's and so includes all its keys.
     for grant in grants.iter().filter(|it| (1..prefixes[0].len()).contains(&it.prefix.len())) {
         if prefixes.iter().any(|prefix| prefix.starts_with(&grant.prefix)) {
-            output::note(&format!("warning: the grant {} covers keys of {name}", shown(grant)));
+            output::note(&format!(
+                "warning: the grant {} covers keys of {name}",
+                format_grant(grant)
+            ));
         }
     }
     Ok(created)
@@ -146,7 +149,7 @@ fn next_id(all: &[KeyspaceEntry]) -> Option<u32> {
 /// clients, or to a keyspace whose name was lost.
 async fn check_unused(client: &Client, id: u32, grants: &[RoleBinding]) -> CliResult {
     let grant = grants.iter().find(|grant| keyspace::id_of(&grant.prefix) == Some(id));
-    let mut found = grant.map(|grant| format!("the grant {}", shown(grant)));
+    let mut found = grant.map(|grant| format!("the grant {}", format_grant(grant)));
     // Look for raw and transactional keys under both prefixes, because a keyspace grant would
     // give access to all of them.
     for range in ranges(id) {
@@ -228,11 +231,12 @@ async fn first_key(
         let KeyRange { start, end } = transactional.clone();
         pairs = client.begin().await?.scan(start, end, 1).await?;
     }
-    let shown = |key: &Bytes| format!("`{}`", key::display(&key[..key.len().min(SHOWN_BYTES)]));
-    Ok(pairs.first().map(|(key, _)| shown(key)))
+    let format_key =
+        |key: &Bytes| format!("`{}`", key::display(&key[..key.len().min(SHOWN_BYTES)]));
+    Ok(pairs.first().map(|(key, _)| format_key(key)))
 }
 
-fn shown(grant: &RoleBinding) -> String {
+fn format_grant(grant: &RoleBinding) -> String {
     RoleGrant::try_from(grant.clone()).map_or_else(|_| grant.name.clone(), |it| it.to_string())
 }
 

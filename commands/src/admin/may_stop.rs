@@ -22,7 +22,7 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
 /// Interval for polling placement.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A store that has not reported for this long counts as silent; the check does not wait for it.
 const MAX_SILENCE_MS: u64 = 5_000;
 
@@ -77,7 +77,7 @@ pub async fn may_stop(args: &MayStopArgs) -> CliResult {
         if !may_improve || Instant::now() >= deadline {
             break with_recovery_hint(safety, &args.common.connection).await?;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let is_safe = matches!(safety, StopSafety::Safe(_));
     let line = match args.common.output_args.format() {
@@ -123,13 +123,13 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
                 None => check_with_older_leader(placement, store).await,
             };
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn names_member(name: &str, member: &MemberStatus) -> bool {
     [&member.name, &member.address].iter().any(|known| *known == name)
-        || id::target(name) == Ok(MemberId::Placement(member.id))
+        || id::parse_member(name) == Ok(MemberId::Placement(member.id))
 }
 
 fn find_store(report: &ClusterReport, name: &str) -> CliResult<StoreId> {
@@ -224,7 +224,7 @@ async fn check_with_older_leader(
         }
         let explained = match placement.explain_region(id).await {
             Ok(explained) => explained,
-            // It was merged since the scan.
+            // The region has been merged since the scan.
             Err(Error::Refused { .. }) => continue,
             Err(error) => return Err(error.into()),
         };

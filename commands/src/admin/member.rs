@@ -10,7 +10,7 @@ use quorate_proto::wire::placement::{
 use serde_json::{Value, json};
 
 use super::events;
-use super::id::{GroupId, MemberId, group, target};
+use super::id::{GroupId, MemberId, parse_group, parse_member};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
@@ -22,7 +22,7 @@ pub enum MemberCommand {
     /// List membership changes with their state, replication progress, age and reason
     List {
         /// Show only this Raft group: r7 or placement
-        #[arg(value_parser = group)]
+        #[arg(value_parser = parse_group)]
         group: Option<GroupId>,
         #[command(flatten)]
         output_args: output::OutputArgs,
@@ -32,7 +32,7 @@ pub enum MemberCommand {
     /// Print member state transitions as they happen
     Watch {
         /// Show only this Raft group: r7 or placement
-        #[arg(value_parser = group)]
+        #[arg(value_parser = parse_group)]
         group: Option<GroupId>,
         #[command(flatten)]
         output_args: output::OutputArgs,
@@ -65,9 +65,9 @@ pub enum MemberCommand {
 #[derive(Clone, Debug, clap::Args)]
 pub struct MemberArgs {
     /// The member: r7/s4 or placement/4
-    #[arg(value_parser = target)]
+    #[arg(value_parser = parse_member)]
     member: MemberId,
-    /// Override policy checks; checks that protect data still apply
+    /// Allow fewer voters than the configured number; quorum safety checks still apply
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -101,7 +101,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
             return events::follow(&placement, request, |event| {
                 // The stream starts with the last past event; skip it if it is over a minute old.
                 let old = std::mem::take(&mut first)
-                    && output::ago(event.at_ms, SystemTime::now()).as_secs() > 60;
+                    && output::elapsed_since(event.at_ms, SystemTime::now()).as_secs() > 60;
                 if !old && is_member_event_of(event, group) {
                     output::emit(&events::line(event, format))?;
                 }
@@ -152,7 +152,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
         output::note(&format!("{} {message}; see `quorate member watch placement`", change.member));
         return Ok(());
     }
-    super::operator::accepted(
+    super::operator::report_accepted(
         operator,
         &format!("{} {message}", change.member),
         change.output_args.format(),
@@ -181,12 +181,12 @@ fn members_request(group: Option<GroupId>) -> MembersRequest {
 
 /// Returns whether the event is a member transition in `group`.
 fn is_member_event_of(event: &Event, group: Option<GroupId>) -> bool {
-    let of_group = match group {
+    let is_in_group = match group {
         None => true,
         Some(GroupId::Placement) => event.region_id == 0,
         Some(GroupId::Region(RegionId(region))) => event.region_id == region,
     };
-    of_group && event.kind.starts_with("member-")
+    is_in_group && event.kind.starts_with("member-")
 }
 
 /// Formats member lifecycles as a table.
@@ -196,17 +196,20 @@ pub(super) fn table(members: &[MemberLifecycle], now: SystemTime) -> Table {
     ])
     .with_sentences(&["reason"]);
     for member in members {
-        let (last, reached) = (member.last_index, member.match_index);
+        let (last, matched) = (member.last_index, member.match_index);
         table.push(vec![
             json!(MemberId::from_wire(member.region_id, member.node_id).to_string()),
             json!(format!("p{}", member.peer_id)),
             json!(member.state),
             json!(member.role),
-            if reached == 0 { Value::Null } else { json!(reached) },
-            if reached == 0 { Value::Null } else { json!(last.saturating_sub(reached)) },
+            if matched == 0 { Value::Null } else { json!(matched) },
+            if matched == 0 { Value::Null } else { json!(last.saturating_sub(matched)) },
             match member.since_ms {
                 0 => Value::Null,
-                since => json!(format!("{} ago", output::time(output::ago(since, now)))),
+                since => json!(format!(
+                    "{} ago",
+                    output::format_duration(output::elapsed_since(since, now))
+                )),
             },
             json!(if member.held { "held" } else { "" }),
             json!(member.reason),

@@ -87,7 +87,7 @@ pub(super) fn table(operators: &[OperatorStatus], now: SystemTime) -> Table {
             json!(format!("r{}", operator.region_id)),
             json!(operator.kind),
             json!(format!("{} of {}", operator.done, operator.steps.len())),
-            json!(output::time(output::ago(operator.began_ms, now))),
+            json!(output::format_duration(output::elapsed_since(operator.began_ms, now))),
             json!(state(operator)),
             json!(operator.reason),
         ]);
@@ -114,7 +114,7 @@ pub(super) fn format_steps(operator: &OperatorStatus, now: SystemTime) -> String
         operator.kind,
         if operator.reason.is_empty() { "no reason given" } else { &operator.reason }
     );
-    let mut text = output::folded(&title) + "\n";
+    let mut text = output::fold_to_terminal(&title) + "\n";
     let done = operator.done as usize;
     for (number, step) in operator.steps.iter().enumerate() {
         let current = number == done && operator.ended.is_empty();
@@ -134,7 +134,7 @@ pub(super) fn format_steps(operator: &OperatorStatus, now: SystemTime) -> String
     let times = format!(
         "began {} ({} ago), deadline {}{}",
         output::utc_time(operator.began_ms),
-        output::time(output::ago(operator.began_ms, now)),
+        output::format_duration(output::elapsed_since(operator.began_ms, now)),
         output::utc_time(operator.deadline_ms),
         if operator.ended.is_empty() {
             String::new()
@@ -166,7 +166,7 @@ pub(super) fn to_json(operator: &OperatorStatus) -> Value {
 ///
 /// # Errors
 /// Stdout cannot be written.
-pub(super) fn accepted(operator: u64, message: &str, format: Format) -> CliResult {
+pub(super) fn report_accepted(operator: u64, message: &str, format: Format) -> CliResult {
     match (format, operator) {
         (Format::Json, _) => output::emit(&format!("{}\n", json!({ "operator": operator }))),
         (Format::Table | Format::Plain, 0) => {

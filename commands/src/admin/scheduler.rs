@@ -56,13 +56,13 @@ pub async fn scheduler(command: SchedulerCommand) -> CliResult {
 pub(super) fn table(schedulers: &[SchedulerStatus]) -> Table {
     let mut table =
         Table::new(&["scheduler", "state", "operators", "last"]).with_sentences(&["last"]);
-    for one in schedulers {
-        let state = if one.paused { "paused" } else { "running" };
+    for scheduler in schedulers {
+        let state = if scheduler.paused { "paused" } else { "running" };
         table.push(vec![
-            json!(one.name),
+            json!(scheduler.name),
             json!(state),
-            json!(one.operators_begun),
-            json!(one.last),
+            json!(scheduler.operators_begun),
+            json!(scheduler.last),
         ]);
     }
     table

@@ -48,10 +48,12 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     match format {
         Format::Table => {
-            let health = output::folded(&health.to_string());
-            let gc_line =
-                gc_line.map(|message| output::folded(&message) + "\n").unwrap_or_default();
-            let tls: String = tls.iter().map(|line| output::folded(line) + "\n").collect();
+            let health = output::fold_to_terminal(&health.to_string());
+            let gc_line = gc_line
+                .map(|message| output::fold_to_terminal(&message) + "\n")
+                .unwrap_or_default();
+            let tls: String =
+                tls.iter().map(|line| output::fold_to_terminal(line) + "\n").collect();
             let [members, stores] =
                 [members, stores].map(|it| with_builds(it, builds).render(format));
             format!("{health}\n{tls}{gc_line}\n{members}\n{stores}\n{program}\n")
@@ -59,7 +61,8 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
         Format::Plain => {
             let gc_line =
                 gc_line.map(|message| format!("collection\t{message}\n")).unwrap_or_default();
-            let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
+            let (members, stores) =
+                (members.render_labelled("placement"), stores.render_labelled("store"));
             let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
             // Builds get separate lines, so that the fields of the other lines stay stable.
             let line = |it: &ProcessBuild| {
@@ -68,12 +71,12 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
             let builds: String = builds.iter().map(line).collect();
             format!("health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}")
         }
-        Format::Json => format!("{}\n", document(report, health)),
+        Format::Json => format!("{}\n", to_json(report, health)),
     }
 }
 
 /// Returns the status as JSON, for `-o json` and the console.
-pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
+pub(super) fn to_json(report: &ClusterReport, health: &Health) -> Value {
     let (status, builds) = (&report.status, builds(report));
     json!({
         "cluster_id": status.cluster_id.to_string(),
@@ -85,7 +88,7 @@ pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
         "survives_store_failures": health.tolerated_store_failures,
         "survives_placement_failures": health.tolerated_member_failures,
         "regions": status.regions,
-        "tls": transport::document(&status.transports),
+        "tls": transport::statuses_to_json(&status.transports),
         "replicas": status.replicas,
         "under_replicated": status.under_replicated,
         "leaderless": status.leaderless,
@@ -104,7 +107,7 @@ pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
 }
 
 fn builds(report: &ClusterReport) -> &[ProcessBuild] {
-    report.resilience.as_ref().map_or(&[], |measured| &measured.builds)
+    report.resilience.as_ref().map_or(&[], |resilience| &resilience.builds)
 }
 
 /// Adds version and commit to a table whose first column names processes. They are null if unknown.

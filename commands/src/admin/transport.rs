@@ -41,8 +41,8 @@ pub(super) fn lines(all: &[TransportStatus], now_ms: u64) -> Vec<String> {
 /// Lists the TLS modes in use, with their processes if the modes differ.
 fn modes(all: &[TransportStatus]) -> String {
     let mut modes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for one in all {
-        modes.entry(&one.tls_mode).or_default().push(&one.process);
+    for status in all {
+        modes.entry(&status.tls_mode).or_default().push(&status.process);
     }
     let labels = modes.iter().map(|(mode, processes)| match modes.len() {
         1 => format!("mode {mode}"),
@@ -52,8 +52,8 @@ fn modes(all: &[TransportStatus]) -> String {
 }
 
 /// Converts the TLS status of all processes to JSON.
-pub(super) fn document(all: &[TransportStatus]) -> Value {
-    let one = |it: &TransportStatus| {
+pub(super) fn statuses_to_json(all: &[TransportStatus]) -> Value {
+    let to_json = |it: &TransportStatus| {
         json!({
             "process": it.process,
             "mode": it.tls_mode,
@@ -62,7 +62,7 @@ pub(super) fn document(all: &[TransportStatus]) -> Value {
             "reload_error": Some(&it.reload_error).filter(|why| !why.is_empty()),
         })
     };
-    all.iter().map(one).collect()
+    all.iter().map(to_json).collect()
 }
 
 #[cfg(test)]
@@ -74,8 +74,8 @@ mod tests {
     #[test]
     fn exposed_plaintext_and_an_expired_certificate_are_reported() {
         let at = |ip: [u8; 4]| {
-            let security =
-                Security::open(&TlsConfig::default(), [(ip, 1).into()]).expect("it has no files");
+            let security = Security::open(&TlsConfig::default(), [(ip, 1).into()])
+                .expect("no TLS files to load");
             TransportStatus { process: "s1".to_owned(), ..security.status() }
         };
         assert!(lines(&[at([127, 0, 0, 1])], 9).is_empty());

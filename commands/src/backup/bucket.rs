@@ -60,7 +60,7 @@ impl BucketArgs {
         Ok(Arc::new(PrefixStore::new(store.map_err(|error| http::describe(&error))?, prefix)))
     }
 
-    /// Applies the flags and the environment `variables`, of which an empty one counts as unset.
+    /// Applies the flags and the environment `variables`. An empty variable counts as unset.
     fn configure(
         &self,
         variables: impl IntoIterator<Item = (String, String)>,

@@ -18,7 +18,7 @@ use crate::output;
 const SEGMENT_BYTES: usize = 8 << 20;
 /// Minimum interval between messages about errors that are retried.
 const NOTE_EVERY: Duration = Duration::from_secs(10);
-/// The pause after such an error. It is short because it also delays the healthy regions.
+/// The pause after a retryable error. It is short because it also delays the healthy regions.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
 /// The reason why a log cannot be continued.

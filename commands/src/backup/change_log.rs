@@ -44,19 +44,23 @@ impl ChangeLogs {
     pub(super) async fn list(files: &impl SharedFiles) -> CliResult<Self> {
         let mut logs = Self::default();
         for name in segment_names(files).await? {
-            logs.timelines.entry(name.cluster_id).or_default().segments.insert(name.sealed, name);
+            logs.timelines
+                .entry(name.cluster_id)
+                .or_default()
+                .segments
+                .insert(name.sealed_ts, name);
         }
         if logs.timelines.is_empty() {
             return Ok(logs);
         }
         logs.read_floors(files).await?;
-        if !logs.missing(files).is_empty() {
+        if !logs.missing_segment_messages(files).is_empty() {
             // A listing can omit a segment that is written meanwhile, and yet include its child.
             for name in segment_names(files).await? {
                 if let Some(Timeline { segments, .. }) = logs.timelines.get_mut(&name.cluster_id)
-                    && segments.range(name.sealed..).next().is_some()
+                    && segments.range(name.sealed_ts..).next().is_some()
                 {
-                    segments.insert(name.sealed, name);
+                    segments.insert(name.sealed_ts, name);
                 }
             }
             logs.read_floors(files).await?;
@@ -75,11 +79,15 @@ impl ChangeLogs {
         self.has_unreadable_manifest |= backup.summary.is_err();
         let Ok(summary) = &backup.summary else { return };
         let Some(timeline) = self.timelines.get_mut(&summary.cluster_id) else { return };
-        let at = Tso(summary.at.as_u64());
+        let at = Tso(summary.snapshot_ts.as_u64());
         if !backup.is_published() {
-            timeline.unfinished.push(at);
-        } else if let Some(finished) = summary.finished.map(Tso) {
-            timeline.bases.push(BaseBackup { name: backup.name.clone(), at, finished });
+            timeline.unfinished_backups.push(at);
+        } else if let Some(finished) = summary.finished_ts.map(Tso) {
+            timeline.bases.push(BaseBackup {
+                name: backup.name.clone(),
+                snapshot_ts: at,
+                finished_ts: finished,
+            });
         }
     }
 
@@ -91,10 +99,10 @@ impl ChangeLogs {
     }
 
     /// Returns a message for each lost segment.
-    pub(super) fn missing(&self, files: &impl SharedFiles) -> Vec<String> {
+    pub(super) fn missing_segment_messages(&self, files: &impl SharedFiles) -> Vec<String> {
         let mut messages = Vec::new();
         for (cluster_id, timeline) in &self.timelines {
-            for sealed in timeline.missing() {
+            for sealed in timeline.missing_segments() {
                 let what = format!("(written at {}) is missing", show_time(sealed));
                 messages
                     .push(files.file_error(&format!("log/{cluster_id}-{sealed}-*"), what).message);
@@ -132,13 +140,16 @@ impl ChangeLogs {
                 .to_owned(),
         };
         let mut lines = vec![format!("{} {why}", show_time(at))];
-        lines.extend(self.windows().map(describe_window).chain(self.missing(files)));
+        lines.extend(
+            self.windows().map(describe_window).chain(self.missing_segment_messages(files)),
+        );
         Err(CliFailure::error(lines.join("\n  ")))
     }
 
     /// Selects the segments to delete, by cluster id. Selects none if a manifest is unreadable.
-    pub(super) fn trims(&self, keep: Option<Duration>, now: Tso) -> Vec<(u64, LogTrim)> {
-        let trims = self.timelines.iter().filter_map(|(id, it)| Some((*id, it.trim(keep, now)?)));
+    pub(super) fn plan_trims(&self, keep: Option<Duration>, now: Tso) -> Vec<(u64, LogTrim)> {
+        let trims =
+            self.timelines.iter().filter_map(|(id, it)| Some((*id, it.plan_trim(keep, now)?)));
         trims
             .filter(|(_, trim)| !trim.segments.is_empty() && !self.has_unreadable_manifest)
             .collect()

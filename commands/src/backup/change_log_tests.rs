@@ -55,8 +55,8 @@ impl LogModel {
     }
 
     fn write_to_cluster(&self) {
-        let (at, key) = (self.now().0, KEYS[self.files.below(KEYS.len())]);
-        let (key, value, range_end) = match self.files.below(20) {
+        let (at, key) = (self.now().0, KEYS[self.files.random_below(KEYS.len())]);
+        let (key, value, range_end) = match self.files.random_below(20) {
             0 => (key, None, Some("".into())),
             1 => ("", None, Some(key.into())),
             2..5 => (key, None, None),
@@ -86,7 +86,8 @@ impl LogModel {
 
     /// Returns the changes from `position` to a random later time, and moves `position` there.
     fn fetch(&self, position: &mut u64) -> Vec<LoggedChange> {
-        let end = Tso::of_ms(self.now().physical_ms().saturating_sub(self.files.below(12) as u64));
+        let end =
+            Tso::of_ms(self.now().physical_ms().saturating_sub(self.files.random_below(12) as u64));
         let after = *position;
         *position = end.0.max(after);
         self.history.borrow().iter().filter(|it| after < it.at && it.at <= end.0).cloned().collect()
@@ -103,7 +104,7 @@ impl LogModel {
                 (segment.feed_position, segment.watch_revision.parse().unwrap());
         }
         for _ in 0..8 {
-            if self.files.below(30) == 0 {
+            if self.files.random_below(30) == 0 {
                 let origin = self.now();
                 (feed_position, revision) = (origin.0, origin.0);
                 if self.mutant != Some(LogMutant::GapIsIgnored) {
@@ -146,12 +147,14 @@ impl LogModel {
 
     async fn prune(&self) -> CliResult {
         let mut backups = Inventory::read(&self.files, &[]).await?.backups;
-        backups.retain(|_| self.files.below(5) == 0);
+        backups.retain(|_| self.files.random_below(5) == 0);
         delete_backups(&self.files, &backups).await?;
-        let keep_ms = (self.files.below(2) == 0).then(|| self.files.below(150) as u64);
+        let keep_ms =
+            (self.files.random_below(2) == 0).then(|| self.files.random_below(150) as u64);
         let divisor = if self.mutant == Some(LogMutant::PruneKeepsTooLittle) { 2 } else { 1 };
         let logs = ChangeLogs::read(&self.files, &[]).await?;
-        let trims = logs.trims(keep_ms.map(|ms| Duration::from_millis(ms / divisor)), self.now());
+        let trims =
+            logs.plan_trims(keep_ms.map(|ms| Duration::from_millis(ms / divisor)), self.now());
         for (_, trim) in &trims {
             let before = &logs.timelines[&0];
             let mut after = Timeline { floor: trim.floor, ..before.clone() };
@@ -160,7 +163,7 @@ impl LogModel {
                 after.head() == before.head(),
                 "a prune deletes the segment from which a stream resumes",
             );
-            let end_ms = before.head().unwrap().until.physical_ms();
+            let end_ms = before.head().unwrap().until_ts.physical_ms();
             let kept = (keep_ms.map_or(0, |ms| end_ms.saturating_sub(ms))..=end_ms).map(Tso::of_ms);
             let restorable = |timeline: &Timeline| {
                 let windows = timeline.windows();
@@ -180,15 +183,15 @@ impl LogModel {
     async fn restore_samples(&self, expects_loss: bool) -> CliResult {
         let logs = ChangeLogs::read(&self.files, &[]).await?;
         self.require(
-            logs.missing(&self.files).is_empty() != expects_loss,
+            logs.missing_segment_messages(&self.files).is_empty() != expects_loss,
             "wrong report of lost segments",
         );
         let windows: Vec<_> = logs.windows().map(|(_, it)| it.from..=it.until).collect();
         let ends = windows
             .iter()
             .flat_map(|it| [it.start().prev(), *it.start(), *it.end(), it.end().next()]);
-        let random =
-            (0..4).map(|_| Tso::of_ms(self.files.below(self.now().physical_ms() as usize) as u64));
+        let random = (0..4)
+            .map(|_| Tso::of_ms(self.files.random_below(self.now().physical_ms() as usize) as u64));
         for at in ends.chain(random) {
             let plan = logs.plan(&self.files, at, None);
             self.require(
@@ -203,13 +206,14 @@ impl LogModel {
     }
 
     async fn restore(&self, plan: &ReplayPlan) -> CliResult {
-        let mut transactional = self.contents(DataKind::Transactional, plan.base.at);
-        let mut raw = self.scans.borrow()[&plan.base.at].clone();
+        let mut transactional = self.contents(DataKind::Transactional, plan.base.snapshot_ts);
+        let mut raw = self.scans.borrow()[&plan.base.snapshot_ts].clone();
         raw.insert(CHECKPOINT_KEY.into(), Bytes::new());
         // The restore is killed once, and resumes from an earlier checkpoint.
-        let killed = self.files.below(plan.segments.len() + 1);
-        for name in
-            plan.segments[..killed].iter().chain(&plan.segments[self.files.below(killed + 1)..])
+        let killed_at = self.files.random_below(plan.segments.len() + 1);
+        for name in plan.segments[..killed_at]
+            .iter()
+            .chain(&plan.segments[self.files.random_below(killed_at + 1)..])
         {
             let batch =
                 ReplayBatch::new(change_log::read_segment(&self.files, name).await??, plan, b"");
@@ -221,9 +225,9 @@ impl LogModel {
                 .for_each(|(key, value)| set(&mut transactional, key, value));
         }
         self.require(raw.remove(CHECKPOINT_KEY).is_some(), "the replay deletes its checkpoint");
-        self.require(raw == self.contents(DataKind::Raw, plan.at), "raw keys differ");
+        self.require(raw == self.contents(DataKind::Raw, plan.target_ts), "raw keys differ");
         self.require(
-            transactional == self.contents(DataKind::Transactional, plan.at),
+            transactional == self.contents(DataKind::Transactional, plan.target_ts),
             "transactional keys differ",
         );
         self.restores.update(|count| count + 1);
@@ -232,7 +236,7 @@ impl LogModel {
 
     /// Runs four processes at a time, and pauses and crashes them between file operations.
     fn interleave(&self) {
-        let start = || match self.files.below(8) {
+        let start = || match self.files.random_below(8) {
             0..3 => self.stream().boxed_local(),
             3..5 => self.back_up().boxed_local(),
             5..7 => self.prune().boxed_local(),
@@ -242,12 +246,12 @@ impl LogModel {
         let mut context = Context::from_waker(Waker::noop());
         self.files.has_faults.set(true);
         for _ in 0..60 {
-            let process = &mut processes[self.files.below(4)];
-            for _ in 0..self.files.below(16) {
-                if self.files.below(3) == 0 {
+            let process = &mut processes[self.files.random_below(4)];
+            for _ in 0..self.files.random_below(16) {
+                if self.files.random_below(3) == 0 {
                     self.write_to_cluster();
                 }
-                if process.poll_unpin(&mut context).is_ready() || self.files.below(80) == 0 {
+                if process.poll_unpin(&mut context).is_ready() || self.files.random_below(80) == 0 {
                     *process = start();
                 }
             }
@@ -261,9 +265,9 @@ impl LogModel {
         let Timeline { segments, floor, .. } =
             ChangeLogs::read(&self.files, &[]).await?.timelines.remove(&0).unwrap_or_default();
         let parents = segments.values().filter_map(|child| segments.get(&child.parent));
-        let parents: Vec<_> = parents.filter(|parent| parent.sealed > floor).collect();
+        let parents: Vec<_> = parents.filter(|parent| parent.sealed_ts > floor).collect();
         if !parents.is_empty() {
-            self.files.remove(&[&parents[self.files.below(parents.len())].path()]).await?;
+            self.files.remove(&[&parents[self.files.random_below(parents.len())].path()]).await?;
             self.restore_samples(true).await?;
         }
         Ok(())

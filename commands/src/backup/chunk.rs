@@ -13,7 +13,8 @@ use super::manifest::{BackupFormat, ChunkEntry, DataKind};
 /// Bytes charged per record on top of its key and value, so that tiny records cannot exhaust
 /// memory.
 const OVERHEAD: u64 = 32;
-/// Maximum decompressed chunk size: four times the largest average, plus the largest record.
+/// Maximum decompressed chunk size: four times the largest average chunk size, plus the largest
+/// record.
 const MAX_BYTES: usize = 80 << 20;
 /// Marks an uncompressed file, in place of a compressed file's length prefix. Since format 2.
 const UNCOMPRESSED: [u8; 4] = [0xff; 4];
@@ -60,7 +61,8 @@ fn hash(key: &[u8]) -> u64 {
 struct ChunkBody {
     #[prost(message, repeated, tag = "1")]
     records: Vec<ChunkRecord>,
-    /// Gives the same records another digest. Readers ignore it, and 0 is not encoded.
+    /// A nonce that gives the same records a different digest, and so a different file name.
+    /// Readers ignore it, and 0 is not encoded.
     #[prost(uint64, tag = "2")]
     variant: u64,
 }

@@ -84,7 +84,7 @@ pub(super) struct BackupJob<'a> {
 /// The result of [`BackupJob::run`].
 pub(super) struct CreatedBackup {
     manifest: BackupManifest,
-    written: u64,
+    written_bytes: u64,
     resumed_keys: u64,
 }
 
@@ -92,7 +92,8 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     // This process may share its CPUs with a store.
     background::lower_priority();
     let (job, started) = (BackupJob::open(&args.source, args.repair).await?, Instant::now());
-    let CreatedBackup { manifest, written, resumed_keys } = job.run(Tso::ZERO).await?;
+    let CreatedBackup { manifest, written_bytes: written, resumed_keys } =
+        job.run(Tso::ZERO).await?;
     let name = manifest.name();
     let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
     let sentence = format!(
@@ -100,7 +101,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         output::plural(keys, "key"),
         output::bytes(bytes),
         output::bytes(written),
-        output::time(started.elapsed())
+        output::format_duration(started.elapsed())
     );
     let fields = vec![
         ("name", json!(name)),
@@ -125,7 +126,7 @@ impl<'a> BackupJob<'a> {
         let client = args.connection.client().await?.with_deadline(deadline).in_background(percent);
         let cluster_version = require_version(&client, TRANSACTIONS_SINCE).await?;
         if let Some(key) = &key {
-            marker::mark(&root, key, client.cluster_id()).await?;
+            marker::mark_encrypted(&root, key, client.cluster_id()).await?;
         }
         Ok(Self { args, repair, client, cluster_version, repository })
     }
@@ -143,24 +144,28 @@ impl<'a> BackupJob<'a> {
             done = self.complete(initial.clone()) => done?,
             failure = self.renew_hold_loop(&initial) => return Err(failure),
         };
-        let released = self.hold(&manifest, Duration::ZERO).await;
+        let released = self.hold_safe_point(&manifest, Duration::ZERO).await;
         let cleaned_up = self
             .repository
             .remove(&[&self.checkpoint_path()])
             .await
-            .and(self.repository.sweep(HOLD_TTL).await);
+            .and(self.repository.remove_partial_chunks(HOLD_TTL).await);
         if let Err(failure) = released.and(cleaned_up) {
             output::note(&format!(
                 "the backup is complete, but its cleanup failed: {}",
                 failure.message
             ));
         }
-        Ok(CreatedBackup { manifest, written, resumed_keys: initial.sum(|chunk| chunk.keys) })
+        Ok(CreatedBackup {
+            manifest,
+            written_bytes: written,
+            resumed_keys: initial.sum(|chunk| chunk.keys),
+        })
     }
 
     /// Resumes the unfinished backup if possible, or starts a new one. Holds its GC safe point.
     async fn begin(&self, not_before: Tso) -> CliResult<BackupManifest> {
-        let file = self.repository.decrypted(&self.checkpoint_path()).await?;
+        let file = self.repository.read_decrypted(&self.checkpoint_path()).await?;
         match file.map(|file| BackupManifest::decode(&file?)) {
             None => {}
             Some(Err(why)) => {
@@ -171,8 +176,8 @@ impl<'a> BackupJob<'a> {
                 let is_complete = self.repository.size(&format!("backups/{name}")).await?.is_some();
                 let now = self.client.placement().timestamp().await?;
                 if is_complete || self.repair {
-                    self.hold(&earlier, Duration::ZERO).await?;
-                } else if earlier.at().as_u64() < not_before.0 {
+                    self.hold_safe_point(&earlier, Duration::ZERO).await?;
+                } else if earlier.snapshot_ts().as_u64() < not_before.0 {
                     // That backup may still be running, so its hold must stay.
                     output::note(&format!(
                         "not resuming backup {name}: it is older than the change log"
@@ -182,7 +187,7 @@ impl<'a> BackupJob<'a> {
                     output::note(&format!(
                         "starting over: backup {name} was abandoned too long ago"
                     ));
-                } else if self.hold(&earlier, HOLD_TTL).await? {
+                } else if self.hold_safe_point(&earlier, HOLD_TTL).await? {
                     output::note(&format!("resuming backup {name}"));
                     return Ok(earlier.resumed(now));
                 } else {
@@ -197,14 +202,14 @@ impl<'a> BackupJob<'a> {
             let at = self.client.placement().timestamp().await?;
             let mut manifest = BackupManifest::new(format, self.client.cluster_id(), at);
             manifest.keyspaces = super::keyspaces::read(&self.client).await?;
-            if !self.hold(&manifest, HOLD_TTL).await? {
+            if !self.hold_safe_point(&manifest, HOLD_TTL).await? {
                 continue;
             }
             if let Err(failure) =
                 self.repository.put(&self.checkpoint_path(), manifest.encode()).await
             {
                 // There is nothing to resume. If the release fails too, the hold expires.
-                let _ = self.hold(&manifest, Duration::ZERO).await;
+                let _ = self.hold_safe_point(&manifest, Duration::ZERO).await;
                 return Err(failure);
             }
             return Ok(manifest);
@@ -239,8 +244,10 @@ impl<'a> BackupJob<'a> {
                 // Another run may have resumed this backup and finished first. Keep its manifest,
                 // because a restore may depend on it.
                 Publication::NameTaken => {
-                    let other = self.repository.backup(&name).await?;
-                    if (other.cluster_id, other.at()) == (manifest.cluster_id, manifest.at()) {
+                    let other = self.repository.load_backup(&name).await?;
+                    if (other.cluster_id, other.snapshot_ts())
+                        == (manifest.cluster_id, manifest.snapshot_ts())
+                    {
                         return Ok((other, written));
                     }
                     return Err(CliFailure::error(format!(
@@ -274,10 +281,10 @@ impl<'a> BackupJob<'a> {
             0 => usize::MAX,
             rate => (rate.saturating_mul(1 << 20) / PAGES_PER_SEC).max(MIN_PAGE_BYTES),
         };
-        for (kind, range) in initial.remaining() {
+        for (kind, range) in initial.remaining_ranges() {
             let scan = match kind {
                 DataKind::Transactional => {
-                    BulkScan::transactional(&self.client, range, initial.at())?
+                    BulkScan::transactional(&self.client, range, initial.snapshot_ts())?
                 }
                 DataKind::Raw => BulkScan::raw(&self.client, range)?,
             };
@@ -343,7 +350,7 @@ impl<'a> BackupJob<'a> {
     async fn renew_hold_loop(&self, manifest: &BackupManifest) -> CliFailure {
         loop {
             tokio::time::sleep(RENEW_HOLD_EVERY).await;
-            if self.hold(manifest, HOLD_TTL).await == Ok(false) {
+            if self.hold_safe_point(manifest, HOLD_TTL).await == Ok(false) {
                 return CliFailure::error(
                     "the safe point has passed this backup: run the command again",
                 );
@@ -351,9 +358,11 @@ impl<'a> BackupJob<'a> {
         }
     }
 
-    /// Holds the GC safe point at the backup's timestamp. Returns false if it has already passed.
-    async fn hold(&self, manifest: &BackupManifest, ttl: Duration) -> CliResult<bool> {
-        let (service, at) = (format!("{BACKUP_SERVICE}{}", manifest.name()), manifest.at());
+    /// Holds the GC safe point at the backup's timestamp. Returns false if the safe point is
+    /// already past that timestamp.
+    async fn hold_safe_point(&self, manifest: &BackupManifest, ttl: Duration) -> CliResult<bool> {
+        let (service, at) =
+            (format!("{BACKUP_SERVICE}{}", manifest.name()), manifest.snapshot_ts());
         Ok(self.client.placement().hold_safe_point(&service, at, ttl).await? <= at)
     }
 
@@ -362,8 +371,8 @@ impl<'a> BackupJob<'a> {
     }
 }
 
-/// Stores a chunk unless it exists, under a name that is not among the `condemned` ones, which a
-/// prune may delete.
+/// Stores a chunk unless it already exists. Avoids the paths in `condemned`, because a prune may be
+/// about to delete them.
 async fn upload(
     to: Repository,
     condemned: Arc<ChunkPaths>,

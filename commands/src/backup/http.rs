@@ -96,8 +96,8 @@ impl BucketService {
         let response = self.inner.execute(request);
         let response = if is_small {
             tokio::time::timeout(RESPONSE_TIMEOUT, response).await.map_err(|_| {
-                let silence = format!("no response within {} s", RESPONSE_TIMEOUT.as_secs());
-                HttpError::new(HttpErrorKind::Timeout, io::Error::other(silence))
+                let message = format!("no response within {} s", RESPONSE_TIMEOUT.as_secs());
+                HttpError::new(HttpErrorKind::Timeout, io::Error::other(message))
             })??
         } else {
             response.await?

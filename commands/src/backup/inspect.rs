@@ -46,7 +46,7 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
         Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
     let mut outcome = Ok(());
     let logs = ChangeLogs::read(&repository, &[]).await?;
-    for message in logs.missing(&repository) {
+    for message in logs.missing_segment_messages(&repository) {
         output::note(&message);
         outcome = Err(CliFailure::quiet(Code::Degraded));
     }
@@ -71,7 +71,7 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
                 name,
                 json!(state),
                 json!(summary.cluster_id.to_string()),
-                json!(summary.at.as_u64().to_string()),
+                json!(summary.snapshot_ts.as_u64().to_string()),
                 json!(summary.keys),
                 size(summary.bytes),
                 size(summary.stored_bytes),
@@ -86,9 +86,9 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
     if args.windows {
         return outcome.and(output::emit(&window_table(&logs).render(format)));
     }
-    let shown = output::emit(&table.render(format));
+    let emit_result = output::emit(&table.render(format));
     logs.windows().for_each(|window| output::note(&describe_window(window)));
-    outcome.and(shown)
+    outcome.and(emit_result)
 }
 
 fn window_table(logs: &ChangeLogs) -> Table {
@@ -115,7 +115,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
     let mut table = Table::new(&["name", "state", "problem"]).with_sentences(&["problem"]);
     let (mut checked, mut failed) = (BTreeMap::new(), 0);
     for listed in names {
-        let (name, problems) = match repository.backup(&listed).await {
+        let (name, problems) = match repository.load_backup(&listed).await {
             Ok(manifest) => {
                 (manifest.name(), problems(&repository, &manifest, &mut checked).await?)
             }
@@ -123,7 +123,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
         };
         if !problems.is_empty()
             && args.name.is_none()
-            && !repository.names("backups").await?.contains(&listed)
+            && !repository.manifest_names("backups").await?.contains(&listed)
         {
             output::note(&format!("skipping backup {listed}: it has just been deleted"));
             continue;
@@ -138,7 +138,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
         }
     }
     let is_log_intact = args.name.is_some() || verify_log(&repository, &mut table).await?;
-    let shown = output::emit(&table.render(args.output_args.format()));
+    let emit_result = output::emit(&table.render(args.output_args.format()));
     if failed == 0 && !is_log_intact {
         return Err(CliFailure::error(
             "the change log is damaged: replace the files from a copy, or run \
@@ -146,7 +146,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
         ));
     }
     if failed == 0 {
-        return shown;
+        return emit_result;
     }
     Err(CliFailure::error(format!(
         "{} cannot be restored: replace the damaged files from a copy, or run `quorate backup create --repair`",
@@ -157,7 +157,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
 /// Reads every log segment, and adds the results to `table`. Returns whether all are intact.
 async fn verify_log(repository: &Repository, table: &mut Table) -> CliResult<bool> {
     let logs = ChangeLogs::read(repository, &[]).await?;
-    let mut problems = logs.missing(repository);
+    let mut problems = logs.missing_segment_messages(repository);
     let names = logs.timelines.values().flat_map(|timeline| timeline.segments.values());
     let reads =
         names.map(|name| async move { (name, change_log::read_segment(repository, name).await) });
@@ -166,7 +166,7 @@ async fn verify_log(repository: &Repository, table: &mut Table) -> CliResult<boo
         let Err(failure) = read? else { continue };
         // A concurrent prune may have deleted the segment.
         let floors = change_log::floors(repository).await?;
-        if !floors.iter().any(|(id, floor)| *id == name.cluster_id && name.sealed <= *floor) {
+        if !floors.iter().any(|(id, floor)| *id == name.cluster_id && name.sealed_ts <= *floor) {
             problems.push(failure.message);
         }
     }
@@ -188,8 +188,8 @@ async fn problems(
     let new: Vec<_> =
         manifest.chunks.iter().filter(|chunk| !checked.contains_key(&chunk.path())).collect();
     let mut progress = FileProgress::new("verify", Some(new.iter().map(|chunk| chunk.bytes).sum()));
-    let reads =
-        stream::iter(new).map(|entry| async move { (entry, repository.check(entry).await) });
+    let reads = stream::iter(new)
+        .map(|entry| async move { (entry, repository.try_read_chunk(entry).await) });
     let (mut reads, mut position) = (reads.buffer_unordered(MAX_TRANSFERS), 0);
     while let Some((entry, read)) = reads.next().await {
         checked.insert(entry.path(), read?.err().map(|failure| failure.message));

@@ -1,4 +1,4 @@
-//! Backs up and restores keyspace names and ids. A keyspace's keys are in the ordinary chunks.
+//! Backs up and restores keyspace names and ids. A keyspace's keys are backed up like all others.
 
 use quorate_client::Client;
 use quorate_proto::Tso;
@@ -24,8 +24,8 @@ pub(super) async fn read(client: &Client) -> CliResult<Vec<SavedKeyspace>> {
     Ok(named.map(|entry| SavedKeyspace { id: entry.id, name: entry.name }).collect())
 }
 
-/// Returns the keyspaces that a segment (a file of the change log) records: the named ones that
-/// existed after `since`.
+/// Returns the keyspaces that a segment (a file of the change log) records: those that
+/// existed after `since`, without the default keyspace.
 pub(super) async fn read_since(client: &Client, since: Tso) -> CliResult<Vec<KeyspaceEntry>> {
     let mut all = client.placement().keyspaces().await?;
     all.retain(|entry| entry.id != 0 && !is_removed_by(entry, since));

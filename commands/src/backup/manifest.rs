@@ -16,7 +16,7 @@ pub(super) enum BackupFormat {
     /// Chunks are compressed, and named by SHA-256.
     V1 = 1,
     /// Chunks are compressed only if that saves enough, and named by BLAKE3. On CPUs without SHA
-    /// instructions, SHA-256 took 40 % of a restore.
+    /// instructions, SHA-256 took 40 % of the time of a restore.
     V2 = 2,
 }
 
@@ -153,23 +153,23 @@ impl BackupManifest {
     }
 
     /// Returns the snapshot timestamp of the transactional data.
-    pub(super) fn at(&self) -> Timestamp {
+    pub(super) fn snapshot_ts(&self) -> Timestamp {
         Timestamp::from_u64(self.timestamp)
     }
 
     /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort by
     /// age.
     pub(super) fn name(&self) -> String {
-        let time = UNIX_EPOCH + Duration::from_millis(self.at().physical_ms);
+        let time = UNIX_EPOCH + Duration::from_millis(self.snapshot_ts().physical_ms);
         humantime::format_rfc3339_millis(time).to_string().replace(['-', ':'], "")
     }
 
-    pub(super) fn sum(&self, of: impl Fn(&ChunkEntry) -> u64) -> u64 {
-        self.chunks.iter().map(of).fold(0, u64::saturating_add)
+    pub(super) fn sum(&self, field: impl Fn(&ChunkEntry) -> u64) -> u64 {
+        self.chunks.iter().map(field).fold(0, u64::saturating_add)
     }
 
     /// Returns the ranges that an unfinished backup still has to read.
-    pub(super) fn remaining(&self) -> Vec<(DataKind, KeyRange)> {
+    pub(super) fn remaining_ranges(&self) -> Vec<(DataKind, KeyRange)> {
         let rest = |kind| match self.chunks.last() {
             Some(last) if last.kind > kind => None,
             Some(last) if last.kind == kind => {

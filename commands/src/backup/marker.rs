@@ -65,7 +65,11 @@ pub(super) async fn unlock(
 }
 
 /// Marks the repository as encrypted with `key`, before a backup of this cluster. Safe to repeat.
-pub(super) async fn mark(root: &Repository, key: &RepositoryKey, cluster_id: u64) -> CliResult {
+pub(super) async fn mark_encrypted(
+    root: &Repository,
+    key: &RepositoryKey,
+    cluster_id: u64,
+) -> CliResult {
     let marker = serde_json::json!(EncryptionMarker { format: ENCRYPTED_FORMAT, key_id: key.id() });
     root.put_new(MARKER_PATH, with_checksum(&marker.to_string())).await?;
     if read_key_id(root).await? != Some(key.id()) {
@@ -83,7 +87,8 @@ pub(super) async fn mark(root: &Repository, key: &RepositoryKey, cluster_id: u64
 }
 
 /// Returns a checkpoint that never expires and cannot be resumed. Placement rejects its future
-/// timestamp. For placement versions that accept it, the last key is too long to scan from.
+/// timestamp. If a placement version accepts the timestamp, resuming still fails, because the
+/// checkpoint's last key is too long to start a scan from.
 fn unresumable_checkpoint(cluster_id: u64) -> BackupManifest {
     let (format, at) = (BackupFormat::V1, Timestamp::from_u64(u64::MAX >> 1));
     let key = "encrypted-".repeat(2 << 10).into();

@@ -1,11 +1,11 @@
 //! `quorate backup`: backs up a cluster's data to a directory or an S3 bucket, and restores it.
 //!
-//! The command is an ordinary client, and only it accesses the `repository`. A backup is a
-//! `manifest` that lists `chunk`s. Those two modules, the restore `plan`, `retention` and the
+//! The command is an ordinary client of the cluster; no server accesses the `repository`. A backup
+//! is a `manifest` that lists `chunk`s. Those two modules, the restore `plan`, `retention` and the
 //! `protocol` between backups and prunes do no IO.
 //!
 //! For point-in-time restore, a `stream` appends `segment`s to a `change_log`, and a restore
-//! `replay`s them over a backup. The `timeline` decides, without IO, which of them are needed.
+//! `replay`s them over a backup. The `timeline` decides, without IO, which segments are needed.
 //!
 //! Invariants: a manifest lists only durable chunks. A chunk is verified in full before any of its
 //! records is used. Progress is recorded after the work, and all work is idempotent.
@@ -152,7 +152,7 @@ fn report(
     let mut table = Table::new(&columns);
     table.push(row);
     output::emit(&match output_args.format() {
-        Format::Table => output::folded(sentence) + "\n",
+        Format::Table => output::fold_to_terminal(sentence) + "\n",
         Format::Json => format!("{}\n", table.to_json()[0]),
         Format::Plain => table.render(Format::Plain),
     })

@@ -113,8 +113,8 @@ pub(super) async fn publish(
             }
         }
     };
-    // The credentials of a backup need not allow deletion. A leftover claim is deleted with its
-    // backup.
+    // Ignore a failure, because the backup's credentials may not allow deletion. A leftover claim
+    // is deleted with its backup.
     let _ = files.remove(&[&claim]).await;
     outcome
 }
@@ -123,7 +123,8 @@ async fn first_lost_chunk(
     files: &impl SharedFiles,
     manifest: &BackupManifest,
 ) -> CliResult<Option<usize>> {
-    // The order matters: a prune removes its deletion list after the chunks.
+    // Read the deletion lists first. A prune removes its list after the chunks, so a chunk that it
+    // deletes is then seen as either listed or missing.
     let condemned = condemned_chunks(files).await?;
     let stored = files.stored_chunks().await?;
     let mut paths = manifest.chunks.iter().map(|entry| files.chunk_path(entry));
@@ -174,9 +175,9 @@ impl StoredBackup {
 #[derive(Clone, Debug)]
 pub(super) struct BackupSummary {
     pub(super) cluster_id: u64,
-    pub(super) at: quorate_client::Timestamp,
+    pub(super) snapshot_ts: quorate_client::Timestamp,
     pub(super) checkpoint_ms: u64,
-    pub(super) finished: Option<u64>,
+    pub(super) finished_ts: Option<u64>,
     pub(super) keys: u64,
     pub(super) bytes: u64,
     pub(super) stored_bytes: u64,
@@ -227,8 +228,9 @@ impl Inventory {
         self.backups.iter().any(|backup| backup.is_published() && backup.name == name)
     }
 
-    /// Returns the backups that may need chunks that are not known to be referenced. An unfinished
-    /// backup uses more chunks than its last checkpoint lists, and older releases write no claim.
+    /// Returns the unreadable and unfinished backups. They block garbage collection, because their
+    /// full set of chunks is unknown: an unfinished backup uses more chunks than its last
+    /// checkpoint lists, and older releases write no claim.
     pub(super) fn blockers(&self) -> Vec<StoredBackup> {
         let blocks = |backup: &&StoredBackup| {
             backup.summary.is_err()
@@ -254,9 +256,9 @@ fn summarize(file: ListedFile, manifest: CliResult<BackupManifest>) -> StoredBac
     };
     let summary = manifest.map(|manifest| BackupSummary {
         cluster_id: manifest.cluster_id,
-        at: manifest.at(),
+        snapshot_ts: manifest.snapshot_ts(),
         checkpoint_ms: manifest.checkpoint_ms,
-        finished: manifest.finished,
+        finished_ts: manifest.finished,
         keys: manifest.sum(|chunk| chunk.keys),
         bytes: manifest.sum(|chunk| chunk.bytes),
         stored_bytes: manifest.sum(|chunk| chunk.stored_bytes),
@@ -283,7 +285,7 @@ pub(super) async fn delete_backups(
 }
 
 /// The result of [`collect_garbage`].
-pub(super) struct Collection {
+pub(super) struct GarbageCollectionResult {
     /// The paths and sizes of the deleted chunks.
     pub(super) chunks: Vec<(String, u64)>,
     /// The backups that stopped the collection; see [`Inventory::blockers`].
@@ -294,7 +296,7 @@ pub(super) struct Collection {
 pub(super) async fn collect_garbage(
     files: &impl SharedFiles,
     mut new_id: impl FnMut() -> u64,
-) -> CliResult<Collection> {
+) -> CliResult<GarbageCollectionResult> {
     let mut inventory = Inventory::read(files, &[]).await?;
     let mut garbage = inventory.garbage(files).await?;
     // The first deletion lists are small, so that they fit on a nearly full disk.
@@ -314,7 +316,7 @@ pub(super) async fn collect_garbage(
         refreshed.and(files.remove(&[&list]).await)?;
         batch_size = (batch_size * 8).min(MAX_BATCH);
     }
-    Ok(Collection { chunks: deleted, blockers: inventory.blockers() })
+    Ok(GarbageCollectionResult { chunks: deleted, blockers: inventory.blockers() })
 }
 
 fn paths(chunks: &[(String, u64)]) -> Vec<&str> {

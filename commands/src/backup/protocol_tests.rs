@@ -63,7 +63,7 @@ impl SharedFiles for Model {
 
     async fn load(&self, path: &str) -> CliResult<Option<CliResult<Bytes>>> {
         self.step().await?;
-        let is_unreadable = self.has_faults.get() && self.below(40) == 0;
+        let is_unreadable = self.has_faults.get() && self.random_below(40) == 0;
         let is_empty = (is_unreadable && self.mutant == Some(Mutant::UnreadableManifestsAreEmpty))
             || (path.starts_with("claims") && self.mutant == Some(Mutant::EmptyClaims));
         Ok(self.files.borrow().get(path).map(|(_, file)| match (is_empty, is_unreadable) {
@@ -126,7 +126,7 @@ impl Model {
     }
 
     /// Returns a random number below `bound`.
-    fn below(&self, bound: usize) -> usize {
+    fn random_below(&self, bound: usize) -> usize {
         self.rng.borrow_mut().random_range(0..bound)
     }
 
@@ -151,7 +151,7 @@ impl Model {
     async fn step(&self) -> CliResult {
         if self.has_faults.get() {
             futures::pending!();
-            if self.below(300) == 0 {
+            if self.random_below(300) == 0 {
                 return Err(CliFailure::error("injected failure"));
             }
         }
@@ -163,7 +163,7 @@ impl Model {
         while manifest.chunks.len() < CHUNKS_PER_BACKUP {
             let pending = format!("pending/{}", manifest.cluster_id);
             self.write(&pending, manifest.encode().into());
-            let key = self.below(5).to_string().into();
+            let key = self.random_below(5).to_string().into();
             let records = vec![BulkRecord { key, value: Bytes::new(), expires_ms: None }];
             let is_usable = |entry: &ChunkEntry| !condemned.contains(&entry.path());
             let (entry, file) = chunk::encode(manifest.format, DataKind::Raw, records, is_usable);
@@ -175,7 +175,7 @@ impl Model {
 
     /// Backs up cluster 0. Resumes the unfinished backup or replaces it, even if it is running.
     async fn back_up(&self) -> CliResult {
-        let file = self.load("pending/0").await?.transpose()?.filter(|_| self.below(2) == 0);
+        let file = self.load("pending/0").await?.transpose()?.filter(|_| self.random_below(2) == 0);
         let earlier = file.and_then(|file| BackupManifest::decode(&file).ok());
         let mut manifest = earlier.unwrap_or_else(|| new_manifest(0, self.new_id()));
         loop {
@@ -210,7 +210,7 @@ impl Model {
     /// Deletes random manifest files, including those of running backups, and collects garbage.
     async fn prune(&self) -> CliResult {
         let mut backups = Inventory::read(self, &[]).await?.backups;
-        backups.retain(|backup| backup.file.path() != "pending/1" && self.below(3) != 0);
+        backups.retain(|backup| backup.file.path() != "pending/1" && self.random_below(3) != 0);
         let claims = backups.iter().filter(|backup| backup.file.dir == "claims");
         self.revoked.borrow_mut().extend(claims.map(|claim| format!("backups/{}", claim.name)));
         delete_backups(self, &backups).await?;
@@ -235,7 +235,7 @@ impl Model {
     fn run(&self) -> Result<(), String> {
         self.back_up().now_or_never().unwrap().unwrap();
         self.has_faults.set(true);
-        let start = |_| match self.below(7) {
+        let start = |_| match self.random_below(7) {
             0 => self.back_up_without_claim().boxed_local(),
             1..=3 => self.back_up().boxed_local(),
             _ => self.prune().boxed_local(),
@@ -244,11 +244,11 @@ impl Model {
         let mut context = Context::from_waker(Waker::noop());
         while !processes.is_empty() {
             // All other processes are paused during these steps.
-            let index = self.below(processes.len());
-            for _ in 0..=self.below([4, 20, 60][self.below(3)]) {
+            let index = self.random_below(processes.len());
+            for _ in 0..=self.random_below([4, 20, 60][self.random_below(3)]) {
                 let has_ended = processes[index].poll_unpin(&mut context).is_ready();
                 self.check()?;
-                if has_ended || self.below(200) == 0 {
+                if has_ended || self.random_below(200) == 0 {
                     drop(processes.remove(index));
                     break;
                 }

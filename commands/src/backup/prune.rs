@@ -8,7 +8,7 @@ use quorate_proto::{Tso, access::BACKUP_HOLD};
 use serde_json::json;
 
 use super::change_log::{self, ChangeLogs};
-use super::protocol::{self, Collection, Inventory, StoredBackup};
+use super::protocol::{self, GarbageCollectionResult, Inventory, StoredBackup};
 use super::report;
 use super::repository::{Repository, RepositoryArgs};
 use super::retention::{Retention, parse_age};
@@ -77,7 +77,7 @@ pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
     }
     let id = |backup: &StoredBackup| {
         let summary = backup.summary.as_ref().ok().filter(|_| backup.is_published())?;
-        Some((summary.cluster_id, summary.at.physical_ms))
+        Some((summary.cluster_id, summary.snapshot_ts.physical_ms))
     };
     let expired = args.retention.expired(&backups.iter().filter_map(id).collect(), now_ms());
     let mut expired =
@@ -104,13 +104,16 @@ impl DeletionArgs {
         let (deleted, kept): (Vec<_>, Vec<_>) =
             backups.into_iter().partition(|backup| selected.contains(&backup.name));
         let kept = names(kept.iter().filter(|backup| backup.is_published()));
-        let freed_bytes = |it: &Collection| it.chunks.iter().map(|(_, size)| size).sum::<u64>();
+        let freed_bytes =
+            |it: &GarbageCollectionResult| it.chunks.iter().map(|(_, size)| size).sum::<u64>();
         let trims = async || -> CliResult<Vec<(u64, LogTrim)>> {
-            Ok(ChangeLogs::read(repository, &deleted).await?.trims(keep_log, Tso::of_ms(now_ms())))
+            Ok(ChangeLogs::read(repository, &deleted)
+                .await?
+                .plan_trims(keep_log, Tso::of_ms(now_ms())))
         };
         let count_segments =
             |trims: &[(u64, LogTrim)]| trims.iter().map(|(_, it)| it.segments.len()).sum::<usize>();
-        let describe = |verb: &str, collection: &Collection, segments: usize| {
+        let describe = |verb: &str, collection: &GarbageCollectionResult, segments: usize| {
             let log = match segments {
                 0 => String::new(),
                 _ => format!(", {}", output::plural(segments, "log segment")),
@@ -125,9 +128,12 @@ impl DeletionArgs {
                 output::plural(kept.len(), "complete backup"),
             )
         };
-        let preview = async || -> CliResult<Collection> {
+        let preview = async || -> CliResult<GarbageCollectionResult> {
             let rest = Inventory::read(repository, &deleted).await?;
-            Ok(Collection { chunks: rest.garbage(repository).await?, blockers: rest.blockers() })
+            Ok(GarbageCollectionResult {
+                chunks: rest.garbage(repository).await?,
+                blockers: rest.blockers(),
+            })
         };
         let (verb, collection, segments) = if self.dry_run {
             ("would delete", preview().await?, count_segments(&trims().await?))
@@ -143,7 +149,7 @@ impl DeletionArgs {
             protocol::delete_backups(repository, &deleted).await?;
             let trims = trims().await?;
             change_log::delete_segments(repository, &trims).await?;
-            repository.sweep(BACKUP_HOLD).await?;
+            repository.remove_partial_chunks(BACKUP_HOLD).await?;
             let collected = protocol::collect_garbage(repository, rand::random).await;
             let hint = "after fixing that, `quorate backup prune` deletes the remaining chunks";
             (
@@ -192,7 +198,8 @@ fn names<'a>(backups: impl IntoIterator<Item = &'a StoredBackup>) -> BTreeSet<St
 /// Returns whether an unfinished backup has a recent checkpoint. This affects only the exit code.
 fn is_active(backup: &StoredBackup) -> bool {
     let summary = backup.summary.as_ref();
-    summary.is_ok_and(|it| output::ago(it.checkpoint_ms, SystemTime::now()) <= BACKUP_HOLD)
+    summary
+        .is_ok_and(|it| output::elapsed_since(it.checkpoint_ms, SystemTime::now()) <= BACKUP_HOLD)
 }
 
 /// Explains why a backup blocks the deletion of chunks, and what to do about it.

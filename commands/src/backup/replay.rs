@@ -31,13 +31,13 @@ impl ReplayBatch {
         let bound = |key: Bytes| key.slice(..key.len().min(MAX_KEY_BYTES + 1));
         let mut batch = Self::default();
         for LoggedChange { at, key, value, .. } in segment.transactional {
-            if plan.base.at.0 < at && at <= plan.at.0 {
+            if plan.base.snapshot_ts.0 < at && at <= plan.target_ts.0 {
                 batch.transactional.insert(prefixed(&key), value);
             }
         }
         // The times of raw changes are approximate, so those before the full backup (`plan.base`)
         // are replayed too.
-        for change in segment.raw.into_iter().filter(|change| change.at <= plan.at.0) {
+        for change in segment.raw.into_iter().filter(|change| change.at <= plan.target_ts.0) {
             let (key, expires_ms) = (prefixed(&change.key), change.expires_ms);
             if let Some(end) = change.range_end {
                 let end =
@@ -98,7 +98,8 @@ impl ReplayBatch {
         for KeyRange { start, end } in self.deleted_ranges {
             client.delete_range(start, end).await?;
         }
-        // `load_raw` skips an expired value, which must still replace the key's previous value.
+        // `load_raw` skips an expired value, which would leave the key's previous value in place.
+        // So keys with a TTL are deleted first.
         let deleted = self
             .raw
             .iter()

@@ -9,7 +9,7 @@
 //! log/CLUSTER-…      a segment of that cluster's change log
 //! pending/CLUSTER    the partial manifest of that cluster's unfinished backup
 //! pending/.chunk-ID  a chunk or segment that is being written (directories only)
-//! streams/CLUSTER    the id of that cluster's most recently started stream
+//! streams/CLUSTER    the id of that cluster's most recently started change log stream
 //! ```
 //!
 //! Files are created atomically and durably. Files with other names are ignored. An encrypted
@@ -73,7 +73,7 @@ pub(super) struct Repository {
 impl RepositoryArgs {
     /// Opens an existing repository, and checks the key.
     pub(super) async fn open(&self) -> CliResult<Repository> {
-        marker::unlock(&self.root()?, self.key()?.as_ref()).await
+        marker::unlock(&self.open_root()?, self.key()?.as_ref()).await
     }
 
     /// Reads the key file. Call this only once, because the file may be a pipe.
@@ -88,20 +88,20 @@ impl RepositoryArgs {
             // object_store has no option for file permissions.
             // SAFETY: umask has no preconditions and cannot fail.
             unsafe { libc::umask(0o077) };
-            std::fs::create_dir_all(&self.repository).map_err(|error| self.unusable(error))?;
+            std::fs::create_dir_all(&self.repository).map_err(|error| self.open_error(error))?;
         }
-        self.root()
+        self.open_root()
     }
 
     /// Opens the top level of the repository, without encryption.
-    fn root(&self) -> CliResult<Repository> {
+    fn open_root(&self) -> CliResult<Repository> {
         let store = match self.repository.split_once("://") {
-            Some(("s3", rest)) => self.bucket.open(rest).map_err(|why| self.unusable(why))?,
-            Some(_) => return Err(self.unusable("expected a directory or s3://BUCKET/PREFIX")),
+            Some(("s3", rest)) => self.bucket.open(rest).map_err(|why| self.open_error(why))?,
+            Some(_) => return Err(self.open_error("expected a directory or s3://BUCKET/PREFIX")),
             None => {
-                std::fs::read_dir(&self.repository).map_err(|error| self.unusable(error))?;
+                std::fs::read_dir(&self.repository).map_err(|error| self.open_error(error))?;
                 let dir = LocalFileSystem::new_with_prefix(&self.repository);
-                Arc::new(dir.map_err(|error| self.unusable(error))?.with_fsync(true))
+                Arc::new(dir.map_err(|error| self.open_error(error))?.with_fsync(true))
             }
         };
         let location = self.repository.trim_end_matches('/').to_owned();
@@ -109,7 +109,7 @@ impl RepositoryArgs {
         Ok(Repository { store, location, dir, key: None })
     }
 
-    fn unusable(&self, why: impl Display) -> CliFailure {
+    fn open_error(&self, why: impl Display) -> CliFailure {
         CliFailure::error(format!("{} cannot be used: {why}", self.repository))
     }
 }
@@ -159,7 +159,7 @@ impl Repository {
     }
 
     /// Returns the names of the manifests in `backups` or `pending`, sorted.
-    pub(super) async fn names(&self, dir: &str) -> CliResult<Vec<String>> {
+    pub(super) async fn manifest_names(&self, dir: &str) -> CliResult<Vec<String>> {
         Ok(self.listing(dir).await?.0)
     }
 
@@ -175,7 +175,7 @@ impl Repository {
     async fn files(&self, dir: &str) -> CliResult<Vec<FileInfo>> {
         let Some(root) = &self.dir else {
             let listed = self.store.list_with_delimiter(Some(&dir.into())).await;
-            let files = listed.map_err(|error| self.failed(dir, "listed", &error))?.objects;
+            let files = listed.map_err(|error| self.io_error(dir, "listed", &error))?.objects;
             // S3 lists a directory marker under the path of the directory itself.
             let files = files.iter().filter(|file| file.location.as_ref() != dir);
             let files = files.filter_map(|file| {
@@ -198,18 +198,20 @@ impl Repository {
         let entries = fs::read_dir(root.join(dir));
         match entries.and_then(|entries| entries.map(|entry| entry.map(info)).collect()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            files => files.map_err(|error| self.failed(dir, "listed", &error)),
+            files => files.map_err(|error| self.io_error(dir, "listed", &error)),
         }
     }
 
     /// Returns the names of all complete backups, oldest first. Fails if there is none.
     pub(super) async fn backups(&self) -> CliResult<Vec<String>> {
         let none = || self.error("holds no complete backup");
-        Some(self.names("backups").await?).filter(|names| !names.is_empty()).ok_or_else(none)
+        Some(self.manifest_names("backups").await?)
+            .filter(|names| !names.is_empty())
+            .ok_or_else(none)
     }
 
     /// Loads the manifest of the complete backup `name`, which may be `latest`.
-    pub(super) async fn backup(&self, name: &str) -> CliResult<BackupManifest> {
+    pub(super) async fn load_backup(&self, name: &str) -> CliResult<BackupManifest> {
         if name != "latest" {
             return self.manifest(&format!("backups/{name}")).await;
         }
@@ -218,9 +220,11 @@ impl Repository {
         // After a disaster, the newest backup may be of the replacement cluster, which is still
         // empty.
         for name in names.iter().rev() {
-            let file = self.decrypted(&format!("backups/{name}")).await?;
+            let file = self.read_decrypted(&format!("backups/{name}")).await?;
             let file = file.and_then(Result::ok).unwrap_or_default();
-            if BackupManifest::decode(&file).is_ok_and(|one| one.cluster_id != latest.cluster_id) {
+            if BackupManifest::decode(&file)
+                .is_ok_and(|older| older.cluster_id != latest.cluster_id)
+            {
                 return Err(CliFailure::error(format!(
                     "{} and {name} are the latest backups of different clusters: name one",
                     latest.name()
@@ -234,7 +238,7 @@ impl Repository {
     /// chunks with earlier ones.
     pub(super) async fn format(&self) -> CliResult<BackupFormat> {
         for dir in ["backups", "pending"] {
-            for name in self.names(dir).await? {
+            for name in self.manifest_names(dir).await? {
                 if let Ok(file) = self.read(&format!("{dir}/{name}")).await?
                     && let Ok(manifest) = BackupManifest::decode(&file)
                 {
@@ -253,12 +257,15 @@ impl Repository {
     }
 
     /// Reads and verifies a chunk, and returns its records.
-    pub(super) async fn chunk(&self, entry: &ChunkEntry) -> CliResult<Vec<BulkRecord>> {
-        self.check(entry).await?
+    pub(super) async fn read_chunk(&self, entry: &ChunkEntry) -> CliResult<Vec<BulkRecord>> {
+        self.try_read_chunk(entry).await?
     }
 
     /// Like [`Self::chunk`], but separates repository errors (outer) from chunk errors (inner).
-    pub(super) async fn check(&self, entry: &ChunkEntry) -> CliResult<CliResult<Vec<BulkRecord>>> {
+    pub(super) async fn try_read_chunk(
+        &self,
+        entry: &ChunkEntry,
+    ) -> CliResult<CliResult<Vec<BulkRecord>>> {
         let (path, entry) = (self.chunk_path(entry), entry.clone());
         let file = match self.read(&path).await? {
             Ok(file) => file,
@@ -281,7 +288,7 @@ impl Repository {
 
     /// Reads a file if it exists. The inner error is a failed decryption, phrased to follow the
     /// file's name.
-    pub(super) async fn decrypted(
+    pub(super) async fn read_decrypted(
         &self,
         path: &str,
     ) -> CliResult<Option<Result<Bytes, &'static str>>> {
@@ -315,7 +322,7 @@ impl Repository {
     pub(super) async fn put(&self, path: &str, file: impl Into<Bytes>) -> CliResult {
         let file = self.encrypt(path, file.into()).await?;
         let put = self.store.put(&path.into(), file.into()).await;
-        put.map(drop).map_err(|error| self.failed(path, "written", &error))
+        put.map(drop).map_err(|error| self.io_error(path, "written", &error))
     }
 
     /// Like [`Self::put`], but returns false if the file already exists.
@@ -337,8 +344,8 @@ impl Repository {
         }
     }
 
-    /// Like [`Self::put`], but writes to a directory in pieces. The disk may be shared with a
-    /// store, whose log fsync would otherwise wait for the whole file.
+    /// Like [`Self::put`], but writes the file in pieces if the repository is a directory. The disk
+    /// may be shared with a store, whose log fsync would otherwise wait for the whole file.
     pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
         let Some(dir) = &self.dir else { return self.put(path, file).await };
         let file = self.encrypt(path, file).await?;
@@ -351,15 +358,15 @@ impl Repository {
         let put = match join_task(write).await? {
             Ok(()) => {
                 let renamed = self.store.rename(&name.into(), &path.into()).await;
-                renamed.map_err(|error| self.failed(path, "written", &error))
+                renamed.map_err(|error| self.io_error(path, "written", &error))
             }
-            Err(error) => Err(self.failed(path, "written", &error)),
+            Err(error) => Err(self.io_error(path, "written", &error)),
         };
         put.inspect_err(|_| drop(fs::remove_file(partial)))
     }
 
     /// Removes partial chunks older than `age`, left behind by interrupted runs.
-    pub(super) async fn sweep(&self, age: Duration) -> CliResult {
+    pub(super) async fn remove_partial_chunks(&self, age: Duration) -> CliResult {
         let Some(dir) = &self.dir else { return Ok(()) };
         let files = self.files("pending").await?;
         for file in files.iter().filter(|file| file.name.starts_with(PARTIAL_PREFIX)) {
@@ -381,11 +388,11 @@ impl Repository {
         match result {
             Ok(found) => Ok(Some(found)),
             Err(NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed(path, verb, &error)),
+            Err(error) => Err(self.io_error(path, verb, &error)),
         }
     }
 
-    fn failed(&self, path: &str, verb: &str, error: &(dyn Error + 'static)) -> CliFailure {
+    fn io_error(&self, path: &str, verb: &str, error: &(dyn Error + 'static)) -> CliFailure {
         self.file_error(path, format!("cannot be {verb}: {}", http::describe(error)))
     }
 
@@ -405,7 +412,7 @@ impl SharedFiles for Repository {
     }
 
     async fn load(&self, path: &str) -> CliResult<Option<CliResult<Bytes>>> {
-        match self.decrypted(path).await {
+        match self.read_decrypted(path).await {
             Ok(file) => Ok(file.map(|file| file.map_err(|why| self.file_error(path, why)))),
             // In a directory, a read error concerns this file; in a bucket, usually the network.
             Err(failure) if self.dir.is_some() => Ok(Some(Err(failure))),
@@ -433,7 +440,7 @@ impl SharedFiles for Repository {
             for dir in ["backups", "pending"] {
                 if paths.iter().any(|path| path.starts_with(dir)) {
                     let synced = fs::File::open(root.join(dir)).and_then(|dir| dir.sync_all());
-                    synced.map_err(|error| self.failed(dir, "synced", &error))?;
+                    synced.map_err(|error| self.io_error(dir, "synced", &error))?;
                 }
             }
         }
@@ -451,7 +458,7 @@ impl SharedFiles for Repository {
         } else {
             let files = self.store.list(Some(&"chunks".into()));
             let files = files.map_ok(|file| (file.location.to_string(), file.size)).try_collect();
-            chunks = files.await.map_err(|error| self.failed("chunks", "listed", &error))?;
+            chunks = files.await.map_err(|error| self.io_error("chunks", "listed", &error))?;
         }
         chunks.retain(|path, _| {
             path.rsplit('/')
@@ -481,15 +488,17 @@ mod tests {
 
     use super::*;
 
-    fn in_dir(dir: &tempfile::TempDir) -> Repository {
+    fn repository_in(dir: &tempfile::TempDir) -> Repository {
         let repository = dir.path().to_str().unwrap().to_owned();
-        RepositoryArgs { repository, key_file: None, bucket: BucketArgs::default() }.root().unwrap()
+        RepositoryArgs { repository, key_file: None, bucket: BucketArgs::default() }
+            .open_root()
+            .unwrap()
     }
 
     #[tokio::test]
     async fn the_oldest_intact_manifest_determines_the_format() {
         let dir = tempfile::tempdir().unwrap();
-        let repository = in_dir(&dir);
+        let repository = repository_in(&dir);
         let manifest = |format| BackupManifest::new(format, 1, Timestamp::from_u64(1)).encode();
         repository.put("backups/20260101T000000.000Z", "no manifest").await.unwrap();
         assert_eq!(repository.format().await.unwrap(), BackupFormat::LATEST);
@@ -504,7 +513,7 @@ mod tests {
     #[tokio::test]
     async fn stray_files_are_not_backups() {
         let dir = tempfile::tempdir().unwrap();
-        let repository = in_dir(&dir);
+        let repository = repository_in(&dir);
         let manifest = BackupManifest::new(BackupFormat::LATEST, 1, Timestamp::from_u64(1));
         let name = manifest.name();
         repository.put(&format!("backups/{name}"), manifest.encode()).await.unwrap();
@@ -513,13 +522,13 @@ mod tests {
             fs::write(dir.path().join("backups").join(stray), "").unwrap();
         }
         assert_eq!(repository.listing("backups").await.unwrap(), (vec![name], strays.to_vec()));
-        assert_eq!(repository.backup("latest").await.unwrap(), manifest);
+        assert_eq!(repository.load_backup("latest").await.unwrap(), manifest);
     }
 
     #[tokio::test]
     async fn put_new_never_overwrites_and_reports_write_errors() {
         let dir = tempfile::tempdir().unwrap();
-        let repository = in_dir(&dir);
+        let repository = repository_in(&dir);
         assert!(repository.put_new("backups/1", "first").await.unwrap());
         assert!(!repository.put_new("backups/1", "second").await.unwrap());
         assert_eq!(repository.get("backups/1").await.unwrap().unwrap(), "first");

@@ -143,13 +143,13 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     // Repeating the command resumes the same backup, even if `latest` has changed since.
     let name = plan.as_ref().map(|plan| plan.base.name.as_str()).or(named);
     let name = name.or(unfinished.as_ref().map(|earlier| earlier.backup.as_str()));
-    let manifest = repository.backup(name.unwrap_or("latest")).await?;
+    let manifest = repository.load_backup(name.unwrap_or("latest")).await?;
     let mut keyspaces = manifest.keyspaces.clone();
     if let Some(plan) = &plan
         && let Some(last) = plan.segments.last()
     {
         let logged = change_log::read_segment(&repository, last).await??.keyspaces;
-        keyspaces = super::keyspaces::existing_at(logged, plan.at);
+        keyspaces = super::keyspaces::existing_at(logged, plan.target_ts);
     }
     let longest = manifest
         .chunks
@@ -203,7 +203,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         manifest.name(),
         output::plural(keys, "key"),
         output::bytes(bytes),
-        output::time(started.elapsed())
+        output::format_duration(started.elapsed())
     );
     let mut fields = vec![
         ("name", json!(manifest.name())),
@@ -214,7 +214,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         ("resumed_chunks", json!(resumed)),
         ("seconds", json!(started.elapsed().as_secs_f64())),
     ];
-    if let Some(ReplayPlan { at, .. }) = job.plan {
+    if let Some(ReplayPlan { target_ts: at, .. }) = job.plan {
         sentence += &format!(
             ", and replayed {} up to {} from {}",
             output::plural(changes, "change"),
@@ -231,7 +231,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     report(args.output_args, &sentence, fields)
 }
 
-/// Plans a restore of `time`. A repeated command keeps the timestamp and the full backup (`base`)
+/// Plans a restore to `time`. A repeated command keeps the timestamp and the full backup (`base`)
 /// of its first run.
 async fn plan_replay<'a>(
     client: &Client,
@@ -242,8 +242,8 @@ async fn plan_replay<'a>(
 ) -> CliResult<ReplayPlan> {
     let now = match time {
         AsOf::Ago(_) => client.placement().timestamp().await?,
-        // The change log's restorable periods decide whether these are valid, not the clock of the
-        // target cluster.
+        // The change log's restorable periods decide whether an absolute time is valid. The clock
+        // of the target cluster is irrelevant.
         AsOf::Time(_) | AsOf::Timestamp(_) => Timestamp::from_u64(u64::MAX),
     };
     let mut at = time.resolve(now).unwrap_or(now).as_u64();
@@ -258,10 +258,10 @@ async fn plan_replay<'a>(
 impl RestoreJob<'_> {
     /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
     async fn begin(&self, manifest: &BackupManifest) -> CliResult<RestoreCheckpoint> {
-        // The hash includes the time of `--at`, so that no release resumes this restore without
-        // replaying the change log.
+        // The hash includes the time of `--at`, so that an older release cannot resume this restore
+        // without replaying the change log.
         let mut target = manifest.encode();
-        target.extend(self.plan.iter().flat_map(|plan| plan.at.0.to_be_bytes()));
+        target.extend(self.plan.iter().flat_map(|plan| plan.target_ts.0.to_be_bytes()));
         let (backup, manifest_sha256) = (manifest.name(), sha256(&target));
         let found = self.client.get(self.prefixed(CHECKPOINT_KEY)).await?;
         let earlier = found
@@ -294,12 +294,12 @@ impl RestoreJob<'_> {
         let (run, overwrites) = (rand::random(), self.overwrites.get());
         let replay = self.args.at.zip(self.plan.as_ref()).map(|(time, plan)| ReplayCheckpoint {
             argument: time.to_string(),
-            at: plan.at.0,
+            at: plan.target_ts.0,
             replayed: self.replayed.get(),
         });
         let checkpoint =
             RestoreCheckpoint { backup, manifest_sha256, run, chunks, expired, overwrites, replay };
-        self.record(found, &checkpoint).await?;
+        self.write_checkpoint(found, &checkpoint).await?;
         Ok(checkpoint)
     }
 
@@ -334,8 +334,9 @@ impl RestoreJob<'_> {
         let mut position: u64 = before.iter().map(|chunk| chunk.bytes).sum();
         let mut progress = FileProgress::new("restore", Some(manifest.sum(|chunk| chunk.bytes)));
         progress.skip(position);
-        let fills =
-            spans.iter().map(async |span| self.fill(span).await.map(|expired| (*span, expired)));
+        let fills = spans
+            .iter()
+            .map(async |span| self.restore_span(span).await.map(|expired| (*span, expired)));
         // Limit concurrency at low rates: stores abort a stream that is throttled for too long.
         let max_streams = match self.args.mib_per_sec {
             0 => usize::MAX,
@@ -357,10 +358,10 @@ impl RestoreJob<'_> {
     /// written. A key counts once for each segment that changes it.
     async fn replay(&self) -> CliResult<(usize, u64)> {
         let Some(plan) = &self.plan else { return Ok((0, 0)) };
-        let done = plan.segments.iter().position(|name| name.sealed.0 == self.replayed.get());
+        let done = plan.segments.iter().position(|name| name.sealed_ts.0 == self.replayed.get());
         let rest = &plan.segments[done.map_or(0, |index| index + 1)..];
         let reads = rest.iter().map(async |name| {
-            (name.sealed, change_log::read_segment(&self.repository, name).await)
+            (name.sealed_ts, change_log::read_segment(&self.repository, name).await)
         });
         let mut reads = stream::iter(reads).buffered(MAX_TRANSFERS);
         // A transaction that is still releasing its locks would delay the next segment.
@@ -395,7 +396,7 @@ impl RestoreJob<'_> {
     }
 
     /// Restores a span; returns how many of its keys have expired.
-    async fn fill(&self, span: &[ChunkEntry]) -> CliResult<usize> {
+    async fn restore_span(&self, span: &[ChunkEntry]) -> CliResult<usize> {
         let bytes: u64 = span.iter().map(|chunk| chunk.bytes).sum();
         // Only ordinary writes respect the locks and snapshots of clients that use existing keys.
         if self.overwrites.get() || bytes < MIN_INGEST_BYTES {
@@ -454,7 +455,7 @@ impl RestoreJob<'_> {
         stream::iter(span).then(move |entry| async move {
             let admitted = self.throttle.borrow_mut().admit(entry.bytes);
             admitted.await;
-            let mut records = self.repository.chunk(entry).await?;
+            let mut records = self.repository.read_chunk(entry).await?;
             if !self.prefix.is_empty() {
                 for record in &mut records {
                     record.key = self.prefixed(&record.key);
@@ -476,14 +477,18 @@ impl RestoreJob<'_> {
             if let Some(replay) = &mut checkpoint.replay {
                 replay.replayed = self.replayed.get();
             }
-            if let Err(failure) = self.record(Some(before), &checkpoint).await {
+            if let Err(failure) = self.write_checkpoint(Some(before), &checkpoint).await {
                 return failure;
             }
         }
     }
 
     /// Writes the checkpoint by compare-and-swap, so that a delayed write cannot recreate the key.
-    async fn record(&self, before: Option<Bytes>, checkpoint: &RestoreCheckpoint) -> CliResult {
+    async fn write_checkpoint(
+        &self,
+        before: Option<Bytes>,
+        checkpoint: &RestoreCheckpoint,
+    ) -> CliResult {
         match self
             .client
             .compare_and_swap(self.prefixed(CHECKPOINT_KEY), before, checkpoint.encode())

@@ -19,28 +19,33 @@ pub(super) const BAD_CHECKSUM: &str = "is damaged: its checksum does not match";
 pub(super) struct SegmentName {
     pub(super) cluster_id: u64,
     /// A timestamp taken after the segment's last change was received. It identifies the segment.
-    pub(super) sealed: Tso,
+    pub(super) sealed_ts: Tso,
     /// The `sealed` timestamp of the previous segment, or `origin` for the first one.
     pub(super) parent: Tso,
     /// When the log was started.
     pub(super) origin: Tso,
     /// This segment and its ancestors have all changes from `origin` up to this time.
-    pub(super) until: Tso,
+    pub(super) until_ts: Tso,
 }
 
 impl SegmentName {
     /// Returns the position of a new log. No file has this name.
     pub(super) fn origin(cluster_id: u64, origin: Tso) -> Self {
-        Self { cluster_id, sealed: origin, parent: origin, origin, until: origin }
+        Self { cluster_id, sealed_ts: origin, parent: origin, origin, until_ts: origin }
     }
 
     /// Returns the name of the segment that follows this one.
     pub(super) fn next(self, sealed: Tso, until: Tso) -> Self {
-        Self { sealed, parent: self.sealed, until: until.max(self.until), ..self }
+        Self {
+            sealed_ts: sealed,
+            parent: self.sealed_ts,
+            until_ts: until.max(self.until_ts),
+            ..self
+        }
     }
 
     pub(super) fn path(&self) -> String {
-        let Self { cluster_id, sealed, parent, origin, until } = self;
+        let Self { cluster_id, sealed_ts: sealed, parent, origin, until_ts: until } = self;
         format!("log/{cluster_id}-{sealed}-{parent}-{origin}-{until}")
     }
 
@@ -48,7 +53,13 @@ impl SegmentName {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [cluster_id, times @ ..] = parse_numbers::<5>(name)?;
         let [sealed, parent, origin, until] = times.map(Tso);
-        (parent < sealed).then_some(Self { cluster_id, sealed, parent, origin, until })
+        (parent < sealed).then_some(Self {
+            cluster_id,
+            sealed_ts: sealed,
+            parent,
+            origin,
+            until_ts: until,
+        })
     }
 }
 
@@ -134,7 +145,7 @@ mod tests {
         let segment = Segment { format: SEGMENT_FORMAT, raw, ..Segment::default() };
         let file = segment.to_file(&name);
         assert_eq!(Segment::from_file(&name, &file).as_ref(), Ok(&segment));
-        assert!(Segment::from_file(&SegmentName { until: Tso(4), ..name }, &file).is_err());
+        assert!(Segment::from_file(&SegmentName { until_ts: Tso(4), ..name }, &file).is_err());
         for bit in 0..file.len() * 8 {
             let mut flipped = file.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);

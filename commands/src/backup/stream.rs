@@ -1,5 +1,5 @@
 //! `backup stream`: appends all changes to the repository's change log, and takes a full backup
-//! whenever the log has none to be replayed over (a *base*).
+//! whenever the log lacks a *base*: a full backup over which the log can be replayed.
 //!
 //! Each file of the log (a *segment*) holds changes and the positions from which the change feed
 //! and the raw watch resume, so the last segment is the stream's only checkpoint. A *window* is a
@@ -104,7 +104,7 @@ impl StreamJob<'_> {
         let mut head = self.timeline().await?.head();
         loop {
             let result = self.write_log(head.take()).await;
-            let end = show_end(self.last.get().until);
+            let end = show_end(self.last.get().until_ts);
             let gap = match result {
                 Ok(()) => {
                     output::note(&format!("stopped; the change log ends at {end}"));
@@ -133,7 +133,7 @@ impl StreamJob<'_> {
         let mut capture = if let Some(head) = head {
             self.last.set(head);
             let segment = self.read_head(&head).await?;
-            output::note(&format!("resuming the change log from {}", show_end(head.until)));
+            output::note(&format!("resuming the change log from {}", show_end(head.until_ts)));
             ChangeCapture::resume(&self.client, &segment).await?
         } else {
             let capture = ChangeCapture::start(&self.client).await?;
@@ -142,7 +142,7 @@ impl StreamJob<'_> {
             capture
         };
         let now = self.now().await?;
-        self.metrics.lock().set_lag(self.last.get().until, now, Instant::now());
+        self.metrics.lock().set_lag(self.last.get().until_ts, now, Instant::now());
         self.renew_hold(capture.feed_position(), now).await?;
         self.repository.put(&self.owner_path(), self.run_id.clone()).await?;
         if head.is_none() {
@@ -158,7 +158,8 @@ impl StreamJob<'_> {
     async fn read_head(&self, head: &SegmentName) -> Result<Segment, StreamError> {
         let path = head.path();
         let error = |why: &str| self.repository.file_error(&path, why);
-        let file = self.repository.decrypted(&path).await?.ok_or_else(|| error("is missing"))?;
+        let file =
+            self.repository.read_decrypted(&path).await?.ok_or_else(|| error("is missing"))?;
         let file = file.map_err(|why| StreamError::Gap(error(why).message))?;
         Segment::from_file(head, &file).map_err(|why| match why.as_str() {
             BAD_CHECKSUM => StreamError::Gap(error(BAD_CHECKSUM).message),
@@ -184,7 +185,7 @@ impl StreamJob<'_> {
             // Check this first, because `append` receives further changes without storing them.
             let was_drained = is_drained(capture);
             // Repeated restarts at a gap must not add segments.
-            if capture.is_full() || capture.complete_until() > self.last.get().until {
+            if capture.is_full() || capture.complete_until() > self.last.get().until_ts {
                 self.append(capture).await?;
             }
             if was_drained || Instant::now() >= deadline {
@@ -213,16 +214,16 @@ impl StreamJob<'_> {
     async fn store(&self, mut segment: Segment, until: Tso) -> CliResult {
         let last = self.last.get();
         segment.keyspaces =
-            retry(async || keyspaces::read_since(&self.client, last.until).await).await;
+            retry(async || keyspaces::read_since(&self.client, last.until_ts).await).await;
         let (sealed, sealed_at) = (retry(async || self.now().await).await, Instant::now());
-        if sealed <= last.sealed {
+        if sealed <= last.sealed_ts {
             return Err(self
                 .repository
                 .error("has a change log that is ahead of the cluster's clock"));
         }
         // This check only avoids duplicate work. A segment that races with it forks the chain of
         // segments, and both branches are valid.
-        let owner = retry(async || self.repository.decrypted(&self.owner_path()).await).await;
+        let owner = retry(async || self.repository.read_decrypted(&self.owner_path()).await).await;
         if owner.is_some_and(|id| id.is_ok_and(|id| id != self.run_id)) {
             return Err(CliFailure::error(
                 "another stream of this cluster into this repository has taken over",
@@ -233,14 +234,15 @@ impl StreamJob<'_> {
         retry(async || self.repository.put_chunk(&name.path(), file.clone()).await).await;
         self.last.set(name);
         self.metrics.lock().written_bytes += file.len() as u64;
-        self.metrics.lock().set_lag(name.until, sealed, sealed_at);
+        self.metrics.lock().set_lag(name.until_ts, sealed, sealed_at);
         if let Err(failure) = self.renew_hold(Tso(segment.feed_position), sealed).await {
             output::note(&format!("cannot hold back GC: {}", failure.message));
         }
         Ok(())
     }
 
-    /// Takes a full backup whenever the log has no base, as at first or after a deletion.
+    /// Takes a full backup whenever the log has no base, because the log is new or its base was
+    /// deleted.
     async fn maintain_base(&self) -> Infallible {
         loop {
             let base = retry(async || self.find_or_take_base().await).await;
@@ -256,8 +258,8 @@ impl StreamJob<'_> {
         loop {
             // Read `self.last` first, so that the listing includes that segment.
             let (last, timeline) = (self.last.get(), self.timeline().await?);
-            let start = timeline.chain_start(last.sealed);
-            if let Some(base) = timeline.bases_from(start).max_by_key(|base| base.at) {
+            let start = timeline.chain_start(last.sealed_ts);
+            if let Some(base) = timeline.bases_from(start).max_by_key(|base| base.snapshot_ts) {
                 return Ok(base.clone());
             }
             self.metrics.lock().has_base = false;
@@ -266,14 +268,14 @@ impl StreamJob<'_> {
         }
     }
 
-    /// Returns whether `base` exists and the log is unbroken since then. Reports a lost segment.
+    /// Returns whether `base` exists and no later segment is missing. Reports a lost segment.
     async fn is_usable(&self, base: &BaseBackup) -> CliResult<bool> {
         // Read `self.last` first, so that the listing includes that segment.
         let (last, mut logs) = (self.last.get(), ChangeLogs::list(&self.repository).await?);
         let timeline = logs.timelines.remove(&last.cluster_id).unwrap_or_default();
-        let start = timeline.chain_start(last.sealed);
+        let start = timeline.chain_start(last.sealed_ts);
         // Segments up to `floor` may have been pruned, so their absence is not a gap.
-        if start > base.at.max(timeline.floor) {
+        if start > base.snapshot_ts.max(timeline.floor) {
             let now = self.now().await?;
             self.metrics.lock().last_gap_ms = now.physical_ms();
             output::note(&format!(
@@ -281,13 +283,13 @@ impl StreamJob<'_> {
                 change_log::show_time(start)
             ));
         }
-        Ok(start <= base.at
+        Ok(start <= base.snapshot_ts
             && self.repository.size(&format!("backups/{}", base.name)).await?.is_some())
     }
 
     async fn timeline(&self) -> CliResult<Timeline> {
         let mut logs = ChangeLogs::read(&self.repository, &[]).await?;
-        for message in logs.missing(&self.repository) {
+        for message in logs.missing_segment_messages(&self.repository) {
             output::note(&format!("warning: {message}"));
         }
         Ok(logs.timelines.remove(&self.client.cluster_id()).unwrap_or_default())

@@ -40,7 +40,8 @@ impl StreamMetrics {
         Ok(metrics)
     }
 
-    /// Records that the stored log ends at `until`, and placement's time `now` at `instant`.
+    /// Records the lag between `until`, the end of the stored log, and `now`, which was placement's
+    /// time at `instant`.
     pub(super) fn set_lag(&mut self, until: Tso, now: Tso, instant: Instant) {
         self.lag =
             (Duration::from_millis(now.physical_ms().saturating_sub(until.physical_ms())), instant);

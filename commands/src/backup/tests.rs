@@ -19,9 +19,10 @@ fn record(number: u64) -> BulkRecord {
 
 fn chunks(kind: DataKind, numbers: impl Iterator<Item = u64>) -> Vec<ChunkEntry> {
     let mut chunker = Chunker::new(16 << 10);
-    let mut cut: Vec<_> = numbers.filter_map(|number| chunker.push(record(number))).collect();
-    cut.extend(chunker.flush());
-    cut.into_iter()
+    let mut groups: Vec<_> = numbers.filter_map(|number| chunker.push(record(number))).collect();
+    groups.extend(chunker.flush());
+    groups
+        .into_iter()
         .map(|records| chunk::encode(BackupFormat::LATEST, kind, records, |_| true).0)
         .collect()
 }
@@ -37,10 +38,10 @@ fn manifest(chunks: Vec<ChunkEntry>) -> BackupManifest {
 fn a_deletion_changes_only_the_chunks_around_it() {
     let before = chunks(DataKind::Raw, 0..10_000);
     assert!((60..140).contains(&before.len()), "{} chunks", before.len());
-    for gone in (0..10_000).step_by(997) {
-        let after = chunks(DataKind::Raw, (0..gone).chain(gone + 20..10_000));
+    for first_deleted in (0..10_000).step_by(997) {
+        let after = chunks(DataKind::Raw, (0..first_deleted).chain(first_deleted + 20..10_000));
         let new = after.iter().filter(|chunk| !before.contains(chunk)).count();
-        assert!(new <= 3, "{new} new chunks without {gone}");
+        assert!(new <= 3, "{new} new chunks after deleting from key {first_deleted}");
         assert_eq!(manifest(after).sum(|chunk| chunk.keys), 9_980);
     }
 }
@@ -97,9 +98,9 @@ fn a_newer_format_is_refused() {
 fn a_backup_resumes_after_its_last_key() {
     use DataKind::{Raw, Transactional};
     let after_last_key = KeyRange::new([&record(4).key[..], &[0]].concat(), "");
-    assert_eq!(manifest(chunks(Raw, 0..5)).remaining(), [(Raw, after_last_key.clone())]);
+    assert_eq!(manifest(chunks(Raw, 0..5)).remaining_ranges(), [(Raw, after_last_key.clone())]);
     let both = [(Transactional, after_last_key), (Raw, KeyRange::default())];
-    assert_eq!(manifest(chunks(Transactional, 0..5)).remaining(), both);
+    assert_eq!(manifest(chunks(Transactional, 0..5)).remaining_ranges(), both);
 }
 
 #[test]

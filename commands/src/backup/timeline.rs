@@ -21,16 +21,16 @@ pub(super) struct Timeline {
     pub(super) segments: BTreeMap<Tso, SegmentName>,
     pub(super) bases: Vec<BaseBackup>,
     /// The timestamps of unfinished backups.
-    pub(super) unfinished: Vec<Tso>,
+    pub(super) unfinished_backups: Vec<Tso>,
 }
 
 /// A complete backup that records when it finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BaseBackup {
     pub(super) name: String,
-    pub(super) at: Tso,
+    pub(super) snapshot_ts: Tso,
     /// The backup may contain raw changes up to this time.
-    pub(super) finished: Tso,
+    pub(super) finished_ts: Tso,
 }
 
 /// A period that can be restored, including both ends.
@@ -43,7 +43,7 @@ pub(super) struct Window {
 /// The files that restore the time `at`.
 #[derive(Clone, Debug)]
 pub(super) struct ReplayPlan {
-    pub(super) at: Tso,
+    pub(super) target_ts: Tso,
     pub(super) base: BaseBackup,
     /// Oldest first.
     pub(super) segments: Vec<SegmentName>,
@@ -59,17 +59,18 @@ pub(super) struct LogTrim {
 impl Timeline {
     /// Returns the segment from which a stream resumes.
     pub(super) fn head(&self) -> Option<SegmentName> {
-        self.segments.values().max_by_key(|segment| (segment.until, segment.sealed)).copied()
+        self.segments.values().max_by_key(|segment| (segment.until_ts, segment.sealed_ts)).copied()
     }
 
-    /// Returns the earliest timestamp of a base for the chain that ends with the segment `sealed`.
+    /// Returns the earliest timestamp that a backup may have to serve as a base for the chain that
+    /// ends with the segment `sealed`.
     pub(super) fn chain_start(&self, sealed: Tso) -> Tso {
         self.ancestry(sealed).last().map_or(sealed, |first| first.parent).max(self.floor)
     }
 
     /// Returns the bases for a chain whose [`Self::chain_start`] is `start`.
     pub(super) fn bases_from(&self, start: Tso) -> impl Iterator<Item = &BaseBackup> {
-        self.bases.iter().filter(move |base| base.at >= start)
+        self.bases.iter().filter(move |base| base.snapshot_ts >= start)
     }
 
     /// Returns the restorable periods, which are disjoint and sorted.
@@ -77,11 +78,11 @@ impl Timeline {
         let mut ends = BTreeMap::<Tso, Tso>::new();
         for (start, segment) in self.with_chain_starts() {
             let end = ends.entry(start).or_default();
-            *end = segment.until.max(*end);
+            *end = segment.until_ts.max(*end);
         }
         let mut windows: Vec<Window> = Vec::new();
         for (start, until) in ends {
-            let from = self.bases_from(start).map(|base| base.finished).min();
+            let from = self.bases_from(start).map(|base| base.finished_ts).min();
             let Some(from) = from.filter(|from| *from <= until) else { continue };
             match windows.last_mut() {
                 Some(last) if from <= last.until => last.until = last.until.max(until),
@@ -93,58 +94,64 @@ impl Timeline {
 
     /// Plans a restore from the base called `name`, or else from the newest suitable one.
     pub(super) fn plan(&self, at: Tso, name: Option<&str>) -> Option<ReplayPlan> {
-        let is_suitable =
-            |base: &&BaseBackup| base.finished <= at && name.is_none_or(|name| name == base.name);
-        let base = self.bases.iter().filter(is_suitable).max_by_key(|base| base.at)?.clone();
-        let (_, last) =
-            self.with_chain_starts().find(|(start, last)| *start <= base.at && last.until >= at)?;
-        let needed = self.ancestry(last.sealed).take_while(|segment| segment.sealed > base.at);
+        let is_suitable = |base: &&BaseBackup| {
+            base.finished_ts <= at && name.is_none_or(|name| name == base.name)
+        };
+        let base =
+            self.bases.iter().filter(is_suitable).max_by_key(|base| base.snapshot_ts)?.clone();
+        let (_, last) = self
+            .with_chain_starts()
+            .find(|(start, last)| *start <= base.snapshot_ts && last.until_ts >= at)?;
+        let needed = self
+            .ancestry(last.sealed_ts)
+            .take_while(|segment| segment.sealed_ts > base.snapshot_ts);
         let mut segments: Vec<_> = needed.copied().collect();
         segments.reverse();
-        Some(ReplayPlan { at, base, segments })
+        Some(ReplayPlan { target_ts: at, base, segments })
     }
 
     /// Returns the bases that retention must keep: the newest one inside a window, and the newest
     /// one of the head's chain, which the log may not have reached yet. They are usually the same.
     pub(super) fn newest_bases(&self) -> impl Iterator<Item = &BaseBackup> {
         let mut bases = Vec::from_iter(&self.bases);
-        bases.sort_by_key(|base| base.at);
+        bases.sort_by_key(|base| base.snapshot_ts);
         let restorable = bases
             .into_iter()
-            .rfind(|base| self.plan(base.finished, Some(base.name.as_str())).is_some());
+            .rfind(|base| self.plan(base.finished_ts, Some(base.name.as_str())).is_some());
         let current = self.head().and_then(|head| {
-            self.bases_from(self.chain_start(head.sealed)).max_by_key(|base| base.at)
+            self.bases_from(self.chain_start(head.sealed_ts)).max_by_key(|base| base.snapshot_ts)
         });
         restorable.into_iter().chain(current)
     }
 
     /// Returns the `sealed` timestamps of parents that are absent although no prune deleted them.
-    pub(super) fn missing(&self) -> BTreeSet<Tso> {
+    pub(super) fn missing_segments(&self) -> BTreeSet<Tso> {
         let children = self.segments.values().filter(|it| it.parent > it.origin.max(self.floor));
         children.map(|it| it.parent).filter(|parent| !self.segments.contains_key(parent)).collect()
     }
 
     /// Selects the segments that precede every base. With `keep`, only that much time before the
     /// end of the log must stay restorable. The head always stays, so that a stream can resume.
-    pub(super) fn trim(&self, keep: Option<Duration>, now: Tso) -> Option<LogTrim> {
+    pub(super) fn plan_trim(&self, keep: Option<Duration>, now: Tso) -> Option<LogTrim> {
         let head = self.head()?;
         let mut log_ends: BTreeMap<_, _> =
-            self.segments.values().map(|it| (it.origin, it.sealed)).collect();
+            self.segments.values().map(|it| (it.origin, it.sealed_ts)).collect();
         log_ends.insert(head.origin, Tso::MAX);
         let is_logged =
             |at: &Tso| *at >= self.floor && log_ends.range(..=*at).any(|(_, end)| at < end);
         // Count `keep` back from the end of the log or from `now`, whichever is earlier, so that no
         // segment expires early if only one of those times came from a clock that is ahead.
-        let end = Duration::from_millis(head.until.min(now).physical_ms());
+        let end = Duration::from_millis(head.until_ts.min(now).physical_ms());
         let cutoff =
             keep.map_or(Tso::ZERO, |keep| Tso::of_ms(end.saturating_sub(keep).as_millis() as u64));
-        let bases = || self.bases.iter().filter(|base| is_logged(&base.at));
-        let at_cutoff = bases().filter(|base| base.finished <= cutoff).map(|base| base.at).max();
+        let bases = || self.bases.iter().filter(|base| is_logged(&base.snapshot_ts));
+        let at_cutoff =
+            bases().filter(|base| base.finished_ts <= cutoff).map(|base| base.snapshot_ts).max();
         let oldest = bases()
-            .map(|base| base.at)
-            .chain(self.unfinished.iter().copied().filter(is_logged))
+            .map(|base| base.snapshot_ts)
+            .chain(self.unfinished_backups.iter().copied().filter(is_logged))
             .min();
-        let floor = at_cutoff.or(oldest).unwrap_or(head.sealed).max(self.floor);
+        let floor = at_cutoff.or(oldest).unwrap_or(head.sealed_ts).max(self.floor);
         let old = self.segments.range(..=floor).map(|(_, segment)| *segment);
         Some(LogTrim { floor, segments: old.filter(|segment| *segment != head).collect() })
     }
@@ -160,7 +167,7 @@ impl Timeline {
         self.segments.values().map(move |segment| {
             let start =
                 starts.get(&segment.parent).copied().unwrap_or(segment.parent.max(self.floor));
-            starts.insert(segment.sealed, start);
+            starts.insert(segment.sealed_ts, start);
             (start, segment)
         })
     }

@@ -40,7 +40,7 @@ pub(crate) enum CertificateHolder<'a> {
 pub(crate) struct CertificateDir<'a>(pub(crate) &'a Path);
 
 impl CertificateDir<'_> {
-    pub(crate) fn cert(self, name: &str) -> PathBuf {
+    pub(crate) fn cert_path(self, name: &str) -> PathBuf {
         self.0.join(format!("{name}.crt"))
     }
 
@@ -49,31 +49,31 @@ impl CertificateDir<'_> {
     }
 
     pub(super) fn info(self, name: &str) -> CliResult<CertificateInfo> {
-        Ok(read_certificates(&self.cert(name))?.swap_remove(0).1)
+        Ok(read_certificates(&self.cert_path(name))?.swap_remove(0).1)
     }
 
     /// Returns when the certificate or an authority above it expires, whichever is first.
     pub(super) fn expiry(self, name: &str) -> CliResult<u64> {
-        let authorities = read_certificates(&self.cert(AUTHORITY))?;
-        Ok(chain_expiry(&read_certificates(&self.cert(name))?, &authorities))
+        let authorities = read_certificates(&self.cert_path(AUTHORITY))?;
+        Ok(chain_expiry(&read_certificates(&self.cert_path(name))?, &authorities))
     }
 
     /// Returns whether the certificate is missing or due for renewal.
     pub(crate) fn needs_renewal(self, name: &str) -> CliResult<bool> {
-        Ok(!self.cert(name).exists()
+        Ok(!self.cert_path(name).exists()
             || days_left(self.info(name)?.expires_ms, now_ms()) < RENEW_DAYS)
     }
 
     /// Creates a new authority and prepends it to any existing ones in `ca.crt`.
     pub(crate) fn add_authority(self, days: u32) -> CliResult {
-        let path = self.cert(AUTHORITY);
+        let path = self.cert_path(AUTHORITY);
         let mut params = params(&format!("Quorate CA {:08x}", rand::random::<u32>()), &[], days)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages.extend([KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign]);
         if !path.exists() {
             return self.write(
                 &path,
-                &params.self_signed(&self.key_of(AUTHORITY)?)?.pem(),
+                &params.self_signed(&self.load_or_create_key(AUTHORITY)?)?.pem(),
                 CERT_FILE_MODE,
             );
         }
@@ -100,7 +100,7 @@ impl CertificateDir<'_> {
 
     /// Issues a certificate, reusing the existing key of that name if there is one.
     pub(crate) fn issue(self, name: &str, holder: CertificateHolder<'_>, days: u32) -> CliResult {
-        let (authority, signing) = self.authority()?;
+        let (authority, signing_key) = self.authority()?;
         let mut params = match holder {
             CertificateHolder::Node(hosts) => {
                 let mut params = params(NODE_NAME, hosts, days)?;
@@ -112,10 +112,10 @@ impl CertificateDir<'_> {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
-        let issuer = Issuer::from_ca_cert_der(&authority, signing)?;
+        let issuer = Issuer::from_ca_cert_der(&authority, signing_key)?;
         self.write(
-            &self.cert(name),
-            &params.signed_by(&self.key_of(name)?, &issuer)?.pem(),
+            &self.cert_path(name),
+            &params.signed_by(&self.load_or_create_key(name)?, &issuer)?.pem(),
             CERT_FILE_MODE,
         )
     }
@@ -129,8 +129,8 @@ impl CertificateDir<'_> {
                 "does not exist; run `quorate cert ca`, or pass its directory with --dir",
             ));
         }
-        let key = self.key_of(AUTHORITY)?;
-        let mut all = read_certificates(&self.cert(AUTHORITY))?.into_iter();
+        let key = self.load_or_create_key(AUTHORITY)?;
+        let mut all = read_certificates(&self.cert_path(AUTHORITY))?.into_iter();
         match all.find(|(_, info)| info.public_key == key.public_key_raw()) {
             Some((der, info)) if info.expires_ms > now_ms() => Ok((der, key)),
             Some(_) => {
@@ -141,7 +141,7 @@ impl CertificateDir<'_> {
     }
 
     /// Loads the key with this name, generating it if it does not exist.
-    fn key_of(self, name: &str) -> CliResult<KeyPair> {
+    fn load_or_create_key(self, name: &str) -> CliResult<KeyPair> {
         let path = self.key(name);
         match fs::read_to_string(&path) {
             Ok(text) => KeyPair::from_pem(&text).map_err(|_| {

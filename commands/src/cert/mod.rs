@@ -49,7 +49,7 @@ enum CertCommand {
         #[arg(long, requires = "retire")]
         force: bool,
         /// Validity in days
-        #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = days())]
+        #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = days_parser())]
         days: u32,
     },
     /// Issue a certificate for a store or placement member
@@ -75,11 +75,11 @@ struct IssueArgs {
     #[arg(long)]
     renew: bool,
     /// Validity in days
-    #[arg(long, default_value_t = DAYS, value_parser = days())]
+    #[arg(long, default_value_t = DAYS, value_parser = days_parser())]
     days: u32,
 }
 
-fn days() -> clap::builder::RangedI64ValueParser<u32> {
+fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=36_500)
 }
 
@@ -131,7 +131,7 @@ pub fn run(args: &CertArgs) -> CliResult {
     let until = output::utc_time(expires_ms);
     output::emit(&format!(
         "{} is valid until {until}; its key is {}\n",
-        certs.cert(name).display(),
+        certs.cert_path(name).display(),
         certs.key(name).display()
     ))
 }
@@ -161,7 +161,7 @@ impl IssueArgs {
 
 /// Checks that the certificate exists if and only if its replacement was requested.
 fn check_replace(certs: CertificateDir<'_>, name: &str, requested: bool, flag: &str) -> CliResult {
-    let path = certs.cert(name);
+    let path = certs.cert_path(name);
     let message = match (path.exists(), requested) {
         (true, false) => {
             format!("exists already; add {flag}, or choose another directory with --dir")
@@ -201,7 +201,7 @@ fn list(certs: CertificateDir<'_>) -> CliResult<Table> {
 
 /// Returns the milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
-    u64::try_from(output::ago(0, SystemTime::now()).as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(output::elapsed_since(0, SystemTime::now()).as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns the whole days until expiry; negative after it.

@@ -18,7 +18,7 @@ use crate::output;
 /// Without `force`: an unexpired certificate in the directory would no longer be trusted, or is
 /// unreadable.
 pub(super) fn retire(certs: CertificateDir<'_>, force: bool) -> CliResult {
-    let (path, (current, _)) = (certs.cert(AUTHORITY), certs.authority()?);
+    let (path, (current, _)) = (certs.cert_path(AUTHORITY), certs.authority()?);
     let all: Vec<_> = read_certificates(&path)?.into_iter().map(|(der, _)| der).collect();
     if all.iter().all(|der| *der == current) {
         return Ok(());

@@ -44,7 +44,7 @@ pub async fn add(args: &AddArgs) -> CliResult {
     let deadline = Instant::now() + Duration::from_secs(args.wait);
     let (name, id, status) = local.add_store(deadline).await?;
     let address = local.member(&name)?.address.clone();
-    output::emit(&format!("{name} joined as s{id} at {address}; {}\n", share(&status)))
+    output::emit(&format!("{name} joined as s{id} at {address}; {}\n", describe_rebalance(&status)))
 }
 
 impl LocalCluster {
@@ -83,7 +83,7 @@ impl LocalCluster {
 }
 
 /// Describes how many regions will move to a new store, not counting the sentinel region.
-pub fn share(status: &StatusResponse) -> String {
+pub fn describe_rebalance(status: &StatusResponse) -> String {
     let stores = status.stores.iter().filter(|entry| entry.state == store_state::UP).count() as u64;
     let regions = status.regions.saturating_sub(1);
     let share = (regions * u64::from(status.replicas) / stores.max(1)).min(regions);
@@ -112,8 +112,16 @@ mod tests {
             stores: vec![up; 4],
             ..StatusResponse::default()
         };
-        assert!(share(&status).starts_with("about 18 of 24 regions"), "{}", share(&status));
+        assert!(
+            describe_rebalance(&status).starts_with("about 18 of 24 regions"),
+            "{}",
+            describe_rebalance(&status)
+        );
         let small = StatusResponse { regions: 2, ..status };
-        assert!(share(&small).contains("too little"), "{}", share(&small));
+        assert!(
+            describe_rebalance(&small).contains("too little"),
+            "{}",
+            describe_rebalance(&small)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The config files that `quorate up` passes to all processes of a role and stores with their data.
+//! The config files that `quorate up` passes to all processes of a role and saves in the data
+//! directory.
 
 use std::fs;
 use std::path::Path;
@@ -68,21 +69,21 @@ mod tests {
     fn settings_are_validated_and_saved_even_from_the_saved_copy() {
         let dir = tempfile::tempdir().unwrap();
         let given = dir.path().join("my stores.toml");
-        let keep = |from: &Path| save_copy::<StoreConfig>(dir.path(), Some(from));
+        let save = |from: &Path| save_copy::<StoreConfig>(dir.path(), Some(from));
         fs::write(&given, "[split]\nconcurrent = 2\n").unwrap();
-        assert!(keep(&given).unwrap());
-        assert!(!keep(&given).unwrap(), "the settings are unchanged");
-        let kept = dir.path().join("store.toml");
-        assert!(!keep(&kept).unwrap());
-        assert_eq!(fs::read_to_string(&kept).unwrap(), "[split]\nconcurrent = 2\n");
+        assert!(save(&given).unwrap());
+        assert!(!save(&given).unwrap(), "the settings are unchanged");
+        let saved_path = dir.path().join("store.toml");
+        assert!(!save(&saved_path).unwrap());
+        assert_eq!(fs::read_to_string(&saved_path).unwrap(), "[split]\nconcurrent = 2\n");
         for (bad, message) in [
             ("[split]\nconcurent = 2\n", "did you mean `split.concurrent`"),
             ("[split]\nconcurrent = 0\n", "my stores.toml: split.concurrent is 0"),
         ] {
             fs::write(&given, bad).unwrap();
-            let refused = keep(&given).unwrap_err().message;
+            let refused = save(&given).unwrap_err().message;
             assert!(refused.contains(message), "{refused}");
         }
-        assert_eq!(fs::read_to_string(&kept).unwrap(), "[split]\nconcurrent = 2\n");
+        assert_eq!(fs::read_to_string(&saved_path).unwrap(), "[split]\nconcurrent = 2\n");
     }
 }

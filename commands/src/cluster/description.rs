@@ -60,7 +60,7 @@ pub struct ProcessDescription {
 
 impl ProcessDescription {
     /// Describes a member that has not started yet, on loopback `port` and `port + 1`.
-    pub(crate) fn at(role: ProcessRole, number: u16, port: u16) -> Self {
+    pub(crate) fn on_port(role: ProcessRole, number: u16, port: u16) -> Self {
         Self {
             role,
             number,
@@ -79,7 +79,7 @@ impl ProcessDescription {
         format!("{}-{}", self.role, self.number)
     }
     /// Returns the process's identity if it is running.
-    pub fn running(&self) -> Option<&ProcessIdentity> {
+    pub fn running_process(&self) -> Option<&ProcessIdentity> {
         self.process.as_ref().filter(|process| process.is_alive())
     }
 }
@@ -138,16 +138,17 @@ impl ClusterDescription {
             certificates: None,
             configured_tls: None,
         };
-        cluster.complete();
+        cluster.fill_missing_fields();
         cluster
     }
 
     /// Fills in the fields that older formats lack.
-    fn complete(&mut self) {
+    fn fill_missing_fields(&mut self) {
         self.replicas = Some(self.replicas());
         if self.founders.is_empty() && !self.has_external_members() {
-            let own = self.of(ProcessRole::Placement);
-            self.founders = own.map(|one| format!("{}={}", one.number, one.address)).collect();
+            let own = self.members_with_role(ProcessRole::Placement);
+            self.founders =
+                own.map(|member| format!("{}={}", member.number, member.address)).collect();
         }
         self.format = FORMAT;
     }
@@ -155,8 +156,13 @@ impl ClusterDescription {
     /// Returns the initial replica count, which is also the number of stores needed to bootstrap.
     /// It is 1 if there are fewer than three stores.
     pub(crate) fn replicas(&self) -> u32 {
-        let by_stores =
-            || if self.of(ProcessRole::Store).count() < REPLICAS as usize { 1 } else { REPLICAS };
+        let by_stores = || {
+            if self.members_with_role(ProcessRole::Store).count() < REPLICAS as usize {
+                1
+            } else {
+                REPLICAS
+            }
+        };
         self.replicas.unwrap_or_else(by_stores)
     }
 
@@ -195,7 +201,7 @@ impl ClusterDescription {
         if cluster.tls {
             cluster.use_tls(dir);
         }
-        cluster.complete();
+        cluster.fill_missing_fields();
         for member in &mut cluster.members {
             // A copied directory still lists the processes of the original.
             if Self::process_location(dir, member) == Some(ProcessLocation::Elsewhere) {
@@ -211,7 +217,7 @@ impl ClusterDescription {
         member: &ProcessDescription,
     ) -> Option<ProcessLocation> {
         let (data, log) = (Self::data_dir_of(dir, member), Self::log_of(dir, member));
-        member.running().map(|process| ProcessLocation::of(process.pid, &data, &log))
+        member.running_process().map(|process| ProcessLocation::of(process.pid, &data, &log))
     }
 
     /// Writes the description atomically and durably.
@@ -240,12 +246,15 @@ impl ClusterDescription {
     }
 
     /// Returns the members with this role.
-    pub fn of(&self, role: ProcessRole) -> impl Iterator<Item = &ProcessDescription> {
+    pub fn members_with_role(
+        &self,
+        role: ProcessRole,
+    ) -> impl Iterator<Item = &ProcessDescription> {
         self.members.iter().filter(move |member| member.role == role)
     }
 
     /// Returns the addresses of all placement members, including those that joined later.
-    pub fn placement(&self) -> Vec<String> {
+    pub fn placement_addresses(&self) -> Vec<String> {
         let own = self.own_placement();
         let joined = self.joined.iter().filter(|address| !own.contains(address));
         own.iter().chain(joined).cloned().collect()
@@ -266,7 +275,7 @@ impl ClusterDescription {
         options: PlacementOptions,
     ) -> CliResult<PlacementClient> {
         let id = self.cluster_id.unwrap_or(0);
-        Ok(PlacementClient::connect_with(dialer, id, &self.placement(), options).await?)
+        Ok(PlacementClient::connect_with(dialer, id, &self.placement_addresses(), options).await?)
     }
 
     /// Returns a dialer that authenticates as the cluster's administrator.
@@ -278,7 +287,7 @@ impl ClusterDescription {
     }
 
     /// Returns the certificate directory if the cluster uses TLS.
-    pub(super) fn certificates(&self) -> Option<&Path> {
+    pub(super) fn certificate_dir(&self) -> Option<&Path> {
         self.certificates.as_deref()
     }
 
@@ -289,7 +298,9 @@ impl ClusterDescription {
 
     /// Returns the addresses of the placement members managed from this directory.
     pub(super) fn own_placement(&self) -> Vec<String> {
-        self.of(ProcessRole::Placement).map(|member| member.address.clone()).collect()
+        self.members_with_role(ProcessRole::Placement)
+            .map(|member| member.address.clone())
+            .collect()
     }
 
     /// Returns the initial placement members, if known.
@@ -318,15 +329,17 @@ impl ClusterDescription {
     /// Returns whether placement may be reachable: a local member runs, or external members exist.
     pub(super) fn may_be_reachable(&self) -> bool {
         self.has_external_members()
-            || self.of(ProcessRole::Placement).any(|member| member.running().is_some())
+            || self
+                .members_with_role(ProcessRole::Placement)
+                .any(|member| member.running_process().is_some())
     }
 
     /// Returns the number for a new member: above all current ones, and without an existing data
     /// directory. A removed member's directory stays on disk and must never be reused.
     pub(super) fn next_number(&self, dir: &Path, role: ProcessRole) -> u16 {
-        let first = self.of(role).map(|member| member.number).max().unwrap_or(0) + 1;
+        let first = self.members_with_role(role).map(|member| member.number).max().unwrap_or(0) + 1;
         let is_free = |number: &u16| {
-            !Self::data_dir_of(dir, &ProcessDescription::at(role, *number, 0)).exists()
+            !Self::data_dir_of(dir, &ProcessDescription::on_port(role, *number, 0)).exists()
         };
         (first..u16::MAX).find(is_free).unwrap_or(u16::MAX)
     }

@@ -25,7 +25,7 @@ fn description_round_trips() {
     assert_eq!(ClusterDescription::load(dir.path()).unwrap(), None);
     cluster().save(dir.path()).unwrap();
     assert_eq!(ClusterDescription::load(dir.path()).unwrap(), Some(cluster()));
-    assert_eq!(cluster().placement(), ["127.0.0.1:1"]);
+    assert_eq!(cluster().placement_addresses(), ["127.0.0.1:1"]);
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn members_of_placement_that_joined_later_are_found() {
     cluster().save(dir.path()).unwrap();
     fs::write(dir.path().join(members::FILE), "127.0.0.1:1\nhost:2\n\n[::1]:3\n").unwrap();
     let cluster = ClusterDescription::load(dir.path()).unwrap().unwrap();
-    assert_eq!(cluster.placement(), ["127.0.0.1:1", "host:2", "[::1]:3"]);
+    assert_eq!(cluster.placement_addresses(), ["127.0.0.1:1", "host:2", "[::1]:3"]);
     assert!(cluster.has_external_members() && cluster.may_be_reachable());
     assert_eq!(cluster.founders(), ["1=127.0.0.1:1"], "later members are not initial members");
 }
@@ -44,12 +44,12 @@ fn a_removed_members_directory_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = cluster();
     assert_eq!(cluster.next_number(dir.path(), ProcessRole::Store), 2);
-    for left in ["store-2", "store-3", "placement-2"] {
-        fs::create_dir(dir.path().join(left)).unwrap();
+    for leftover in ["store-2", "store-3", "placement-2"] {
+        fs::create_dir(dir.path().join(leftover)).unwrap();
     }
     assert_eq!(cluster.next_number(dir.path(), ProcessRole::Store), 4);
     assert_eq!(cluster.next_number(dir.path(), ProcessRole::Placement), 3);
-    cluster.members.push(ProcessDescription::at(ProcessRole::Store, 7, 70));
+    cluster.members.push(ProcessDescription::on_port(ProcessRole::Store, 7, 70));
     assert_eq!(cluster.next_number(dir.path(), ProcessRole::Store), 8);
 }
 
@@ -62,7 +62,7 @@ fn a_cluster_of_the_first_format_keeps_its_replicas_when_it_grows() {
     let mut cluster = ClusterDescription::load(dir.path()).unwrap().unwrap();
     assert_eq!(cluster.replicas(), 1);
     cluster.members.extend(
-        (2..5).map(|number| ProcessDescription::at(ProcessRole::Store, number, 10 * number)),
+        (2..5).map(|number| ProcessDescription::on_port(ProcessRole::Store, number, 10 * number)),
     );
     cluster.save(dir.path()).unwrap();
     let again = ClusterDescription::load(dir.path()).unwrap().unwrap();

@@ -75,7 +75,7 @@ pub fn down(args: &DownArgs) -> CliResult {
 }
 
 fn running(cluster: &ClusterDescription, role: ProcessRole) -> Vec<&ProcessDescription> {
-    cluster.of(role).filter(|member| member.running().is_some()).collect()
+    cluster.members_with_role(role).filter(|member| member.running_process().is_some()).collect()
 }
 
 /// Removes the files that `up` created for an ephemeral cluster, and the directory itself only if

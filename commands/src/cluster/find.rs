@@ -79,7 +79,7 @@ impl ConnectArgs {
     /// A certificate cannot be used.
     pub fn dialer(&self) -> CliResult<Dialer> {
         match self.target() {
-            Ok(TargetCluster::Local(_, cluster)) => self.tls.dialer(cluster.certificates()),
+            Ok(TargetCluster::Local(_, cluster)) => self.tls.dialer(cluster.certificate_dir()),
             Ok(TargetCluster::Named(_)) | Err(_) => self.tls.dialer(None),
         }
     }
@@ -122,7 +122,7 @@ impl ConnectArgs {
         let (Ok(target), Ok(dialer)) = (self.target(), self.dialer()) else { return false };
         let addresses = match target {
             TargetCluster::Named(addresses) => addresses,
-            TargetCluster::Local(_, cluster) => cluster.placement(),
+            TargetCluster::Local(_, cluster) => cluster.placement_addresses(),
         };
         PlacementClient::is_leaderless(dialer, &addresses).await
     }
@@ -153,8 +153,9 @@ pub fn local() -> CliResult<(PathBuf, ClusterDescription)> {
     let here = env::current_dir().map_err(|error| {
         CliFailure::error(format!("the current directory cannot be read: {error}"))
     })?;
-    let named = env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
-    let dir = named.or_else(|| nearest(&here)).or_else(remembered).ok_or_else(|| {
+    let explicit_dir =
+        env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
+    let dir = explicit_dir.or_else(|| nearest(&here)).or_else(recorded_dir).ok_or_else(|| {
         CliFailure::unavailable(
             "no cluster is known: start one with `quorate up`, or name one with \
              --placement HOST:PORT",
@@ -173,8 +174,8 @@ pub fn local() -> CliResult<(PathBuf, ClusterDescription)> {
 ///
 /// # Errors
 /// No directory is given and no local cluster is found.
-pub(super) fn dir(named: Option<&Path>) -> CliResult<PathBuf> {
-    match named {
+pub(super) fn dir(explicit_dir: Option<&Path>) -> CliResult<PathBuf> {
+    match explicit_dir {
         Some(directory) => Ok(directory.canonicalize().unwrap_or_else(|_| directory.to_owned())),
         None => Ok(local()?.0),
     }
@@ -205,17 +206,18 @@ pub(super) fn remember(dir: &Path) {
 
 /// Removes the record of a deleted data directory.
 pub(super) fn forget(dir: &Path) {
-    if remembered_in(last_dir_file().as_deref()).is_some_and(|remembered| remembered == dir) {
+    if read_recorded_dir(last_dir_file().as_deref()).is_some_and(|recorded_dir| recorded_dir == dir)
+    {
         // If this fails, the stale record points to a directory without a cluster and is ignored.
         let _ = last_dir_file().map(fs::remove_file);
     }
 }
 
-fn remembered() -> Option<PathBuf> {
-    remembered_in(last_dir_file().as_deref()).filter(|dir| dir.join(FILE).is_file())
+fn recorded_dir() -> Option<PathBuf> {
+    read_recorded_dir(last_dir_file().as_deref()).filter(|dir| dir.join(FILE).is_file())
 }
 
-fn remembered_in(pointer: Option<&Path>) -> Option<PathBuf> {
+fn read_recorded_dir(pointer: Option<&Path>) -> Option<PathBuf> {
     let text = fs::read_to_string(pointer?).ok()?;
     Some(PathBuf::from(text.trim_end_matches('\n')))
 }
@@ -257,8 +259,8 @@ mod tests {
     fn the_recorded_path_may_contain_spaces() {
         let root = tempfile::tempdir().unwrap();
         let pointer = root.path().join("cluster");
-        assert_eq!(remembered_in(Some(&pointer)), None);
+        assert_eq!(read_recorded_dir(Some(&pointer)), None);
         fs::write(&pointer, "/a b/c\n").unwrap();
-        assert_eq!(remembered_in(Some(&pointer)), Some(PathBuf::from("/a b/c")));
+        assert_eq!(read_recorded_dir(Some(&pointer)), Some(PathBuf::from("/a b/c")));
     }
 }

@@ -62,7 +62,7 @@ impl LocalCluster {
         attachment: Attachment,
         lock: DirLock,
     ) -> Self {
-        cluster.configured_tls = super::tls::configured(&dir);
+        cluster.configured_tls = super::tls::configured_files(&dir);
         Self { dir, cluster, attachment, _lock: lock }
     }
 
@@ -86,7 +86,7 @@ impl LocalCluster {
             .ok_or_else(|| CliFailure::error(format!("the cluster has no {name}")))
     }
 
-    fn launch(&self) -> Launch<'_> {
+    fn launch_context(&self) -> Launch<'_> {
         Launch { dir: &self.dir, cluster: &self.cluster, attachment: self.attachment }
     }
 
@@ -99,8 +99,8 @@ impl LocalCluster {
     pub async fn start_missing(&mut self, deadline: Instant) -> CliResult {
         let is_new_cluster = self.cluster.members.iter().all(|member| member.process.is_none());
         let missing = |local: &Self, role| -> Vec<ProcessDescription> {
-            let members = local.cluster.of(role);
-            members.filter(|member| member.running().is_none()).cloned().collect()
+            let members = local.cluster.members_with_role(role);
+            members.filter(|member| member.running_process().is_none()).cloned().collect()
         };
         if self.cluster.has_external_members() {
             // Ask the external members which local members were removed, to avoid starting those.
@@ -145,7 +145,7 @@ impl LocalCluster {
             ProcessRole::Store => is_listed(member, true) && !is_listed(member, false),
             ProcessRole::Placement => {
                 let mut members = status.members.iter();
-                members.len() > 0 && members.all(|one| one.address != member.address)
+                members.len() > 0 && members.all(|it| it.address != member.address)
             }
         };
         let removed: Vec<ProcessDescription> =
@@ -177,7 +177,7 @@ impl LocalCluster {
             )));
         }
         check_ports_free(member)?;
-        let process = self.launch().start(member)?;
+        let process = self.launch_context().start(member)?;
         for member in &mut self.cluster.members {
             if member.name() == name {
                 member.process = Some(process.clone());
@@ -194,15 +194,19 @@ impl LocalCluster {
         let number = self.cluster.next_number(&self.dir, role);
         let taken: Vec<u16> =
             self.cluster.members.iter().flat_map(ProcessDescription::ports).collect();
-        let base =
-            self.cluster.of(role).flat_map(ProcessDescription::ports).min().unwrap_or(match role {
+        let base = self
+            .cluster
+            .members_with_role(role)
+            .flat_map(ProcessDescription::ports)
+            .min()
+            .unwrap_or(match role {
                 ProcessRole::Placement => ports::PLACEMENT_PORT,
                 ProcessRole::Store => ports::STORE_PORT,
             });
         let port = ports::choose_additional(base, &taken).ok_or_else(|| {
             CliFailure::error(format!("no free port found from {base} up; stop what uses them"))
         })?;
-        let member = ProcessDescription::at(role, number, port);
+        let member = ProcessDescription::on_port(role, number, port);
         let name = member.name();
         self.cluster.members.push(member);
         self.cluster.members.sort_by_key(|member| (member.role, member.number));
@@ -235,8 +239,11 @@ impl LocalCluster {
 
     fn check_none_exited(&self) -> CliResult {
         let members = &self.cluster.members;
-        match members.iter().find(|member| member.process.is_some() && member.running().is_none()) {
-            Some(ended) => Err(self.launch().exit_error(ended)),
+        match members
+            .iter()
+            .find(|member| member.process.is_some() && member.running_process().is_none())
+        {
+            Some(exited) => Err(self.launch_context().exit_error(exited)),
             None => Ok(()),
         }
     }
@@ -281,7 +288,7 @@ impl LocalCluster {
         let status = self.status(deadline).await?;
         let stores = status.stores.into_iter().filter_map(|entry| entry.store);
         let name_of = |address: &str| {
-            let mut stores = self.cluster.of(ProcessRole::Store);
+            let mut stores = self.cluster.members_with_role(ProcessRole::Store);
             stores.find(|member| member.address == address).map(ProcessDescription::name)
         };
         Ok(stores.filter_map(|store| Some((name_of(&store.address)?, store.id))).collect())
@@ -302,11 +309,11 @@ impl LocalCluster {
             self.cluster.members.iter().filter(|member| selected(member)).collect();
         let mut progress_printed = false;
         loop {
-            if let Some(ended) = waiting.iter().find(|member| member.running().is_none()) {
-                return Err(self.launch().exit_error(ended));
+            if let Some(exited) = waiting.iter().find(|member| member.running_process().is_none()) {
+                return Err(self.launch_context().exit_error(exited));
             }
             waiting.retain(|member| {
-                !probe::page(&dialer, &member.status_address, "/ready")
+                !probe::fetch_page(&dialer, &member.status_address, "/ready")
                     .is_ok_and(|page| page.status == 200)
             });
             if waiting.is_empty() {
@@ -337,7 +344,7 @@ impl LocalCluster {
     pub async fn wait_healthy(&mut self, deadline: Instant) -> CliResult<StatusResponse> {
         loop {
             let report = self.report(deadline).await?;
-            let stores = self.cluster.of(ProcessRole::Store).count();
+            let stores = self.cluster.members_with_role(ProcessRole::Store).count();
             let (health, status) = (health::evaluate(&report), report.status);
             let is_healthy = health.is_settled() && status.stores.len() >= stores;
             if is_healthy && self.knows_all_regions(deadline).await? {
@@ -364,7 +371,7 @@ impl LocalCluster {
     /// The member does not exist, or is not running.
     pub fn process(&self, name: &str) -> CliResult<&ProcessIdentity> {
         let member = self.member(name)?;
-        member.running().ok_or_else(|| self.launch().exit_error(member))
+        member.running_process().ok_or_else(|| self.launch_context().exit_error(member))
     }
 }
 

@@ -22,7 +22,7 @@ impl ProcessLocation {
     /// Locates the process of a member with data directory `data` and log file `log`. Returns
     /// `Here` if the OS does not reveal the process's arguments.
     pub(super) fn of(pid: u32, data: &Path, log: &Path) -> Self {
-        let Some(started_with) = data_of(pid) else { return Self::Here };
+        let Some(started_with) = data_dir_of(pid) else { return Self::Here };
         let (theirs, ours) = (started_with.metadata(), data.metadata());
         match (&theirs, &ours) {
             (Ok(theirs), Ok(ours)) if is_same(theirs, ours) => Self::Here,
@@ -38,15 +38,15 @@ fn is_same(one: &Metadata, other: &Metadata) -> bool {
 }
 
 /// Returns the data directory that a process was started with.
-fn data_of(pid: u32) -> Option<PathBuf> {
+fn data_dir_of(pid: u32) -> Option<PathBuf> {
     arguments(pid)?.iter().find_map(|argument| argument.strip_prefix("--data=").map(PathBuf::from))
 }
 
 #[cfg(target_os = "linux")]
 fn arguments(pid: u32) -> Option<Vec<String>> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let one = |argument: &[u8]| String::from_utf8_lossy(argument).into_owned();
-    Some(line.split(|byte| *byte == 0).map(one).collect())
+    let decode = |argument: &[u8]| String::from_utf8_lossy(argument).into_owned();
+    Some(line.split(|byte| *byte == 0).map(decode).collect())
 }
 
 /// Splits the output of `ps` before each flag, for systems without `/proc`.
@@ -97,7 +97,7 @@ mod tests {
         command.args(["-c", "read -r _", "store", &data]).stdin(Stdio::piped()).stdout(log);
         let process = Process(command.spawn().unwrap());
         // The arguments become readable shortly after the process starts.
-        while data_of(process.0.id()).is_none() {
+        while data_dir_of(process.0.id()).is_none() {
             std::thread::yield_now();
         }
         process
@@ -118,12 +118,12 @@ mod tests {
         File::create(copy.join("log")).unwrap();
         assert_eq!(location(&process, &copy), ProcessLocation::Elsewhere);
         fs::rename(&first, &moved).unwrap();
-        let was = ProcessLocation::Moved(first.join("store-1"));
-        assert_eq!(location(&process, &moved), was);
+        let expected = ProcessLocation::Moved(first.join("store-1"));
+        assert_eq!(location(&process, &moved), expected);
         if cfg!(target_os = "linux") {
             // Another cluster now uses the old path.
             let _other = start(&first);
-            assert_eq!(location(&process, &moved), was);
+            assert_eq!(location(&process, &moved), expected);
         }
     }
 }

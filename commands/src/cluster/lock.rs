@@ -24,11 +24,11 @@ pub struct DirLock {
 impl DirLock {
     /// Waits for the lock on port selection, to be held until the new cluster's processes listen.
     /// Returns `None` if locking is impossible; concurrent commands may then choose the same ports.
-    pub(super) async fn ports() -> Option<Self> {
-        Self::ports_of(&find::state_dir()?).await
+    pub(super) async fn lock_ports() -> Option<Self> {
+        Self::lock_ports_in(&find::state_dir()?).await
     }
 
-    async fn ports_of(dir: &Path) -> Option<Self> {
+    async fn lock_ports_in(dir: &Path) -> Option<Self> {
         std::fs::create_dir_all(dir).ok()?;
         let file = File::create(dir.join("ports.lock")).ok()?;
         for tries in 1.. {
@@ -83,8 +83,8 @@ mod tests {
     #[tokio::test]
     async fn port_selection_is_serialized() {
         let dir = tempfile::tempdir().unwrap();
-        let first = DirLock::ports_of(dir.path()).await.unwrap();
-        let second = DirLock::ports_of(dir.path());
+        let first = DirLock::lock_ports_in(dir.path()).await.unwrap();
+        let second = DirLock::lock_ports_in(dir.path());
         tokio::pin!(second);
         assert!(futures::poll!(&mut second).is_pending());
         drop(first);

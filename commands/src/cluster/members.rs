@@ -24,11 +24,12 @@ pub(super) fn load(dir: &Path) -> Vec<String> {
 pub(super) fn save(dir: &Path, cluster: &ClusterDescription, placement: &PlacementClient) {
     let reported = placement.known_members();
     let own = cluster.own_placement();
-    let external: Vec<String> = reported.iter().filter(|one| !own.contains(one)).cloned().collect();
+    let external: Vec<String> =
+        reported.iter().filter(|address| !own.contains(address)).cloned().collect();
     if reported.is_empty() || external == load(dir) {
         return;
     }
     let (path, temp_path) = (dir.join(FILE), dir.join(format!("{FILE}.new")));
-    let lines: String = external.iter().map(|one| format!("{one}\n")).collect();
+    let lines: String = external.iter().map(|address| format!("{address}\n")).collect();
     let _ = fs::write(&temp_path, lines).and_then(|()| fs::rename(&temp_path, &path));
 }

@@ -56,7 +56,7 @@ pub(super) fn store_flag(cluster: &ClusterDescription, config: &Path) -> Option<
 
 /// Returns the numbers of placement members and of stores.
 fn counts(cluster: &ClusterDescription) -> (u64, u64) {
-    let count = |role| cluster.of(role).count() as u64;
+    let count = |role| cluster.members_with_role(role).count() as u64;
     (count(ProcessRole::Placement), count(ProcessRole::Store))
 }
 
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn stores_share_the_memory_left_by_placement_unless_their_config_sets_memory_mib() {
         let roles = [ProcessRole::Placement, ProcessRole::Store, ProcessRole::Store];
-        let members = roles.map(|role| ProcessDescription::at(role, 1, 2_000));
+        let members = roles.map(|role| ProcessDescription::on_port(role, 1, 2_000));
         let mut cluster = ClusterDescription::new(false, members.into());
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("store.toml");

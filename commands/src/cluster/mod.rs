@@ -25,7 +25,7 @@ pub mod spawn;
 pub(crate) mod tls;
 mod up;
 
-pub use add::{AddArgs, add, share};
+pub use add::{AddArgs, add, describe_rebalance};
 pub use down::{DownArgs, down};
 pub use restart::{RestartArgs, restart};
-pub use up::{UpArgs, temporary, up};
+pub use up::{UpArgs, plan_temporary, up};

@@ -20,7 +20,7 @@ pub struct ProcessIdentity {
 impl ProcessIdentity {
     /// Returns the process that has this pid now, or `None` if there is none or it is a zombie.
     pub(crate) fn of(pid: u32) -> Option<Self> {
-        Some(Self { pid, started: started(pid)? })
+        Some(Self { pid, started: start_time(pid)? })
     }
     /// Returns whether this exact process is still running.
     pub(crate) fn is_alive(&self) -> bool {
@@ -46,7 +46,7 @@ impl ProcessIdentity {
 
 /// Returns the process's start time in clock ticks since boot, together with the boot id.
 #[cfg(target_os = "linux")]
-fn started(pid: u32) -> Option<String> {
+fn start_time(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let fields = fields_after_name(&stat)?;
@@ -63,7 +63,7 @@ fn has_ended(fields: &[&str]) -> Option<bool> {
 
 /// Returns the start time as `ps` prints it, for systems without `/proc`.
 #[cfg(not(target_os = "linux"))]
-fn started(pid: u32) -> Option<String> {
+fn start_time(pid: u32) -> Option<String> {
     let mut command = std::process::Command::new("ps");
     let output = command.args(["-o", "stat=,lstart=", "-p", &pid.to_string()]).output().ok()?;
     let line = String::from_utf8(output.stdout).ok()?;
@@ -92,7 +92,7 @@ mod tests {
         assert!(!earlier.is_alive());
         // Signal 0 only checks whether a signal could be sent.
         assert!(me.signal(0).unwrap());
-        assert!(!earlier.signal(libc::SIGKILL).unwrap(), "would have ended this test");
+        assert!(!earlier.signal(libc::SIGKILL).unwrap(), "a recycled pid is not signalled");
     }
 
     #[test]

@@ -13,7 +13,7 @@ const STEP: u16 = 10;
 const PORTS_PER_PROCESS: u16 = 2;
 /// Distance between the base ports of two search attempts. The search stays below the ephemeral
 /// port range (32768 and up on Linux).
-const NEXT_ATTEMPT: u16 = 100;
+const ATTEMPT_STEP: u16 = 100;
 const ATTEMPTS: u16 = 100;
 
 /// A port in use, with the listening process if it is visible.
@@ -34,7 +34,7 @@ impl fmt::Display for PortHolder {
 
 /// Returns the first port for each of `count` processes, searching upward from `base`.
 pub(crate) fn choose(base: u16, count: u16) -> Option<Vec<u16>> {
-    let attempts = (0..ATTEMPTS).map_while(|attempt| base.checked_add(attempt * NEXT_ATTEMPT));
+    let attempts = (0..ATTEMPTS).map_while(|attempt| base.checked_add(attempt * ATTEMPT_STEP));
     attempts.take_while(|base| *base < 32_000).find_map(|base| {
         let ports = port_sequence(base, count)?;
         ports.iter().all(|port| first_taken(*port).is_none()).then_some(ports)

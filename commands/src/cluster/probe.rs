@@ -26,18 +26,19 @@ pub struct StatusPage {
 ///
 /// # Errors
 /// The process does not respond in time, or the response is not HTTP.
-pub fn page(dialer: &Dialer, address: &str, path: &str) -> io::Result<StatusPage> {
+pub fn fetch_page(dialer: &Dialer, address: &str, path: &str) -> io::Result<StatusPage> {
     let address: SocketAddr = address.parse().map_err(|_| {
         io::Error::new(io::ErrorKind::InvalidInput, "expected an address of the form IP:PORT")
     })?;
     let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    // Send in a single write: a server that responds early would break the connection.
+    // Send in a single write: a server that responds early closes the connection, which would fail
+    // a second write.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    let Some(own) = dialer.certificates() else { return exchange(stream, &request) };
+    let Some(certificates) = dialer.certificates() else { return exchange(stream, &request) };
     let tls = ClientConnection::new(
-        Arc::clone(&own.current().client),
+        Arc::clone(&certificates.current().client),
         server_name(&address.to_string())?,
     );
     exchange(StreamOwned::new(tls.map_err(io::Error::other)?, stream), &request)
@@ -76,7 +77,7 @@ mod tests {
             client.write_all(b"HTTP/1.1 503 Busy\r\nA: b\r\n\r\nnot yet").unwrap();
             String::from_utf8_lossy(&request[..size]).into_owned()
         });
-        let page = page(&Dialer::default(), &address, "/ready").unwrap();
+        let page = fetch_page(&Dialer::default(), &address, "/ready").unwrap();
         assert_eq!(page, StatusPage { status: 503, body: "not yet".to_owned() });
         assert!(responder.join().unwrap().starts_with("GET /ready HTTP/1.0\r\n"));
     }
@@ -85,6 +86,6 @@ mod tests {
     fn a_non_http_response_is_rejected() {
         assert_eq!(parse("SSH-2.0"), None);
         assert_eq!(parse("HTTP/1.1 abc\r\n\r\n"), None);
-        assert!(page(&Dialer::default(), "nowhere", "/ready").is_err());
+        assert!(fetch_page(&Dialer::default(), "nowhere", "/ready").is_err());
     }
 }

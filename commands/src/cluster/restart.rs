@@ -70,20 +70,22 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
             Some(Only::Placement) => *role == ProcessRole::Placement,
             None => true,
         })
-        .flat_map(|role| local.cluster().of(role).map(|member| member.name()).collect::<Vec<_>>())
+        .flat_map(|role| {
+            local.cluster().members_with_role(role).map(|member| member.name()).collect::<Vec<_>>()
+        })
         .collect();
     for (number, name) in (1..).zip(&names) {
         let deadline = Instant::now() + Duration::from_secs(args.wait);
         wait_until_safe(&local, name, deadline).await?;
-        let took = restart_one(&mut local, name, deadline).await?;
-        output::note(&format!("{number} of {}: {name}, {took}", names.len()));
+        let timings = restart_one(&mut local, name, deadline).await?;
+        output::note(&format!("{number} of {}: {name}, {timings}", names.len()));
     }
     let deadline = Instant::now() + Duration::from_secs(args.wait);
     local.wait_healthy(deadline).await?;
     output::emit(&format!(
         "restarted {} in {}\n",
         output::plural(names.len() as u64, "process").replace("processs", "processes"),
-        output::time(started_at.elapsed())
+        output::format_duration(started_at.elapsed())
     ))
 }
 
@@ -94,29 +96,29 @@ async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) ->
     if member.role == ProcessRole::Placement {
         step_down(local, &member.address, deadline).await?;
     }
-    let left = shutdown::stop(&[&member], false)?;
-    if !left.is_empty() {
+    let still_running = shutdown::stop(&[&member], false)?;
+    if !still_running.is_empty() {
         return Err(CliFailure::error(format!(
             "{name} does not exit; see its log, then run `quorate down --force` and `quorate \
              up`"
         )));
     }
-    let ended = started_at.elapsed();
+    let stop_time = started_at.elapsed();
     local.start(name)?;
     local.wait_ready(|other| other.name() == name, deadline).await?;
     Ok(format!(
         "stopped gracefully in {}, ready again after {}",
-        output::time(ended),
-        output::time(started_at.elapsed())
+        output::format_duration(stop_time),
+        output::format_duration(started_at.elapsed())
     ))
 }
 
 /// Transfers placement's leadership away if this member is the leader.
 async fn step_down(local: &LocalCluster, address: &str, deadline: Instant) -> CliResult {
     let status = local.status(deadline).await?;
-    let others = status.members.len() > 1;
+    let has_other_members = status.members.len() > 1;
     let leads = status.members.iter().any(|member| member.leader && member.address == address);
-    if leads && others {
+    if leads && has_other_members {
         client(local, deadline).await?.transfer_placement_leader(0).await?;
     }
     Ok(())
@@ -152,14 +154,15 @@ async fn stop_blocker(
     deadline: Instant,
 ) -> CliResult<Option<String>> {
     let members = &local.cluster().members;
-    if let Some(not_running) = members.iter().find(|member| member.running().is_none()) {
+    if let Some(not_running) = members.iter().find(|member| member.running_process().is_none()) {
         return Ok(Some(format!("{} is not running", not_running.name())));
     }
     let dialer = local.cluster().dialer()?;
-    let is_ready =
-        |address: &str| probe::page(&dialer, address, "/ready").is_ok_and(|p| p.status == 200);
-    if let Some(busy) = members.iter().find(|member| !is_ready(&member.status_address)) {
-        return Ok(Some(format!("{} is not ready", busy.name())));
+    let is_ready = |address: &str| {
+        probe::fetch_page(&dialer, address, "/ready").is_ok_and(|p| p.status == 200)
+    };
+    if let Some(not_ready) = members.iter().find(|member| !is_ready(&member.status_address)) {
+        return Ok(Some(format!("{} is not ready", not_ready.name())));
     }
     let health = health::evaluate(&local.report(deadline).await?);
     if !health.is_settled() {

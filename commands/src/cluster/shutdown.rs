@@ -37,7 +37,7 @@ fn names(members: &[&ProcessDescription]) -> Vec<String> {
 
 fn signal(members: &[&ProcessDescription], signal: libc::c_int) -> CliResult {
     for member in members {
-        if let Some(process) = member.running() {
+        if let Some(process) = member.running_process() {
             process.signal(signal).map_err(|error| {
                 CliFailure::error(format!(
                     "{} (pid {}) cannot be signalled: {error}; run this as the user that started \
@@ -56,7 +56,7 @@ fn wait<'a>(members: &[&'a ProcessDescription], timeout: Duration) -> Vec<&'a Pr
     let deadline = Instant::now() + timeout;
     let mut left = members.to_vec();
     loop {
-        left.retain(|member| member.running().is_some());
+        left.retain(|member| member.running_process().is_some());
         if left.is_empty() || Instant::now() >= deadline {
             return left;
         }

@@ -10,8 +10,8 @@ use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
 use super::pid::ProcessIdentity;
 use crate::exit::{CliFailure, CliResult};
 
-/// Environment variables that would give all processes the same address, directory or file, or
-/// the memory of the whole cluster.
+/// Environment variables that child processes must not inherit. They would give all processes the
+/// same address, directory or file, or give each one the whole cluster's memory budget.
 const NOT_INHERITED: [&str; 11] = [
     "QUORATE_CONFIG",
     "QUORATE_ADVERTISE",
@@ -141,11 +141,13 @@ impl Launch<'_> {
                 arguments.push(format!("--replicas={replicas}"));
             }
             ProcessRole::Store => {
-                arguments.push(format!("--placement={}", self.cluster.placement().join(",")));
+                arguments
+                    .push(format!("--placement={}", self.cluster.placement_addresses().join(",")));
                 arguments.extend(super::memory::store_flag(self.cluster, &config));
             }
         }
-        arguments.extend(self.cluster.certificates().into_iter().flat_map(super::tls::node_flags));
+        arguments
+            .extend(self.cluster.certificate_dir().into_iter().flat_map(super::tls::node_flags));
         if config.is_file() {
             arguments.push(format!("--config={}", config.display()));
         }

@@ -45,9 +45,9 @@ impl TlsArgs {
     /// A file is missing, or cannot be used.
     pub(crate) fn dialer(&self, local: Option<&Path>) -> CliResult<Dialer> {
         let local = local.map(CertificateDir);
-        let ca = self.tls_ca.clone().or(local.map(|it| it.cert(cert::AUTHORITY)));
+        let ca = self.tls_ca.clone().or(local.map(|it| it.cert_path(cert::AUTHORITY)));
         let given = self.tls_cert.clone().zip(self.tls_key.clone());
-        Ok(match (ca, given.or(local.map(|it| (it.cert(ADMIN), it.key(ADMIN))))) {
+        Ok(match (ca, given.or(local.map(|it| (it.cert_path(ADMIN), it.key(ADMIN))))) {
             (None, None) => Dialer::default(),
             (None, Some(_)) => {
                 return Err(CliFailure::error(
@@ -89,7 +89,7 @@ impl From<CertificateError> for CliFailure {
 }
 
 /// Returns the TLS files that the config files in a data directory give the processes, if any.
-pub(super) fn configured(dir: &Path) -> Option<TlsFiles> {
+pub(super) fn configured_files(dir: &Path) -> Option<TlsFiles> {
     // Ignore invalid settings here: the process reports them when it starts.
     fn saved_settings<S: RoleSettings>(dir: &Path) -> Option<S> {
         let layers = Layers::of_file(&dir.join(format!("{}.toml", S::ROLE))).ok()?;
@@ -109,14 +109,14 @@ pub(super) fn configured(dir: &Path) -> Option<TlsFiles> {
 /// # Errors
 /// A certificate cannot be used.
 pub(super) fn local_dialer(cluster: &ClusterDescription) -> CliResult<Dialer> {
-    let (None, Some(files)) = (cluster.certificates(), &cluster.configured_tls) else {
-        return TlsArgs::default().dialer(cluster.certificates());
+    let (None, Some(files)) = (cluster.certificate_dir(), &cluster.configured_tls) else {
+        return TlsArgs::default().dialer(cluster.certificate_dir());
     };
     let dialer = Dialer::tls(files.clone())?;
     // Settings apply from the next start, so running processes may still be without certificates.
-    let running = cluster.members.iter().find(|member| member.running().is_some());
+    let running = cluster.members.iter().find(|member| member.running_process().is_some());
     let is_plain = running.is_some_and(|member| {
-        let ready = |dialer| probe::page(dialer, &member.status_address, "/ready");
+        let ready = |dialer| probe::fetch_page(dialer, &member.status_address, "/ready");
         ready(&dialer).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
             && ready(&Dialer::default()).is_ok_and(|page| page.status != 403)
     });
@@ -128,16 +128,16 @@ pub(super) fn local_dialer(cluster: &ClusterDescription) -> CliResult<Dialer> {
 /// # Errors
 /// TLS is requested for a cluster that is running without it, or the directory cannot be written.
 pub(super) fn prepare(cluster: &mut ClusterDescription, dir: &Path, wanted: bool) -> CliResult {
-    if wanted && cluster.certificates().is_none() {
-        if cluster.members.iter().any(|member| member.running().is_some()) {
+    if wanted && cluster.certificate_dir().is_none() {
+        if cluster.members.iter().any(|member| member.running_process().is_some()) {
             return Err(CliFailure::error(
                 "this cluster runs without TLS: stop it with `quorate down` first",
             ));
         }
         cluster.use_tls(dir);
     }
-    let Some(certs) = cluster.certificates().map(CertificateDir) else { return Ok(()) };
-    if !certs.cert(cert::AUTHORITY).exists() {
+    let Some(certs) = cluster.certificate_dir().map(CertificateDir) else { return Ok(()) };
+    if !certs.cert_path(cert::AUTHORITY).exists() {
         certs.add_authority(cert::AUTHORITY_DAYS)?;
     }
     let hosts = ["127.0.0.1", "::1", "localhost"].map(str::to_owned);
@@ -155,8 +155,8 @@ pub(super) fn prepare(cluster: &mut ClusterDescription, dir: &Path, wanted: bool
 pub(super) fn node_flags(dir: &Path) -> [String; 3] {
     let certs = CertificateDir(dir);
     [
-        ("--tls-ca", certs.cert(cert::AUTHORITY)),
-        ("--tls-cert", certs.cert(NODE)),
+        ("--tls-ca", certs.cert_path(cert::AUTHORITY)),
+        ("--tls-cert", certs.cert_path(NODE)),
         ("--tls-key", certs.key(NODE)),
     ]
     .map(|(flag, file)| format!("{flag}={}", file.display()))
@@ -166,5 +166,5 @@ pub(super) fn node_flags(dir: &Path) -> [String; 3] {
 pub(super) fn summary(cluster: &ClusterDescription, data: &str) -> String {
     let line =
         |_| format!("TLS     {data}/{CERTS_DIR} (for clients: ca.crt, {ADMIN}.crt, {ADMIN}.key)\n");
-    cluster.certificates().map(line).unwrap_or_default()
+    cluster.certificate_dir().map(line).unwrap_or_default()
 }

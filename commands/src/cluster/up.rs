@@ -76,32 +76,35 @@ fn parse_odd(text: &str) -> Result<u16, String> {
 /// # Errors
 /// A port or directory is in use, a process exits, or the cluster is not healthy in time.
 pub async fn up(args: UpArgs) -> CliResult {
-    let shown = args.data.display().to_string();
-    let dir = absolute(&args.data)?;
+    let dir_name = args.data.display().to_string();
+    let dir = create_data_dir(&args.data)?;
     let lock = DirLock::take(&dir)?;
     let mut ports_lock = None;
     let mut cluster = match ClusterDescription::load(&dir)? {
-        Some(cluster) => check_existing(cluster, &args, &dir, &shown)?,
+        Some(cluster) => check_existing(cluster, &args, &dir, &dir_name)?,
         None => {
-            ports_lock = DirLock::ports().await;
+            ports_lock = DirLock::lock_ports().await;
             write_default_store_config(&dir)?;
             plan(&args)?
         }
     };
     let is_resized = memory::set_total(&mut cluster, args.memory_mib)?;
     super::tls::prepare(&mut cluster, &dir, args.tls)?;
-    let placement = config::save_copy::<PlacementConfig>(&dir, args.placement_config.as_deref())?;
-    let stores = config::save_copy::<StoreConfig>(&dir, args.store_config.as_deref())?;
+    let has_new_placement_config =
+        config::save_copy::<PlacementConfig>(&dir, args.placement_config.as_deref())?;
+    let has_new_store_config =
+        config::save_copy::<StoreConfig>(&dir, args.store_config.as_deref())?;
     find::remember(&dir);
 
-    let running_count = cluster.members.iter().filter(|member| member.running().is_some()).count();
+    let running_count =
+        cluster.members.iter().filter(|member| member.running_process().is_some()).count();
     if running_count == cluster.members.len() {
-        output::note(&format!("already running: {running_count} processes ({shown})"));
+        output::note(&format!("already running: {running_count} processes ({dir_name})"));
     }
     if running_count > 0 && is_resized {
         cluster.save(&dir)?;
     }
-    if running_count > 0 && (placement || stores || is_resized) {
+    if running_count > 0 && (has_new_placement_config || has_new_store_config || is_resized) {
         output::note(
             "the new settings take effect at each process's next start: `quorate rolling-restart`",
         );
@@ -120,7 +123,7 @@ pub async fn up(args: UpArgs) -> CliResult {
         Ok(status) => status,
         Err(mut failure) => {
             let still_running =
-                local.cluster().members.iter().filter(|one| one.running().is_some()).count();
+                local.cluster().members.iter().filter(|it| it.running_process().is_some()).count();
             if still_running > 0 {
                 let still_running = output::plural(still_running as u64, "process")
                     .replace("processs", "processes");
@@ -132,11 +135,11 @@ pub async fn up(args: UpArgs) -> CliResult {
             return Err(failure);
         }
     };
-    output::emit(&summary(local.cluster(), &status, &shown))
+    output::emit(&summary(local.cluster(), &status, &dir_name))
 }
 
 /// Creates the directory if needed and returns its absolute path.
-fn absolute(data: &Path) -> CliResult<PathBuf> {
+fn create_data_dir(data: &Path) -> CliResult<PathBuf> {
     let created = std::fs::create_dir_all(data).and_then(|()| data.canonicalize());
     let dir = created.map_err(|error| {
         CliFailure::error(format!(
@@ -159,7 +162,7 @@ fn check_existing(
     cluster: ClusterDescription,
     args: &UpArgs,
     dir: &Path,
-    shown: &str,
+    dir_name: &str,
 ) -> CliResult<ClusterDescription> {
     for member in &cluster.members {
         if let Some(ProcessLocation::Moved(from)) =
@@ -167,14 +170,14 @@ fn check_existing(
         {
             return Err(CliFailure::error(format!(
                 "{} still runs from {}, this directory's old location: stop it with `quorate down --data \
-                 {shown}`, then start it again",
+                 {dir_name}`, then start it again",
                 member.name(),
                 from.display()
             )));
         }
     }
     let differs = |role: ProcessRole, requested: Option<u16>| {
-        let count = cluster.of(role).count();
+        let count = cluster.members_with_role(role).count();
         requested
             .filter(|requested| usize::from(*requested) != count)
             .map(|requested| (role, count, requested))
@@ -183,19 +186,19 @@ fn check_existing(
         .or_else(|| differs(ProcessRole::Store, args.stores));
     if let Some((role, count, requested)) = difference {
         return Err(CliFailure::error(format!(
-            "the cluster in {shown} has {count} {role} processes, not {requested}: omit the count, \
+            "the cluster in {dir_name} has {count} {role} processes, not {requested}: omit the count, \
              or choose another directory with --data"
         )));
     }
     if args.ephemeral && !cluster.ephemeral {
         return Err(CliFailure::error(format!(
-            "the cluster in {shown} keeps its data: omit --ephemeral, or choose another \
+            "the cluster in {dir_name} keeps its data: omit --ephemeral, or choose another \
              directory with --data"
         )));
     }
     if args.placement_port.is_some() || args.store_port.is_some() {
         return Err(CliFailure::error(format!(
-            "the cluster in {shown} has fixed addresses: omit the ports, or choose \
+            "the cluster in {dir_name} has fixed addresses: omit the ports, or choose \
              another directory with --data"
         )));
     }
@@ -232,7 +235,7 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
             })?,
         };
         members.extend(
-            (1..).zip(chosen).map(|(number, port)| ProcessDescription::at(role, number, port)),
+            (1..).zip(chosen).map(|(number, port)| ProcessDescription::on_port(role, number, port)),
         );
     }
     Ok(ClusterDescription::new(args.ephemeral, members))
@@ -244,20 +247,20 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
 ///
 /// # Errors
 /// No ports are free.
-pub async fn temporary(
+pub async fn plan_temporary(
     placements: u16,
     stores: u16,
 ) -> CliResult<(ClusterDescription, Option<DirLock>)> {
-    let none = || CliFailure::error("no free ports found: stop what uses them");
-    let ports_lock = DirLock::ports().await;
+    let no_free_ports = || CliFailure::error("no free ports found: stop what uses them");
+    let ports_lock = DirLock::lock_ports().await;
     let pid_slot = u16::try_from(std::process::id() % 40).unwrap_or(0);
     let mut base = 12_000 + 200 * pid_slot;
     let mut members = Vec::new();
     for (role, count) in [(ProcessRole::Placement, placements), (ProcessRole::Store, stores)] {
-        let chosen = ports::choose(base, count).ok_or_else(none)?;
+        let chosen = ports::choose(base, count).ok_or_else(no_free_ports)?;
         base = chosen.last().map_or(base, |last| last + 20);
         members.extend(
-            (1..).zip(chosen).map(|(number, port)| ProcessDescription::at(role, number, port)),
+            (1..).zip(chosen).map(|(number, port)| ProcessDescription::on_port(role, number, port)),
         );
     }
     Ok((ClusterDescription::new(true, members), ports_lock))
@@ -293,7 +296,9 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
     let leader = status.members.iter().find(|member| member.leader);
     let leader = leader.map_or_else(
         || "no leader".to_owned(),
-        |leader| match cluster.of(ProcessRole::Placement).find(|one| one.address == leader.address)
+        |leader| match cluster
+            .members_with_role(ProcessRole::Placement)
+            .find(|it| it.address == leader.address)
         {
             Some(member) => format!("leader {}", member.name()),
             None => format!("leader {}", leader.name),
@@ -307,7 +312,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
         up.min(replicas)
     );
     let line = |role: ProcessRole, what: &str| {
-        let members: Vec<&ProcessDescription> = cluster.of(role).collect();
+        let members: Vec<&ProcessDescription> = cluster.members_with_role(role).collect();
         let name = match members.as_slice() {
             // No process of this role is managed from this data directory.
             [] => role.to_string(),
@@ -315,7 +320,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
             [first, .., last] => format!("{}..{}", first.name(), last.number),
         };
         let addresses = match role {
-            ProcessRole::Placement => cluster.placement(),
+            ProcessRole::Placement => cluster.placement_addresses(),
             ProcessRole::Store => members.iter().map(|member| member.address.clone()).collect(),
         };
         format!("✔ {name:<16} {what:<25} {}\n", addresses.join(" "))
@@ -326,8 +331,8 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
         "kept; --ephemeral discards"
     };
     let program = program();
-    let scheme = cluster.certificates().map_or("http", |_| "https");
-    let console = cluster.of(ProcessRole::Placement).next();
+    let scheme = cluster.certificate_dir().map_or("http", |_| "https");
+    let console = cluster.members_with_role(ProcessRole::Placement).next();
     let console =
         console.map(|member| format!("Console {scheme}://{}/console/\n", member.status_address));
     format!(

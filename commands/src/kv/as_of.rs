@@ -13,7 +13,7 @@ use crate::output;
 /// probably a Unix time or a duration without a unit.
 const MIN_PHYSICAL_MS: u64 = 946_684_800_000;
 const LAST: Timestamp = Timestamp::from_u64(u64::MAX);
-const FORMS: &str = "write a duration ago (90s, 5m, 1h30m), an RFC 3339 time with a zone \
+const SYNTAX_HELP: &str = "write a duration ago (90s, 5m, 1h30m), an RFC 3339 time with a zone \
     (2026-01-31T09:30:05Z, 2026-01-31T10:30:05.250+01:00), or a timestamp from `quorate txn show`";
 
 /// The time as of which transactional keys are read.
@@ -67,11 +67,13 @@ impl FromStr for AsOf {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
         if let Ok(at) = text.parse().map(Timestamp::from_u64) {
-            return (at.physical_ms >= MIN_PHYSICAL_MS).then_some(Self::Timestamp(at)).ok_or(FORMS);
+            return (at.physical_ms >= MIN_PHYSICAL_MS)
+                .then_some(Self::Timestamp(at))
+                .ok_or(SYNTAX_HELP);
         }
         let duration = text.strip_prefix('-').or(text.strip_suffix("ago")).unwrap_or(text);
         let ago = crate::duration::parse(duration.trim()).map(Self::Ago);
-        ago.or_else(|| parse_rfc3339(text).map(Self::Time)).ok_or(FORMS)
+        ago.or_else(|| parse_rfc3339(text).map(Self::Time)).ok_or(SYNTAX_HELP)
     }
 }
 

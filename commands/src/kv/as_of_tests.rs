@@ -48,7 +48,7 @@ fn ambiguous_and_malformed_times_are_rejected() {
         "1970-01-01T00:00:00+01:00",
         "日本語日本語x",
     ] {
-        assert_eq!(text.parse::<AsOf>(), Err(FORMS), "{text}");
+        assert_eq!(text.parse::<AsOf>(), Err(SYNTAX_HELP), "{text}");
     }
 }
 

@@ -42,8 +42,12 @@ pub(super) struct Dialect {
 impl std::fmt::Display for Dialect {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let unquote = if self.unquote { " with --unquote" } else { "" };
-        let bare = if self.no_header { " with --no-header" } else { "" };
-        write!(f, "read as {}{unquote}{bare}", self.format.map_or("it looks", FileFormat::name))
+        let no_header = if self.no_header { " with --no-header" } else { "" };
+        write!(
+            f,
+            "read as {}{unquote}{no_header}",
+            self.format.map_or("it looks", FileFormat::name)
+        )
     }
 }
 
@@ -104,14 +108,17 @@ pub(super) fn records<'a>(
         start = head.len();
     }
     let first = &head[start..];
-    let columns =
-        if dialect.no_header { Some(CsvColumns::HEADERLESS) } else { CsvColumns::of(first) };
+    let columns = if dialect.no_header {
+        Some(CsvColumns::HEADERLESS)
+    } else {
+        CsvColumns::from_header(first)
+    };
     let format = match dialect.format {
         Some(format) => format,
         None if dialect.no_header => FileFormat::Csv,
         // A header with quotes or an encoding column means tab-delimited CSV: TSV has neither.
         None if !dialect.unquote
-            && TsvColumns::of(first)
+            && TsvColumns::from_header(first)
                 .is_some_and(|it| extension_format == FileFormat::Csv || it.is_csv()) =>
         {
             FileFormat::Csv
@@ -147,7 +154,7 @@ pub(super) fn read_batches(
     dialect: Dialect,
 ) -> mpsc::Receiver<ImportEvent> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    let extension_format = FileFormat::of(path);
+    let extension_format = FileFormat::from_extension(path);
     std::thread::spawn(move || {
         // Stop once the receiver is dropped.
         let mut send = |event| sender.blocking_send(event).is_ok();
@@ -232,7 +239,7 @@ mod tests {
                     format!("{} to {position}", keys.collect::<Vec<_>>().join(" "))
                 }
                 ImportEvent::Bad(number, why) => format!("line {number}: {why}"),
-                ImportEvent::Warning(number, what) => format!("line {number}: {what}"),
+                ImportEvent::Warning(number, warning) => format!("line {number}: {warning}"),
                 ImportEvent::ReadError(error) => error.to_string(),
             });
             true

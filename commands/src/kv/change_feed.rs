@@ -115,7 +115,7 @@ impl FeedPrinter {
     async fn flush(&mut self, text: &mut String) -> CliResult {
         let text = std::mem::take(text);
         if !text.is_empty() {
-            terminal::blocking(move || output::emit(&text)).await??;
+            terminal::run_blocking(move || output::emit(&text)).await??;
         }
         self.printed = self.feed.position();
         Ok(())

@@ -25,14 +25,14 @@ pub(super) struct FileCheckpoint {
     path: Option<PathBuf>,
     /// Describes the parameters that must match for a later run to resume.
     job: String,
-    saved: Option<Instant>,
+    saved_at: Option<Instant>,
 }
 
 impl FileCheckpoint {
     pub(super) fn new(command: &str, file: &Metadata, job: String) -> Self {
         let name = format!("{command}-{}-{}", file.dev(), file.ino());
         let path = find::state_dir().map(|state| state.join("checkpoints").join(name));
-        Self { path, job, saved: None }
+        Self { path, job, saved_at: None }
     }
 
     /// Returns the earlier run's checkpoint if `resume` is set, and otherwise deletes it.
@@ -46,7 +46,7 @@ impl FileCheckpoint {
         }
         let text = self.path.as_ref().and_then(|path| fs::read(path).ok());
         match text.and_then(|text| serde_json::from_slice::<(String, T)>(&text).ok()) {
-            Some((job, reached)) if job == self.job => Ok(Some(reached)),
+            Some((job, progress)) if job == self.job => Ok(Some(progress)),
             Some((job, _)) => Err(CliFailure::error(format!(
                 "cannot resume: the earlier run had {job}, this one has {}; omit --resume to \
                  start over",
@@ -61,16 +61,16 @@ impl FileCheckpoint {
 
     /// Returns whether it is time to save a checkpoint.
     pub(super) fn is_due(&self) -> bool {
-        self.path.is_some() && self.saved.is_none_or(|saved| saved.elapsed() >= INTERVAL)
+        self.path.is_some() && self.saved_at.is_none_or(|saved_at| saved_at.elapsed() >= INTERVAL)
     }
 
     /// Saves the progress. On failure, warns once and continues without checkpoints.
-    pub(super) fn save(&mut self, reached: &impl Serialize) {
+    pub(super) fn save(&mut self, progress: &impl Serialize) {
         let Some(path) = &self.path else { return };
         let write = || -> io::Result<()> {
             path.parent().map(fs::create_dir_all).transpose()?;
             let new = path.with_extension("new");
-            fs::write(&new, serde_json::to_vec(&(&self.job, reached))?)?;
+            fs::write(&new, serde_json::to_vec(&(&self.job, progress))?)?;
             fs::rename(new, path)
         };
         if let Err(error) = write() {
@@ -78,7 +78,7 @@ impl FileCheckpoint {
             output::note(&format!("cannot write {path}: {error}; continuing without checkpoints"));
             self.path = None;
         }
-        self.saved = Some(Instant::now());
+        self.saved_at = Some(Instant::now());
     }
 
     /// Deletes the checkpoint.

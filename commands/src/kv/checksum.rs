@@ -23,7 +23,7 @@ pub(super) struct ChecksumArgs {
 
 /// Runs the command.
 pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliResult {
-    let (range, format) = (args.range.ordered()?, args.output_args.format());
+    let (range, format) = (args.range.non_empty_range()?, args.output_args.format());
     let view = args.view.open(cluster.client().await?, ReadOptions::default()).await?;
     let sum = match view.timestamp() {
         None => view.client.checksum(range).await?,

@@ -34,7 +34,7 @@ impl CsvColumns {
     };
 
     /// Parses the first line of a file as a header, if it is one.
-    pub(super) fn of(line: &[u8]) -> Option<Self> {
+    pub(super) fn from_header(line: &[u8]) -> Option<Self> {
         b",;\t|".iter().find_map(|&delimiter| {
             let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(line);
             let names = reader.byte_headers().ok()?;
@@ -87,10 +87,10 @@ pub(super) fn rows(
     move || loop {
         reader.get_mut().source.set_limit(MAX_LINE_BYTES as u64);
         let found = reader.read_byte_record(&mut row)?;
-        let read = reader.get_ref();
+        let lines = reader.get_ref();
         let breaks = row.as_slice().iter().filter(|byte| **byte == b'\n').count();
-        let number = read.number - breaks as u64;
-        if read.ended && (found || read.source.limit() == 0) {
+        let number = lines.number - breaks as u64;
+        if lines.ended && (found || lines.source.limit() == 0) {
             let message = format!("line {number}: unterminated row: close its double quote");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }

@@ -49,7 +49,7 @@ impl DeleteRangeArgs {
     /// Returns the range and its description. Rejects an empty bound or prefix, which
     /// would delete far more than intended if it came from an unset shell variable.
     fn selection(&self) -> CliResult<(KeyRange, String)> {
-        let (range, kind) = (self.range.ordered()?, self.keys.kind());
+        let (range, kind) = (self.range.non_empty_range()?, self.keys.kind());
         if self.all {
             return Ok((range, format!("all {kind} keys")));
         }

@@ -59,7 +59,7 @@ pub(crate) struct ExportArgs {
 
 /// The progress of an export.
 #[derive(Default, Deserialize, Serialize)]
-struct Exported {
+struct ExportState {
     bytes: u64,
     records: u64,
     /// The first key that is not exported yet.
@@ -73,8 +73,8 @@ struct Exported {
 /// # Errors
 /// The input is invalid, the file cannot be written, or a scan fails.
 pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult {
-    let range = args.range.ordered()?;
-    let stream = args.stream().map_err(|error| args.unwritable(error))?;
+    let range = args.range.non_empty_range()?;
+    let stream = args.open_stream().map_err(|error| args.write_error(error))?;
     if stream.is_some() && args.resume {
         return Err(CliFailure::error("a pipe cannot be resumed: give a file to use --resume"));
     }
@@ -85,15 +85,16 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     let client = cluster.client().await?;
     // A progress bar would interleave with the records.
     let mut progress = if stream.as_ref().is_some_and(File::is_terminal) {
-        FileProgress::counted(Default::default())
+        FileProgress::with_counter(Default::default())
     } else {
         FileProgress::new("export", None)
     };
-    let Exported { records, bytes, snapshot, .. } = match &stream {
+    let ExportState { records, bytes, snapshot, .. } = match &stream {
         Some(file) => {
             let no_checkpoint = &mut FileCheckpoint::default();
             let view = args.view.open(client, args.from.options()).await?;
-            args.copy(&view, range, file, Exported::default(), no_checkpoint, &mut progress).await?
+            args.copy(&view, range, file, ExportState::default(), no_checkpoint, &mut progress)
+                .await?
         }
         None => args.save(client, range, &mut progress).await?,
     };
@@ -123,12 +124,12 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
 
 impl ExportArgs {
     fn file_format(&self) -> FileFormat {
-        self.format.unwrap_or_else(|| FileFormat::of(&self.file))
+        self.format.unwrap_or_else(|| FileFormat::from_extension(&self.file))
     }
 
     /// Opens the target if it is stdout, a pipe or a device, which is written to and never
     /// replaced.
-    fn stream(&self) -> io::Result<Option<File>> {
+    fn open_stream(&self) -> io::Result<Option<File>> {
         if self.file == Path::new("-") || self.file == Path::new("/dev/stdout") {
             return Ok(Some(io::stdout().as_fd().try_clone_to_owned()?.into()));
         }
@@ -136,7 +137,7 @@ impl ExportArgs {
         special.then(|| File::options().write(true).open(&self.file)).transpose()
     }
 
-    fn unwritable(&self, error: io::Error) -> CliFailure {
+    fn write_error(&self, error: io::Error) -> CliFailure {
         if self.file == Path::new("-") || self.file == Path::new("/dev/stdout") {
             return output::write_failure(error);
         }
@@ -149,10 +150,10 @@ impl ExportArgs {
         client: &Client,
         mut range: KeyRange,
         progress: &mut FileProgress,
-    ) -> CliResult<Exported> {
+    ) -> CliResult<ExportState> {
         // Reject a bad --at before creating a file.
         let mut view = self.view.open(client, self.from.options()).await?;
-        let failed = |error| self.unwritable(error);
+        let failed = |error| self.write_error(error);
         // Replace the target of a symlink, not the link itself.
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
         let mut partial = path.clone().into_os_string();
@@ -176,7 +177,7 @@ impl ExportArgs {
         let job =
             format!("{keys} of cluster {cluster} as {}{formulas}{txn}", self.file_format().name());
         let mut checkpoint = FileCheckpoint::new("export", &metadata, job);
-        let done = match checkpoint.begin::<Exported>(self.resume)? {
+        let done = match checkpoint.begin::<ExportState>(self.resume)? {
             Some(done) if done.bytes <= metadata.len() => {
                 output::note(&format!("resuming after {}", output::plural(done.records, "record")));
                 range.start = done.next.clone().into();
@@ -184,7 +185,7 @@ impl ExportArgs {
             }
             Some(_) | None => {
                 checkpoint.remove();
-                Exported::default()
+                ExportState::default()
             }
         };
         if let Some(at) = done.snapshot.map(Timestamp::from_u64) {
@@ -213,11 +214,11 @@ impl ExportArgs {
         view: &ReadView,
         range: KeyRange,
         mut file: &File,
-        mut done: Exported,
+        mut done: ExportState,
         checkpoint: &mut FileCheckpoint,
         progress: &mut FileProgress,
-    ) -> CliResult<Exported> {
-        let failed = |error| self.unwritable(error);
+    ) -> CliResult<ExportState> {
+        let failed = |error| self.write_error(error);
         done.snapshot = view.timestamp().map(Timestamp::as_u64);
         let formulas = if self.allow_formulas { Formulas::Allow } else { Formulas::Escape };
         RangeReader::with(view, range, false, async |reader| {

@@ -62,7 +62,7 @@ impl Formulas {
 
 impl FileFormat {
     /// Returns the format that a file's extension suggests.
-    pub(super) fn of(path: &Path) -> Self {
+    pub(super) fn from_extension(path: &Path) -> Self {
         match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
             Some("csv") => Self::Csv,
             Some("jsonl" | "ndjson" | "json") => Self::Jsonl,
@@ -91,7 +91,7 @@ impl FileFormat {
                 for (key, value) in pairs {
                     let (key, value) = (tsv_field(key, formulas), tsv_field(value, formulas));
                     let line = format!("{key}\t{value}");
-                    let is_header = TsvColumns::of(line.as_bytes()).is_some();
+                    let is_header = TsvColumns::from_header(line.as_bytes()).is_some();
                     writeln!(text, "{}", if is_header { escape_first(&line) } else { line })?;
                 }
             }
@@ -166,7 +166,7 @@ impl<'a> TextRecord<'a> {
         }
         let mut record = Self::base64(&pair.0, &pair.1);
         for field in [&mut record.key, &mut record.value] {
-            // Base64 itself can start with a plus sign. Readers trim the space.
+            // Base64 itself can start with a plus sign, so prepend a space, which an import trims.
             if field.starts_with('+') {
                 field.to_mut().insert(0, ' ');
             }

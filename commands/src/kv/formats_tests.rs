@@ -13,9 +13,9 @@ use crate::kv::batches::{Dialect, records};
 /// Returns each record or error, prefixed with its line number.
 fn read(name: &str, source: impl io::Read) -> Vec<String> {
     let mut seen = Vec::new();
-    let all = || {
-        let named = FileFormat::of(Path::new(name));
-        let mut next = records(io::BufReader::new(source), Dialect::default(), named)?;
+    let read_all = || {
+        let format_by_name = FileFormat::from_extension(Path::new(name));
+        let mut next = records(io::BufReader::new(source), Dialect::default(), format_by_name)?;
         while let Some(line) = next()? {
             let text = match line.pair {
                 Ok((key, value)) => format!("{}={}", key::display(&key), key::display(&value)),
@@ -26,7 +26,7 @@ fn read(name: &str, source: impl io::Read) -> Vec<String> {
         }
         io::Result::Ok(())
     };
-    let failed = all().err();
+    let failed = read_all().err();
     seen.extend(failed.map(|error| error.to_string()));
     seen
 }

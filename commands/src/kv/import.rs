@@ -77,7 +77,7 @@ pub struct ImportOptions {
     /// Number of batches written concurrently.
     pub concurrency: u16,
     /// How long to keep retrying a batch that the cluster does not accept.
-    pub retry: Duration,
+    pub retry_timeout: Duration,
 }
 
 /// Runs the command. The exit code is 2 if lines were skipped.
@@ -89,7 +89,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         file: args.file.clone(),
         strict: args.strict,
         concurrency: args.concurrency,
-        retry: Duration::from_secs(args.retry),
+        retry_timeout: Duration::from_secs(args.retry),
     };
     let (source, size) = open(&args.file)?;
     if size.is_none() && (args.verify || args.resume) {
@@ -121,7 +121,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     }
     let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
     let events = read_batches(source, &args.file, args.dialect);
-    let bad = load(client, kind, events, &options, in_flight, &mut progress).await?;
+    let bad_lines = load(client, kind, events, &options, in_flight, &mut progress).await?;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
@@ -137,13 +137,16 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     };
     let text = match args.output_args.format() {
         Format::Json => json!({
-            "records": records, "bad_lines": bad, "seconds": seconds,
+            "records": records, "bad_lines": bad_lines, "seconds": seconds,
             "records_per_second": rate, "verified": verified,
         })
         .to_string(),
         Format::Table | Format::Plain => {
-            let skipped =
-                if bad == 0 { String::new() } else { format!(", {bad} bad lines skipped") };
+            let skipped = if bad_lines == 0 {
+                String::new()
+            } else {
+                format!(", {bad_lines} bad lines skipped")
+            };
             let read_back =
                 verified.map_or_else(String::new, |count| format!(", {count} read back and equal"));
             format!(
@@ -154,17 +157,17 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         }
     };
     output::emit(&format!("{text}\n"))?;
-    if bad > 0 { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }
+    if bad_lines > 0 { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }
 }
 
-/// Imports a file and counts the written records in `counted`. Bad lines are not imported.
+/// Imports a file and counts the written records in `counter`. Bad lines are not imported.
 ///
 /// # Errors
 /// The same as for the command.
 pub async fn load_counted(
     client: &Client,
     options: &ImportOptions,
-    counted: Arc<AtomicU64>,
+    counter: Arc<AtomicU64>,
 ) -> CliResult {
     let (source, _) = open(&options.file)?;
     let events = read_batches(source, &options.file, Dialect::default());
@@ -174,7 +177,7 @@ pub async fn load_counted(
         events,
         options,
         InFlight::default(),
-        &mut FileProgress::counted(counted),
+        &mut FileProgress::with_counter(counter),
     )
     .await
     .map(|_| ())
@@ -187,11 +190,11 @@ pub async fn load_counted(
 pub async fn verify_counted(
     client: &Client,
     file: &Path,
-    counted: Arc<AtomicU64>,
+    counter: Arc<AtomicU64>,
 ) -> CliResult<u64> {
     let (source, _) = open(file)?;
     let events = read_batches(source, file, Dialect::default());
-    verify::verify(client, KeyKind::Raw, events, FileProgress::counted(counted)).await
+    verify::verify(client, KeyKind::Raw, events, FileProgress::with_counter(counter)).await
 }
 
 /// Returns the file's name for messages.
@@ -208,16 +211,16 @@ async fn load(
     mut in_flight: InFlight,
     progress: &mut FileProgress,
 ) -> CliResult<u64> {
-    let retry_timeout = options.retry;
+    let retry_timeout = options.retry_timeout;
     let mut writing = FuturesUnordered::new();
-    let mut bad = 0;
+    let mut bad_lines = 0;
     loop {
         // Keep writing while the input stalls: a suspended commit would hold its locks.
         let event = tokio::select! {
             biased;
             event = events.recv() => event,
             Some(done) = writing.next() => {
-                finished(done, &mut in_flight, progress)?;
+                finish_batch(done, &mut in_flight, progress)?;
                 continue;
             }
         };
@@ -230,17 +233,17 @@ async fn load(
                     || in_flight.shares_key_with(&pairs)
                 {
                     let Some(done) = writing.next().await else { break };
-                    finished(done, &mut in_flight, progress)?;
+                    finish_batch(done, &mut in_flight, progress)?;
                 }
                 let id = in_flight.add(&pairs, position);
                 writing.push(write(client.clone(), kind, pairs, position, id, retry_timeout));
             }
             ImportEvent::Bad(number, why) => {
-                bad += 1;
+                bad_lines += 1;
                 let line = format!("{} line {number}: {why}", display_name(&options.file));
                 if options.strict {
                     while let Some(done) = writing.next().await {
-                        finished(done, &mut in_flight, progress)?;
+                        finish_batch(done, &mut in_flight, progress)?;
                     }
                     return Err(CliFailure::error(format!(
                         "{line}; stopped, with {} records written (omit --strict to skip bad \
@@ -250,12 +253,12 @@ async fn load(
                 }
                 progress.warn(&line);
             }
-            ImportEvent::Warning(number, what) => {
-                progress.warn(&format!("{} line {number}: {what}", display_name(&options.file)));
+            ImportEvent::Warning(number, warning) => {
+                progress.warn(&format!("{} line {number}: {warning}", display_name(&options.file)));
             }
             ImportEvent::ReadError(error) if error.kind() == std::io::ErrorKind::InvalidData => {
                 while let Some(done) = writing.next().await {
-                    finished(done, &mut in_flight, progress)?;
+                    finish_batch(done, &mut in_flight, progress)?;
                 }
                 let (file, records) = (display_name(&options.file), progress.records());
                 return Err(CliFailure::error(format!(
@@ -272,10 +275,10 @@ async fn load(
         }
     }
     while let Some(done) = writing.next().await {
-        finished(done, &mut in_flight, progress)?;
+        finish_batch(done, &mut in_flight, progress)?;
     }
     in_flight.checkpoint.remove();
-    Ok(bad)
+    Ok(bad_lines)
 }
 
 /// A batch that was written.
@@ -285,7 +288,7 @@ struct WrittenBatch {
     position: u64,
 }
 
-fn finished(
+fn finish_batch(
     done: CliResult<WrittenBatch>,
     in_flight: &mut InFlight,
     progress: &mut FileProgress,
@@ -371,12 +374,12 @@ impl InFlight {
         for key in self.batches.remove(&id).unwrap_or_default() {
             self.keys.remove(&key);
         }
-        if self.written() > id && self.checkpoint.is_due() {
-            self.checkpoint.save(&self.written());
+        if self.written_offset() > id && self.checkpoint.is_due() {
+            self.checkpoint.save(&self.written_offset());
         }
     }
     /// Returns the file offset up to which all records are written.
-    fn written(&self) -> u64 {
+    fn written_offset(&self) -> u64 {
         self.batches.keys().next().copied().unwrap_or(self.position)
     }
 }
@@ -392,12 +395,12 @@ mod tests {
         let [first, second, third] = [10, 20, 30].map(|position| in_flight.add(&[], position));
         for (done, written) in [(second, 0), (first, 20), (third, 30)] {
             in_flight.remove(done);
-            assert_eq!(in_flight.written(), written);
+            assert_eq!(in_flight.written_offset(), written);
         }
     }
 
     #[test]
-    fn a_key_in_flight_holds_back_the_next_batch_with_it() {
+    fn a_batch_waits_while_one_of_its_keys_is_in_flight() {
         let pair = |key: &'static str| (Bytes::from(key), Bytes::new());
         let mut in_flight = InFlight::default();
         let id = in_flight.add(&[pair("a"), pair("b")], 8);

@@ -106,7 +106,7 @@ impl LineWarning {
     fn of(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let (key, value) = text.split_once('\t')?;
-        if TsvColumns::of(line).is_some() {
+        if TsvColumns::from_header(line).is_some() {
             return Some(Self::Header);
         }
         if unquoted(key).or(unquoted(value)).is_some() {
@@ -241,7 +241,8 @@ impl<R: BufRead> LineReader<R> {
                 continue;
             }
             if matches!(self.header, TsvHeader::Possible) && line.contains(&b'\t') {
-                self.header = TsvColumns::of(line).map_or(TsvHeader::Absent, TsvHeader::Present);
+                self.header =
+                    TsvColumns::from_header(line).map_or(TsvHeader::Absent, TsvHeader::Present);
                 if let TsvHeader::Present(columns) = self.header {
                     self.pending = columns.could_be_record().then_some(LineWarning::SkippedHeader);
                     continue;

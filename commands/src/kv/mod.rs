@@ -224,14 +224,14 @@ impl KvArgs {
     /// Parses the key, connects, and starts timing the operation.
     async fn begin<'a>(
         &self,
-        cluster: &'a LazyClient,
+        lazy_client: &'a LazyClient,
         key: &str,
         kind: KeyKind,
     ) -> CliResult<(&'a Client, Bytes, TimedOperation)> {
         let key = parse_bytes(key, "key")?;
-        let client = cluster.client().await?;
-        let timed = TimedOperation::begin(client, &kind.routing_key(&key), self.verbose).await?;
-        Ok((client, key, timed))
+        let client = lazy_client.client().await?;
+        let timer = TimedOperation::begin(client, &kind.routing_key(&key), self.verbose).await?;
+        Ok((client, key, timer))
     }
 }
 
@@ -253,44 +253,46 @@ impl LazyClient {
 /// # Errors
 /// The input is invalid, the operation fails, or the key does not exist.
 pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
-    let cluster = LazyClient { connection, client: OnceCell::new() };
+    let lazy_client = LazyClient { connection, client: OnceCell::new() };
     match mode {
-        KvMode::One(command) => execute(*command, &cluster).await,
-        KvMode::Shell { keep_going } => shell::shell(&cluster, keep_going).await,
+        KvMode::One(command) => execute(*command, &lazy_client).await,
+        KvMode::Shell { keep_going } => shell::shell(&lazy_client, keep_going).await,
     }
 }
 
-async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
+async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
     match command {
         Kv::Put { key, value, keys, options } => match keys.kind() {
-            KeyKind::Raw => write::put(cluster, &key, value.bytes()?, value.ttl, &options).await,
+            KeyKind::Raw => {
+                write::put(lazy_client, &key, value.bytes()?, value.ttl, &options).await
+            }
             KeyKind::Transactional => {
-                write::commit(cluster, &key, Some(value.bytes()?), &options).await
+                write::commit(lazy_client, &key, Some(value.bytes()?), &options).await
             }
         },
         Kv::Get { key, raw, view, from, options } => {
-            get(cluster, &key, raw, view, from, &options).await
+            get(lazy_client, &key, raw, view, from, &options).await
         }
         Kv::Delete { key, keys, options } => match keys.kind() {
-            KeyKind::Raw => write::delete(cluster, &key, &options).await,
-            KeyKind::Transactional => write::commit(cluster, &key, None, &options).await,
+            KeyKind::Raw => write::delete(lazy_client, &key, &options).await,
+            KeyKind::Transactional => write::commit(lazy_client, &key, None, &options).await,
         },
-        Kv::DeleteRange(args) => delete_range::delete_range(args, cluster).await,
+        Kv::DeleteRange(args) => delete_range::delete_range(args, lazy_client).await,
         Kv::Cas { key, expect, absent: _, value, options } => {
             let expected = expect.map(|text| parse_bytes(&text, "expected value")).transpose()?;
-            write::cas(cluster, &key, expected, value.bytes()?, value.ttl, &options).await
+            write::cas(lazy_client, &key, expected, value.bytes()?, value.ttl, &options).await
         }
-        Kv::Incr { key, by, options } => write::incr(cluster, &key, by, &options).await,
-        Kv::Ttl { key, options } => ttl(cluster, &key, &options).await,
+        Kv::Incr { key, by, options } => write::incr(lazy_client, &key, by, &options).await,
+        Kv::Ttl { key, options } => ttl(lazy_client, &key, &options).await,
         Kv::Operation { id, key, output_args } => {
             let key = key.map(|text| parse_bytes(&text, "key")).transpose()?;
-            write::status(cluster, &id, key, output_args.format()).await
+            write::status(lazy_client, &id, key, output_args.format()).await
         }
-        Kv::Scan(args) => scan::scan(args, cluster).await,
-        Kv::Checksum(args) => checksum::checksum(args, cluster).await,
-        Kv::Watch(args) => watch::watch(args, cluster).await,
-        Kv::Import(args) => import::import(args, cluster).await,
-        Kv::Export(args) => export::export(args, cluster).await,
+        Kv::Scan(args) => scan::scan(args, lazy_client).await,
+        Kv::Checksum(args) => checksum::checksum(args, lazy_client).await,
+        Kv::Watch(args) => watch::watch(args, lazy_client).await,
+        Kv::Import(args) => import::import(args, lazy_client).await,
+        Kv::Export(args) => export::export(args, lazy_client).await,
     }
 }
 
@@ -318,7 +320,7 @@ fn read(file: &Path) -> CliResult<Bytes> {
 }
 
 async fn get(
-    cluster: &LazyClient,
+    lazy_client: &LazyClient,
     text: &str,
     raw: bool,
     view: ViewArgs,
@@ -326,9 +328,9 @@ async fn get(
     options: &KvArgs,
 ) -> CliResult {
     use std::io::Write as _;
-    let (client, key, timed) = options.begin(cluster, text, view.kind()).await?;
+    let (client, key, timer) = options.begin(lazy_client, text, view.kind()).await?;
     let value = view.open(client, from.options()).await?.get(key.clone()).await?;
-    timed.report();
+    timer.report();
     let Some(value) = value else {
         let detail = match view.at {
             Some(at) => Some(format!(" as of {at}")),
@@ -350,10 +352,10 @@ async fn get(
     )
 }
 
-async fn ttl(cluster: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
-    let (client, key, timed) = options.begin(cluster, text, KeyKind::Raw).await?;
+async fn ttl(lazy_client: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
+    let (client, key, timer) = options.begin(lazy_client, text, KeyKind::Raw).await?;
     let ttl = client.ttl(key.clone()).await?;
-    timed.report();
+    timer.report();
     let seconds = match ttl.ok_or_else(|| CliFailure::error(format!("no value under {text}")))? {
         Ttl::Forever => None,
         Ttl::Left(left) => Some(left.as_secs().max(1)),

@@ -16,14 +16,14 @@ const MAX_WARNINGS: u32 = 20;
 
 /// Progress through a file of known or unknown size.
 pub(crate) struct FileProgress {
-    what: &'static str,
+    label: &'static str,
     total: Option<u64>,
     started_at: Instant,
     last_line: Instant,
     records: u64,
     /// Bytes already processed by an earlier run.
-    skipped: u64,
-    shown: ProgressDisplay,
+    start_offset: u64,
+    display: ProgressDisplay,
     warnings: u32,
 }
 
@@ -41,44 +41,44 @@ impl FileProgress {
     /// Starts at 0 of `total` bytes.
     pub(crate) fn new(what: &'static str, total: Option<u64>) -> Self {
         let now = Instant::now();
-        let shown = if io::stderr().is_terminal() {
+        let display = if io::stderr().is_terminal() {
             ProgressDisplay::Bar(bar(what, total))
         } else {
             ProgressDisplay::Lines
         };
         Self {
-            what,
+            label: what,
             total,
             started_at: now,
             last_line: now,
             records: 0,
-            skipped: 0,
-            shown,
+            start_offset: 0,
+            display,
             warnings: 0,
         }
     }
 
     /// Creates a tracker that only updates `count`, which the caller displays.
-    pub(crate) fn counted(count: Arc<AtomicU64>) -> Self {
+    pub(crate) fn with_counter(count: Arc<AtomicU64>) -> Self {
         let now = Instant::now();
-        let shown = ProgressDisplay::Count(count);
+        let display = ProgressDisplay::Count(count);
         let (what, total) = ("", None);
         Self {
-            what,
+            label: what,
             total,
             started_at: now,
             last_line: now,
             records: 0,
-            skipped: 0,
-            shown,
+            start_offset: 0,
+            display,
             warnings: 0,
         }
     }
 
     /// Sets the starting offset of a resumed run.
     pub(crate) fn skip(&mut self, position: u64) {
-        self.skipped = position;
-        if let ProgressDisplay::Bar(bar) = &self.shown {
+        self.start_offset = position;
+        if let ProgressDisplay::Bar(bar) = &self.display {
             bar.set_position(position);
             bar.reset_eta();
         }
@@ -87,18 +87,18 @@ impl FileProgress {
     /// Adds `records` to the count and moves to the file offset `position`.
     pub(crate) fn advance(&mut self, records: u64, position: u64) {
         self.records += records;
-        match &self.shown {
+        match &self.display {
             ProgressDisplay::Bar(bar) => {
                 bar.set_position(position);
                 let rate = output::count(self.rate());
                 bar.set_message(format!("{} records, {rate}/s", self.records));
             }
-            ProgressDisplay::Lines => self.line(position),
+            ProgressDisplay::Lines => self.print_line(position),
             ProgressDisplay::Count(count) => count.store(self.records, Ordering::Relaxed),
         }
     }
 
-    fn line(&mut self, position: u64) {
+    fn print_line(&mut self, position: u64) {
         if self.last_line.elapsed() < LINE_EVERY {
             return;
         }
@@ -107,11 +107,11 @@ impl FileProgress {
             let done = position as f64 / total as f64;
             let left = self.started_at.elapsed().as_secs_f64()
                 * total.saturating_sub(position) as f64
-                / position.saturating_sub(self.skipped).max(1) as f64;
+                / position.saturating_sub(self.start_offset).max(1) as f64;
             format!(", {:.0} %, {left:.0} s left", done * 100.0)
         });
         let rate = output::count(self.rate());
-        output::note(&format!("{}: {} records, {rate}/s{share}", self.what, self.records));
+        output::note(&format!("{}: {} records, {rate}/s{share}", self.label, self.records));
     }
 
     /// Prints a warning about a record above the bar. After twenty, prints one final note instead.
@@ -124,7 +124,7 @@ impl FileProgress {
             }
             _ => return,
         };
-        match &self.shown {
+        match &self.display {
             ProgressDisplay::Bar(bar) => bar.suspend(|| output::note(text)),
             ProgressDisplay::Lines | ProgressDisplay::Count(_) => output::note(text),
         }
@@ -148,7 +148,7 @@ impl FileProgress {
 
 impl Drop for FileProgress {
     fn drop(&mut self) {
-        if let ProgressDisplay::Bar(bar) = &self.shown {
+        if let ProgressDisplay::Bar(bar) = &self.display {
             bar.finish_and_clear();
         }
     }

@@ -14,8 +14,8 @@ const FIRST_PAGE: usize = 16;
 pub(super) const PAGE: usize = 1024;
 /// Target page size in bytes.
 pub(super) const PAGE_BYTES: usize = 4 << 20;
-/// Number of pages read before the scan sets a service safe point to delay GC, so that a short scan
-/// writes nothing to placement.
+/// Number of pages read before the scan sets a service safe point (a *hold*) to delay GC. A short
+/// scan therefore writes nothing to placement.
 const PAGES_WITHOUT_HOLD: usize = 2;
 
 /// Selects a key range.
@@ -46,7 +46,7 @@ impl RangeArgs {
 
     /// Parses the range. Rejects a start that is not below the end, because the empty result could
     /// be mistaken for an absence of keys.
-    pub(super) fn ordered(&self) -> CliResult<KeyRange> {
+    pub(super) fn non_empty_range(&self) -> CliResult<KeyRange> {
         let range = self.parse()?;
         if is_empty(&range) {
             let message =
@@ -110,10 +110,10 @@ impl<'a> RangeReader<'a> {
             hold.renew().await;
         }
         let wanted = limit.min(self.page_size);
-        let part = self.view.scan(rest.clone(), wanted, self.reverse).await?;
+        let page = self.view.scan(rest.clone(), wanted, self.reverse).await?;
         self.pages_read += 1;
         // The next page starts right after the last key of this one.
-        match part.last() {
+        match page.last() {
             Some((last, _)) if self.reverse => rest.end = last.clone(),
             Some((last, _)) => rest.start = [last.as_ref(), &[0]].concat().into(),
             None => {}
@@ -121,16 +121,16 @@ impl<'a> RangeReader<'a> {
         // Stop a reverse scan at the empty key, which other transactional clients can write. As the
         // next page's end key, it would mean "unbounded".
         let is_done = is_empty(&rest) || (self.reverse && rest.end.is_empty());
-        self.rest = (part.len() == wanted && !is_done).then_some(rest);
-        self.page_size = next_page_size(&part);
-        Ok(part)
+        self.rest = (page.len() == wanted && !is_done).then_some(rest);
+        self.page_size = next_page_size(&page);
+        Ok(page)
     }
 }
 
 /// Returns the size of the next page, based on the pairs in this one.
-pub(super) fn next_page_size(part: &[KvPair]) -> usize {
-    let max = (part.len() * 64).clamp(1, PAGE);
-    (PAGE_BYTES * part.len() / bytes(part).max(1)).clamp(1, max)
+pub(super) fn next_page_size(page: &[KvPair]) -> usize {
+    let max = (page.len() * 64).clamp(1, PAGE);
+    (PAGE_BYTES * page.len() / bytes(page).max(1)).clamp(1, max)
 }
 
 /// Returns the total size of the keys and values.

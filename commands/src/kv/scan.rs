@@ -38,16 +38,16 @@ pub(crate) struct ScanArgs {
 ///
 /// # Errors
 /// The input is invalid, or the scan fails.
-pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
+pub(super) async fn scan(args: ScanArgs, lazy_client: &LazyClient) -> CliResult {
     let range = args.range.parse()?;
-    let view = args.view.open(cluster.client().await?, args.from.options()).await?;
+    let view = args.view.open(lazy_client.client().await?, args.from.options()).await?;
     let mut pages = ScanOutput::new(args.output_args.format());
     let mut left = if args.all { usize::MAX } else { args.limit };
     RangeReader::with(&view, range, args.reverse, async |reader| {
         while left > 0 && reader.rest.is_some() {
             let part = reader.next(left).await?;
             left -= part.len();
-            output::emit(&pages.take(part, reader.rest.is_none() || left == 0))?;
+            output::emit(&pages.push_pairs(part, reader.rest.is_none() || left == 0))?;
         }
         output::emit(&pages.end())
     })
@@ -69,10 +69,10 @@ impl ScanOutput {
 
     /// Buffers pairs and returns the text to print. The text is empty until a page is full or
     /// `last` is set.
-    fn take(&mut self, part: Vec<KvPair>, last: bool) -> String {
+    fn push_pairs(&mut self, part: Vec<KvPair>, last: bool) -> String {
         self.waiting.extend(part);
-        let page = self.waiting.len() >= PAGE || bytes(&self.waiting) >= PAGE_BYTES;
-        if self.waiting.is_empty() || !(last || page) {
+        let is_page_full = self.waiting.len() >= PAGE || bytes(&self.waiting) >= PAGE_BYTES;
+        if self.waiting.is_empty() || !(last || is_page_full) {
             return String::new();
         }
         let page = std::mem::take(&mut self.waiting);
@@ -96,7 +96,7 @@ impl ScanOutput {
                 for (key, value) in page {
                     table.push(vec![output::escaped(key), truncated_cell(value)]);
                 }
-                let text = table.aligned();
+                let text = table.render_aligned();
                 if first {
                     text
                 } else {
@@ -158,12 +158,12 @@ mod tests {
     #[test]
     fn partial_results_are_buffered_into_pages() {
         let mut pages = ScanOutput::new(Format::Plain);
-        assert_eq!(pages.take(page(&["a"]), false), "");
-        assert_eq!(pages.take(page(&["b"]), true), "a\tv\\x09\nb\tv\\x09\n");
-        assert_eq!(pages.take(Vec::new(), true), "");
+        assert_eq!(pages.push_pairs(page(&["a"]), false), "");
+        assert_eq!(pages.push_pairs(page(&["b"]), true), "a\tv\\x09\nb\tv\\x09\n");
+        assert_eq!(pages.push_pairs(Vec::new(), true), "");
         let large = vec![(Bytes::from("k"), Bytes::from(vec![b'x'; PAGE_BYTES]))];
         assert_eq!(next_page_size(&large), 1);
-        assert_eq!(pages.take(large, false).len(), PAGE_BYTES + 3);
+        assert_eq!(pages.push_pairs(large, false).len(), PAGE_BYTES + 3);
         assert_eq!((next_page_size(&page(&["a"; 16])), next_page_size(&[])), (PAGE, 1));
     }
 

@@ -17,7 +17,7 @@ pub(super) struct TsvColumns {
 
 impl TsvColumns {
     /// Parses `line` as a header; `None` unless it names both `key` and `value`.
-    pub(super) fn of(line: &[u8]) -> Option<Self> {
+    pub(super) fn from_header(line: &[u8]) -> Option<Self> {
         let find = |wanted: &[u8]| {
             fields(line).map(<[u8]>::trim_ascii).position(|name| {
                 let unquoted = name.strip_prefix(b"\"").and_then(|name| name.strip_suffix(b"\""));

@@ -30,17 +30,17 @@ pub(super) async fn verify(
     mut progress: FileProgress,
 ) -> CliResult<u64> {
     let mut mismatches = Mismatches::default();
-    let mut reading = FuturesOrdered::new();
+    let mut reads = FuturesOrdered::new();
     loop {
-        let event = if reading.len() < CONCURRENCY { events.recv().await } else { None };
+        let event = if reads.len() < CONCURRENCY { events.recv().await } else { None };
         match event {
             Some(ImportEvent::Batch(pairs, position)) => {
-                reading.push_back(read(client.clone(), kind, pairs, position));
+                reads.push_back(read(client.clone(), kind, pairs, position));
             }
             // The import has already reported these, and stopped at the same point.
             Some(ImportEvent::Bad(..) | ImportEvent::Warning(..) | ImportEvent::ReadError(_)) => {}
             None => {
-                let Some(done) = reading.next().await else { break };
+                let Some(done) = reads.next().await else { break };
                 let (pairs, found, position) = done?;
                 mismatches.compare(&pairs, &found)?;
                 progress.advance(pairs.len() as u64, position);

@@ -71,7 +71,7 @@ impl ReadView {
     pub(super) async fn get(&self, key: Bytes) -> CliResult<Option<Bytes>> {
         match &self.snapshot {
             None => Ok(self.client.get(key).await?),
-            Some(snapshot) => self.explained(snapshot.get(key).await).await,
+            Some(snapshot) => self.explain_error(snapshot.get(key).await).await,
         }
     }
 
@@ -101,7 +101,7 @@ impl ReadView {
             Some(snapshot) if reverse => snapshot.reverse_scan(start, end, limit).await,
             Some(snapshot) => snapshot.scan(start, end, limit).await,
         };
-        self.explained(read).await
+        self.explain_error(read).await
     }
 
     /// Returns the first key of a range.
@@ -113,7 +113,7 @@ impl ReadView {
     }
 
     /// Converts the error of a read, and names the cause if the safe point has passed the snapshot.
-    async fn explained<T>(&self, read: TxnResult<T>) -> CliResult<T> {
+    async fn explain_error<T>(&self, read: TxnResult<T>) -> CliResult<T> {
         if let Err(TxnError::Failed(Error::Refused { .. })) = &read
             && let Some(at) = self.timestamp()
             && let Ok(safe_point) = self.client.placement().safe_point().await

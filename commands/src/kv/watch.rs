@@ -59,7 +59,7 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         (Some(key), None) if !key.is_empty() => {
             quorate_client::only(parse_bytes(key, "key")?).into_key_range()
         }
-        _ => args.range.ordered()?,
+        _ => args.range.non_empty_range()?,
     };
     let client = cluster.client().await?;
     let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.output_args.format());
@@ -134,7 +134,7 @@ impl WatchPrinter {
 
     async fn flush(&mut self, text: &mut String) -> CliResult {
         let text = std::mem::take(text);
-        terminal::blocking(move || output::emit(&text)).await??;
+        terminal::run_blocking(move || output::emit(&text)).await??;
         (self.printed, self.writing) = (self.watch.revision(), false);
         Ok(())
     }
@@ -176,7 +176,7 @@ pub(super) fn text_line<'a>(
         fields.into_iter().map(|bytes| show(bytes)).collect::<Vec<_>>().join(separator)
     };
     if format == Format::Table {
-        let cells = joined(|bytes| output::shown(&super::scan::truncated_cell(bytes)), "  ");
+        let cells = joined(|bytes| output::cell_text(&super::scan::truncated_cell(bytes)), "  ");
         return format!("{kind:6}  {cells}\n");
     }
     format!("{kind}\t{}\n", joined(key::display, "\t"))

@@ -26,12 +26,12 @@ pub(crate) struct WriteArgs {
 /// Calls a write method with the operation id if one is given, and otherwise on the client itself.
 macro_rules! send {
     ($cluster:ident, $args:ident, $method:ident($key:ident $(, $more:expr)*)) => {{
-        let (client, key, timed) = $args.common.begin($cluster, $key, KeyKind::Raw).await?;
+        let (client, key, timer) = $args.common.begin($cluster, $key, KeyKind::Raw).await?;
         let response = match &$args.operation {
             Some(id) => client.operation(id).$method(key $(, $more)*).await?,
             None => client.$method(key $(, $more)*).await?,
         };
-        timed.report();
+        timer.report();
         response
     }};
 }
@@ -69,7 +69,7 @@ pub(super) async fn commit(
     value: Option<Bytes>,
     args: &WriteArgs,
 ) -> CliResult {
-    let (client, key, timed) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
+    let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
     let write = |txn: Transaction| {
         std::future::ready(match &value {
             Some(value) => txn.put(key.clone(), value.clone()),
@@ -77,7 +77,7 @@ pub(super) async fn commit(
         })
     };
     client.awaiting_lock_release().transaction(write).await?;
-    timed.report();
+    timer.report();
     Ok(())
 }
 
@@ -96,7 +96,8 @@ pub(super) async fn cas(
     ttl: Option<Duration>,
     args: &WriteArgs,
 ) -> CliResult {
-    let other = if expected.is_some() { "has another value" } else { "has a value already" };
+    let mismatch_reason =
+        if expected.is_some() { "has another value" } else { "has a value already" };
     let swap = match ttl {
         Some(ttl) => send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl)),
         None => send!(cluster, args, compare_and_swap(key, expected, value)),
@@ -114,7 +115,7 @@ pub(super) async fn cas(
         // A closed pipe must not turn a mismatch into success.
         let _ = emit_result(format, found.as_deref().unwrap_or_default(), &document);
     }
-    let why = if found.is_some() { other } else { "has no value" };
+    let why = if found.is_some() { mismatch_reason } else { "has no value" };
     Err(CliFailure::new(Code::Mismatch, format!("not written: {key} {why}")))
 }
 

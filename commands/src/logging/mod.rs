@@ -71,9 +71,9 @@ fn invalid_level(level: &str, why: &str) -> CliFailure {
 /// The level or format is unknown, or the log file cannot be opened.
 pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     let (filter, handle) = reload::Layer::new(filter(&settings.level)?);
-    let filtered = tracing_subscriber::registry().with(filter);
-    let to_terminal = settings.file.is_empty();
-    let file = (!to_terminal).then(|| LogFile::open(settings.file.as_ref()).map(Arc::new));
+    let subscriber = tracing_subscriber::registry().with(filter);
+    let to_stderr = settings.file.is_empty();
+    let file = (!to_stderr).then(|| LogFile::open(settings.file.as_ref()).map(Arc::new));
     let file = file.transpose().map_err(|error| {
         CliFailure::error(format!(
             "cannot open the log file {}: {error}; set log.file to a path that can be \
@@ -87,19 +87,19 @@ pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     // Drop lines that cannot be written (full disk, closed stderr). Reporting that on stderr could
     // abort the process, because `eprintln!` panics on failure.
     let logs = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
-    let plain = std::env::var_os("NO_COLOR").is_some_and(|set| !set.is_empty());
-    let colours = to_terminal && !plain && io::IsTerminal::is_terminal(&io::stderr());
+    let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let colours = to_stderr && !plain && io::IsTerminal::is_terminal(&io::stderr());
     let logs = logs.with_ansi(colours);
-    let started = match settings.format.as_str() {
-        "text" => filtered.with(logs).try_init(),
-        "json" => filtered.with(logs.json()).try_init(),
+    let result = match settings.format.as_str() {
+        "text" => subscriber.with(logs).try_init(),
+        "json" => subscriber.with(logs.json()).try_init(),
         other => {
             return Err(CliFailure::error(format!(
                 "log.format = {other:?} is unknown: write text or json"
             )));
         }
     };
-    started.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))?;
+    result.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))?;
     Ok(LogFilter(handle))
 }
 

@@ -23,7 +23,7 @@ use crate::output;
 const FILE: &str = "overrides.toml";
 const HEADER: &str = "# Written by `quorate config set`. Wins over flags, environment and file.\n";
 const LOG_LEVEL_KEY: &str = "log.level";
-const CACHE: &str = "engine.block_cache_mib";
+const CACHE_KEY: &str = "engine.block_cache_mib";
 
 /// Returns the keys that can be changed at runtime for this kind of process.
 pub(super) fn keys<S: Settings>() -> impl Iterator<Item = &'static str> {
@@ -107,17 +107,17 @@ impl RunningSettings {
     ) -> CliResult<Vec<ConfigEntry>> {
         let mut layers = self.layers.lock();
         let before = layers.clone().apply::<S>()?.settings;
-        let next = changed::<S>(layers.clone(), &request.changes)?;
+        let next = with_changes::<S>(layers.clone(), &request.changes)?;
         let Layered { node, log, settings } = next.clone().apply::<S>()?;
         node.validate().map_err(CliFailure::error)?;
         let filter = logging::filter(&log.level)?;
         let (cache, max) = (cache_mib(&settings), self.max_cache_mib);
         if cache != cache_mib(&before) && !(1..=max).contains(&cache) {
             return Err(CliFailure::error(format!(
-                "{CACHE} would be {cache}; the running process accepts 1 to {max}, {} times what it \
+                "{CACHE_KEY} would be {cache}; the running process accepts 1 to {max}, {} times what it \
                  started with. For more, restart it with --{} and without that key in {}",
                 RocksEngine::CACHE_GROWTH,
-                flag(CACHE),
+                flag(CACHE_KEY),
                 node.dir().join(FILE).display()
             )));
         }
@@ -128,8 +128,9 @@ impl RunningSettings {
             *self.slow_request_ms.lock() = log.slow_request_ms;
             apply(&node, &difference(&before, &settings));
         }
-        let named: Vec<String> = request.changes.iter().map(|change| change.key.clone()).collect();
-        entries::<S>(settings, &named)
+        let changed_keys: Vec<String> =
+            request.changes.iter().map(|change| change.key.clone()).collect();
+        entries::<S>(settings, &changed_keys)
     }
 }
 
@@ -155,7 +156,7 @@ impl<S: Settings> ConfigSource<S> for RunningSettings {
 
 /// Returns `layers` with the changes applied to its overrides. A change without a value removes the
 /// override.
-fn changed<S: Settings>(mut layers: Layers, changes: &[ConfigChange]) -> CliResult<Layers> {
+fn with_changes<S: Settings>(mut layers: Layers, changes: &[ConfigChange]) -> CliResult<Layers> {
     let mut table = defaults::<S>()?;
     for ConfigChange { key, value } in changes {
         check_known::<S>(key)?;
@@ -193,12 +194,13 @@ fn check_known<S: Settings>(key: &str) -> CliResult {
 /// Returns the settings named in `keys`, or all if it is empty.
 fn entries<S: Settings>(settings: Vec<Setting>, keys: &[String]) -> CliResult<Vec<ConfigEntry>> {
     keys.iter().try_for_each(|key| check_known::<S>(key))?;
-    let named = settings.into_iter().filter(|one| keys.is_empty() || keys.contains(&one.key));
+    let selected =
+        settings.into_iter().filter(|setting| keys.is_empty() || keys.contains(&setting.key));
     let entry = |Setting { key, value, origin }| {
         let dynamic = is_dynamic::<S>(&key);
         ConfigEntry { key, value: format_flag_value(&value), origin: origin.to_string(), dynamic }
     };
-    Ok(named.map(entry).collect())
+    Ok(selected.map(entry).collect())
 }
 
 fn difference(before: &[Setting], after: &[Setting]) -> String {
@@ -209,7 +211,7 @@ fn difference(before: &[Setting], after: &[Setting]) -> String {
 }
 
 fn cache_mib(settings: &[Setting]) -> i64 {
-    integer(settings, CACHE).unwrap_or_default()
+    integer(settings, CACHE_KEY).unwrap_or_default()
 }
 
 fn integer(settings: &[Setting], key: &str) -> Option<i64> {

@@ -39,13 +39,13 @@ pub(super) fn read(path: &Path) -> CliResult<String> {
 ///
 /// # Errors
 /// The file is not TOML, or has an unknown key or a value of the wrong type. Errors name the line.
-pub(super) fn parse(path: &Path, text: &str, known: &Table) -> CliResult<Vec<(String, Value)>> {
+pub(super) fn parse(path: &Path, text: &str, defaults: &Table) -> CliResult<Vec<(String, Value)>> {
     let document = DeTable::parse(text).map_err(|error| syntax_error(path, text, &error))?;
-    let names: Vec<String> = flatten(known).into_iter().map(|(key, _)| key).collect();
-    check(path, text, document.get_ref(), known, "", &names)?;
+    let names: Vec<String> = flatten(defaults).into_iter().map(|(key, _)| key).collect();
+    check(path, text, document.get_ref(), defaults, "", &names)?;
     let table: Table = toml::from_str(text).map_err(|error| syntax_error(path, text, &error))?;
     let converted = flatten(&table).into_iter().map(|(key, value)| {
-        let is_number = get(known, &key).is_some_and(Value::is_integer);
+        let is_number = get(defaults, &key).is_some_and(Value::is_integer);
         let number = value.as_str().filter(|_| is_number).and_then(|text| with_unit(&key, text));
         (key, number.map_or(value, Value::Integer))
     });
@@ -61,7 +61,7 @@ fn check(
     path: &Path,
     text: &str,
     table: &DeTable<'_>,
-    known: &Table,
+    defaults: &Table,
     prefix: &str,
     names: &[String],
 ) -> CliResult {
@@ -70,7 +70,7 @@ fn check(
     entries.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in entries {
         let name = format!("{prefix}{}", key.get_ref());
-        match (known.get(key.get_ref().as_ref()), value.get_ref()) {
+        match (defaults.get(key.get_ref().as_ref()), value.get_ref()) {
             (None, _) => {
                 let near = nearest(&name, names)
                     .map_or_else(String::new, |near| format!(", did you mean `{near}`?"));
@@ -87,7 +87,7 @@ fn check(
                 if with_unit(&name, text).is_some() => {}
             (Some(default), found) => {
                 let wanted = kind(&name, default);
-                if !fits(default, found) {
+                if !has_same_type(default, found) {
                     return Err(CliFailure::error(format!(
                         "{} line {}: `{name}` must be {wanted}",
                         path.display(),
@@ -114,7 +114,7 @@ fn kind(key: &str, default: &Value) -> String {
     name.to_owned()
 }
 
-fn fits(default: &Value, found: &DeValue<'_>) -> bool {
+fn has_same_type(default: &Value, found: &DeValue<'_>) -> bool {
     match default {
         Value::String(_) => matches!(found, DeValue::String(_)),
         Value::Integer(_) => matches!(found, DeValue::Integer(_)),
@@ -158,9 +158,9 @@ pub(super) fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
         // A correct name in the wrong section counts as one edit.
         strsim::levenshtein(name, candidate).min(strsim::levenshtein(last, tail) + 1)
     };
-    let (steps, best) = names
+    let (distance, best) = names
         .iter()
         .map(|candidate| (distance_to(candidate), candidate))
         .min_by_key(|(d, _)| *d)?;
-    (steps <= 1 + last.chars().count() / 3).then_some(best.as_str())
+    (distance <= 1 + last.chars().count() / 3).then_some(best.as_str())
 }

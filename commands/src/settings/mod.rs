@@ -232,7 +232,7 @@ impl Layers {
 
     /// Returns the unknown `QUORATE_` variables that look like typos, each paired with the known
     /// variable that it resembles.
-    pub fn misspelt(&self) -> Vec<(String, String)> {
+    pub fn misspelt_variables(&self) -> Vec<(String, String)> {
         let keys = help::<StoreConfig>().chain(help::<PlacementConfig>());
         let mut known: Vec<String> = keys.map(|(key, _)| variable(key)).collect();
         known.extend(OTHER_VARIABLES.map(str::to_owned));

@@ -8,7 +8,7 @@ use super::*;
 use crate::output;
 
 /// Formats a default value, adding a human-readable form for sizes and durations.
-fn shown(key: &str, text: &str) -> String {
+fn format_with_unit(key: &str, text: &str) -> String {
     let unit = text.parse::<u64>().ok().and_then(|number| {
         if key.ends_with("bytes") && number >= 1024 {
             Some(output::bytes(number).replace(".0 ", " "))
@@ -27,29 +27,30 @@ fn shown(key: &str, text: &str) -> String {
     }
 }
 
-fn of_cluster() -> String {
+fn cluster_table() -> String {
     let mut table = "| Name | Default | Takes | Meaning |\n|---|---|---|---|\n".to_owned();
-    for known in DEFINITIONS {
-        let allowed_values = match known.kind {
+    for setting in DEFINITIONS {
+        let allowed_values = match setting.kind {
             SettingKind::Odd => "1, 3, 5 or 7".to_owned(),
-            SettingKind::Number(_, max) => format!("{} to {max}", known.minimum),
+            SettingKind::Number(_, max) => format!("{} to {max}", setting.minimum),
             SettingKind::Switch => "`on` or `off`".to_owned(),
             SettingKind::Text(max) => format!("a text of up to {max} bytes"),
         };
-        let (name, default) = (format!("`{}`", known.name), shown(known.name, known.default));
-        table += &tables::row([name.as_str(), &default, &allowed_values, known.help]);
+        let (name, default) =
+            (format!("`{}`", setting.name), format_with_unit(setting.name, setting.default));
+        table += &tables::row([name.as_str(), &default, &allowed_values, setting.help]);
     }
     table
 }
 
-fn of_process<S: Settings>() -> String {
+fn process_table<S: Settings>() -> String {
     let defaults = defaults::<S>().unwrap();
     let mut table =
         "| Key | Default | Flag | Variable | Meaning |\n|---|---|---|---|---|\n".to_owned();
     for (key, help) in help::<S>() {
         let default = match S::DERIVED.contains(key) {
             true => "[derived](#memory)".to_owned(),
-            false => shown(key, &format_flag_value(get(&defaults, key).unwrap())),
+            false => format_with_unit(key, &format_flag_value(get(&defaults, key).unwrap())),
         };
         let names =
             [format!("`{key}`"), format!("`--{}`", flag(key)), format!("`{}`", variable(key))];
@@ -60,20 +61,21 @@ fn of_process<S: Settings>() -> String {
 }
 
 /// Renders the table of the numeric settings that have bounds.
-fn of_ranges<S: Settings>() -> String {
+fn ranges_table<S: Settings>() -> String {
     let mut table = "| Key | At least | At most |\n|---|---|---|\n".to_owned();
     for SettingRange { key, min, max, .. } in S::RANGES {
         let is_capped = ![u64::MAX, u32::MAX.into()].contains(max);
         if *min > 0 || is_capped {
-            let max = if is_capped { shown(key, &max.to_string()) } else { "any".to_owned() };
-            let (name, min) = (format!("`{key}`"), shown(key, &min.to_string()));
+            let max =
+                if is_capped { format_with_unit(key, &max.to_string()) } else { "any".to_owned() };
+            let (name, min) = (format!("`{key}`"), format_with_unit(key, &min.to_string()));
             table += &tables::row([name.as_str(), &min, &max]);
         }
     }
     table
 }
 
-fn of_dynamic() -> String {
+fn dynamic_table() -> String {
     fn keys<S: Settings>() -> String {
         dynamic::keys::<S>().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ")
     }
@@ -85,14 +87,15 @@ fn of_dynamic() -> String {
 #[test]
 fn settings_page_lists_every_setting() {
     let tables = [
-        ("cluster", of_cluster()),
-        ("dynamic", of_dynamic()),
-        ("store", of_process::<StoreConfig>()),
-        ("placement", of_process::<PlacementConfig>()),
-        ("store ranges", of_ranges::<StoreConfig>()),
-        ("placement ranges", of_ranges::<PlacementConfig>()),
+        ("cluster", cluster_table()),
+        ("dynamic", dynamic_table()),
+        ("store", process_table::<StoreConfig>()),
+        ("placement", process_table::<PlacementConfig>()),
+        ("store ranges", ranges_table::<StoreConfig>()),
+        ("placement ranges", ranges_table::<PlacementConfig>()),
     ];
     let command = "cargo test -p quorate-commands settings_page_lists";
-    let checked = tables::hold(&Workspace::open().unwrap(), "docs/settings.md", &tables, command);
-    checked.unwrap_or_else(|wrong| panic!("{wrong}"));
+    let checked =
+        tables::check_tables(&Workspace::open().unwrap(), "docs/settings.md", &tables, command);
+    checked.unwrap_or_else(|error| panic!("{error}"));
 }

@@ -29,7 +29,7 @@ pub fn own_flags() -> [Arg; 2] {
 /// The settings are not valid.
 pub fn show<S: Settings>(matches: &ArgMatches) -> CliResult {
     let layers = Layers::of_process::<S>(matches)?;
-    for (variable, suggestion) in layers.misspelt() {
+    for (variable, suggestion) in layers.misspelt_variables() {
         output::note(&format!("{variable} is not a known variable: did you mean {suggestion}?"));
     }
     let layered = layers.apply::<S>()?;

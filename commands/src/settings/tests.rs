@@ -137,7 +137,7 @@ fn a_misspelt_variable_gets_a_suggestion() {
         ("QUORATE_HOME_OF_OUR_OWN", "x"),
         ("RAFT_TICK_MS", "7"),
     ];
-    let misspelt = layers("", &environment, &[]).misspelt();
+    let misspelt = layers("", &environment, &[]).misspelt_variables();
     let pair = ("QUORATE_RAFT_TICKMS".to_owned(), "QUORATE_RAFT_TICK_MS".to_owned());
     assert_eq!(misspelt, [pair]);
 }

@@ -22,19 +22,19 @@ pub(super) fn integer_form(key: &str) -> String {
 /// Sets `key` in the table, parsing `text` as the type of the key's default value.
 pub(super) fn assign(table: &mut Table, key: &str, text: &str, source: &str) -> CliResult {
     let Some(default) = get(table, key) else { return Ok(()) };
-    let wanted = |what: &str| CliFailure::error(format!("{source}={text:?} is not {what}"));
+    let type_error = |what: &str| CliFailure::error(format!("{source}={text:?} is not {what}"));
     let value = match default {
         Value::String(_) => Value::String(text.to_owned()),
         Value::Integer(_) => {
-            Value::Integer(integer(key, text).ok_or_else(|| wanted(&integer_form(key)))?)
+            Value::Integer(integer(key, text).ok_or_else(|| type_error(&integer_form(key)))?)
         }
-        Value::Float(_) => Value::Float(text.parse().map_err(|_| wanted("a number"))?),
-        Value::Boolean(_) => Value::Boolean(text.parse().map_err(|_| wanted("true or false"))?),
+        Value::Float(_) => Value::Float(text.parse().map_err(|_| type_error("a number"))?),
+        Value::Boolean(_) => Value::Boolean(text.parse().map_err(|_| type_error("true or false"))?),
         Value::Array(_) => {
             let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
             Value::Array(parts.map(|part| Value::String(part.to_owned())).collect())
         }
-        Value::Datetime(_) | Value::Table(_) => return Err(wanted("settable from text")),
+        Value::Datetime(_) | Value::Table(_) => return Err(type_error("settable from text")),
     };
     set(table, key, value);
     Ok(())
@@ -50,8 +50,8 @@ pub(super) fn check(Setting { key, value, origin }: &Setting) -> CliResult {
         }
         ("log.level", Value::String(level)) => {
             let checked = logging::check_levels(level).and_then(|()| logging::filter(level));
-            let named = |failure: CliFailure| format!("{origin}: {}", failure.message);
-            return checked.map(drop).map_err(|failure| CliFailure::error(named(failure)));
+            let with_origin = |failure: CliFailure| format!("{origin}: {}", failure.message);
+            return checked.map(drop).map_err(|failure| CliFailure::error(with_origin(failure)));
         }
         _ => return Ok(()),
     };

@@ -38,7 +38,7 @@ pub fn checksum(
             Cf::Journal => &mut sum.journal,
             Cf::Raft | Cf::Meta => unreachable!("a region has no {} family", cf.name()),
         };
-        source.reader.sweep(cf, &range.start, &range.end, &mut |key, value| {
+        source.reader.scan_uncached(cf, &range.start, &range.end, &mut |key, value| {
             let size = (key.len() + value.len()) as u64;
             if includes(key) {
                 // Hash the lengths too, so that moving bytes between key and value changes the

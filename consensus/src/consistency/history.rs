@@ -21,19 +21,19 @@ pub struct CheckHistory {
 
 impl CheckHistory {
     /// Counts a check that this process led.
-    pub fn count(&mut self, outcome: &ConsistencyVerdict) {
-        *self.verdicts.entry(outcome.name()).or_default() += 1;
+    pub fn count(&mut self, verdict: &ConsistencyVerdict) {
+        *self.verdicts.entry(verdict.name()).or_default() += 1;
     }
 
     /// Returns how many checks led by this process had the verdict of that name.
-    pub fn counted(&self, outcome: &str) -> u64 {
-        self.verdicts.get(outcome).copied().unwrap_or(0)
+    pub fn verdict_count(&self, verdict: &str) -> u64 {
+        self.verdicts.get(verdict).copied().unwrap_or(0)
     }
 
     /// Records the verdict for a local replica. Returns true if the group entered or left the
     /// unresolved state.
-    pub fn record(&mut self, group: RegionId, outcome: &ConsistencyVerdict) -> bool {
-        match outcome {
+    pub fn record(&mut self, group: RegionId, verdict: &ConsistencyVerdict) -> bool {
+        match verdict {
             ConsistencyVerdict::Unresolved => self.unresolved.insert(group),
             ConsistencyVerdict::Consistent | ConsistencyVerdict::Divergent { .. } => {
                 self.unresolved.remove(&group)
@@ -49,7 +49,7 @@ impl CheckHistory {
     }
 
     /// Returns the number of unresolved groups.
-    pub fn unresolved(&self) -> usize {
+    pub fn unresolved_count(&self) -> usize {
         self.unresolved.len()
     }
 

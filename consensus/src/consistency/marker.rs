@@ -36,7 +36,7 @@ pub fn mark(mut command: Bytes, id: CheckId) -> Bytes {
     marked.into()
 }
 
-/// Applies `tasks` with `apply`, and calls `reached` after each entry that holds the marker of a
+/// Applies `tasks` with `apply`, and calls `on_marker` after each entry that holds the marker of a
 /// pending check, before any later entry is applied. Without pending checks no entry is inspected.
 ///
 /// # Errors
@@ -46,7 +46,7 @@ pub fn apply_with_markers<M, T>(
     pending: &[PendingCheck],
     mut tasks: Vec<ApplyTask<T>>,
     mut apply: impl FnMut(&mut M, Vec<ApplyTask<T>>) -> Result<ApplyOutcome, EngineError>,
-    mut reached: impl FnMut(&mut M, PendingCheck, LogIndex),
+    mut on_marker: impl FnMut(&mut M, PendingCheck, LogIndex),
 ) -> Result<ApplyOutcome, EngineError> {
     if pending.is_empty() {
         return apply(machine, tasks);
@@ -62,7 +62,7 @@ pub fn apply_with_markers<M, T>(
         }
         append(&mut outcome, apply(machine, std::mem::replace(&mut tasks, rest))?);
         for check in pending.iter().filter(|check| is_marked(check, group, &data)) {
-            reached(machine, *check, index);
+            on_marker(machine, *check, index);
         }
     }
     if !tasks.is_empty() {

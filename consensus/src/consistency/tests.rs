@@ -1,4 +1,5 @@
-//! Verdicts, the position of a marker, and what a checksum covers.
+//! Tests of consistency checks: their verdicts, the pause of apply at a *marker* (the log entry at
+//! which the replicas compute their checksums), and what a checksum covers.
 
 #![allow(clippy::unwrap_used)]
 
@@ -46,8 +47,8 @@ fn only_a_minority_is_ever_rebuilt() {
         ("V1 V2 V3", "unresolved"),
         ("V1 V2 V-", "unresolved"),
         ("V1 V1 V2 V- V-", "unresolved"),
-        // Learners do not count toward a quorum, but a smaller number of voters cannot overrule
-        // them.
+        // Learners do not count toward a quorum, but they count as replicas: the quorum's checksum
+        // wins only if more replicas have it than differ from it.
         ("V1 V2 V- L1 L1", "unresolved"),
         ("V1 L2", "unresolved"),
         ("V1 L1 L2", "[p3]"),

@@ -58,7 +58,7 @@ impl ClosedTimestampTracker {
     }
 
     /// Removes the claims up to `index`. Returns the newest one's time, and when it was received.
-    pub(super) fn applied(&mut self, index: u64) -> Option<(u64, Instant)> {
+    pub(super) fn take_applied(&mut self, index: u64) -> Option<(u64, Instant)> {
         let mut newest = None;
         while let Some((claim, received_at)) = self.waiting.front()
             && claim.commit <= index
@@ -76,7 +76,7 @@ impl<T> RaftGroup<T> {
         let holds_lease = self.holds_lease(context.now);
         self.closed_timestamp.claim = ClosedTimestampClaim::default();
         if holds_lease && context.time_ms > 0 {
-            let commit = self.node.raft.raft_log.committed;
+            let commit = self.raw_node.raft.raft_log.committed;
             let claim = ClosedTimestampClaim { time_ms: context.time_ms, commit };
             self.closed_timestamp.claim = claim;
             self.on_claim(claim, context.now);
@@ -95,8 +95,8 @@ impl<T> RaftGroup<T> {
 
     /// Publishes the newest claim whose index is applied.
     pub(super) fn publish_closed_timestamp(&mut self) {
-        let applied = self.node.store().applied_index();
-        if let Some((time_ms, received_at)) = self.closed_timestamp.applied(applied) {
+        let applied = self.raw_node.store().applied_index();
+        if let Some((time_ms, received_at)) = self.closed_timestamp.take_applied(applied) {
             self.view.set_closed_timestamp(time_ms, received_at);
         }
     }
@@ -105,7 +105,7 @@ impl<T> RaftGroup<T> {
     pub(super) fn renew_closed_timestamp(&mut self, context: &GroupContext<'_>) {
         let stale = context.now.since(self.view.closed_timestamp().received_at) >= RENEW_INTERVAL;
         if stale && context.time_ms > 0 && self.is_leader() && !self.quiescence.is_quiescent() {
-            self.reads.renew();
+            self.reads.request_renewal();
         }
     }
 }
@@ -126,13 +126,13 @@ mod tests {
     fn closed_timestamp_takes_effect_once_its_index_is_applied() {
         let mut tracker = ClosedTimestampTracker::default();
         tracker.receive(claim(1_000, 7), at(1));
-        assert_eq!(tracker.applied(6), None);
+        assert_eq!(tracker.take_applied(6), None);
         tracker.receive(claim(1_100, 9), at(2));
         tracker.receive(claim(1_200, 12), at(3));
-        assert_eq!(tracker.applied(9), Some((1_100, at(2))));
-        assert_eq!(tracker.applied(11), None);
-        assert_eq!(tracker.applied(12), Some((1_200, at(3))));
-        assert_eq!(tracker.applied(20), None, "each claim is returned once");
+        assert_eq!(tracker.take_applied(9), Some((1_100, at(2))));
+        assert_eq!(tracker.take_applied(11), None);
+        assert_eq!(tracker.take_applied(12), Some((1_200, at(3))));
+        assert_eq!(tracker.take_applied(20), None, "each claim is returned once");
     }
 
     #[test]
@@ -140,11 +140,11 @@ mod tests {
         let mut tracker = ClosedTimestampTracker::default();
         tracker.receive(claim(1_000, 7), at(1));
         tracker.receive(claim(1_010, 7), at(2));
-        assert_eq!(tracker.applied(7), Some((1_010, at(2))));
+        assert_eq!(tracker.take_applied(7), Some((1_010, at(2))));
         tracker.receive(claim(1_020, 7), at(3));
-        assert_eq!(tracker.applied(7), Some((1_020, at(3))));
+        assert_eq!(tracker.take_applied(7), Some((1_020, at(3))));
         tracker.receive(claim(0, 7), at(4));
-        assert_eq!(tracker.applied(7), None, "a leader without a lease closes no timestamp");
+        assert_eq!(tracker.take_applied(7), None, "a leader without a lease closes no timestamp");
     }
 
     #[test]
@@ -153,8 +153,8 @@ mod tests {
         tracker.receive(claim(1_000, 7), at(1));
         tracker.receive(claim(900, 9), at(2));
         tracker.receive(claim(1_000, 3), at(3));
-        assert_eq!(tracker.applied(8), Some((1_000, at(1))));
-        assert_eq!(tracker.applied(9), None);
+        assert_eq!(tracker.take_applied(8), Some((1_000, at(1))));
+        assert_eq!(tracker.take_applied(9), None);
     }
 
     #[test]
@@ -166,11 +166,11 @@ mod tests {
         }
         let mut seen = Vec::new();
         for index in 10..1_010 {
-            seen.extend(tracker.applied(index).map(|(time, _)| time));
+            seen.extend(tracker.take_applied(index).map(|(time, _)| time));
         }
         assert_eq!(seen.len(), MAX_PENDING_CLAIMS);
         assert_eq!(seen[..3], [1_000, 1_050, 1_100]);
         tracker.receive(claim(20_000, 1_009), at(5_000));
-        assert_eq!(tracker.applied(1_009), Some((20_000, at(5_000))));
+        assert_eq!(tracker.take_applied(1_009), Some((20_000, at(5_000))));
     }
 }

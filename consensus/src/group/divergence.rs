@@ -3,7 +3,7 @@
 //! Raft rules this out, unless a majority has forgotten committed entries, as after the restore of
 //! an older copy of a disk. raft-rs would then reject every append, or acknowledge entries that the
 //! replica does not have. The leader's log wins: the replica drops that leader's appends and
-//! publishes the divergence, and the state machine quarantines it, which starts a
+//! publishes the divergence, and the state machine quarantines the replica, which starts a
 //! [rebuild](super::rebuild).
 //!
 //! Only terms are compared. Logs that differ within one term are left to the consistency check.
@@ -26,12 +26,12 @@ impl<T> RaftGroup<T> {
     /// Checks a message for divergence. Returns true if it must be dropped, because raft-rs would
     /// acknowledge an index at which the two logs differ.
     pub(super) fn check_for_divergence(&mut self, message: &Message) -> bool {
-        if message.term < self.node.raft.term {
+        if message.term < self.raw_node.raft.term {
             return false;
         }
         if message.msg_type == MessageType::MsgSnapshot {
             let index = message.get_snapshot().get_metadata().index;
-            return self.view.is_diverged() && index < self.node.raft.raft_log.last_index();
+            return self.view.is_diverged() && index < self.raw_node.raft.raft_log.last_index();
         }
         if message.msg_type != MessageType::MsgAppend {
             return false;
@@ -40,8 +40,8 @@ impl<T> RaftGroup<T> {
             return true;
         }
         // Compare with the applied entry, not the committed one, because its term is in memory.
-        let applied = self.node.store().applied_index();
-        let Ok(term @ 1..) = self.node.store().term(applied) else { return false };
+        let applied = self.raw_node.store().applied_index();
+        let Ok(term @ 1..) = self.raw_node.store().term(applied) else { return false };
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
         let mut known = entries.chain([(message.index, message.log_term)]).filter(|it| it.1 > 0);
         let Some(theirs) = known.find(|theirs| contradicts((applied, term), *theirs)) else {
@@ -64,17 +64,17 @@ impl<T> RaftGroup<T> {
     /// Commit and applied indexes never decrease, so the snapshot must reach that far. If the
     /// leader's log is shorter, it is padded with empty entries.
     pub(super) fn rebuild_diverged(&mut self, peer: u64, end: u64) {
-        let missing = end.saturating_sub(self.node.raft.raft_log.last_index());
+        let missing = end.saturating_sub(self.raw_node.raft.raft_log.last_index());
         for _ in 0..missing.min(MAX_PADDING) {
-            if self.node.propose(Vec::new(), Vec::new()).is_err() {
+            if self.raw_node.propose(Vec::new(), Vec::new()).is_err() {
                 return;
             }
         }
-        let applied = self.node.store().applied_index();
-        let Some(progress) = self.node.raft.mut_prs().get_mut(peer) else { return };
+        let applied = self.raw_node.store().applied_index();
+        let Some(progress) = self.raw_node.raft.mut_prs().get_mut(peer) else { return };
         if end <= applied && progress.state != ProgressState::Snapshot {
             progress.pending_request_snapshot = applied;
-            self.node.raft.send_append(peer);
+            self.raw_node.raft.send_append(peer);
         }
     }
 }

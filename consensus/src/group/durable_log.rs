@@ -15,8 +15,8 @@ use raft::eraftpb::EntryType;
 use super::records::{self, BadRecord};
 use crate::multi_raft::CommittedEntry;
 
-/// Returns a group's entries in `(after, to]`, without tokens: as many as fit into `bytes`, but at
-/// least one if `after` is below `to`.
+/// Returns a group's entries in `(after, to]`, without proposal tokens: as many as fit into
+/// `max_bytes`, but at least one if `after` is below `to`.
 ///
 /// # Errors
 /// The engine fails, or an entry is unreadable or missing ([`EngineError::Corrupt`]).
@@ -25,11 +25,11 @@ pub fn durable_entries<T>(
     group: RegionId,
     after: LogIndex,
     to: LogIndex,
-    bytes: usize,
+    max_bytes: usize,
 ) -> Result<Vec<CommittedEntry<T>>, EngineError> {
     let mut entries = Vec::new();
     let mut size = 0;
-    let mut bad: Option<String> = None;
+    let mut corruption: Option<String> = None;
     let (low, high) = (after.0 + 1, to.0 + 1);
     reader.scan(
         Cf::Raft,
@@ -40,17 +40,17 @@ pub fn durable_entries<T>(
             let index = records::entry_index(key).unwrap_or(0);
             let expected = low + entries.len() as u64;
             if index != expected {
-                bad = Some(format!("entry {expected} is missing"));
+                corruption = Some(format!("entry {expected} is missing"));
                 return ControlFlow::Break(());
             }
             size += value.len();
-            if !entries.is_empty() && size > bytes {
+            if !entries.is_empty() && size > max_bytes {
                 return ControlFlow::Break(());
             }
             match parse(group, index, value) {
                 Ok(entry) => entries.push(entry),
                 Err(error) => {
-                    bad = Some(error.to_string());
+                    corruption = Some(error.to_string());
                     return ControlFlow::Break(());
                 }
             }
@@ -58,7 +58,7 @@ pub fn durable_entries<T>(
         },
     )?;
     let missing = || (entries.is_empty() && low < high).then(|| format!("entry {low} is missing"));
-    match bad.or_else(missing) {
+    match corruption.or_else(missing) {
         Some(reason) => Err(EngineError::Corrupt { what: format!("log of {group}"), reason }),
         None => Ok(entries),
     }

@@ -10,7 +10,7 @@ use crate::group::forget_group;
 const GROUP: RegionId = RegionId(7);
 
 /// Returns an engine with entries 6 to 10 of two groups. Entry 9 is a membership change.
-fn written() -> MemoryEngine {
+fn engine_with_log() -> MemoryEngine {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     for group in [GROUP, RegionId(8)] {
@@ -36,7 +36,7 @@ fn read(engine: &MemoryEngine, after: u64, to: u64, bytes: usize) -> Result<Vec<
 
 #[test]
 fn durable_entries_are_read_in_order() {
-    let engine = written();
+    let engine = engine_with_log();
     assert_eq!(read(&engine, 5, 10, usize::MAX).unwrap(), [6, 7, 8, 9, 10]);
     assert_eq!(read(&engine, 7, 9, usize::MAX).unwrap(), [8, 9]);
     assert_eq!(read(&engine, 9, 9, usize::MAX).unwrap(), [0; 0]);
@@ -47,14 +47,14 @@ fn durable_entries_are_read_in_order() {
 
 #[test]
 fn at_least_one_entry_is_returned() {
-    let engine = written();
+    let engine = engine_with_log();
     assert_eq!(read(&engine, 5, 10, 0).unwrap(), [6]);
     assert_eq!(read(&engine, 5, 10, 30).unwrap(), [6, 7]);
 }
 
 #[test]
 fn a_missing_entry_is_an_error() {
-    let engine = written();
+    let engine = engine_with_log();
     assert!(read(&engine, 4, 10, 1_000).unwrap_err().contains("entry 5 is missing"));
     assert!(read(&engine, 10, 11, 1_000).unwrap_err().contains("entry 11 is missing"));
     let mut batch = WriteBatch::new();
@@ -67,7 +67,7 @@ fn a_missing_entry_is_an_error() {
 
 #[test]
 fn records_are_found_until_the_group_is_deleted() {
-    let engine = written();
+    let engine = engine_with_log();
     assert!(has_records(&engine, GROUP).unwrap());
     assert!(!has_records(&engine, RegionId(6)).unwrap());
     let mut batch = WriteBatch::new();

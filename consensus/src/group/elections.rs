@@ -1,7 +1,7 @@
 //! Elections and leadership transfer.
 //!
-//! Two rules are added to raft-rs. Election timeouts are staggered by voter rank instead of being
-//! random, which avoids split votes. And for
+//! Two rules are added to raft-rs. First, election timeouts are staggered by voter rank instead of
+//! being random, which avoids split votes. Second, for the duration of
 //! [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after its last contact with the
 //! leader, a peer neither votes nor campaigns, except in a leadership transfer. The leader lease
 //! depends on this vote promise. It survives restarts, because a process also grants no votes for
@@ -45,15 +45,15 @@ impl<T> RaftGroup<T> {
             None => 0,
         };
         let (ticks, stagger) = self.election_ticks;
-        self.timeout = ticks + rank.min(MAX_RANKS - 1) * stagger;
-        self.stagger();
+        self.election_timeout_ticks = ticks + rank.min(MAX_RANKS - 1) * stagger;
+        self.apply_election_timeout();
     }
 
     /// Overrides the random election timeout that raft-rs draws at every reset.
-    pub(super) fn stagger(&mut self) {
-        let timeout = self.timeout + self.tie_break_ticks();
-        if self.node.raft.randomized_election_timeout() != timeout {
-            self.node.raft.set_randomized_election_timeout(timeout);
+    pub(super) fn apply_election_timeout(&mut self) {
+        let timeout = self.election_timeout_ticks + self.tie_break_ticks();
+        if self.raw_node.raft.randomized_election_timeout() != timeout {
+            self.raw_node.raft.set_randomized_election_timeout(timeout);
         }
     }
 
@@ -66,12 +66,12 @@ impl<T> RaftGroup<T> {
         }
         let voters = self.members.iter().filter(|member| member.role != Role::Learner);
         let before = voters.clone().filter(|member| member.peer < self.peer).count();
-        (before + self.node.raft.term as usize) % voters.count().max(1)
+        (before + self.raw_node.raft.term as usize) % voters.count().max(1)
     }
 
     /// Returns true if this peer voted for itself and no leader was elected.
     fn has_lost_election(&self) -> bool {
-        self.node.raft.vote == self.peer.0 && self.node.raft.leader_id == 0
+        self.raw_node.raft.vote == self.peer.0 && self.raw_node.raft.leader_id == 0
     }
 
     pub(super) fn may_vote(&self, context: &GroupContext<'_>) -> bool {
@@ -87,9 +87,9 @@ impl<T> RaftGroup<T> {
     /// Campaigns, unless this peer has promised its last leader not to vote yet.
     pub(super) fn campaign(&mut self, context: &GroupContext<'_>) {
         if self.is_only_voter() || self.may_vote(context) {
-            let _ = self.node.campaign();
+            let _ = self.raw_node.campaign();
         }
-        self.stagger();
+        self.apply_election_timeout();
         self.wake();
     }
 
@@ -118,16 +118,16 @@ impl<T> RaftGroup<T> {
         }
         let is_pledged = self.tick_pledge(context, effects);
         let may_campaign = !self.is_writing() && (self.is_only_voter() || self.may_vote(context));
-        let would_campaign =
-            !self.is_leader() && self.node.raft.election_elapsed + 1 >= self.timeout;
+        let would_campaign = !self.is_leader()
+            && self.raw_node.raft.election_elapsed + 1 >= self.election_timeout_ticks;
         if self.pauses_election_timer() || (would_campaign && !may_campaign) {
             // Skip the tick. A campaign must wait for the vote promise and for the log's fsync.
             return !self.reads.is_idle();
         }
-        self.node.tick();
-        self.stagger();
+        self.raw_node.tick();
+        self.apply_election_timeout();
         if let Some(node) = self.pending_transfer.take() {
-            self.transfer(node, context);
+            self.transfer_leadership(node, context);
         }
         self.renew_closed_timestamp(context);
         // A pledged follower does not campaign, so the tick can only affect its reads.
@@ -149,8 +149,8 @@ impl<T> RaftGroup<T> {
             return false;
         }
         // Peers that split a vote keep their timers. Aligning them would split the next vote too.
-        if self.node.raft.state == StateRole::Follower && !self.has_lost_election() {
-            let raft = &mut self.node.raft;
+        if self.raw_node.raft.state == StateRole::Follower && !self.has_lost_election() {
+            let raft = &mut self.raw_node.raft;
             raft.election_elapsed = raft.election_elapsed.max(self.election_ticks.0);
         }
         true
@@ -175,16 +175,16 @@ impl<T> RaftGroup<T> {
     /// before the first voter campaigns, which preserves the stagger.
     pub(super) fn restart_election_timer(&mut self, since: Instant, context: &GroupContext<'_>) {
         let elapsed = context.options.ticks_in(context.now.since(since));
-        self.node.raft.election_elapsed = elapsed.min(self.election_ticks.0.saturating_sub(1));
+        self.raw_node.raft.election_elapsed = elapsed.min(self.election_ticks.0.saturating_sub(1));
     }
 
     pub(super) fn publish_leader(&mut self) {
-        self.view.set_leader(Term(self.node.raft.term), self.leader());
+        self.view.set_leader(Term(self.raw_node.raft.term), self.leader());
     }
 
     /// Publishes and reports a change of term or leader.
     pub(super) fn record_leader(&mut self, effects: &mut Effects<T>) {
-        let (term, leader) = (self.node.raft.term, self.node.raft.leader_id);
+        let (term, leader) = (self.raw_node.raft.term, self.raw_node.raft.leader_id);
         if (term, leader) == self.published_leader {
             return;
         }
@@ -197,7 +197,7 @@ impl<T> RaftGroup<T> {
             self.view.revoke();
             // Match indexes from another term do not apply to this term's log.
             self.view.set_lowest_match(LogIndex(0));
-            self.node.skip_bcast_commit(true);
+            self.raw_node.skip_bcast_commit(true);
         }
         if self.published_leader == (term, self.peer.0) {
             self.release_members(effects);
@@ -213,7 +213,7 @@ impl<T> RaftGroup<T> {
             self.safe_truncate = 0;
             self.peer_applied.clear();
             self.match_stall_ticks.clear();
-            let (log, leader) = (&self.node.raft.raft_log, self.leader());
+            let (log, leader) = (&self.raw_node.raft.raft_log, self.leader());
             let is_logged = |index, term| log.match_term(index, term);
             self.proposals.fail_overwritten(is_logged, |token| {
                 let refusal = RaftRefusal::NotLeader { leader };
@@ -221,7 +221,7 @@ impl<T> RaftGroup<T> {
             });
         }
         self.publish_leader();
-        effects.leaders.push(LeaderChange {
+        effects.leader_changes.push(LeaderChange {
             group: self.id,
             term: Term(term),
             leader: self.leader(),
@@ -230,17 +230,18 @@ impl<T> RaftGroup<T> {
     }
 
     pub(super) fn leader(&self) -> Option<PeerId> {
-        match self.node.raft.leader_id {
+        match self.raw_node.raft.leader_id {
             0 => None,
             leader => Some(PeerId(leader)),
         }
     }
 
-    /// Transfers leadership to the member on `node`, if it is an incoming voter, is alive, and does
-    /// not lag in replication or apply. Proposals wait until the transfer ends, at most an election
-    /// timeout. If the target may not know that the last membership change is committed, it would
-    /// not campaign, so it is sent a heartbeat first and the transfer starts one tick later.
-    pub(crate) fn transfer(&mut self, node: NodeId, context: &GroupContext<'_>) {
+    /// Transfers leadership to the member on `node`, if it votes in the newest configuration, is
+    /// alive, and does not lag in replication or apply. Proposals wait until the transfer ends, at
+    /// most an election timeout. If the target may not know that the last membership change is
+    /// committed, it would not campaign, so it is sent a heartbeat first and the transfer starts
+    /// one tick later.
+    pub(crate) fn transfer_leadership(&mut self, node: NodeId, context: &GroupContext<'_>) {
         let to = self.members.iter().find(|m| m.node == node && m.is_incoming()).copied();
         if let Some(to) = to
             && self.is_leader()
@@ -248,10 +249,10 @@ impl<T> RaftGroup<T> {
         {
             self.wake();
             if self.has_latest_conf(to.peer) {
-                self.node.transfer_leader(to.peer.0);
+                self.raw_node.transfer_leader(to.peer.0);
             } else {
                 self.pending_transfer = Some(node);
-                self.node.ping();
+                self.raw_node.ping();
             }
         }
     }
@@ -261,29 +262,29 @@ impl<T> RaftGroup<T> {
     /// would let it keep leading, although vote requests no longer reach it.
     fn transfer_if_ineligible(&mut self, context: &GroupContext<'_>) {
         let may_lead = self.is_voter() && !self.view.is_quarantined();
-        if !self.is_leader() || may_lead || self.node.raft.lead_transferee.is_some() {
+        if !self.is_leader() || may_lead || self.raw_node.raft.lead_transferee.is_some() {
             return;
         }
-        let voters = self.others().filter(|member| member.is_incoming());
+        let voters = self.other_members().filter(|member| member.is_incoming());
         let candidates = voters.filter(|member| self.is_transfer_candidate(member, context));
         let behind =
-            |member: &&GroupMember| (self.behind(member.peer), self.unapplied(member.peer));
+            |member: &&GroupMember| (self.entries_behind(member.peer), self.unapplied(member.peer));
         if let Some(node) = candidates.min_by_key(behind).map(|member| member.node) {
-            self.transfer(node, context);
+            self.transfer_leadership(node, context);
         }
     }
 
     /// Returns true if the member is alive and does not lag in replication or apply.
     fn is_transfer_candidate(&self, member: &GroupMember, context: &GroupContext<'_>) -> bool {
         !context.nodes.is_down(member.node)
-            && self.behind(member.peer).is_some_and(|behind| behind <= MAX_BEHIND)
+            && self.entries_behind(member.peer).is_some_and(|behind| behind <= MAX_BEHIND)
             && self.unapplied(member.peer) <= MAX_BEHIND
     }
 
     /// Returns true if the peer is known to have the commit index of the last membership change. A
     /// peer applies its committed entries before it campaigns for a transfer.
     fn has_latest_conf(&self, peer: PeerId) -> bool {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         raft.prs().get(peer.0).is_some_and(|it| it.committed_index >= raft.pending_conf_index)
     }
 }

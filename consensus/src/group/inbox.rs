@@ -24,7 +24,7 @@ impl<T> RaftGroup<T> {
         context: &GroupContext<'_>,
         effects: &mut Effects<T>,
     ) {
-        let staged = message::staged(&envelope);
+        let staged = message::staged_snapshot(&envelope);
         self.take_message(envelope, context, effects);
         if let Some(staged) = staged {
             self.keep_or_discard_snapshot(staged, effects);
@@ -44,27 +44,27 @@ impl<T> RaftGroup<T> {
             tracing::debug!(group = %self.id, to = envelope.to_peer, "dropped a message to another peer");
             return;
         }
-        // A message may carry a follower's pledge not to vote, or free this peer from its own (see
-        // `support.rs`).
+        // A message may carry a follower's pledge not to vote, or release this peer from the pledge
+        // that it made (see `support.rs`).
         self.record_pledge(&envelope, context);
         self.check_release(&envelope, context);
         match envelope.kind {
-            HIBERNATE => return self.quiescence_proposed(envelope, context, effects),
+            HIBERNATE => return self.on_quiescence_request(envelope, context, effects),
             HIBERNATE_ACK => {
                 let is_rejected = self.reject_unknown_follower(&envelope, effects);
                 if !is_rejected && envelope.index == QUERY_INDEX {
                     return self.on_pledge_query();
                 }
-                return self.quiescence_acknowledged(envelope, context);
+                return self.on_quiescence_ack(envelope, context);
             }
             REBUILD => return self.rebuild_requested(&envelope, context),
             _ => {}
         }
         self.count_liveness_as_contact(context);
         if self.quiescence.is_quiescent()
-            && envelope.from_peer == self.node.raft.leader_id
+            && envelope.from_peer == self.raw_node.raft.leader_id
             && message::is_vote_request(envelope.kind)
-            && envelope.term > self.node.raft.term
+            && envelope.term > self.raw_node.raft.term
         {
             // A leader that requests votes has stepped down.
             self.wake();
@@ -76,8 +76,9 @@ impl<T> RaftGroup<T> {
         let applied = message::is_response(envelope.kind).then_some(envelope.applied);
         let claim =
             ClosedTimestampClaim { time_ms: envelope.fresh_ms, commit: envelope.fresh_commit };
-        let checked = message::unpack(envelope)
-            .and_then(|message| check_against_state(&message, &self.node.raft).map(|()| message));
+        let checked = message::unpack(envelope).and_then(|message| {
+            check_against_state(&message, &self.raw_node.raft).map(|()| message)
+        });
         let mut message = match checked {
             Ok(message) => message,
             // Late vote responses are common after a restart with many groups.
@@ -90,7 +91,7 @@ impl<T> RaftGroup<T> {
                 return;
             }
         };
-        let (kind, current) = (message.msg_type, message.term >= self.node.raft.term);
+        let (kind, current) = (message.msg_type, message.term >= self.raw_node.raft.term);
         if is_from_leader(kind) && current {
             self.leader_contact = Some(context.now);
             self.clear_unresponsive();
@@ -101,7 +102,7 @@ impl<T> RaftGroup<T> {
                 self.set_timeout();
             }
         }
-        if let Some(applied) = applied.filter(|_| message.term == self.node.raft.term) {
+        if let Some(applied) = applied.filter(|_| message.term == self.raw_node.raft.term) {
             self.record_applied(message.from, applied);
         }
         if self.is_installing() || self.check_for_divergence(&message) {
@@ -121,15 +122,16 @@ impl<T> RaftGroup<T> {
         self.check_for_lost_entries(&mut message);
         let is_response = kind == MessageType::MsgHeartbeatResponse;
         let is_heartbeat = kind == MessageType::MsgHeartbeat || is_response;
-        if is_response && self.quiescence.is_quiescent() && message.term <= self.node.raft.term {
-            // Stay quiescent. The response was either sent before its sender became quiescent, or a
-            // late heartbeat woke the sender. Ask it to quiesce again; a learner never would by
-            // itself.
+        if is_response && self.quiescence.is_quiescent() && message.term <= self.raw_node.raft.term
+        {
+            // Stay quiescent. Either the response was sent before its sender became quiescent, or a
+            // late heartbeat woke the sender. Ask the sender to quiesce again, because a learner
+            // never does so by itself.
             self.propose_quiescence_again(PeerId(message.from), effects);
             return;
         }
         // Messages from an earlier term do not wake the group.
-        let is_stale = message.term != 0 && message.term < self.node.raft.term;
+        let is_stale = message.term != 0 && message.term < self.raw_node.raft.term;
         if !is_stale && (self.quiescence.is_quiescent() || !is_heartbeat) {
             self.wake();
         }
@@ -139,10 +141,11 @@ impl<T> RaftGroup<T> {
         if let Err(error) = self.step_raft(message) {
             tracing::debug!(group = %self.id, %error, "raft rejected a message");
         }
-        if is_from_leader(kind) && sender == (self.node.raft.leader_id, self.node.raft.term) {
+        if is_from_leader(kind) && sender == (self.raw_node.raft.leader_id, self.raw_node.raft.term)
+        {
             self.pledge_to_leader(context);
         }
-        self.stagger();
+        self.apply_election_timeout();
     }
 }
 

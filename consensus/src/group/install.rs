@@ -31,19 +31,19 @@ pub(crate) struct PendingInstall {
     index: u64,
     term: u64,
     /// The number of the raft-rs `Ready` that contained the snapshot.
-    ready: u64,
-    held: Vec<Envelope>,
+    ready_number: u64,
+    held_messages: Vec<Envelope>,
 }
 
 impl<T> RaftGroup<T> {
     /// Returns true from the acceptance of a snapshot until it is installed.
     pub(super) fn is_installing(&self) -> bool {
-        self.installing.is_some() || self.node.raft.raft_log.unstable_snapshot().is_some()
+        self.pending_install.is_some() || self.raw_node.raft.raft_log.unstable_snapshot().is_some()
     }
 
     /// Returns true once the snapshot has been passed to the state machine.
     pub(crate) fn has_install_in_flight(&self) -> bool {
-        self.installing.is_some()
+        self.pending_install.is_some()
     }
 
     /// Keeps the staged file of a snapshot message if raft-rs accepted the snapshot, and otherwise
@@ -53,16 +53,16 @@ impl<T> RaftGroup<T> {
         staged: StagedSnapshot,
         effects: &mut Effects<T>,
     ) {
-        let accepted = self.node.raft.raft_log.unstable_snapshot().is_some();
-        if accepted && self.incoming.is_none() {
-            self.incoming = Some(staged);
+        let accepted = self.raw_node.raft.raft_log.unstable_snapshot().is_some();
+        if accepted && self.incoming_snapshot.is_none() {
+            self.incoming_snapshot = Some(staged);
             return;
         }
         // The same snapshot may come twice; its file must stay while it is being installed.
-        let incoming = self.incoming.as_ref().map(|incoming| &incoming.id);
-        let installing = self.installing.as_ref().map(|installing| &installing.id);
+        let incoming = self.incoming_snapshot.as_ref().map(|incoming| &incoming.id);
+        let installing = self.pending_install.as_ref().map(|installing| &installing.id);
         if incoming != Some(&staged.id) && installing != Some(&staged.id) {
-            effects.discards.push(staged.id);
+            effects.discarded_files.push(staged.id);
         }
     }
 
@@ -72,29 +72,29 @@ impl<T> RaftGroup<T> {
         held: Vec<Message>,
         effects: &mut Effects<T>,
     ) {
-        assert!(self.installing.is_none(), "{} installs two snapshots at once", self.id);
+        assert!(self.pending_install.is_none(), "{} installs two snapshots at once", self.id);
         assert!(!self.is_applying(), "{} accepted a snapshot while applying", self.id);
         self.clear_divergence();
         let meta = ready.snapshot().get_metadata();
         let (index, term, conf) = (meta.index, meta.term, meta.get_conf_state().clone());
         let hard = ready.hs().cloned().unwrap_or_else(|| {
-            self.node.store().initial_state().map(|state| state.hard_state).unwrap_or_default()
+            self.raw_node.store().initial_state().map(|state| state.hard_state).unwrap_or_default()
         });
         let mut batch = WriteBatch::new();
-        self.node.mut_store().restore(index, term, conf, hard, &mut batch);
+        self.raw_node.mut_store().restore(index, term, conf, hard, &mut batch);
         // No entries should follow the snapshot, because messages are dropped once it is accepted.
         // Any that do must be in the log before raft-rs considers them persisted.
-        self.node.mut_store().append(ready.take_entries(), &mut batch);
+        self.raw_node.mut_store().append(ready.take_entries(), &mut batch);
         let number = ready.number();
-        self.node.advance_append_async(ready);
-        let StagedSnapshot { id, state } = self.incoming.take().unwrap_or_default();
+        self.raw_node.advance_append_async(ready);
+        let StagedSnapshot { id, state } = self.incoming_snapshot.take().unwrap_or_default();
         let group = self.id;
-        self.installing = Some(Box::new(PendingInstall {
+        self.pending_install = Some(Box::new(PendingInstall {
             id: id.clone(),
             index,
             term,
-            ready: number,
-            held: held.into_iter().map(|message| message::pack(group, message)).collect(),
+            ready_number: number,
+            held_messages: held.into_iter().map(|message| message::pack(group, message)).collect(),
         }));
         effects.installs.push(SnapshotInstall {
             group,
@@ -107,26 +107,26 @@ impl<T> RaftGroup<T> {
     }
 
     /// Completes the installation of the snapshot at `index`.
-    pub(crate) fn installed(
+    pub(crate) fn on_snapshot_installed(
         &mut self,
         index: u64,
         members: Vec<GroupMember>,
         effects: &mut Effects<T>,
     ) {
-        let Some(installing) = self.installing.take_if(|installing| installing.index == index)
+        let Some(installing) = self.pending_install.take_if(|installing| installing.index == index)
         else {
             return;
         };
         self.members = members;
         self.unknown_senders.clear();
-        self.rebuilds.installed();
-        self.node.mut_store().set_applied(index, installing.term);
-        self.node.on_persist_ready(installing.ready);
-        self.node.advance_apply_to(index);
+        self.rebuilds.on_snapshot_installed();
+        self.raw_node.mut_store().set_applied(index, installing.term);
+        self.raw_node.on_persist_ready(installing.ready_number);
+        self.raw_node.advance_apply_to(index);
         self.view.set_applied(LogIndex(index));
         self.view.set_committed(LogIndex(index));
         self.publish_closed_timestamp();
-        for envelope in installing.held {
+        for envelope in installing.held_messages {
             self.send(envelope, effects);
         }
         self.proposals.drain_proposed(|token| {
@@ -152,28 +152,28 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if raft-rs is still waiting for the outcome of this snapshot.
     pub(crate) fn wants_snapshot(&self, request: &SnapshotRequest) -> bool {
-        let progress = self.node.raft.prs().get(request.to.0);
+        let progress = self.raw_node.raft.prs().get(request.to.0);
         self.is_leader()
-            && self.node.raft.term == request.term.0
+            && self.raw_node.raft.term == request.term.0
             && progress.is_some_and(|progress| progress.state == ProgressState::Snapshot)
     }
 
     /// Records the index at which the snapshot for `to` was taken.
     pub(crate) fn snapshot_taken(&mut self, to: PeerId, index: LogIndex) {
-        self.transfers.insert(to.0, index.0);
+        self.snapshots_in_flight.insert(to.0, index.0);
     }
 
     /// Reports to raft-rs whether the snapshot for `to` was delivered.
     pub(crate) fn snapshot_sent(&mut self, to: PeerId, delivered: bool) {
         if !delivered {
-            self.transfers.remove(&to.0);
+            self.snapshots_in_flight.remove(&to.0);
         }
         let status =
             if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
-        self.node.report_snapshot(to.0, status);
+        self.raw_node.report_snapshot(to.0, status);
         // Clear any rebuild request. raft-rs keeps it if the receiver's response arrived before
         // this report.
-        if let Some(progress) = self.node.raft.mut_prs().get_mut(to.0) {
+        if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(to.0) {
             progress.pending_request_snapshot = raft::INVALID_INDEX;
         }
     }

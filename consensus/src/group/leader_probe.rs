@@ -1,14 +1,15 @@
 //! Leader probes, which a learner sends after losing contact with its leader to learn the cause.
 //!
-//! A learner cannot campaign, so no other peer would notice it. Its leader may have become
-//! quiescent without it, or removed it, or the group may have been merged into another. A quiescent
-//! leader that is probed by a member wakes up, and the whole group later becomes quiescent again. A
-//! node whose group was merged reports that (see [`UnknownPeer`](crate::multi_raft::UnknownPeer)).
-//! A group that has removed the learner does not respond; placement then removes the replica.
+//! A learner cannot campaign, so without probes no other peer would notice that it has lost
+//! contact. Its leader may have become quiescent without it, or removed it, or the group may have
+//! been merged into another. A quiescent leader that is probed by a member wakes up, and the whole
+//! group later becomes quiescent again. A node whose group was merged reports that (see
+//! [`UnknownPeer`](crate::multi_raft::UnknownPeer)). A group that has removed the learner does not
+//! respond; placement then removes the replica.
 //!
 //! A quiescent follower sends no probes, because the liveness heartbeats of its leader's node count
-//! as leader contact. If those disagree with the local set of quiescent groups (see
-//! [`QuiescentGroups`](crate::quiescence::QuiescentGroups)), it repeats its quiescence
+//! as leader contact. If those heartbeats disagree with the local set of quiescent groups (see
+//! [`QuiescentGroups`](crate::quiescence::QuiescentGroups)), the follower repeats its quiescence
 //! acknowledgement. A leader that still counts it as a member does not respond. Any other receiver
 //! responds with a wake-up, after which the follower probes as above.
 
@@ -38,7 +39,7 @@ impl<T> RaftGroup<T> {
         if self.is_voter() || self.is_leader() {
             return;
         }
-        let last_seen = self.leader_contact.unwrap_or(self.opened);
+        let last_seen = self.leader_contact.unwrap_or(self.opened_at);
         let silence_at_last_probe = self.last_probe.since(last_seen);
         let jitter_fraction = super::fibonacci_hash(self.id) >> 24;
         let first_delay = PROBE_AFTER + PROBE_JITTER * jitter_fraction / 256;
@@ -52,9 +53,9 @@ impl<T> RaftGroup<T> {
         self.last_probe = context.now;
         // Include nodes that seem down: a node that shares no group with this one sends no
         // liveness heartbeats.
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let (term, last) = (raft.term, raft.raft_log.last_index());
-        for to in self.others() {
+        for to in self.other_members() {
             self.send(
                 message::control_message(self.id, WAKE, self.peer, to.peer, term, last),
                 effects,
@@ -70,7 +71,7 @@ impl<T> RaftGroup<T> {
     /// Repeats the quiescence acknowledgement if this peer is a quiescent follower.
     pub(crate) fn announce_quiescence(&self, effects: &mut Effects<T>) {
         if self.quiescent_leader_node().is_some() {
-            let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
+            let (term, last) = (self.raw_node.raft.term, self.raw_node.raft.raft_log.last_index());
             let to = PeerId(self.last_leader);
             self.send(
                 message::control_message(self.id, HIBERNATE_ACK, self.peer, to, term, last),
@@ -87,7 +88,8 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
     ) -> bool {
         let is_member = self.members.iter().any(|member| member.peer.0 == envelope.from_peer);
-        let leads_sender = self.is_leader() && is_member && self.node.raft.term == envelope.term;
+        let leads_sender =
+            self.is_leader() && is_member && self.raw_node.raft.term == envelope.term;
         if !leads_sender && let Some(response) = unknown_follower_response(envelope) {
             self.send(response, effects);
         }
@@ -110,7 +112,7 @@ impl<T> RaftGroup<T> {
         let is_live_member = sender.is_some_and(|sender| !context.nodes.is_down(sender.node));
         if is_live_member && self.is_leader() && self.quiescence.is_quiescent() {
             self.wake();
-            self.node.ping();
+            self.raw_node.ping();
         }
     }
 }

@@ -8,19 +8,19 @@
 //!
 //! Membership changes do not affect the lease. Any quorums of two consecutive configurations
 //! intersect, so a leader elected under the next one needs the vote of a peer that has promised.
-//! The configuration after that takes effect only once a quorum of its voters has acknowledged its
-//! entry. They did so after the lease began, so they have promised too. A leader never proposes the
-//! change that makes it a learner, but it can commit one that its predecessor proposed. It then
-//! holds no lease and confirms no read, because a sole remaining voter elects itself despite its
-//! promise.
+//! A second membership change takes effect only once a quorum of the voters has acknowledged its
+//! log entry. Those voters did so after the lease began, so they have promised too. A leader never
+//! proposes the change that makes it a learner, but it can commit one that its predecessor
+//! proposed. It then holds no lease and confirms no read, because a sole remaining voter elects
+//! itself despite its promise.
 //!
 //! The lease is suspended while a command that changes the region is in flight, because a new
 //! leader elsewhere may apply the change first. It is forfeited for the rest of the term once a
 //! leadership transfer starts, because the target does not wait for the promise.
 //!
 //! The liveness heartbeats between nodes (*store support*) normally extend the lease without any
-//! message of the group (see `support.rs`). The group renews it itself only if that support is
-//! missing or late.
+//! message of the group (see `support.rs`). The group renews the lease itself only if that support
+//! is missing or late.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::time::Instant;
 #[derive(Debug)]
 pub(crate) struct LeaderLease {
     length: Duration,
-    until: Instant,
+    expires_at: Instant,
     /// The last index and the send time of each proposed batch that is not committed yet.
     proposed: VecDeque<(u64, Instant)>,
     suspended_until_applied: u64,
@@ -41,7 +41,7 @@ impl LeaderLease {
     pub(crate) fn new(length: Duration) -> Self {
         Self {
             length,
-            until: Instant::default(),
+            expires_at: Instant::default(),
             proposed: VecDeque::new(),
             suspended_until_applied: 0,
             is_forfeited: false,
@@ -59,7 +59,7 @@ impl LeaderLease {
     }
 
     /// Records that entries up to `index` are about to be sent.
-    pub(crate) fn proposed(&mut self, index: u64, now: Instant) {
+    pub(crate) fn on_proposed(&mut self, index: u64, now: Instant) {
         // An out-of-order entry would extend the lease from a time that no quorum confirmed.
         assert!(
             self.proposed.back().is_none_or(|(last, _)| *last <= index),
@@ -69,7 +69,7 @@ impl LeaderLease {
     }
 
     /// Extends the lease from the send time of the entries committed up to `index`.
-    pub(crate) fn committed(&mut self, index: u64) {
+    pub(crate) fn on_committed(&mut self, index: u64) {
         while let Some(&(proposed, sent)) = self.proposed.front() {
             if proposed > index {
                 break;
@@ -80,12 +80,12 @@ impl LeaderLease {
     }
 
     /// Extends the lease from the send time of a ReadIndex round that a quorum confirmed.
-    pub(crate) fn confirmed(&mut self, sent: Instant) {
+    pub(crate) fn on_read_confirmed(&mut self, sent: Instant) {
         self.extend(sent);
     }
 
     fn extend(&mut self, sent: Instant) {
-        self.until = self.until.max(sent + self.length);
+        self.expires_at = self.expires_at.max(sent + self.length);
     }
 
     /// Suspends the lease until the region-changing command at `index` is applied.
@@ -109,7 +109,7 @@ impl LeaderLease {
     }
 
     /// Returns the lease's expiry; zero if no quorum has acknowledged anything yet.
-    pub(crate) fn until(&self) -> Instant {
-        self.until
+    pub(crate) fn expires_at(&self) -> Instant {
+        self.expires_at
     }
 }

@@ -21,7 +21,7 @@ use super::records;
 pub(crate) struct GroupLog {
     engine: Arc<dyn Engine>,
     group: RegionId,
-    hard: HardState,
+    hard_state: HardState,
     pub(crate) conf: ConfState,
     /// The (index, term) of the last truncated, the last appended and the last applied entry.
     truncated: (u64, u64),
@@ -33,7 +33,7 @@ pub(crate) struct GroupLog {
     bytes: u64,
     /// An engine error that occurred inside raft-rs, which reports only a generic storage error.
     /// The caller of `step` takes it from here.
-    failed: RefCell<Option<EngineError>>,
+    engine_error: RefCell<Option<EngineError>>,
 }
 
 fn corrupt(group: RegionId, reason: impl ToString) -> EngineError {
@@ -88,7 +88,7 @@ impl GroupLog {
         Ok(Self {
             engine,
             group,
-            hard,
+            hard_state: hard,
             conf,
             truncated,
             last,
@@ -96,16 +96,16 @@ impl GroupLog {
             tail: VecDeque::new(),
             tail_bytes: 0,
             bytes: 0,
-            failed: RefCell::new(None),
+            engine_error: RefCell::new(None),
         })
     }
 
     pub(crate) fn take_failure(&self) -> Option<EngineError> {
-        self.failed.borrow_mut().take()
+        self.engine_error.borrow_mut().take()
     }
 
     pub(crate) fn hard_state(&self) -> &HardState {
-        &self.hard
+        &self.hard_state
     }
 
     pub(crate) fn truncated_index(&self) -> u64 {
@@ -125,7 +125,7 @@ impl GroupLog {
     pub(crate) fn append(&mut self, entries: Vec<Entry>, batch: &mut WriteBatch) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let old_last = self.last.0;
-        let (group, commit) = (self.group, self.hard.commit);
+        let (group, commit) = (self.group, self.hard_state.commit);
         assert!(
             first > commit,
             "{group}: append at {first} would overwrite committed index {commit}"
@@ -157,7 +157,7 @@ impl GroupLog {
     }
 
     pub(crate) fn set_hard_state(&mut self, hard: HardState, batch: &mut WriteBatch) {
-        let (old, group) = (&self.hard, self.group);
+        let (old, group) = (&self.hard_state, self.group);
         assert!(
             hard.term >= old.term,
             "{group}: term regressed from {} to {}",
@@ -169,13 +169,13 @@ impl GroupLog {
         assert!(may_vote || hard.vote == old.vote, "{group}: a second vote in term {}", old.term);
         assert!(hard.commit >= old.commit, "{group}: commit index regressed to {}", hard.commit);
         records::put_hard_state(self.group, &hard, batch);
-        self.hard = hard;
+        self.hard_state = hard;
     }
 
     pub(crate) fn record_commit(&mut self, commit: u64) {
-        let (group, known) = (self.group, self.hard.commit);
+        let (group, known) = (self.group, self.hard_state.commit);
         assert!(commit >= known, "{group}: commit index regressed from {known} to {commit}");
-        self.hard.commit = commit;
+        self.hard_state.commit = commit;
     }
 
     pub(crate) fn set_applied(&mut self, index: u64, term: u64) {
@@ -236,7 +236,7 @@ impl GroupLog {
         let (start, end) = (records::group_bounds(group).0, records::entry_key(group, index + 1));
         batch.delete_range(Cf::Raft, start, end);
         records::put_truncated(group, index, term, batch);
-        records::put_hard_state(group, &self.hard, batch);
+        records::put_hard_state(group, &self.hard_state, batch);
     }
 
     /// Discards the whole log and restarts it at a snapshot's index.
@@ -248,7 +248,7 @@ impl GroupLog {
         mut hard: HardState,
         batch: &mut WriteBatch,
     ) {
-        let (group, commit) = (self.group, self.hard.commit);
+        let (group, commit) = (self.group, self.hard_state.commit);
         assert!(index >= commit, "{group}: snapshot index {index} is below commit index {commit}");
         let (start, end) = records::entry_bounds(self.group);
         batch.delete_range(Cf::Raft, start, end);
@@ -265,15 +265,16 @@ impl GroupLog {
 
     fn fail<A>(&self, error: EngineError) -> raft::Result<A> {
         let message = error.to_string();
-        *self.failed.borrow_mut() = Some(error);
+        *self.engine_error.borrow_mut() = Some(error);
         Err(raft::Error::Store(StorageError::Other(message.into())))
     }
 
-    /// Reads `low..high` from the engine. Returns a prefix only if `limit` bytes are exceeded.
+    /// Reads the entries `low..high` from the engine. Stops early only if they exceed `limit`
+    /// bytes.
     fn read(&self, low: u64, high: u64, limit: u64) -> raft::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut size = 0;
-        let mut bad = None;
+        let mut bad_record = None;
         let scanned = self.engine.scan(
             Cf::Raft,
             &records::entry_key(self.group, low),
@@ -293,7 +294,7 @@ impl GroupLog {
                     }
                     Ok(_) => ControlFlow::Break(()),
                     Err(error) => {
-                        bad = Some(error);
+                        bad_record = Some(error);
                         ControlFlow::Break(())
                     }
                 }
@@ -308,7 +309,7 @@ impl GroupLog {
             }
             Err(error) => return self.fail(error),
         }
-        if let Some(error) = bad {
+        if let Some(error) = bad_record {
             return self.fail(corrupt(self.group, error));
         }
         let next = low + entries.len() as u64;
@@ -321,7 +322,7 @@ impl GroupLog {
 
 impl Storage for GroupLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState { hard_state: self.hard.clone(), conf_state: self.conf.clone() })
+        Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: self.conf.clone() })
     }
 
     fn entries(

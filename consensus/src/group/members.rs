@@ -1,10 +1,10 @@
 //! Membership changes: the leader's checks, the proposal to raft-rs, and applying the result.
 //!
-//! raft-rs silently turns a change that it rejects into an empty entry. So all its conditions, and
-//! some more, are checked beforehand, and only changes that the state machine has applied take
-//! effect. The `ConfChangeV2` applied to raft-rs is derived again from the old and new member
-//! lists. The copy in the entry's data serves only the leader's raft-rs and is never parsed from
-//! the network.
+//! raft-rs silently turns a change that it rejects into an empty entry. This module therefore
+//! checks raft-rs's conditions, and some of its own, before proposing. Only changes that the state
+//! machine has applied take effect. The `ConfChangeV2` applied to raft-rs is derived again from the
+//! old and new member lists. The copy in the entry's data serves only the leader's raft-rs and is
+//! never parsed from the network.
 //!
 //! A configuration takes effect when it is applied, not when it is appended. This is safe because a
 //! leader proposes the next change only after applying this one, and a peer does not campaign while
@@ -30,7 +30,7 @@ pub(super) trait MemberProgress {
     /// Returns true if the member's node is alive.
     fn is_live(&self, member: &GroupMember) -> bool;
     /// Returns the number of entries that a peer lacks, or `None` if it needs a snapshot.
-    fn behind(&self, peer: PeerId) -> Option<u64>;
+    fn entries_behind(&self, peer: PeerId) -> Option<u64>;
     /// Returns the number of committed entries that a peer has not applied; 0 if it is not known.
     fn unapplied(&self, peer: PeerId) -> u64;
 }
@@ -40,15 +40,15 @@ pub(super) trait MemberProgress {
 /// be caught up in replication and apply.
 pub(super) fn check_step(
     step: &ConfigurationStep,
-    (present, wanted): (&[GroupMember], &[GroupMember]),
+    (current, wanted): (&[GroupMember], &[GroupMember]),
     leader: PeerId,
     progress: &impl MemberProgress,
 ) -> Result<(), MembersRefusal> {
     let is_voting_leader = |member: &GroupMember| member.peer == leader && member.is_incoming();
-    if !wanted.iter().any(is_voting_leader) && !replaces_only_voter(present, wanted) {
+    if !wanted.iter().any(is_voting_leader) && !replaces_only_voter(current, wanted) {
         return Err(MembersRefusal::LeaderDemoted);
     }
-    check_quorum(Side::Current, present, leader, progress)?;
+    check_quorum(Side::Current, current, leader, progress)?;
     check_quorum(Side::Next, wanted, leader, progress)?;
     match step {
         ConfigurationStep::EnterJoint { promote, .. } => {
@@ -58,7 +58,7 @@ pub(super) fn check_step(
                 if !progress.is_live(member) {
                     return Err(MembersRefusal::Unreachable(peer));
                 }
-                let behind = progress.behind(peer).ok_or(MembersRefusal::NoData(peer))?;
+                let behind = progress.entries_behind(peer).ok_or(MembersRefusal::NoData(peer))?;
                 if behind > MAX_BEHIND {
                     return Err(MembersRefusal::Behind { peer, behind });
                 }
@@ -131,8 +131,8 @@ impl<T> MemberProgress for GroupProgress<'_, T> {
     fn is_live(&self, member: &GroupMember) -> bool {
         !self.context.nodes.is_down(member.node)
     }
-    fn behind(&self, peer: PeerId) -> Option<u64> {
-        self.group.behind(peer)
+    fn entries_behind(&self, peer: PeerId) -> Option<u64> {
+        self.group.entries_behind(peer)
     }
     fn unapplied(&self, peer: PeerId) -> u64 {
         self.group.unapplied(peer)
@@ -152,9 +152,9 @@ impl<T> RaftGroup<T> {
         self.wake();
         match self.propose_members(members, command, context) {
             Ok(index) => {
-                let term = self.node.raft.term;
-                self.proposals.proposed(index, term, context.now, vec![vec![token]]);
-                self.lease.proposed(index, context.now);
+                let term = self.raw_node.raft.term;
+                self.proposals.on_proposed(index, term, context.now, vec![vec![token]]);
+                self.lease.on_proposed(index, context.now);
             }
             Err(refusal) => effects.replies.push((token, Reply::Refused(refusal))),
         }
@@ -169,7 +169,7 @@ impl<T> RaftGroup<T> {
         if !self.is_leader() {
             return Err(RaftRefusal::NotLeader { leader: self.leader() });
         }
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         // A quarantined leader could otherwise remove the last intact replica.
         if raft.lead_transferee.is_some() || self.view.is_quarantined() {
             return Err(MembersRefusal::TransferringLeader.into());
@@ -185,10 +185,10 @@ impl<T> RaftGroup<T> {
         check_step(&step, (&self.members, members), self.peer, &progress)?;
 
         let change = conf_change(&step);
-        if self.node.propose_conf_change(command.to_vec(), change).is_err() {
+        if self.raw_node.propose_conf_change(command.to_vec(), change).is_err() {
             return Err(TOO_MANY_UNCOMMITTED_BYTES);
         }
-        let log = &self.node.raft.raft_log;
+        let log = &self.raw_node.raft.raft_log;
         match log.unstable_entries().last() {
             Some(entry) if entry.entry_type == EntryType::EntryConfChangeV2 => Ok(entry.index),
             // raft-rs turned it into an empty entry, which has no effect.
@@ -198,7 +198,7 @@ impl<T> RaftGroup<T> {
 
     /// Applies to raft-rs a membership change that the state machine has applied. Returns false if
     /// the local peer was removed.
-    pub(crate) fn reconfigured(&mut self, members: Vec<GroupMember>) -> bool {
+    pub(crate) fn on_reconfigured(&mut self, members: Vec<GroupMember>) -> bool {
         if !members.iter().any(|member| member.peer == self.peer) {
             return false;
         }
@@ -216,7 +216,7 @@ impl<T> RaftGroup<T> {
             ),
         };
         let wanted = message::unpack_conf(conf_of(&members));
-        match self.node.apply_conf_change(&conf_change(&step)) {
+        match self.raw_node.apply_conf_change(&conf_change(&step)) {
             Ok(conf) => assert!(
                 message::same_conf(&conf, &wanted),
                 "raft's configuration of {} is {conf:?} instead of {wanted:?}",
@@ -224,7 +224,7 @@ impl<T> RaftGroup<T> {
             ),
             Err(error) => panic!("raft rejected {step:?} of {}: {error}", self.id),
         }
-        self.node.mut_store().conf = wanted;
+        self.raw_node.mut_store().conf = wanted;
         self.members = members;
         let members = &self.members;
         let is_member = |peer: &u64| members.iter().any(|member| member.peer.0 == *peer);

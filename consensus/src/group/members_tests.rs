@@ -22,7 +22,7 @@ impl MemberProgress for FakeProgress {
     fn is_live(&self, member: &GroupMember) -> bool {
         !self.silent.contains(&member.node.0)
     }
-    fn behind(&self, peer: PeerId) -> Option<u64> {
+    fn entries_behind(&self, peer: PeerId) -> Option<u64> {
         let behind = self.behind.get(&peer.0).copied().unwrap_or(0);
         (behind != NO_DATA).then_some(behind)
     }
@@ -85,16 +85,16 @@ fn conf_change_needs_live_majorities_a_voting_leader_and_caught_up_learners() {
         ("1 2 3 4l", "1 2 3d 4i", &[], Some((4, MAX_BEHIND + 1)), behind(4, MAX_BEHIND + 1)),
         ("1 2 3 4l 5l", "1 2 3 4l", &[], Some((5, 1_000_000)), Ok(())),
     ];
-    for (present, wanted, silent, lag, expected) in table {
-        let known = FakeProgress {
+    for (current, wanted, silent, lag, expected) in table {
+        let progress = FakeProgress {
             silent: silent.iter().copied().collect(),
             behind: lag.into_iter().collect(),
             unapplied: BTreeMap::new(),
         };
-        let (before, after) = (members(present), members(wanted));
+        let (before, after) = (members(current), members(wanted));
         let step = step_between(&before, &after).unwrap();
-        let result = check_step(&step, (&before, &after), PeerId(1), &known);
-        assert_eq!(result, expected, "{present} to {wanted} without {silent:?}");
+        let result = check_step(&step, (&before, &after), PeerId(1), &progress);
+        assert_eq!(result, expected, "{current} to {wanted} without {silent:?}");
     }
 }
 
@@ -103,12 +103,12 @@ fn a_learner_that_has_the_log_must_have_applied_it_too() {
     let (before, after) = (members("1 2 3 4l"), members("1 2 3d 4i"));
     let step = step_between(&before, &after).unwrap();
     let check = |peer, unapplied| {
-        let known = FakeProgress {
+        let progress = FakeProgress {
             silent: BTreeSet::new(),
             behind: BTreeMap::new(),
             unapplied: BTreeMap::from([(peer, unapplied)]),
         };
-        check_step(&step, (&before, &after), PeerId(1), &known)
+        check_step(&step, (&before, &after), PeerId(1), &progress)
     };
     assert_eq!(check(4, MAX_BEHIND), Ok(()));
     let behind = MAX_BEHIND + 1;
@@ -125,11 +125,11 @@ fn raft_of(members: &[GroupMember]) -> RawNode<MemStorage> {
 }
 
 /// Derives a candidate member list by adding, removing, or changing the roles of members.
-fn next(present: &[GroupMember], flips: &[bool], kind: u8) -> Vec<GroupMember> {
-    let mut wanted = present.to_vec();
+fn next(current: &[GroupMember], flips: &[bool], kind: u8) -> Vec<GroupMember> {
+    let mut wanted = current.to_vec();
     match kind {
         0 => {
-            let peer = present.iter().map(|member| member.peer.0).max().unwrap() + 1;
+            let peer = current.iter().map(|member| member.peer.0).max().unwrap() + 1;
             let role = Role::Learner;
             wanted.push(GroupMember { peer: PeerId(peer), node: NodeId(peer), role });
         }
@@ -170,11 +170,11 @@ proptest! {
     fn raft_configuration_matches_the_members_after_any_change(
         requests in proptest::collection::vec((0..4u8, proptest::collection::vec(any::<bool>(), 12)), 1..60),
     ) {
-        let mut present = members("1 2 3");
-        let mut node = raft_of(&present);
+        let mut current = members("1 2 3");
+        let mut node = raft_of(&current);
         for (kind, flips) in requests {
-            let wanted = next(&present, &flips, kind);
-            let Ok(step) = step_between(&present, &wanted) else { continue };
+            let wanted = next(&current, &flips, kind);
+            let Ok(step) = step_between(&current, &wanted) else { continue };
             let conf = node.apply_conf_change(&conf_change(&step)).unwrap();
             let wanted_conf = message::unpack_conf(conf_of(&wanted));
             prop_assert!(message::same_conf(&conf, &wanted_conf), "{step:?}: {conf:?} is not {wanted_conf:?}");
@@ -184,7 +184,7 @@ proptest! {
                 let voters = wanted.iter().filter(|member| votes(member)).count();
                 prop_assert!(voters % 2 == 1 && voters <= 7, "{voters} voters after {step:?}");
             }
-            present = wanted;
+            current = wanted;
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::multi_raft::Plane;
 /// A leader's request to become quiescent. This and the following envelope kinds are in addition to
 /// those of raft-rs.
 pub(crate) const HIBERNATE: u32 = 100;
-/// A follower's agreement to become quiescent, or its query of a silent leader.
+/// A follower's agreement to become quiescent, or its probe of a leader that has gone silent.
 pub(crate) const HIBERNATE_ACK: u32 = 101;
 /// A learner's probe for its leader, or a notice that the sender does not lead the receiver.
 pub(crate) const WAKE: u32 = 102;
@@ -229,8 +229,8 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, EnvelopeError> {
         snapshot.mut_metadata().index = meta.index;
         snapshot.mut_metadata().term = meta.term;
         let conf = meta.conf.ok_or(EnvelopeError::NoSnapshot)?;
-        let fits = |number: u64| (1..=MAX_TERM_OR_INDEX).contains(&number);
-        if !fits(meta.index) || !fits(meta.term) || meta.term > message.term {
+        let is_valid = |number: u64| (1..=MAX_TERM_OR_INDEX).contains(&number);
+        if !is_valid(meta.index) || !is_valid(meta.term) || meta.term > message.term {
             return Err(EnvelopeError::InvalidTermOrIndex);
         }
         if !is_staged_name(&meta.id) || !is_valid_conf(&conf) {
@@ -246,7 +246,7 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, EnvelopeError> {
 /// Checks that the entries are contiguous after the message's index, with terms that do not
 /// decrease and do not exceed the sender's.
 fn check_entries(message: &Message, entries: &[Entry]) -> Result<(), EnvelopeError> {
-    let fits = match message.msg_type {
+    let is_valid = match message.msg_type {
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => entries.len() == 1,
         MessageType::MsgAppend => {
             let mut before = (message.index, message.log_term);
@@ -259,7 +259,7 @@ fn check_entries(message: &Message, entries: &[Entry]) -> Result<(), EnvelopeErr
         }
         _ => entries.is_empty(),
     };
-    if fits { Ok(()) } else { Err(EnvelopeError::Entries) }
+    if is_valid { Ok(()) } else { Err(EnvelopeError::Entries) }
 }
 
 fn is_staged_name(name: &str) -> bool {
@@ -268,7 +268,7 @@ fn is_staged_name(name: &str) -> bool {
 }
 
 /// Returns the staged file of a snapshot message, if its name is valid.
-pub(crate) fn staged(envelope: &Envelope) -> Option<StagedSnapshot> {
+pub(crate) fn staged_snapshot(envelope: &Envelope) -> Option<StagedSnapshot> {
     let meta = envelope.snapshot.as_ref()?;
     let state = meta.state.clone();
     is_staged_name(&meta.id).then(|| StagedSnapshot { id: meta.id.clone(), state })

@@ -122,12 +122,12 @@ fn snapshots_of_impossible_configurations_are_refused() {
 
 #[test]
 fn a_snapshot_with_an_unsafe_file_name_is_rejected() {
-    assert_eq!(staged(&snapshot()).unwrap().id, "r1-p2-9");
-    assert_eq!(staged(&snapshot()).unwrap().state, "state");
+    assert_eq!(staged_snapshot(&snapshot()).unwrap().id, "r1-p2-9");
+    assert_eq!(staged_snapshot(&snapshot()).unwrap().state, "state");
     for name in ["", "../etc", "a b", &"x".repeat(101)] {
         let mut envelope = snapshot();
         envelope.snapshot.as_mut().unwrap().id = name.to_owned();
-        assert!(staged(&envelope).is_none());
+        assert!(staged_snapshot(&envelope).is_none());
         assert_eq!(unpack(envelope).unwrap_err(), EnvelopeError::Configuration);
     }
 }

@@ -89,14 +89,14 @@ use support::{Pledge, Pledges};
 
 /// Returns the name of the staged file that belongs to a received snapshot message.
 pub(crate) fn staged_file(envelope: &Envelope) -> Option<String> {
-    message::staged(envelope).map(|staged| staged.id)
+    message::staged_snapshot(envelope).map(|staged| staged.id)
 }
 
 /// Decodes a notification that the envelope's group was merged into another.
-pub(crate) fn merged(envelope: &Envelope) -> Option<MergeNotice> {
+pub(crate) fn merge_notice(envelope: &Envelope) -> Option<MergeNotice> {
     (envelope.kind == message::MERGED).then(|| MergeNotice {
         group: RegionId(envelope.group),
-        into: RegionId(envelope.merged_into),
+        target: RegionId(envelope.merged_into),
         region: envelope.region.clone().unwrap_or_default(),
     })
 }
@@ -128,7 +128,7 @@ pub(crate) struct RaftGroup<T> {
     members: Vec<GroupMember>,
     /// The nodes of peers that have sent messages but are not known members.
     unknown_senders: BTreeMap<u64, NodeId>,
-    node: RawNode<GroupLog>,
+    raw_node: RawNode<GroupLog>,
     /// The state that this peer publishes to other threads, such as its leader and lease.
     view: Arc<GroupView>,
     proposals: Proposals<T>,
@@ -144,21 +144,22 @@ pub(crate) struct RaftGroup<T> {
     /// The last known leader (kept while there is none), and the time of the last contact with it.
     last_leader: u64,
     leader_contact: Option<Instant>,
-    /// The base election timeout and the stagger between ranks, then this peer's timeout, in ticks.
+    /// The base election timeout and the stagger between ranks (see `elections.rs`), in ticks.
     election_ticks: (usize, usize),
-    timeout: usize,
+    /// This peer's election timeout, in ticks.
+    election_timeout_ticks: usize,
     /// The target of a leadership transfer that waits for the target to learn the membership.
     pending_transfer: Option<NodeId>,
     /// Whether some member's node was down when the group became quiescent.
     quiesced_with_member_down: bool,
-    installing: Option<Box<PendingInstall>>,
+    pending_install: Option<Box<PendingInstall>>,
     /// A snapshot that raft-rs has accepted and whose installation has not begun.
-    incoming: Option<StagedSnapshot>,
+    incoming_snapshot: Option<StagedSnapshot>,
     rebuilds: Rebuilds,
-    /// The term of a leader whose log contradicts the applied one.
+    /// The term of a leader whose log contradicts the entries that this peer has applied.
     diverged_in: Option<u64>,
     /// The index of each snapshot in flight, by receiver.
-    transfers: BTreeMap<u64, u64>,
+    snapshots_in_flight: BTreeMap<u64, u64>,
     io: PendingIo<T>,
     /// The highest read index returned to a follower. The response may overtake the entries, in
     /// which case the follower's reads wait for the next append.
@@ -177,12 +178,14 @@ pub(crate) struct RaftGroup<T> {
     /// Leader only: the match index of each member that lacks entries, and for how many ticks it
     /// has not changed.
     match_stall_ticks: BTreeMap<u64, (u64, u64)>,
-    /// When the group was opened, and whether the leader is published as unresponsive.
-    opened: Instant,
+    /// When the group was opened.
+    opened_at: Instant,
+    /// Whether the view reports the leader as unresponsive.
     is_unresponsive: bool,
-    /// Consecutive ticks without a quorum, and whether replication progress is published.
+    /// Consecutive ticks without a quorum.
     no_quorum_ticks: u32,
-    is_published: bool,
+    /// Whether replication progress is published in the view.
+    is_progress_published: bool,
     /// When this peer, as a learner, last probed the other members.
     last_probe: Instant,
     /// The term and leader that were last published to the view.
@@ -238,7 +241,7 @@ impl<T> RaftGroup<T> {
             peer: new.peer,
             members: new.members.clone(),
             unknown_senders: BTreeMap::new(),
-            node,
+            raw_node: node,
             view: new.view.clone(),
             proposals: Proposals::new(),
             reads: ReadQueue::new(incarnation),
@@ -251,14 +254,14 @@ impl<T> RaftGroup<T> {
             last_leader: 0,
             leader_contact: None,
             election_ticks: (options.election_ticks, options.election_stagger_ticks),
-            timeout: options.election_ticks,
+            election_timeout_ticks: options.election_ticks,
             pending_transfer: None,
             quiesced_with_member_down: false,
-            installing: None,
-            incoming: None,
+            pending_install: None,
+            incoming_snapshot: None,
             rebuilds,
             diverged_in: None,
-            transfers: BTreeMap::new(),
+            snapshots_in_flight: BTreeMap::new(),
             io: PendingIo::new(),
             max_read_index_sent: 0,
             sends_exact_commit: false,
@@ -267,16 +270,16 @@ impl<T> RaftGroup<T> {
             inactive_since: BTreeMap::new(),
             peer_applied: BTreeMap::new(),
             match_stall_ticks: BTreeMap::new(),
-            opened: context.now,
+            opened_at: context.now,
             last_probe: context.now,
             is_unresponsive: false,
             no_quorum_ticks: 0,
-            is_published: false,
+            is_progress_published: false,
             published_leader: (0, 0),
             touched: false,
         };
         group.view.set_applied(new.applied.0);
-        group.view.set_committed(LogIndex(group.node.raft.raft_log.committed));
+        group.view.set_committed(LogIndex(group.raw_node.raft.raft_log.committed));
         group.set_timeout();
         if new.campaign || group.is_only_voter() {
             group.campaign(context);
@@ -294,7 +297,7 @@ impl<T> RaftGroup<T> {
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        self.node.raft.state == StateRole::Leader
+        self.raw_node.raft.state == StateRole::Leader
     }
 
     /// Returns true if the local peer counts toward a quorum.
@@ -309,11 +312,11 @@ impl<T> RaftGroup<T> {
 
     /// Returns the nodes of the other members and of unknown senders.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.others().map(|member| member.node).chain(self.unknown_senders.values().copied())
+        self.other_members().map(|member| member.node).chain(self.unknown_senders.values().copied())
     }
 
     /// Returns all members except the local peer.
-    pub(crate) fn others(&self) -> impl Iterator<Item = &GroupMember> {
+    pub(crate) fn other_members(&self) -> impl Iterator<Item = &GroupMember> {
         self.members.iter().filter(|member| member.peer != self.peer)
     }
 
@@ -324,7 +327,7 @@ impl<T> RaftGroup<T> {
 
     /// Returns the last index that is known to be persisted locally.
     pub(crate) fn durable_index(&self) -> u64 {
-        self.node.raft.raft_log.persisted
+        self.raw_node.raft.raft_log.persisted
     }
 
     /// Returns false while the peer waits for its first snapshot.
@@ -346,13 +349,13 @@ impl<T> RaftGroup<T> {
         context: &GroupContext<'_>,
         effects: &mut Effects<T>,
     ) {
-        let uncommitted = self.node.raft.uncommitted_size() + self.proposals.queued_bytes();
+        let uncommitted = self.raw_node.raft.uncommitted_size() + self.proposals.queued_bytes();
         let bound = context.options.max_uncommitted_bytes;
         let refusal = if !self.is_leader() {
             RaftRefusal::NotLeader { leader: self.leader() }
         } else if self.view.is_quarantined() {
             RaftRefusal::Busy { reason: "the leader's replica of this region is damaged" }
-        } else if let Some(lost) = self.without_quorum(context) {
+        } else if let Some(lost) = self.detect_lost_quorum(context) {
             RaftRefusal::NoQuorum(lost)
         } else if command.len() > quorate_proto::limits::MAX_ENTRY_BYTES {
             RaftRefusal::TooLarge { bytes: command.len() }
@@ -375,7 +378,7 @@ impl<T> RaftGroup<T> {
             effects.replies.push((token, Reply::Refused(refusal)));
             return;
         }
-        if let Some(lost) = self.without_quorum(context) {
+        if let Some(lost) = self.detect_lost_quorum(context) {
             effects.replies.push((token, Reply::Refused(RaftRefusal::NoQuorum(lost))));
             return;
         }
@@ -388,32 +391,32 @@ impl<T> RaftGroup<T> {
     pub(crate) fn renew_lease(&mut self) {
         if self.is_leader() {
             self.wake();
-            self.reads.renew();
+            self.reads.request_renewal();
         }
     }
 
     /// Records that the state machine has applied up to `index`.
-    pub(crate) fn applied(&mut self, index: u64, term: u64) {
-        let before = self.node.store().applied_index();
+    pub(crate) fn on_applied(&mut self, index: u64, term: u64) {
+        let before = self.raw_node.store().applied_index();
         assert!(index >= before, "{}: applied index regressed from {before} to {index}", self.id);
         if index == before {
             return;
         }
-        let suspended = self.lease.is_suspended(self.node.store().applied_index());
-        self.node.mut_store().set_applied(index, term);
-        self.node.advance_apply_to(index);
+        let suspended = self.lease.is_suspended(self.raw_node.store().applied_index());
+        self.raw_node.mut_store().set_applied(index, term);
+        self.raw_node.advance_apply_to(index);
         self.view.set_applied(LogIndex(index));
         self.publish_closed_timestamp();
         if suspended && !self.lease.is_suspended(index) {
-            self.node.skip_bcast_commit(true);
+            self.raw_node.skip_bcast_commit(true);
         }
     }
 
     /// Reports to raft-rs that messages to `node` were lost.
-    pub(crate) fn unreachable(&mut self, node: NodeId) {
+    pub(crate) fn report_unreachable(&mut self, node: NodeId) {
         if self.is_leader() {
             for member in self.members.iter().filter(|member| member.node == node) {
-                self.node.report_unreachable(member.peer.0);
+                self.raw_node.report_unreachable(member.peer.0);
             }
         }
     }
@@ -422,19 +425,19 @@ impl<T> RaftGroup<T> {
     pub(crate) fn close(&mut self, effects: &mut Effects<T>) {
         self.leave_quiescence();
         self.view.revoke();
-        self.view.set_leader(Term(self.node.raft.term), None);
+        self.view.set_leader(Term(self.raw_node.raft.term), None);
         let mut refuse = |token, refusal| effects.replies.push((token, Reply::Refused(refusal)));
         self.proposals.drain_queued(|token| refuse(token, RaftRefusal::NoGroup));
         self.proposals.drain_proposed(|token| refuse(token, RaftRefusal::Undetermined));
         let unapplied = self.io.to_apply.drain(..).flat_map(|entry| entry.tokens);
         unapplied.for_each(|token| refuse(token, RaftRefusal::Undetermined));
         self.reads.drain(|token| refuse(token, RaftRefusal::NoGroup));
-        effects.discards.extend(self.incoming.take().map(|staged| staged.id));
+        effects.discarded_files.extend(self.incoming_snapshot.take().map(|staged| staged.id));
     }
 
     /// Takes the engine error that occurred inside raft-rs, if any.
     pub(crate) fn take_failure(&self) -> Option<EngineError> {
-        self.node.store().take_failure()
+        self.raw_node.store().take_failure()
     }
 }
 

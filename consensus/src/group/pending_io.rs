@@ -24,10 +24,10 @@ pub(super) struct PendingWrite {
     /// The sequence number of the Raft worker's write batch that includes it.
     pub(super) number: u64,
     /// The number of the last `Ready` that is durable with it.
-    pub(super) ready: u64,
+    pub(super) ready_number: u64,
     pub(super) changes_vote: bool,
     /// Messages to send once it is durable.
-    pub(super) held: Vec<Envelope>,
+    pub(super) held_messages: Vec<Envelope>,
 }
 
 /// An acknowledgement of entries that the leader has not fsynced yet.
@@ -41,7 +41,7 @@ pub(super) struct PendingIo<T> {
     pub(super) writes: VecDeque<PendingWrite>,
     early_acks: Vec<EarlyAck>,
     /// A `MsgTimeoutNow`, and when it arrived.
-    transfer: Option<Box<(Message, Instant)>>,
+    deferred_timeout_now: Option<Box<(Message, Instant)>>,
     is_applying: bool,
     /// Committed entries that were not passed to the state machine yet.
     pub(super) to_apply: Vec<CommittedEntry<T>>,
@@ -54,7 +54,7 @@ impl<T> PendingIo<T> {
         Self {
             writes: VecDeque::new(),
             early_acks: Vec::new(),
-            transfer: None,
+            deferred_timeout_now: None,
             is_applying: false,
             to_apply: Vec::new(),
             extra_election_ticks: 0,
@@ -84,33 +84,33 @@ impl<T> RaftGroup<T> {
         self.io.writes.back().is_some_and(|write| write.number == number)
     }
 
-    /// Returns true if committed entries are with the state machine, or queued for it.
+    /// Returns true if committed entries are being applied, or are queued to be applied.
     pub(crate) fn is_applying(&self) -> bool {
         self.io.is_applying || !self.io.to_apply.is_empty()
     }
 
     /// Returns true if a follower must drop appends, which its leader resends. Entries stay in memory
-    /// until they are applied, and the log may be written faster than that.
+    /// until they are applied, and the log may be written faster than it is applied.
     pub(super) fn is_far_behind_in_apply(&self, context: &GroupContext<'_>) -> bool {
         let max = context.options.max_uncommitted_bytes.max(2 * context.options.max_apply_bytes());
-        self.is_applying() && self.node.store().tail_bytes() as u64 > max
+        self.is_applying() && self.raw_node.store().tail_bytes() as u64 > max
     }
 
     /// Marks the worker's writes up to `number` as durable, and sends the messages held for them.
-    pub(crate) fn persisted(&mut self, number: u64, effects: &mut Effects<T>) {
+    pub(crate) fn on_persisted(&mut self, number: u64, effects: &mut Effects<T>) {
         while self.io.writes.front().is_some_and(|write| write.number <= number)
             && let Some(write) = self.io.writes.pop_front()
         {
-            write.held.into_iter().for_each(|envelope| self.send(envelope, effects));
-            self.node.on_persist_ready(write.ready);
+            write.held_messages.into_iter().for_each(|envelope| self.send(envelope, effects));
+            self.raw_node.on_persist_ready(write.ready_number);
         }
         for EarlyAck { from, term, index } in std::mem::take(&mut self.io.early_acks) {
             let mut ack = Message { from, to: self.peer.0, term, index, ..Message::default() };
             ack.set_msg_type(MessageType::MsgAppendResponse);
-            if self.is_leader() && self.node.raft.term == term {
+            if self.is_leader() && self.raw_node.raft.term == term {
                 self.limit_to_durable(&mut ack);
                 // Fails only if the sender is no longer a member.
-                let _ = self.node.step(ack);
+                let _ = self.raw_node.step(ack);
             }
         }
     }
@@ -129,16 +129,16 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Lowers a follower's acknowledgement to the leader's durable index, and keeps the rest for
-    /// [`RaftGroup::persisted`].
+    /// Lowers a follower's acknowledgement to the leader's durable index, and saves the original
+    /// index, which [`RaftGroup::persisted`] passes to raft-rs later.
     pub(super) fn limit_to_durable(&mut self, message: &mut Message) {
         let (from, term, index) = (message.from, message.term, message.index);
         if message.msg_type != MessageType::MsgAppendResponse
             || message.reject
             || index <= self.durable_index()
             || !self.is_leader()
-            || term != self.node.raft.term
-            || self.node.raft.prs().get(from).is_none()
+            || term != self.raw_node.raft.term
+            || self.raw_node.raft.prs().get(from).is_none()
         {
             return;
         }
@@ -152,7 +152,7 @@ impl<T> RaftGroup<T> {
     fn waits_for_disk(&self) -> bool {
         self.is_applying()
             || self.is_writing()
-            || self.durable_index() < self.node.raft.raft_log.last_index()
+            || self.durable_index() < self.raw_node.raft.raft_log.last_index()
     }
 
     /// Keeps a `MsgTimeoutNow` that arrives while the disk is busy. Returns any other message.
@@ -160,21 +160,21 @@ impl<T> RaftGroup<T> {
         if message.msg_type != MessageType::MsgTimeoutNow || !self.waits_for_disk() {
             return Some(message);
         }
-        self.io.transfer = Some(Box::new((message, now)));
+        self.io.deferred_timeout_now = Some(Box::new((message, now)));
         None
     }
 
     /// Campaigns for a deferred transfer once the disk is done, unless the leader has given up.
     pub(super) fn resume_transfer(&mut self, context: &GroupContext<'_>) {
-        if self.io.transfer.is_none() || self.waits_for_disk() {
+        if self.io.deferred_timeout_now.is_none() || self.waits_for_disk() {
             return;
         }
-        if let Some((message, arrived)) = self.io.transfer.take().map(|boxed| *boxed)
+        if let Some((message, arrived)) = self.io.deferred_timeout_now.take().map(|boxed| *boxed)
             && context.now.since(arrived) < context.options.vote_promise()
         {
             self.wake();
-            let _ = self.node.step(message);
-            self.stagger();
+            let _ = self.raw_node.step(message);
+            self.apply_election_timeout();
         }
     }
 
@@ -187,7 +187,7 @@ impl<T> RaftGroup<T> {
             return true;
         }
         let awaits_votes =
-            self.node.raft.state == StateRole::Candidate && self.io.extra_election_ticks > 0;
+            self.raw_node.raft.state == StateRole::Candidate && self.io.extra_election_ticks > 0;
         self.io.extra_election_ticks =
             if awaits_votes { self.io.extra_election_ticks - 1 } else { 0 };
         awaits_votes

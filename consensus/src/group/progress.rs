@@ -39,13 +39,13 @@ impl<T> RaftGroup<T> {
     pub(crate) fn publish_progress(&mut self, context: &GroupContext<'_>) {
         if self.is_leader() {
             self.record_matches(context);
-            let is_established = self.node.raft.apply_to_current_term();
+            let is_established = self.raw_node.raft.apply_to_current_term();
             // A new leader does not know its members' progress yet, so it waits until it has
             // applied an entry of its term. Stalled members may prevent that, so they are published
             // anyway.
             if is_established
-                || self.is_published
-                || self.others().any(|member| self.is_stalled(member.peer, context))
+                || self.is_progress_published
+                || self.other_members().any(|member| self.is_stalled(member.peer, context))
             {
                 self.record_activity(context.now);
                 let replication = self.replication(context);
@@ -62,7 +62,7 @@ impl<T> RaftGroup<T> {
         self.match_stall_ticks.clear();
         self.view.set_lowest_match(LogIndex(0));
         self.set_replication(None);
-        let since = self.leader_contact.unwrap_or(self.opened);
+        let since = self.leader_contact.unwrap_or(self.opened_at);
         if !self.is_unresponsive && context.now.since(since) >= LEADER_TIMEOUT {
             self.is_unresponsive = true;
             self.view.set_unresponsive_since(Some(since));
@@ -78,14 +78,14 @@ impl<T> RaftGroup<T> {
     }
 
     fn set_replication(&mut self, replication: Option<ReplicationStatus>) {
-        if replication.is_some() || self.is_published {
-            self.is_published = replication.is_some();
+        if replication.is_some() || self.is_progress_published {
+            self.is_progress_published = replication.is_some();
             self.view.set_replication(replication);
         }
     }
 
     fn record_activity(&mut self, now: Instant) {
-        let progress = self.node.raft.prs();
+        let progress = self.raw_node.raft.prs();
         for peer in self.members.iter().map(|member| member.peer.0) {
             if progress.get(peer).is_none_or(|progress| progress.recent_active) {
                 self.inactive_since.remove(&peer);
@@ -97,9 +97,9 @@ impl<T> RaftGroup<T> {
 
     /// Counts a tick for each member on a live node that lacks entries and has not advanced.
     fn record_matches(&mut self, context: &GroupContext<'_>) {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let last = raft.raft_log.last_index();
-        let live = self.others().filter(|member| !context.nodes.is_down(member.node));
+        let live = self.other_members().filter(|member| !context.nodes.is_down(member.node));
         let behind = live.filter_map(|member| {
             let peer = member.peer.0;
             let matched = raft.prs().get(peer).map(|it| it.matched).filter(|it| *it < last)?;
@@ -110,27 +110,28 @@ impl<T> RaftGroup<T> {
     }
 
     fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
-        let unchanged = self.match_stall_ticks.get(&peer.0);
-        unchanged.is_some_and(|(_, ticks)| ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
+        let stall = self.match_stall_ticks.get(&peer.0);
+        stall.is_some_and(|(_, ticks)| ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
     }
 
     /// Returns the minimum match index of all members; 0 if one has not responded in this term.
     fn matched_by_all(&self) -> u64 {
-        let progress = self.node.raft.prs();
+        let progress = self.raw_node.raft.prs();
         let matched = |member: &GroupMember| progress.get(member.peer.0).map_or(0, |p| p.matched);
         self.members.iter().map(matched).min().unwrap_or(0)
     }
 
     fn replication(&self, context: &GroupContext<'_>) -> Option<ReplicationStatus> {
-        let last = self.node.raft.raft_log.last_index();
+        let last = self.raw_node.raft.raft_log.last_index();
         let lags = |member: &GroupMember, progress: &Progress| {
             self.needs_snapshot(member.peer, progress)
                 || self.is_stalled(member.peer, context)
                 || progress.matched + MAX_BEHIND < last
                 || self.unapplied(member.peer) > MAX_BEHIND
         };
-        let all = self.node.raft.prs();
-        let others = || self.others().filter_map(|member| Some((member, all.get(member.peer.0)?)));
+        let all = self.raw_node.raft.prs();
+        let others =
+            || self.other_members().filter_map(|member| Some((member, all.get(member.peer.0)?)));
         let all_healthy = others().all(|(member, progress)| {
             member.role == Role::Voter
                 && !lags(member, progress)
@@ -143,13 +144,13 @@ impl<T> RaftGroup<T> {
             peer: member.peer,
             matched: LogIndex(progress.matched),
             applied: self.peer_applied.get(&member.peer.0).copied().map(LogIndex),
-            snapshot: self.needs_snapshot(member.peer, progress),
+            needs_snapshot: self.needs_snapshot(member.peer, progress),
             stalled: self.is_stalled(member.peer, context),
             unresponsive_since: self.silent_since(member, context),
         };
-        let committed = LogIndex(self.node.raft.raft_log.committed);
+        let committed = LogIndex(self.raw_node.raft.raft_log.committed);
         Some(ReplicationStatus {
-            last: LogIndex(last),
+            last_index: LogIndex(last),
             committed,
             peers: others().map(peer).collect(),
         })
@@ -161,7 +162,7 @@ impl<T> RaftGroup<T> {
 
     /// Records the applied index in a member's response of this term. 0 means not reported.
     pub(super) fn record_applied(&mut self, peer: u64, applied: u64) {
-        if !self.is_leader() || self.node.raft.prs().get(peer).is_none() {
+        if !self.is_leader() || self.raw_node.raft.prs().get(peer).is_none() {
             return;
         }
         if applied == 0 {
@@ -173,10 +174,11 @@ impl<T> RaftGroup<T> {
     }
 
     /// Returns the number of committed entries that a member has not applied, by its last report.
-    /// Returns 0 without a report. Older versions never report, so only their log is checked.
+    /// Returns 0 without a report. Older versions never report, so only their replication lag
+    /// counts.
     pub(super) fn unapplied(&self, peer: PeerId) -> u64 {
         let applied = self.peer_applied.get(&peer.0);
-        applied.map_or(0, |applied| self.node.raft.raft_log.committed.saturating_sub(*applied))
+        applied.map_or(0, |applied| self.raw_node.raft.raft_log.committed.saturating_sub(*applied))
     }
 
     fn silent_since(&self, member: &GroupMember, context: &GroupContext<'_>) -> Option<Instant> {
@@ -189,18 +191,18 @@ impl<T> RaftGroup<T> {
 
     /// Returns the number of entries that a member lacks, or `None` if its progress is unknown or
     /// it needs a snapshot.
-    pub(super) fn behind(&self, peer: PeerId) -> Option<u64> {
-        let raft = &self.node.raft;
+    pub(super) fn entries_behind(&self, peer: PeerId) -> Option<u64> {
+        let raft = &self.raw_node.raft;
         let progress = raft.prs().get(peer.0)?;
         let replicates_from_log = !self.needs_snapshot(peer, progress)
             && progress.matched > 0
-            && progress.matched >= self.node.store().truncated_index();
+            && progress.matched >= self.raw_node.store().truncated_index();
         replicates_from_log.then(|| raft.raft_log.last_index().saturating_sub(progress.matched))
     }
 
     /// Publishes whether the quorum is lost. Called once per tick.
     fn publish_quorum(&mut self, context: &GroupContext<'_>) {
-        let lost = self.without_quorum(context);
+        let lost = self.detect_lost_quorum(context);
         if lost.is_none() {
             if std::mem::take(&mut self.no_quorum_ticks) >= CONFIRM_TICKS {
                 self.view.set_lost_quorum(None);
@@ -215,11 +217,11 @@ impl<T> RaftGroup<T> {
 
     /// Returns the details if the quorum is lost: there was no contact with a leader or with a
     /// majority for longer than any election takes.
-    pub(super) fn without_quorum(&self, context: &GroupContext<'_>) -> Option<LostQuorum> {
+    pub(super) fn detect_lost_quorum(&self, context: &GroupContext<'_>) -> Option<LostQuorum> {
         if context.nodes.are_all_alive() {
             return None;
         }
-        let since = self.leader_contact.unwrap_or(self.opened);
+        let since = self.leader_contact.unwrap_or(self.opened_at);
         if !self.is_leader() && context.now.since(since) < LEADER_TIMEOUT {
             return None;
         }
@@ -229,7 +231,7 @@ impl<T> RaftGroup<T> {
 
     fn lacks_majority(
         &self,
-        votes: fn(&GroupMember) -> bool,
+        is_in_voter_set: fn(&GroupMember) -> bool,
         context: &GroupContext<'_>,
     ) -> Option<LostQuorum> {
         let is_unresponsive = |node: NodeId| {
@@ -239,7 +241,7 @@ impl<T> RaftGroup<T> {
                     .last_heartbeat(node)
                     .is_none_or(|last| context.now.since(last) >= LEADER_TIMEOUT)
         };
-        let voters = self.members.iter().filter(|member| votes(member));
+        let voters = self.members.iter().filter(|member| is_in_voter_set(member));
         let others = voters.clone().filter(|member| member.peer != self.peer);
         let silent: Vec<NodeId> =
             others.map(|member| member.node).filter(|node| is_unresponsive(*node)).collect();

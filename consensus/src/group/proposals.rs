@@ -33,7 +33,7 @@ pub(crate) struct Proposals<T> {
     queued_bytes: usize,
     proposed: VecDeque<Proposed<T>>,
     /// Total number of tokens in `proposed`.
-    waiting: usize,
+    proposed_tokens: usize,
 }
 
 /// Entries to propose together, and the tokens of each.
@@ -45,12 +45,12 @@ pub(crate) struct ProposalBatch<T> {
 
 impl<T> Proposals<T> {
     pub(crate) fn new() -> Self {
-        Self { queue: Vec::new(), queued_bytes: 0, proposed: VecDeque::new(), waiting: 0 }
+        Self { queue: Vec::new(), queued_bytes: 0, proposed: VecDeque::new(), proposed_tokens: 0 }
     }
 
     /// Returns the number of commands without an outcome.
     pub(crate) fn len(&self) -> usize {
-        self.queue.len() + self.waiting
+        self.queue.len() + self.proposed_tokens
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -96,20 +96,31 @@ impl<T> Proposals<T> {
     }
 
     /// Records that a batch was appended to the log, starting at index `first`.
-    pub(crate) fn proposed(&mut self, first: u64, term: u64, since: Instant, tokens: Vec<Vec<T>>) {
+    pub(crate) fn on_proposed(
+        &mut self,
+        first: u64,
+        term: u64,
+        since: Instant,
+        tokens: Vec<Vec<T>>,
+    ) {
         for (index, tokens) in (first..).zip(tokens) {
-            self.waiting += tokens.len();
+            self.proposed_tokens += tokens.len();
             self.proposed.push_back(Proposed { index, term, since, tokens });
         }
     }
 
     /// Returns the tokens of the entry committed at `index`, if this peer proposed it. Passes the
     /// tokens of overwritten entries to `refuse`.
-    pub(crate) fn committed(&mut self, index: u64, term: u64, mut refuse: impl FnMut(T)) -> Vec<T> {
+    pub(crate) fn take_committed(
+        &mut self,
+        index: u64,
+        term: u64,
+        mut refuse: impl FnMut(T),
+    ) -> Vec<T> {
         while self.proposed.front().is_some_and(|proposed| proposed.index <= index)
             && let Some(proposed) = self.proposed.pop_front()
         {
-            self.waiting -= proposed.tokens.len();
+            self.proposed_tokens -= proposed.tokens.len();
             if proposed.index == index && proposed.term == term {
                 return proposed.tokens;
             }
@@ -125,7 +136,7 @@ impl<T> Proposals<T> {
         is_logged: impl Fn(u64, u64) -> bool,
         mut refuse: impl FnMut(T),
     ) {
-        let waiting = &mut self.waiting;
+        let waiting = &mut self.proposed_tokens;
         self.proposed.retain_mut(|proposed| {
             let is_in_log = is_logged(proposed.index, proposed.term);
             if !is_in_log {
@@ -144,7 +155,7 @@ impl<T> Proposals<T> {
         while self.proposed.front().is_some_and(|proposed| proposed.since < oldest)
             && let Some(proposed) = self.proposed.pop_front()
         {
-            self.waiting -= proposed.tokens.len();
+            self.proposed_tokens -= proposed.tokens.len();
             proposed.tokens.into_iter().for_each(&mut refuse);
         }
     }
@@ -157,7 +168,7 @@ impl<T> Proposals<T> {
 
     /// Fails the commands that are proposed.
     pub(crate) fn drain_proposed(&mut self, refuse: impl FnMut(T)) {
-        self.waiting = 0;
+        self.proposed_tokens = 0;
         self.proposed.drain(..).flat_map(|proposed| proposed.tokens).for_each(refuse);
     }
 

@@ -31,14 +31,14 @@ fn small_commands_share_an_entry() {
 fn each_outcome_is_reported_once() {
     let mut proposals = queue(&["a", "b", "c"]);
     let batch = proposals.take_batch(1);
-    proposals.proposed(10, 6, Instant(1), batch.tokens);
+    proposals.on_proposed(10, 6, Instant(1), batch.tokens);
     assert_eq!((proposals.len(), proposals.is_idle()), (3, false));
     let mut refused = Vec::new();
     // An earlier entry, then ours, then another leader's entry that overwrote ours.
-    assert!(proposals.committed(9, 6, |token| refused.push(token)).is_empty());
-    assert_eq!(proposals.committed(10, 6, |token| refused.push(token)), [0]);
+    assert!(proposals.take_committed(9, 6, |token| refused.push(token)).is_empty());
+    assert_eq!(proposals.take_committed(10, 6, |token| refused.push(token)), [0]);
     assert!(refused.is_empty());
-    assert!(proposals.committed(11, 7, |token| refused.push(token)).is_empty());
+    assert!(proposals.take_committed(11, 7, |token| refused.push(token)).is_empty());
     assert_eq!(refused, [1]);
     assert_eq!(proposals.len(), 1);
     proposals.drain_proposed(|token| refused.push(token));
@@ -50,17 +50,17 @@ fn each_outcome_is_reported_once() {
 fn a_reelected_leader_fails_overwritten_proposals() {
     let mut proposals = queue(&["a", "b", "c"]);
     let batch = proposals.take_batch(1);
-    proposals.proposed(10, 6, Instant(1), batch.tokens);
+    proposals.on_proposed(10, 6, Instant(1), batch.tokens);
     // Another leader kept entry 10 and put its own in the place of 11; then this peer leads again
     // with an empty entry at 12.
     let log = |index, term| (index, term) == (10, 6);
     let mut refused = Vec::new();
     proposals.fail_overwritten(log, |token| refused.push(token));
     assert_eq!((refused.as_slice(), proposals.len()), ([1, 2].as_slice(), 1));
-    proposals.proposed(13, 8, Instant(2), vec![vec![3]]);
+    proposals.on_proposed(13, 8, Instant(2), vec![vec![3]]);
     let unexpected = |token| panic!("{token} is refused");
-    assert_eq!(proposals.committed(10, 6, unexpected), [0]);
-    assert_eq!(proposals.committed(13, 8, unexpected), [3]);
+    assert_eq!(proposals.take_committed(10, 6, unexpected), [0]);
+    assert_eq!(proposals.take_committed(13, 8, unexpected), [3]);
     assert!(proposals.is_idle());
 }
 
@@ -68,7 +68,7 @@ fn a_reelected_leader_fails_overwritten_proposals() {
 fn only_old_entries_expire() {
     let mut proposals = queue(&["a"]);
     let batch = proposals.take_batch(1);
-    proposals.proposed(10, 6, Instant(100), batch.tokens);
+    proposals.on_proposed(10, 6, Instant(100), batch.tokens);
     proposals.push(Bytes::from_static(b"b"), 7, false);
     let mut refused = Vec::new();
     proposals.expire(Instant(100), |token| refused.push(token));

@@ -3,8 +3,8 @@
 //! A leader that has been idle for a while, and whose members on live nodes all have its whole log,
 //! asks them to become quiescent. A member agrees only if its term and its last, commit and applied
 //! indexes match the request. Once all have agreed, the leader also stops ticking and sending
-//! heartbeats, and its node's liveness heartbeats stand in for them. Lease reads need no message,
-//! but any message or other request wakes a peer.
+//! heartbeats, and its node's liveness heartbeats stand in for them. Any message or request wakes a
+//! peer, except a lease read, which is served without messages.
 //!
 //! A follower that became quiescent while its leader did not is woken by the next heartbeat.
 //! A peer that the state machine keeps awake neither requests quiescence nor agrees to it.
@@ -41,7 +41,7 @@ impl Quiescence {
     }
 
     /// Records an acknowledgement. Returns true if it was the last one missing.
-    pub(crate) fn acknowledged(&mut self, peer: PeerId, at: (u64, u64)) -> bool {
+    pub(crate) fn record_ack(&mut self, peer: PeerId, at: (u64, u64)) -> bool {
         match self {
             Quiescence::AwaitingAcks { term, last, missing, .. } if (*term, *last) == at => {
                 missing.remove(&peer);
@@ -85,20 +85,20 @@ impl<T> RaftGroup<T> {
                 *idle_ticks = 0;
             }
         }
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let last = raft.raft_log.last_index();
         let joint = self
             .members
             .iter()
             .any(|m| matches!(m.role, Role::IncomingVoter | Role::DemotingVoter));
         let is_log_settled = raft.raft_log.committed == last
-            && self.node.store().applied_index() == last
+            && self.raw_node.store().applied_index() == last
             && raft.raft_log.persisted == last
             && raft.lead_transferee.is_none()
             && self.is_voter()
             && !joint;
-        let (silent, live): (Vec<&GroupMember>, Vec<&GroupMember>) =
-            self.others().partition(|member| context.nodes.is_down(member.node));
+        let (down, live): (Vec<&GroupMember>, Vec<&GroupMember>) =
+            self.other_members().partition(|member| context.nodes.is_down(member.node));
         if !is_log_settled
             || !self.are_live_members_caught_up(context)
             || !self.has_live_majority(context.nodes)
@@ -106,7 +106,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let missing: BTreeSet<PeerId> = live.iter().map(|member| member.peer).collect();
-        self.quiesced_with_member_down = !silent.is_empty();
+        self.quiesced_with_member_down = !down.is_empty();
         let term = raft.term;
         let safe_truncate = self.truncation_for_quiescence();
         for to in &missing {
@@ -124,7 +124,7 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if all members on live nodes have the whole log.
     fn are_live_members_caught_up(&self, context: &GroupContext<'_>) -> bool {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let last = raft.raft_log.last_index();
         let mut live = self.members.iter().filter(|member| !context.nodes.is_down(member.node));
         live.all(|member| raft.prs().get(member.peer.0).is_some_and(|p| p.matched == last))
@@ -133,14 +133,14 @@ impl<T> RaftGroup<T> {
     fn quiesce(&mut self) {
         // This peer may already be quiescent, if its leader woke up unnoticed and asks again.
         self.leave_quiescence();
-        let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
+        let (term, last) = (self.raw_node.raft.term, self.raw_node.raft.raft_log.last_index());
         // Liveness heartbeats rely on quiescent replicas having applied their whole log.
-        let applied = self.node.store().applied_index();
+        let applied = self.raw_node.store().applied_index();
         assert!(applied == last, "{}: quiescent at applied index {applied} of {last}", self.id);
         let mark = if self.is_leader() {
-            // Record the group as quiescent only for the members' nodes. A non-member that sent
-            // messages was not asked to quiesce.
-            let others = self.others().map(|member| member.node).collect();
+            // Record the group as quiescent only for the members' nodes. Other nodes may have sent
+            // messages to the group, but they were not asked to quiesce.
+            let others = self.other_members().map(|member| member.node).collect();
             Some(QuiescentMark::led(self.id, term, last, others))
         } else {
             self.leader_node().map(|leader| QuiescentMark::followed(self.id, term, last, leader))
@@ -149,22 +149,22 @@ impl<T> RaftGroup<T> {
         self.quiescence = Quiescence::Quiescent(mark);
         let leader = self.leader_node().unwrap_or_default();
         self.view.set_quiesced(QuiescentPeriod { leader, since, until: u64::MAX });
-        self.node.mut_store().shrink_tail(applied);
-        self.node.raft.maybe_free_inflight_buffers();
+        self.raw_node.mut_store().shrink_tail(applied);
+        self.raw_node.raft.maybe_free_inflight_buffers();
         self.proposals.shrink();
         self.io.shrink();
         // Every member that agreed has applied the whole log.
         self.peer_applied.clear();
     }
 
-    pub(super) fn quiescence_proposed(
+    pub(super) fn on_quiescence_request(
         &mut self,
         envelope: Envelope,
         context: &GroupContext<'_>,
         effects: &mut Effects<T>,
     ) {
-        let raft = &self.node.raft;
-        let log = self.node.store();
+        let raft = &self.raw_node.raft;
+        let log = self.raw_node.store();
         let agrees = raft.term == envelope.term
             && raft.leader_id == envelope.from_peer
             && !self.is_leader()
@@ -203,11 +203,7 @@ impl<T> RaftGroup<T> {
     /// member's vote promise, so a late one is ignored. [`StoreLiveness`] relies on that proof.
     ///
     /// [`StoreLiveness`]: crate::liveness::StoreLiveness
-    pub(super) fn quiescence_acknowledged(
-        &mut self,
-        envelope: Envelope,
-        context: &GroupContext<'_>,
-    ) {
+    pub(super) fn on_quiescence_ack(&mut self, envelope: Envelope, context: &GroupContext<'_>) {
         let at = (envelope.term, envelope.index);
         if let Quiescence::AwaitingAcks { since, .. } = &self.quiescence
             && context.now.since(*since) >= context.options.lease()
@@ -215,9 +211,9 @@ impl<T> RaftGroup<T> {
             self.quiescence = Quiescence::Awake { idle_ticks: 0 };
         }
         if self.is_leader()
-            && self.node.raft.term == envelope.term
-            && self.node.raft.raft_log.last_index() == envelope.index
-            && self.quiescence.acknowledged(PeerId(envelope.from_peer), at)
+            && self.raw_node.raft.term == envelope.term
+            && self.raw_node.raft.raft_log.last_index() == envelope.index
+            && self.quiescence.record_ack(PeerId(envelope.from_peer), at)
         {
             // A node that was down when quiescence was requested may be back. Its return is
             // reported only once, so check again here, or its replica would never catch up.
@@ -231,7 +227,7 @@ impl<T> RaftGroup<T> {
 
     /// Repeats the quiescence request to a member that may be awake.
     pub(super) fn propose_quiescence_again(&self, to: PeerId, effects: &mut Effects<T>) {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let (term, last) = (raft.term, raft.raft_log.last_index());
         if self.is_leader() && raft.prs().get(to.0).is_some_and(|p| p.matched == last) {
             let envelope = message::control_message(self.id, HIBERNATE, self.peer, to, term, last);
@@ -255,7 +251,7 @@ impl<T> RaftGroup<T> {
             self.leave_quiescence();
             self.inactive_since.clear();
             if self.is_leader() {
-                self.node.raft.election_elapsed = 0;
+                self.raw_node.raft.election_elapsed = 0;
             }
         }
         self.quiescence = Quiescence::Awake { idle_ticks: 0 };
@@ -272,7 +268,7 @@ impl<T> RaftGroup<T> {
         if self.quiescence.is_quiescent() && self.is_leader() {
             self.quiesced_with_member_down = false;
             self.wake();
-            self.node.ping();
+            self.raw_node.ping();
         }
     }
 

@@ -38,7 +38,7 @@ pub(crate) struct ReadQueue<T> {
     sequence: u64,
     waiting: Vec<WaitingRead<T>>,
     /// Whether a round is wanted even without reads, to renew the lease.
-    renew: bool,
+    needs_renewal: bool,
     rounds: VecDeque<ReadIndexRound<T>>,
     /// Confirmed reads, each batch with the index that must be applied before it is served.
     confirmed: VecDeque<(u64, Vec<WaitingRead<T>>)>,
@@ -51,7 +51,7 @@ impl<T> ReadQueue<T> {
             incarnation,
             sequence: 0,
             waiting: Vec::new(),
-            renew: false,
+            needs_renewal: false,
             rounds: VecDeque::new(),
             confirmed: VecDeque::new(),
             pending: 0,
@@ -64,7 +64,7 @@ impl<T> ReadQueue<T> {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.pending == 0 && !self.renew && self.rounds.is_empty()
+        self.pending == 0 && !self.needs_renewal && self.rounds.is_empty()
     }
 
     pub(crate) fn push(&mut self, token: T, now: Instant) {
@@ -73,18 +73,18 @@ impl<T> ReadQueue<T> {
     }
 
     /// Requests a round even without reads, to renew the lease.
-    pub(crate) fn renew(&mut self) {
-        self.renew = true;
+    pub(crate) fn request_renewal(&mut self) {
+        self.needs_renewal = true;
     }
 
     /// Starts a round if one is due, and returns its context.
-    pub(crate) fn begin(&mut self, term: u64, now: Instant) -> Option<Vec<u8>> {
+    pub(crate) fn begin_round(&mut self, term: u64, now: Instant) -> Option<Vec<u8>> {
         let is_late = |round: &ReadIndexRound<T>| now.since(round.sent) >= ROUND_TIMEOUT;
         if self.rounds.iter().all(|round| round.readers.is_empty() && is_late(round)) {
             self.rounds.clear();
         }
         let in_flight = self.rounds.iter().filter(|round| !is_late(round)).count();
-        let wanted = !self.waiting.is_empty() || self.renew;
+        let wanted = !self.waiting.is_empty() || self.needs_renewal;
         let lost = in_flight == 0 && !self.rounds.is_empty();
         if (!wanted && !lost) || in_flight >= MAX_ROUNDS {
             return None;
@@ -95,7 +95,7 @@ impl<T> ReadQueue<T> {
         {
             next.readers.extend(oldest.readers);
         }
-        self.renew = false;
+        self.needs_renewal = false;
         self.sequence += 1;
         let readers = std::mem::take(&mut self.waiting);
         self.rounds.push_back(ReadIndexRound { sequence: self.sequence, sent: now, readers });
@@ -135,7 +135,7 @@ impl<T> ReadQueue<T> {
     }
 
     /// Passes to `serve` the confirmed reads whose index is at most `applied`.
-    pub(crate) fn ready(&mut self, applied: u64, mut serve: impl FnMut(T)) {
+    pub(crate) fn serve_ready(&mut self, applied: u64, mut serve: impl FnMut(T)) {
         while self.confirmed.front().is_some_and(|(index, _)| *index <= applied)
             && let Some((_, readers)) = self.confirmed.pop_front()
         {
@@ -171,7 +171,7 @@ impl<T> ReadQueue<T> {
             refuse(reader.token);
         }
         self.pending = 0;
-        self.renew = false;
+        self.needs_renewal = false;
     }
 }
 

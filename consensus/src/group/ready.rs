@@ -28,7 +28,7 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) -> bool {
-        if self.installing.is_some() {
+        if self.pending_install.is_some() {
             return false;
         }
         self.resume_transfer(context);
@@ -41,16 +41,16 @@ impl<T> RaftGroup<T> {
         // A single-voter group confirms a round immediately.
         self.confirm_reads();
         let mut sync = false;
-        if self.node.has_ready() {
+        if self.raw_node.has_ready() {
             // While the state machine is busy, load as few further entries as raft-rs allows.
             let max_bytes = if self.is_applying() { 0 } else { context.options.max_apply_bytes() };
-            self.node.raft.set_max_committed_size_per_ready(max_bytes);
-            let ready = self.node.ready();
+            self.raw_node.raft.set_max_committed_size_per_ready(max_bytes);
+            let ready = self.raw_node.ready();
             sync = self.handle_ready(write, ready, effects, batch);
         }
         self.start_apply(effects);
-        let applied = self.node.store().applied_index();
-        self.reads.ready(applied, |token| {
+        let applied = self.raw_node.store().applied_index();
+        self.reads.serve_ready(applied, |token| {
             effects.replies.push((token, Reply::ReadAt(LogIndex(applied))));
         });
         self.publish_lease(context);
@@ -60,8 +60,10 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if [`RaftGroup::collect`] has more effects to return.
     pub(crate) fn has_more(&self) -> bool {
-        let has_messages = !self.node.raft.msgs.is_empty();
-        self.installing.is_none() && (has_messages || !self.is_applying()) && self.node.has_ready()
+        let has_messages = !self.raw_node.raft.msgs.is_empty();
+        self.pending_install.is_none()
+            && (has_messages || !self.is_applying())
+            && self.raw_node.has_ready()
     }
 
     fn propose_queued(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) {
@@ -75,9 +77,9 @@ impl<T> RaftGroup<T> {
             });
             return;
         }
-        if self.node.raft.lead_transferee.is_some() {
+        if self.raw_node.raft.lead_transferee.is_some() {
             // Keep the commands queued during a leadership transfer instead of rejecting them.
-            // It either completes, or is aborted and proposing resumes.
+            // The transfer either completes, or is aborted and proposing resumes.
             return;
         }
         let batch = self.proposals.take_batch(context.options.entry_bytes);
@@ -85,18 +87,23 @@ impl<T> RaftGroup<T> {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.peer.0;
         message.entries = batch.entries.into();
-        match self.node.step(message) {
+        match self.raw_node.step(message) {
             Ok(()) => {
-                let last = self.node.raft.raft_log.last_index();
+                let last = self.raw_node.raft.raft_log.last_index();
                 let first = last + 1 - batch.tokens.len() as u64;
-                self.proposals.proposed(first, self.node.raft.term, context.now, batch.tokens);
-                self.lease.proposed(last, context.now);
+                self.proposals.on_proposed(
+                    first,
+                    self.raw_node.raft.term,
+                    context.now,
+                    batch.tokens,
+                );
+                self.lease.on_proposed(last, context.now);
                 if batch.suspends_lease {
                     self.lease.suspend(last);
                     self.view.revoke();
                     // Broadcast the commit index immediately, so that members apply the command
                     // without waiting for the next heartbeat.
-                    self.node.skip_bcast_commit(false);
+                    self.raw_node.skip_bcast_commit(false);
                 }
             }
             Err(error) => {
@@ -112,12 +119,12 @@ impl<T> RaftGroup<T> {
     }
 
     fn confirm_reads(&mut self) {
-        for state in std::mem::take(&mut self.node.raft.read_states) {
+        for state in std::mem::take(&mut self.raw_node.raft.read_states) {
             let sent = self.reads.confirm(&state.request_ctx, state.index);
             if let Some(sent) = sent
                 && self.is_leader()
             {
-                self.lease.confirmed(sent);
+                self.lease.on_read_confirmed(sent);
             }
         }
     }
@@ -127,20 +134,22 @@ impl<T> RaftGroup<T> {
             return;
         }
         if self.holds_lease(context.now) {
-            self.reads.confirm_waiting(self.node.raft.raft_log.committed);
-            if self.lease.until().since(context.now) * RENEW_DIVISOR < self.lease.length()
+            self.reads.confirm_waiting(self.raw_node.raft.raft_log.committed);
+            if self.lease.expires_at().since(context.now) * RENEW_DIVISOR < self.lease.length()
                 && !self.view.has_ample_support(context.now)
             {
-                self.reads.renew();
+                self.reads.request_renewal();
             }
         }
         let can_read_index = if self.is_leader() {
-            self.is_voter() && self.node.raft.commit_to_current_term()
+            self.is_voter() && self.raw_node.raft.commit_to_current_term()
         } else {
-            self.node.raft.leader_id != 0
+            self.raw_node.raft.leader_id != 0
         };
-        if can_read_index && let Some(round) = self.reads.begin(self.node.raft.term, context.now) {
-            self.node.read_index(round);
+        if can_read_index
+            && let Some(round) = self.reads.begin_round(self.raw_node.raft.term, context.now)
+        {
+            self.raw_node.read_index(round);
         }
     }
 
@@ -152,9 +161,10 @@ impl<T> RaftGroup<T> {
         batch: &mut WriteBatch,
     ) -> bool {
         self.record_leader(effects);
-        self.stagger();
-        let changes_vote = ready.hs().is_some_and(|it| ready_changes_vote(self.node.store(), it));
-        let sent_before = effects.send.len();
+        self.apply_election_timeout();
+        let changes_vote =
+            ready.hs().is_some_and(|it| ready_changes_vote(self.raw_node.store(), it));
+        let sent_before = effects.messages.len();
         for message in ready.take_messages() {
             if message.msg_type == MessageType::MsgReadIndexResp {
                 self.max_read_index_sent = self.max_read_index_sent.max(message.index);
@@ -165,11 +175,11 @@ impl<T> RaftGroup<T> {
             }
             self.send_raft(message, effects);
         }
-        // A sole voter leads before its term is durable. If it crashed, it could write other
-        // entries in that term, so its learners must not get any yet.
+        // A sole voter becomes leader before its term is durable. After a crash, it could reuse
+        // that term for different entries, so hold its messages to learners until the fsync.
         let mut held_envelopes = Vec::new();
         if changes_vote || self.io.is_saving_vote() {
-            held_envelopes.extend(effects.send.drain(sent_before..).map(|sent| sent.envelope));
+            held_envelopes.extend(effects.messages.drain(sent_before..).map(|sent| sent.envelope));
         }
         let number = ready.number();
         let sync = ready.must_sync();
@@ -181,29 +191,34 @@ impl<T> RaftGroup<T> {
         let entries = ready.take_entries();
         let has_log_write = !entries.is_empty() || sync;
         let reconfigures = entries.iter().any(|e| e.entry_type != EntryType::EntryNormal);
-        self.node.mut_store().append(entries, batch);
+        self.raw_node.mut_store().append(entries, batch);
         if let Some(hard) = ready.hs() {
             self.view.set_committed(LogIndex(hard.commit));
             if changes_vote {
                 let hard = hard.clone();
-                self.node.mut_store().set_hard_state(hard, batch);
+                self.raw_node.mut_store().set_hard_state(hard, batch);
             } else {
-                self.node.mut_store().record_commit(hard.commit);
+                self.raw_node.mut_store().record_commit(hard.commit);
             }
         }
         if reconfigures {
             // Persist the commit index. A peer with a membership change in its log then knows, even
             // after a restart, that the previous change is committed, and applies it before it
             // campaigns. Otherwise it could be elected by a quorum of an obsolete configuration.
-            let hard = self.node.store().hard_state().clone();
-            self.node.mut_store().set_hard_state(hard, batch);
+            let hard = self.raw_node.store().hard_state().clone();
+            self.raw_node.mut_store().set_hard_state(hard, batch);
         }
         let committed = ready.take_committed_entries();
-        self.node.advance_append_async(ready);
+        self.raw_node.advance_append_async(ready);
         self.queue_for_apply(committed, effects);
         if has_log_write {
             let held = Vec::new();
-            let write = PendingWrite { number: write, ready: number, changes_vote, held };
+            let write = PendingWrite {
+                number: write,
+                ready_number: number,
+                changes_vote,
+                held_messages: held,
+            };
             self.io.writes.push_back(write);
         }
         for message in held {
@@ -217,21 +232,21 @@ impl<T> RaftGroup<T> {
         }
         match self.io.writes.back_mut() {
             Some(last) => {
-                last.ready = number;
-                last.held.append(&mut held_envelopes);
+                last.ready_number = number;
+                last.held_messages.append(&mut held_envelopes);
             }
-            None => self.node.on_persist_ready(number),
+            None => self.raw_node.on_persist_ready(number),
         }
         sync
     }
 
     fn queue_for_apply(&mut self, committed: Vec<Entry>, effects: &mut Effects<T>) {
         let Some(last) = committed.last().map(|entry| entry.index) else { return };
-        self.lease.committed(last);
+        self.lease.on_committed(last);
         let not_leader = RaftRefusal::NotLeader { leader: self.leader() };
         self.io.to_apply.reserve_exact(committed.len());
         for entry in committed {
-            let tokens = self.proposals.committed(entry.index, entry.term, |token| {
+            let tokens = self.proposals.take_committed(entry.index, entry.term, |token| {
                 // Another leader's entry overwrote this one, so it can never commit.
                 effects.replies.push((token, Reply::Refused(not_leader.clone())));
             });
@@ -257,7 +272,7 @@ impl<T> RaftGroup<T> {
         if message.msg_type == MessageType::MsgAppend
             && !message.entries.is_empty()
             && message.entries.iter().all(|entry| entry.entry_type == EntryType::EntryNormal)
-            && !self.node.raft.should_bcast_commit()
+            && !self.raw_node.raft.should_bcast_commit()
             && !self.sends_exact_commit
         {
             let rounded = message.commit - message.commit % COMMIT_STEP;
@@ -277,7 +292,7 @@ impl<T> RaftGroup<T> {
     pub(super) fn send(&self, mut envelope: Envelope, effects: &mut Effects<T>) {
         if message::is_response(envelope.kind) {
             // Set at send time, because the message may have been held for a write.
-            envelope.applied = self.node.store().applied_index();
+            envelope.applied = self.raw_node.store().applied_index();
         }
         self.attach_pledge(&mut envelope);
         if (envelope.kind == message::WAKE || message::is_vote_request(envelope.kind))
@@ -289,27 +304,29 @@ impl<T> RaftGroup<T> {
         }
         let plane = message::kind_of(envelope.kind).map_or(Plane::Control, message::plane_of);
         if let Some(to) = self.node_of(envelope.to_peer) {
-            effects.send.push(OutgoingMessage { to, plane, envelope });
+            effects.messages.push(OutgoingMessage { to, plane, envelope });
         }
     }
 
     /// Returns true if this peer meets the local conditions for a lease. It does not check that a
     /// quorum has promised not to vote for another leader.
     pub(super) fn may_hold_lease(&self) -> bool {
-        // An entry of an earlier term may demote this leader, so all of them must be applied.
-        let leads = self.is_leader() && self.node.raft.apply_to_current_term();
-        leads && self.is_voter() && self.lease.is_usable(self.node.store().applied_index())
+        // An entry of an earlier term may demote this leader, so all such entries must be applied
+        // first.
+        let leads = self.is_leader() && self.raw_node.raft.apply_to_current_term();
+        leads && self.is_voter() && self.lease.is_usable(self.raw_node.store().applied_index())
     }
 
     /// Returns true if this peer holds a lease at `now`, from the group's own messages or from the
     /// liveness heartbeats between nodes (store support).
     pub(super) fn holds_lease(&self, now: Instant) -> bool {
-        self.may_hold_lease() && (now < self.lease.until() || now < self.view.supported_until())
+        self.may_hold_lease()
+            && (now < self.lease.expires_at() || now < self.view.supported_until())
     }
 
     fn publish_lease(&mut self, context: &GroupContext<'_>) {
         self.publish_pledges();
-        let until = self.lease.until();
+        let until = self.lease.expires_at();
         if context.now < until && self.may_hold_lease() {
             let renew_at =
                 until.0 - self.lease.length().as_nanos() as u64 / u64::from(RENEW_DIVISOR);

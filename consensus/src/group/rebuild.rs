@@ -3,8 +3,8 @@
 //! A replica needs a rebuild in two cases:
 //!
 //! * The state machine has quarantined it because its data is damaged, or has
-//!   [diverged](super::divergence). Its term and vote, and in the first case its log, are
-//!   intact, so it still votes and acknowledges entries. It may win an election, because it may
+//!   [diverged](super::divergence). Its term and vote are intact, as is its log unless it has
+//!   diverged, so it still votes and acknowledges entries. It may win an election, because it may
 //!   have the longest log, but it takes no proposals and transfers leadership to an intact voter.
 //! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because
 //!   its disk ignored an fsync. It neither votes nor campaigns until it has them again, even across
@@ -43,11 +43,11 @@ pub(super) struct Rebuilds {
     /// Other members that need a rebuild, and when each last requested it.
     requests: BTreeMap<PeerId, Instant>,
     /// When this peer last asked for its own rebuild.
-    requested: Option<Instant>,
+    requested_at: Option<Instant>,
     /// The highest index that this peer acknowledged to a leader and then found missing in its log.
-    acknowledged: u64,
+    lost_index: u64,
     /// The value of `acknowledged` in the engine.
-    saved: u64,
+    saved_lost_index: u64,
 }
 
 impl Rebuilds {
@@ -58,15 +58,16 @@ impl Rebuilds {
         let acknowledged = records::parse_acknowledged(group, &value).map_err(|error| {
             EngineError::Corrupt { what: format!("log of {group}"), reason: error.to_string() }
         })?;
-        Ok(Self { acknowledged, saved: acknowledged, ..Self::default() })
+        Ok(Self { lost_index: acknowledged, saved_lost_index: acknowledged, ..Self::default() })
     }
 
-    /// Adds a newly found loss of entries to a batch. Returns true if it did; the batch must be
-    /// synced.
+    /// Adds `acknowledged` to the batch if it has changed since the last save. Returns true in that
+    /// case, and the caller must sync the batch.
     pub(super) fn save(&mut self, group: RegionId, batch: &mut WriteBatch) -> bool {
-        let is_new = std::mem::replace(&mut self.saved, self.acknowledged) != self.acknowledged;
+        let is_new =
+            std::mem::replace(&mut self.saved_lost_index, self.lost_index) != self.lost_index;
         if is_new {
-            records::put_acknowledged(group, self.acknowledged, batch);
+            records::put_acknowledged(group, self.lost_index, batch);
         }
         is_new
     }
@@ -82,15 +83,15 @@ impl Rebuilds {
     }
 
     /// Records that a snapshot has replaced the local log.
-    pub(super) fn installed(&mut self) {
-        self.requested = None;
+    pub(super) fn on_snapshot_installed(&mut self) {
+        self.requested_at = None;
     }
 }
 
 impl<T> RaftGroup<T> {
     /// Returns true if the local log lacks entries that this peer has acknowledged.
     pub(super) fn has_lost_entries(&self) -> bool {
-        self.node.raft.raft_log.last_index() < self.rebuilds.acknowledged
+        self.raw_node.raft.raft_log.last_index() < self.rebuilds.lost_index
     }
 
     /// Expires the requests of other members and repeats this peer's own. Called once per tick.
@@ -98,13 +99,13 @@ impl<T> RaftGroup<T> {
         let now = context.now;
         self.rebuilds.requests.retain(|_, at| now.since(*at) < REQUEST_EXPIRY);
         self.view.set_lost_entries(self.has_lost_entries());
-        let is_due = self.rebuilds.requested.is_none_or(|at| now.since(at) >= REQUEST_INTERVAL);
+        let is_due = self.rebuilds.requested_at.is_none_or(|at| now.since(at) >= REQUEST_INTERVAL);
         if !is_due || !self.view.needs_rebuild() {
             return;
         }
-        self.rebuilds.requested = Some(now);
-        let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
-        for to in self.others() {
+        self.rebuilds.requested_at = Some(now);
+        let (term, last) = (self.raw_node.raft.term, self.raw_node.raft.raft_log.last_index());
+        for to in self.other_members() {
             let request =
                 message::control_message(self.id, REBUILD, self.peer, to.peer, term, last);
             self.send(Envelope { reject: self.view.is_diverged(), ..request }, effects);
@@ -114,7 +115,7 @@ impl<T> RaftGroup<T> {
     /// Handles another member's request for a rebuild. `reject` is set if its log has diverged.
     pub(super) fn rebuild_requested(&mut self, request: &Envelope, context: &GroupContext<'_>) {
         let from = PeerId(request.from_peer);
-        if self.others().all(|member| member.peer != from) {
+        if self.other_members().all(|member| member.peer != from) {
             return;
         }
         self.rebuilds.requests.insert(from, context.now);
@@ -126,8 +127,8 @@ impl<T> RaftGroup<T> {
             return self.rebuild_diverged(from.0, request.index);
         }
         let (applied, last) =
-            (self.node.store().applied_index(), self.node.raft.raft_log.last_index());
-        let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) else { return };
+            (self.raw_node.store().applied_index(), self.raw_node.raft.raft_log.last_index());
+        let Some(progress) = self.raw_node.raft.mut_prs().get_mut(from.0) else { return };
         if progress.state == ProgressState::Snapshot || self.view.is_quarantined() {
             return;
         }
@@ -139,17 +140,17 @@ impl<T> RaftGroup<T> {
             let sent = progress.matched.max(progress.next_idx.saturating_sub(1));
             sent.max(request.index).min(last)
         };
-        self.node.raft.send_append(from.0);
+        self.raw_node.raft.send_append(from.0);
     }
 
     /// Detects lost log entries. A heartbeat's commit index never exceeds what this peer has
     /// acknowledged, so a shorter log has lost entries. Records the loss and lowers the message's
-    /// commit index, which would make raft-rs panic.
+    /// commit index, because raft-rs panics on a commit index beyond the log.
     pub(super) fn check_for_lost_entries(&mut self, message: &mut Message) {
-        let log = &self.node.raft.raft_log;
+        let log = &self.raw_node.raft.raft_log;
         let (last, committed) = (log.last_index(), log.committed);
         if message.msg_type != MessageType::MsgHeartbeat
-            || message.term < self.node.raft.term
+            || message.term < self.raw_node.raft.term
             || message.commit <= last
         {
             return;
@@ -158,7 +159,7 @@ impl<T> RaftGroup<T> {
             let acknowledged = message.commit;
             tracing::error!(group = %self.id, last, acknowledged, "the log has lost acknowledged entries");
         }
-        self.rebuilds.acknowledged = self.rebuilds.acknowledged.max(message.commit);
+        self.rebuilds.lost_index = self.rebuilds.lost_index.max(message.commit);
         message.commit = committed;
     }
 
@@ -168,14 +169,14 @@ impl<T> RaftGroup<T> {
     pub(super) fn step_raft(&mut self, message: Message) -> raft::Result<()> {
         let is_unusable = self.view.is_quarantined() || self.view.is_diverged();
         if message.msg_type != MessageType::MsgSnapshot || !is_unusable {
-            return self.node.step(message);
+            return self.raw_node.step(message);
         }
         let index = message.get_snapshot().get_metadata().index;
-        if index >= self.node.raft.raft_log.last_index() {
-            self.node.raft.pending_request_snapshot = index;
+        if index >= self.raw_node.raft.raft_log.last_index() {
+            self.raw_node.raft.pending_request_snapshot = index;
         }
-        let result = self.node.step(message);
-        self.node.raft.pending_request_snapshot = INVALID_INDEX;
+        let result = self.raw_node.step(message);
+        self.raw_node.raft.pending_request_snapshot = INVALID_INDEX;
         result
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct BadRecord {
     pub(crate) what: &'static str,
 }
 
-fn tagged(group: RegionId, tag: u8) -> Bytes {
+fn record_key(group: RegionId, tag: u8) -> Bytes {
     let mut key = [0; 9];
     key[..8].copy_from_slice(&group.0.to_be_bytes());
     key[8] = tag;
@@ -34,11 +34,11 @@ fn tagged(group: RegionId, tag: u8) -> Bytes {
 }
 
 pub(crate) fn hard_state_key(group: RegionId) -> Bytes {
-    tagged(group, HARD_STATE)
+    record_key(group, HARD_STATE)
 }
 
 pub(crate) fn truncated_key(group: RegionId) -> Bytes {
-    tagged(group, TRUNCATED)
+    record_key(group, TRUNCATED)
 }
 
 pub(crate) fn entry_key(group: RegionId, index: u64) -> Bytes {
@@ -51,7 +51,7 @@ pub(crate) fn entry_key(group: RegionId, index: u64) -> Bytes {
 
 /// Returns the key range of a group's entries.
 pub(crate) fn entry_bounds(group: RegionId) -> (Bytes, Bytes) {
-    (tagged(group, ENTRY), tagged(group, ENTRIES_END))
+    (record_key(group, ENTRY), record_key(group, ENTRIES_END))
 }
 
 /// Adds the deletion of all of a group's records (log, hard state, truncated state) to a batch.
@@ -63,7 +63,7 @@ pub fn forget_group(group: RegionId, batch: &mut WriteBatch) {
 
 /// Returns the key range of all of a group's records.
 pub(crate) fn group_bounds(group: RegionId) -> (Bytes, Bytes) {
-    (tagged(group, 0), tagged(group, u8::MAX))
+    (record_key(group, 0), record_key(group, u8::MAX))
 }
 
 pub(crate) fn put_hard_state(group: RegionId, state: &HardState, batch: &mut WriteBatch) {
@@ -98,7 +98,7 @@ pub(crate) fn parse_truncated(group: RegionId, value: &[u8]) -> Result<(u64, u64
 }
 
 pub(crate) fn acknowledged_key(group: RegionId) -> Bytes {
-    tagged(group, ACKNOWLEDGED)
+    record_key(group, ACKNOWLEDGED)
 }
 
 /// Records an index that the replica has acknowledged and then lost.

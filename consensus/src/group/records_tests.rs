@@ -10,7 +10,7 @@ use super::*;
 
 const GROUP: RegionId = RegionId(7);
 
-fn put(batch: WriteBatch) -> (Bytes, Bytes) {
+fn last_put(batch: WriteBatch) -> (Bytes, Bytes) {
     match batch.into_ops().pop() {
         Some(Op::Put { cf: Cf::Raft, key, value }) => (key, value),
         other => panic!("unexpected {other:?}"),
@@ -35,7 +35,7 @@ proptest! {
     fn entries_are_read_back(entry in any_entry()) {
         let mut batch = WriteBatch::new();
         put_entry(GROUP, &entry, &mut batch);
-        let (key, value) = put(batch);
+        let (key, value) = last_put(batch);
         prop_assert_eq!(entry_index(&key), Some(entry.index));
         prop_assert_eq!(entry_term(GROUP, &value).unwrap(), entry.term);
         prop_assert_eq!(parse_entry(GROUP, entry.index, value).unwrap(), entry);
@@ -46,12 +46,12 @@ proptest! {
         let hard = HardState { term, vote, commit, ..HardState::default() };
         let mut batch = WriteBatch::new();
         put_hard_state(GROUP, &hard, &mut batch);
-        let (key, value) = put(batch);
+        let (key, value) = last_put(batch);
         prop_assert_eq!(key, hard_state_key(GROUP));
         prop_assert_eq!(parse_hard_state(GROUP, &value).unwrap(), hard);
         let mut batch = WriteBatch::new();
         put_truncated(GROUP, term, vote, &mut batch);
-        let (key, value) = put(batch);
+        let (key, value) = last_put(batch);
         prop_assert_eq!(key, truncated_key(GROUP));
         prop_assert_eq!(parse_truncated(GROUP, &value).unwrap(), (term, vote));
     }
@@ -69,7 +69,7 @@ proptest! {
     fn a_record_that_is_cut_off_is_an_error(entry in any_entry(), cut in 0..10usize) {
         let mut batch = WriteBatch::new();
         put_entry(GROUP, &entry, &mut batch);
-        let (_, value) = put(batch);
+        let (_, value) = last_put(batch);
         prop_assert!(parse_entry(GROUP, entry.index, value.slice(..cut)).is_err());
     }
 }
@@ -78,7 +78,7 @@ proptest! {
 fn a_newer_version_is_refused() {
     let mut batch = WriteBatch::new();
     put_truncated(GROUP, 1, 2, &mut batch);
-    let mut value = put(batch).1.to_vec();
+    let mut value = last_put(batch).1.to_vec();
     value[0] += 1;
     let error = parse_truncated(GROUP, &value).unwrap_err();
     assert_eq!(

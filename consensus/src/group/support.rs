@@ -7,9 +7,10 @@
 //! campaigns, except in a leadership transfer, until one of these happens:
 //!
 //! * The epoch is withdrawn, or the process restarts and its initial vote promise ends.
-//! * It accepts a leader of a later term, whose election proves that the old lease is over.
-//! * The leader *releases* it, by a wake-up or a vote request that shows that it no longer leads.
-//!   The leader revokes its lease before it sends either.
+//! * The follower accepts a leader of a later term, whose election proves that the old lease is
+//!   over.
+//! * The leader *releases* the follower, by a wake-up or a vote request that shows that the sender
+//!   no longer leads. The leader revokes its lease before it sends either.
 //!
 //! A higher term alone does not end a pledge. The leader holds a lease while it and the voters
 //! whose support epochs are still valid form a majority, whether or not the group is quiescent. The
@@ -17,11 +18,11 @@
 //! leader elected under a neighbouring configuration needs a majority of the current voters, and
 //! the leader drops the lease when it applies a change, before it can propose the next.
 //!
-//! Liveness heartbeats reset a pledged follower's election timer, so the leader sends no heartbeats
-//! on most ticks. An awake group still exchanges one within each election timeout, which advances
-//! the closed timestamp. A follower that misses it queries the leader, and gets a heartbeat or a
-//! release. The followers therefore notice if the leader replica is gone while its node keeps
-//! running.
+//! Liveness heartbeats reset a pledged follower's election timer, so the leader sends no Raft
+//! heartbeats on most ticks. An awake group still exchanges a Raft heartbeat within each election
+//! timeout, which advances the closed timestamp. A follower that misses it queries the leader, and
+//! gets a heartbeat or a release. The followers therefore notice if the leader replica is gone
+//! while its node keeps running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,14 +68,14 @@ pub(super) struct Pledges {
 struct PledgedMember {
     peer: PeerId,
     support: Arc<ReceivedSupport>,
-    responded: Instant,
+    responded_at: Instant,
 }
 
 /// The follower's side.
 impl<T> RaftGroup<T> {
     /// Pledges to the current leader. Call it after accepting a message from that leader.
     pub(super) fn pledge_to_leader(&mut self, context: &GroupContext<'_>) {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let (leader, term) = (PeerId(raft.leader_id), raft.term);
         // A split replaces an uninitialized peer, which would forget the pledge.
         if raft.state != StateRole::Follower
@@ -92,7 +93,7 @@ impl<T> RaftGroup<T> {
         self.pledge.as_ref().is_some_and(|pledge| pledge.support.check(now).is_some())
     }
 
-    /// Adds the pledge to a response to the leader, if there is one.
+    /// Adds this follower's pledge, if any, to a response to the leader.
     pub(super) fn attach_pledge(&self, response: &mut Envelope) {
         if let Some(pledge) = &self.pledge
             && (pledge.leader.0, pledge.term) == (response.to_peer, response.term)
@@ -135,17 +136,17 @@ impl<T> RaftGroup<T> {
             self.pledge = None;
             return false;
         };
-        let silence = context.now.since(self.leader_contact.unwrap_or(self.opened));
+        let silence = context.now.since(self.leader_contact.unwrap_or(self.opened_at));
         if silence >= context.options.election_timeout() {
             let (to, term) = (pledge.leader, pledge.term);
             let envelope =
                 message::control_message(self.id, HIBERNATE_ACK, self.peer, to, term, QUERY_INDEX);
             let to = pledge.support.node;
-            effects.send.push(OutgoingMessage { to, plane: Plane::Control, envelope });
+            effects.messages.push(OutgoingMessage { to, plane: Plane::Control, envelope });
         }
         // Exclude the current tick, which raft-rs is about to count.
         let elapsed = context.now.since(heartbeat).saturating_sub(Duration::from_nanos(1));
-        let raft = &mut self.node.raft;
+        let raft = &mut self.raw_node.raft;
         raft.election_elapsed = raft.election_elapsed.min(context.options.ticks_in(elapsed));
         true
     }
@@ -156,7 +157,7 @@ impl<T> RaftGroup<T> {
     /// Records the pledge in a member's response.
     pub(super) fn record_pledge(&mut self, response: &Envelope, context: &GroupContext<'_>) {
         let Some(epoch) = message::support_epoch(response) else { return };
-        if !self.is_leader() || response.term != self.node.raft.term {
+        if !self.is_leader() || response.term != self.raw_node.raft.term {
             return;
         }
         let (peer, responded) = (PeerId(response.from_peer), context.now);
@@ -164,13 +165,14 @@ impl<T> RaftGroup<T> {
             && known.support.epoch == epoch
             && known.support.until() > responded
         {
-            known.responded = responded;
+            known.responded_at = responded;
             return;
         }
-        let node = self.others().find(|member| member.peer == peer).map(|member| member.node);
+        let node =
+            self.other_members().find(|member| member.peer == peer).map(|member| member.node);
         if let Some(support) = node.and_then(|node| context.support.received(node, epoch)) {
             self.pledges.members.retain(|known| known.peer != peer);
-            self.pledges.members.push(PledgedMember { peer, support, responded });
+            self.pledges.members.push(PledgedMember { peer, support, responded_at: responded });
             self.pledges.is_published = false;
         }
     }
@@ -209,7 +211,7 @@ impl<T> RaftGroup<T> {
         defer_commit: bool,
         context: &GroupContext<'_>,
     ) -> bool {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let is_busy = !self.reads.is_idle()
             || raft.lead_transferee.is_some()
             || self.pending_transfer.is_some()
@@ -219,7 +221,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let last = raft.raft_log.last_index();
-        // This leaves time for a heartbeat to arrive before the member queries.
+        // This leaves time for a heartbeat to arrive before the member queries the leader.
         let max_silence = context.options.election_timeout() * 2 / 3;
         let is_caught_up = |progress: &Progress| {
             progress.committed_index >= last || (defer_commit && progress.matched == last)
@@ -228,32 +230,33 @@ impl<T> RaftGroup<T> {
             let pledged = self.pledges.members.iter().find(|pledged| pledged.peer == peer);
             pledged.is_some_and(|pledged| {
                 pledged.support.until() > context.now
-                    && context.now.since(pledged.responded) < max_silence
+                    && context.now.since(pledged.responded_at) < max_silence
             }) && raft.prs().get(peer.0).is_some_and(is_caught_up)
                 && self.unapplied(peer) <= MAX_BEHIND
         };
         // A new learner's node sends no liveness heartbeats until a message of the group reaches it.
         let is_down =
             |member: &GroupMember| member.role == Role::Voter && context.nodes.is_down(member.node);
-        self.others().all(|member| is_down(member) || is_covered(member.peer))
+        self.other_members().all(|member| is_down(member) || is_covered(member.peer))
             && context.now < self.view.supported_until()
     }
 
-    /// Handles the query of a member that has pledged in this term. An awake leader sends its
-    /// heartbeats anyway; more of them would add to the load that has delayed them.
+    /// Handles the query of a member that has pledged in this term. An awake leader ignores the
+    /// query: it already sends heartbeats, and extra ones would add to the load that has delayed
+    /// them.
     pub(super) fn on_pledge_query(&mut self) {
         if !matches!(self.quiescence, Quiescence::Awake { .. }) {
             self.wake();
-            self.node.ping();
+            self.raw_node.ping();
         }
     }
 
     /// Releases all members, after stepping down for lack of a quorum. Their queries may not reach
     /// this node, although its liveness heartbeats reach them.
     pub(super) fn release_members(&self, effects: &mut Effects<T>) {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let (term, last) = (raft.term, raft.raft_log.last_index());
-        for to in self.others() {
+        for to in self.other_members() {
             let release = message::control_message(self.id, WAKE, self.peer, to.peer, term, last);
             self.send(release, effects);
         }

@@ -22,7 +22,7 @@ const QUIESCENT_BYTES: u64 = 64 << 10;
 impl<T> RaftGroup<T> {
     /// Returns the truncation index that a leader sends with its request to become quiescent.
     pub(super) fn truncation_for_quiescence(&self) -> u64 {
-        if self.node.store().bytes() > QUIESCENT_BYTES { self.lowest_match() } else { 0 }
+        if self.raw_node.store().bytes() > QUIESCENT_BYTES { self.lowest_match() } else { 0 }
     }
 
     /// Makes the next write truncate all applied entries. A member that needs them gets a snapshot.
@@ -32,21 +32,21 @@ impl<T> RaftGroup<T> {
 
     /// Returns the minimum match index of all members, counting snapshots in flight as delivered.
     fn lowest_match(&self) -> u64 {
-        let truncated = self.node.store().truncated_index();
-        let progress = self.node.raft.prs();
-        let known = |peer: u64| {
+        let truncated = self.raw_node.store().truncated_index();
+        let progress = self.raw_node.raft.prs();
+        let match_index = |peer: u64| {
             let progress: &Progress = progress.get(peer)?;
             let requested = match progress.state {
                 ProgressState::Snapshot => progress.pending_snapshot,
                 ProgressState::Probe | ProgressState::Replicate => 0,
             };
             // The snapshot may have been taken at a later index than raft-rs requested.
-            let snapshot_index = self.transfers.get(&peer).copied();
+            let snapshot_index = self.snapshots_in_flight.get(&peer).copied();
             Some(snapshot_index.unwrap_or(requested).max(progress.matched))
         };
         self.members
             .iter()
-            .filter_map(|member| known(member.peer.0))
+            .filter_map(|member| match_index(member.peer.0))
             // Zero means that the member has not responded in this term. A member whose log ends
             // before ours begins needs a snapshot anyway, so nothing is retained for it.
             .filter(|matched| *matched == 0 || *matched >= truncated)
@@ -56,11 +56,11 @@ impl<T> RaftGroup<T> {
 
     /// Forgets the snapshot transfers whose receivers have caught up or were removed.
     fn forget_transfers(&mut self) {
-        if self.transfers.is_empty() {
+        if self.snapshots_in_flight.is_empty() {
             return;
         }
-        let (leads, progress) = (self.is_leader(), self.node.raft.prs());
-        self.transfers.retain(|peer, index| {
+        let (leads, progress) = (self.is_leader(), self.raw_node.raft.prs());
+        self.snapshots_in_flight.retain(|peer, index| {
             leads && progress.get(*peer).is_some_and(|progress| progress.matched < *index)
         });
     }
@@ -73,10 +73,10 @@ impl<T> RaftGroup<T> {
     ) {
         // During an installation the log in memory is ahead of the engine.
         if std::mem::take(&mut self.is_log_damaged) && !self.is_installing() {
-            self.node.mut_store().rewrite_applied(batch);
+            self.raw_node.mut_store().rewrite_applied(batch);
         }
         let options = context.options;
-        let log = self.node.store();
+        let log = self.raw_node.store();
         let (applied, truncated, bytes) = (log.applied_index(), log.truncated_index(), log.bytes());
         let tail_is_long = log.tail_bytes() as u64 > options.max_append_bytes * 4;
         let span = applied.saturating_sub(truncated);
@@ -95,21 +95,23 @@ impl<T> RaftGroup<T> {
         let mut to = self.safe_truncate.min(applied);
         if tail_is_long {
             let index = if self.is_leader() { to } else { applied };
-            self.node.mut_store().shrink_tail(index);
+            self.raw_node.mut_store().shrink_tail(index);
         }
         if span > options.max_log_entries || bytes > options.max_log_bytes {
             let half = truncated + span.div_ceil(2);
-            // The log is over its limit. Stop retaining it for a snapshot at its start, but keep
-            // the entries after any later snapshot in flight.
+            // The log is over its limit. Stop retaining entries for a snapshot that was taken at
+            // the log's start, but keep the entries after any later snapshot in flight.
             let retained =
-                self.transfers.values().copied().filter(|index| *index > truncated).min();
+                self.snapshots_in_flight.values().copied().filter(|index| *index > truncated).min();
             to = to.max(retained.map_or(half, |index| half.min(index)));
         }
         if !due(to.saturating_sub(truncated)) {
             return;
         }
-        match self.node.mut_store().truncate(to, batch) {
-            Ok(()) => effects.truncated.push(self.node.store().truncated_index() - truncated),
+        match self.raw_node.mut_store().truncate(to, batch) {
+            Ok(()) => {
+                effects.truncated_counts.push(self.raw_node.store().truncated_index() - truncated)
+            }
             Err(error) => {
                 tracing::debug!(group = %self.id, %error, "could not truncate the log");
             }

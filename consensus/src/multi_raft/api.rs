@@ -310,7 +310,7 @@ pub struct LeaderChange {
 #[derive(Debug)]
 pub struct Effects<T> {
     /// Messages that may be sent immediately, in parallel with the write.
-    pub send: Vec<OutgoingMessage>,
+    pub messages: Vec<OutgoingMessage>,
     /// Completed requests.
     pub replies: Vec<(T, Reply)>,
     /// Committed entries: already durable on a majority and in the local log. Call
@@ -325,15 +325,15 @@ pub struct Effects<T> {
     /// the same batch, unless it now has another peer of the group.
     pub destroyed: Vec<(RegionId, PeerId)>,
     /// Staged files of unwanted snapshots, to be removed.
-    pub discards: Vec<String>,
+    pub discarded_files: Vec<String>,
     /// Changes of leadership to report.
-    pub leaders: Vec<LeaderChange>,
+    pub leader_changes: Vec<LeaderChange>,
     /// Peers that received messages but are not hosted here.
     pub unknown_peers: Vec<UnknownPeer>,
     /// Groups that other nodes report as merged.
-    pub merged: Vec<MergeNotice>,
+    pub merge_notices: Vec<MergeNotice>,
     /// The number of entries removed by each log truncation.
-    pub truncated: Vec<u64>,
+    pub truncated_counts: Vec<u64>,
     /// The batch to write. Call [`crate::multi_raft::MultiRaft::persisted`] afterwards.
     pub persist: Option<PersistTask>,
 }
@@ -341,17 +341,17 @@ pub struct Effects<T> {
 impl<T> Default for Effects<T> {
     fn default() -> Self {
         Self {
-            send: Vec::new(),
+            messages: Vec::new(),
             replies: Vec::new(),
             apply: Vec::new(),
             snapshots: Vec::new(),
             installs: Vec::new(),
             destroyed: Vec::new(),
-            discards: Vec::new(),
-            leaders: Vec::new(),
+            discarded_files: Vec::new(),
+            leader_changes: Vec::new(),
             unknown_peers: Vec::new(),
-            merged: Vec::new(),
-            truncated: Vec::new(),
+            merge_notices: Vec::new(),
+            truncated_counts: Vec::new(),
             persist: None,
         }
     }
@@ -360,17 +360,17 @@ impl<T> Default for Effects<T> {
 impl<T> Effects<T> {
     /// Returns true if there are no effects.
     pub fn is_idle(&self) -> bool {
-        self.send.is_empty()
+        self.messages.is_empty()
             && self.replies.is_empty()
             && self.apply.is_empty()
             && self.snapshots.is_empty()
             && self.installs.is_empty()
             && self.destroyed.is_empty()
-            && self.discards.is_empty()
-            && self.leaders.is_empty()
+            && self.discarded_files.is_empty()
+            && self.leader_changes.is_empty()
             && self.unknown_peers.is_empty()
-            && self.merged.is_empty()
-            && self.truncated.is_empty()
+            && self.merge_notices.is_empty()
+            && self.truncated_counts.is_empty()
             && self.persist.is_none()
     }
 }

@@ -17,8 +17,8 @@ impl<T> MultiRaft<T> {
     pub(crate) fn message(&mut self, from: NodeId, envelope: Envelope, now: Instant) {
         let id = RegionId(envelope.group);
         let peer = PeerId(envelope.to_peer);
-        if let Some(merged) = crate::group::merged(&envelope) {
-            self.pending.merged.push(merged);
+        if let Some(merged) = crate::group::merge_notice(&envelope) {
+            self.pending.merge_notices.push(merged);
             return;
         }
         let from_peer = PeerId(envelope.from_peer);
@@ -28,7 +28,7 @@ impl<T> MultiRaft<T> {
             if let Some(envelope) = crate::group::unknown_follower_response(&envelope) {
                 // The sender is quiescent under a leader that no longer exists, so wake it.
                 let plane = Plane::Control;
-                return self.pending.send.push(OutgoingMessage { to: from, plane, envelope });
+                return self.pending.messages.push(OutgoingMessage { to: from, plane, envelope });
             }
             let unknown_peer = UnknownPeer { group: id, peer, from, from_peer, is_probe };
             if is_probe {
@@ -40,7 +40,7 @@ impl<T> MultiRaft<T> {
             // Send liveness heartbeats to the sender until the peer is created here. Otherwise the
             // group may consider this node down and become quiescent without it.
             self.nodes.track(from, now);
-            self.pending.discards.extend(outcome.discard);
+            self.pending.discarded_files.extend(outcome.discarded_file);
             if outcome.should_report {
                 self.pending.unknown_peers.push(unknown_peer);
             }
@@ -48,13 +48,14 @@ impl<T> MultiRaft<T> {
         }
         if is_probe {
             // The sender may no longer be a member, so its node is not tracked.
-            return self.with(id, now, |group, context, _| group.on_probe(&envelope, context));
+            return self
+                .with_group(id, now, |group, context, _| group.on_probe(&envelope, context));
         }
         if self.groups.get(&id).is_some_and(|group| !group.is_initialised()) {
             // The leader must get our liveness heartbeats, or the group may quiesce without us.
             self.nodes.track(from, now);
         }
-        self.with(id, now, |group, context, effects| {
+        self.with_group(id, now, |group, context, effects| {
             group.record_sender(envelope.from_peer, from);
             group.step(envelope, context, effects);
         });
@@ -74,9 +75,9 @@ impl<T> MultiRaft<T> {
                 return;
             }
             // A split created the group while its empty peer waited for a snapshot. The new peer
-            // loads that peer's term and vote from the engine, once they are written.
+            // loads the empty peer's term and vote from the engine, once they are written.
             if known.is_writing() {
-                last_write = self.writes;
+                last_write = self.last_issued_write;
             }
             self.close(id);
         }
@@ -93,7 +94,7 @@ impl<T> MultiRaft<T> {
                 self.track_member_nodes(id, &new.members, now);
             }
             Err(error) => {
-                self.failed = Some(error);
+                self.engine_error = Some(error);
                 return;
             }
         }
@@ -102,10 +103,10 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Returns true if no queued disk job changes the group's stored state, given its last log
-    /// write.
+    /// Returns true if no queued disk job changes the group's stored state. `last_write` is the
+    /// sequence number of the group's last log write.
     pub(super) fn is_settled(&self, group: RegionId, last_write: u64) -> bool {
-        last_write <= self.written && !self.deleting.contains_key(&group)
+        last_write <= self.last_durable_write && !self.deleting.contains_key(&group)
     }
 
     /// Creates the groups that were waiting for a queued write or deletion of their stored state.
@@ -120,7 +121,7 @@ impl<T> MultiRaft<T> {
     }
 
     /// Reports that the state machine has handled one of [`Effects::destroyed`](super::Effects).
-    pub fn deleted(&mut self, group: RegionId) {
+    pub fn on_deleted(&mut self, group: RegionId) {
         if let Entry::Occupied(mut queued) = self.deleting.entry(group) {
             queued.get_mut().remove(0);
             if queued.get().is_empty() {
@@ -147,13 +148,13 @@ impl<T> MultiRaft<T> {
     }
 
     /// Handles a membership change that the state machine has applied.
-    pub(super) fn reconfigured(&mut self, change: Reconfigured, now: Instant) {
+    pub(super) fn on_reconfigured(&mut self, change: Reconfigured, now: Instant) {
         let Reconfigured { group: id, members } = change;
         let Ok((group, _, _)) = self.find(id, now) else { return };
-        if group.reconfigured(members.clone()) {
+        if group.on_reconfigured(members.clone()) {
             self.awake.insert(id);
             self.track_member_nodes(id, &members, now);
-            self.with(id, now, |group, context, _| group.publish_progress(context));
+            self.with_group(id, now, |group, context, _| group.publish_progress(context));
         } else {
             let peer = group.peer();
             tracing::info!(group = %id, %peer, "the local peer was removed");

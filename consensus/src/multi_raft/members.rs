@@ -179,24 +179,24 @@ pub(crate) enum ConfigurationStep {
     LeaveJoint,
 }
 
-/// Checks that one legal step leads from `present` to `wanted`. State machines check this again
+/// Checks that one legal step leads from `current` to `wanted`. State machines check this again
 /// when they apply a change, because raft-rs must be able to follow every change that they accept.
 ///
 /// # Errors
 /// The violated rule.
 pub fn check_members(
-    present: &[GroupMember],
+    current: &[GroupMember],
     wanted: &[GroupMember],
 ) -> Result<(), MembersRefusal> {
-    step_between(present, wanted).map(|_| ())
+    step_between(current, wanted).map(|_| ())
 }
 
 /// Returns true if the step replaces a group's only voter. That voter is the leader, and has no
 /// transfer target until the joint configuration is entered. It must transfer leadership then,
 /// because a leader that is being demoted cannot leave a joint configuration.
-pub fn replaces_only_voter(present: &[GroupMember], wanted: &[GroupMember]) -> bool {
-    let voters = present.iter().filter(|member| member.is_incoming()).count();
-    match step_between(present, wanted) {
+pub fn replaces_only_voter(current: &[GroupMember], wanted: &[GroupMember]) -> bool {
+    let voters = current.iter().filter(|member| member.is_incoming()).count();
+    match step_between(current, wanted) {
         Ok(ConfigurationStep::EnterJoint { promote, demote }) => {
             voters == 1 && promote.len() == 1 && demote.len() == 1
         }
@@ -209,9 +209,9 @@ pub fn replaces_only_voter(present: &[GroupMember], wanted: &[GroupMember]) -> b
     }
 }
 
-/// Returns the step that leads from `present` to `wanted`, ignoring the order of members.
+/// Returns the step that leads from `current` to `wanted`, ignoring the order of members.
 pub(crate) fn step_between(
-    present: &[GroupMember],
+    current: &[GroupMember],
     wanted: &[GroupMember],
 ) -> Result<ConfigurationStep, MembersRefusal> {
     let peers: BTreeSet<PeerId> = wanted.iter().map(|member| member.peer).collect();
@@ -220,11 +220,11 @@ pub(crate) fn step_between(
         return Err(MembersRefusal::Duplicate);
     }
     let removed: Vec<&GroupMember> =
-        present.iter().filter(|old| !peers.contains(&old.peer)).collect();
+        current.iter().filter(|old| !peers.contains(&old.peer)).collect();
     let mut added = Vec::new();
     let (mut promote, mut demote, mut leaves_joint) = (Vec::new(), Vec::new(), false);
     for new in wanted {
-        let Some(old) = present.iter().find(|old| old.peer == new.peer) else {
+        let Some(old) = current.iter().find(|old| old.peer == new.peer) else {
             added.push(new);
             continue;
         };
@@ -250,7 +250,7 @@ pub(crate) fn step_between(
         }
     }
     let enters_joint = !promote.is_empty() || !demote.is_empty();
-    if is_joint(present) && (enters_joint || !added.is_empty() || !removed.is_empty()) {
+    if is_joint(current) && (enters_joint || !added.is_empty() || !removed.is_empty()) {
         return Err(MembersRefusal::Joint);
     }
     match (added.as_slice(), removed.as_slice(), enters_joint, leaves_joint) {

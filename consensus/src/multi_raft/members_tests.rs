@@ -23,8 +23,8 @@ pub(crate) fn members(list: &str) -> Vec<GroupMember> {
     list.split_whitespace().map(member).collect()
 }
 
-fn step(present: &str, wanted: &str) -> Result<ConfigurationStep, MembersRefusal> {
-    step_between(&members(present), &members(wanted))
+fn step(current: &str, wanted: &str) -> Result<ConfigurationStep, MembersRefusal> {
+    step_between(&members(current), &members(wanted))
 }
 
 fn peers(ids: &[u64]) -> Vec<PeerId> {
@@ -79,8 +79,8 @@ fn invalid_changes_are_refused_with_the_violated_rule() {
         // A joint configuration cannot be rolled back, only reversed by the next one.
         ("1d 2 3 4i", "1 2 3 4l", R::InvalidStep),
     ];
-    for (present, wanted, rule) in table {
-        assert_eq!(step(present, wanted), Err(rule), "{present} to {wanted}");
-        assert_eq!(check_members(&members(present), &members(wanted)), Err(rule));
+    for (current, wanted, rule) in table {
+        assert_eq!(step(current, wanted), Err(rule), "{current} to {wanted}");
+        assert_eq!(check_members(&members(current), &members(wanted)), Err(rule));
     }
 }

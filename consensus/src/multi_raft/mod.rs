@@ -75,12 +75,12 @@ pub struct MultiRaft<T> {
     /// Effects produced by `step`, which the next `collect` returns.
     pending: Effects<T>,
     /// The writes in flight, with the groups that wait for each.
-    writing: VecDeque<(u64, Vec<RegionId>)>,
+    writes_in_flight: VecDeque<(u64, Vec<RegionId>)>,
     /// The numbers of the last issued and the last durable write.
-    writes: u64,
-    written: u64,
+    last_issued_write: u64,
+    last_durable_write: u64,
     ticks: u64,
-    failed: Option<EngineError>,
+    engine_error: Option<EngineError>,
 }
 
 /// State that is common to all groups.
@@ -128,11 +128,11 @@ impl<T> MultiRaft<T> {
             deleting: BTreeMap::new(),
             to_create: Vec::new(),
             pending: Effects::default(),
-            writing: VecDeque::new(),
-            writes: 0,
-            written: 0,
+            writes_in_flight: VecDeque::new(),
+            last_issued_write: 0,
+            last_durable_write: 0,
             ticks: 0,
-            failed: None,
+            engine_error: None,
         }
     }
 
@@ -164,7 +164,7 @@ impl<T> MultiRaft<T> {
             }
             RaftEvent::Create(new) => self.create(*new, now),
             RaftEvent::Destroy { group, peer } => self.destroy(group, peer),
-            RaftEvent::Unreachable { node } => self.unreachable(node),
+            RaftEvent::Unreachable { node } => self.report_unreachable(node),
             RaftEvent::Propose { group, command, token, suspends_lease } => {
                 match self.find(group, now) {
                     Ok((group, context, effects)) => {
@@ -192,32 +192,34 @@ impl<T> MultiRaft<T> {
                 }
             },
             RaftEvent::RenewLease { group } => {
-                self.with(group, now, |group, _, _| group.renew_lease())
+                self.with_group(group, now, |group, _, _| group.renew_lease())
             }
-            RaftEvent::Wake { group } => self.with(group, now, |group, context, _| {
+            RaftEvent::Wake { group } => self.with_group(group, now, |group, context, _| {
                 group.count_liveness_as_contact(context);
                 group.wake();
             }),
             RaftEvent::LogDamaged { group } => {
-                self.with(group, now, |group, _, _| group.log_damaged());
+                self.with_group(group, now, |group, _, _| group.log_damaged());
             }
             RaftEvent::TransferLeader { group, to } => {
-                self.with(group, now, |group, context, _| group.transfer(to, context));
+                self.with_group(group, now, |group, context, _| {
+                    group.transfer_leadership(to, context)
+                });
             }
-            RaftEvent::Reconfigured(change) => self.reconfigured(change, now),
+            RaftEvent::Reconfigured(change) => self.on_reconfigured(change, now),
             RaftEvent::Applied { group, index, term } => {
-                self.with(group, now, |group, _, _| group.applied(index.0, term.0));
+                self.with_group(group, now, |group, _, _| group.on_applied(index.0, term.0));
             }
             RaftEvent::SnapshotTaken { group, to, index } => {
-                self.with(group, now, |group, _, _| group.snapshot_taken(to, index));
+                self.with_group(group, now, |group, _, _| group.snapshot_taken(to, index));
             }
             RaftEvent::SnapshotSent { group, to, delivered } => {
-                self.with(group, now, |group, _, _| group.snapshot_sent(to, delivered));
+                self.with_group(group, now, |group, _, _| group.snapshot_sent(to, delivered));
             }
             RaftEvent::Installed { group, index, members } => {
                 self.track_member_nodes(group, &members, now);
-                self.with(group, now, |group, _, effects| {
-                    group.installed(index.0, members, effects);
+                self.with_group(group, now, |group, _, effects| {
+                    group.on_snapshot_installed(index.0, members, effects);
                 });
                 self.awake.insert(group);
             }
@@ -228,22 +230,22 @@ impl<T> MultiRaft<T> {
     pub fn collect(&mut self, now: Instant) -> Effects<T> {
         self.create_waiting(now);
         let mut effects = std::mem::take(&mut self.pending);
-        let number = self.writes + 1;
+        let number = self.last_issued_write + 1;
         let context = context(&self.options, &self.nodes, &self.shared, now);
         let mut batch = WriteBatch::new();
         let mut sync = false;
         let mut writing = Vec::with_capacity(self.touched.len());
         // Messages are large, so avoid repeated reallocation.
-        effects.send.reserve(self.touched.len() * 2);
+        effects.messages.reserve(self.touched.len() * 2);
         for id in std::mem::take(&mut self.touched) {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             group.touched = false;
-            let before = effects.send.len();
+            let before = effects.messages.len();
             sync |= group.collect(number, &context, &mut effects, &mut batch);
             if group.is_writing() {
                 let durable = group.durable_index();
                 assert!(
-                    !effects.send[before..]
+                    !effects.messages[before..]
                         .iter()
                         .any(|message| acknowledges_unpersisted(message, durable)),
                     "{id} sent a vote or acknowledgement before it was durable"
@@ -256,32 +258,32 @@ impl<T> MultiRaft<T> {
                 self.touched.push(id);
             }
             if let Some(error) = group.take_failure() {
-                self.failed = Some(error);
+                self.engine_error = Some(error);
             }
         }
         if !batch.is_empty() || !writing.is_empty() {
-            self.writes = number;
-            self.writing.push_back((number, writing));
+            self.last_issued_write = number;
+            self.writes_in_flight.push_back((number, writing));
             effects.persist = Some(PersistTask { number, batch, sync });
         }
         effects
     }
 
     /// Reports that all writes up to this number are durable.
-    pub fn persisted(&mut self, number: u64) {
+    pub fn on_persisted(&mut self, number: u64) {
         assert!(
-            (self.written + 1..=self.writes).contains(&number),
+            (self.last_durable_write + 1..=self.last_issued_write).contains(&number),
             "write {number} was reported durable but is not in flight"
         );
-        self.written = number;
-        while self.writing.front().is_some_and(|(write, _)| *write <= number)
-            && let Some((_, groups)) = self.writing.pop_front()
+        self.last_durable_write = number;
+        while self.writes_in_flight.front().is_some_and(|(write, _)| *write <= number)
+            && let Some((_, groups)) = self.writes_in_flight.pop_front()
         {
-            self.pending.send.reserve(groups.len());
+            self.pending.messages.reserve(groups.len());
             self.touched.reserve(groups.len());
             for id in groups {
                 if let Some(group) = self.groups.get_mut(&id) {
-                    group.persisted(number, &mut self.pending);
+                    group.on_persisted(number, &mut self.pending);
                     touch(&mut self.touched, group);
                 }
             }
@@ -315,7 +317,7 @@ impl<T> MultiRaft<T> {
 
     /// Takes the engine error that occurred while reading a log, if any. The process must stop.
     pub fn take_failure(&mut self) -> Option<EngineError> {
-        self.failed.take()
+        self.engine_error.take()
     }
 
     /// Returns the nodes that share a group with this worker and so get liveness heartbeats.
@@ -329,7 +331,7 @@ impl<T> MultiRaft<T> {
     }
 
     /// Returns the number of hosted groups, and how many of them are awake.
-    pub fn counts(&self) -> (usize, usize) {
+    pub fn group_counts(&self) -> (usize, usize) {
         (self.groups.len(), self.awake.len())
     }
 
@@ -351,7 +353,7 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    fn with(
+    fn with_group(
         &mut self,
         group: RegionId,
         now: Instant,
@@ -372,7 +374,7 @@ impl<T> MultiRaft<T> {
         if self.ticks.is_multiple_of(PRUNE_INTERVAL_TICKS) {
             self.prune_nodes();
         }
-        self.pending.discards.extend(self.parked.expire(now));
+        self.pending.discarded_files.extend(self.parked.expire(now));
         let context = context(&self.options, &self.nodes, &self.shared, now);
         let defer_commit = self.awake.len() > MANY_AWAKE_GROUPS;
         let mut quiescent_ids = Vec::new();
@@ -395,10 +397,10 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    fn unreachable(&mut self, node: NodeId) {
+    fn report_unreachable(&mut self, node: NodeId) {
         for id in &self.awake {
             if let Some(group) = self.groups.get_mut(id) {
-                group.unreachable(node);
+                group.report_unreachable(node);
             }
         }
     }

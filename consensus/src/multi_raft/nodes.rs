@@ -1,7 +1,7 @@
 //! Tracks which other nodes are alive, from their liveness heartbeats.
 //!
 //! A heartbeat means that this incarnation of the node is running and that its Raft workers are
-//! making progress. It covers the quiescent groups that the node leads.
+//! making progress. It replaces the Raft heartbeats of the quiescent groups that the node leads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::time::Instant;
 #[derive(Debug)]
 struct NodeLiveness {
     incarnation: u64,
-    last: Instant,
+    last_heard: Instant,
     /// Whether the node hosts a member of a local group, and so is sent heartbeats.
     is_neighbour: bool,
 }
@@ -57,13 +57,13 @@ impl NodeTracker {
 
     /// Returns the time of the node's last heartbeat.
     pub(crate) fn last_heartbeat(&self, node: NodeId) -> Option<Instant> {
-        self.nodes.get(&node).map(|known| known.last)
+        self.nodes.get(&node).map(|liveness| liveness.last_heard)
     }
 
     /// Starts tracking a node that hosts a member of a local group. A new node counts as alive for
     /// one timeout.
     pub(super) fn track(&mut self, node: NodeId, now: Instant) {
-        let fresh = NodeLiveness { incarnation: 0, last: now, is_neighbour: true };
+        let fresh = NodeLiveness { incarnation: 0, last_heard: now, is_neighbour: true };
         self.nodes.entry(node).or_insert(fresh).is_neighbour = true;
     }
 
@@ -73,19 +73,19 @@ impl NodeTracker {
         incarnation: u64,
         now: Instant,
     ) -> Option<LivenessChange> {
-        let known = self.nodes.entry(node).or_insert(NodeLiveness {
+        let liveness = self.nodes.entry(node).or_insert(NodeLiveness {
             incarnation,
-            last: now,
+            last_heard: now,
             is_neighbour: false,
         });
-        let (before, last) = (known.incarnation, known.last);
-        known.incarnation = incarnation;
-        known.last = now;
-        let was_silent = self.down.remove(&node);
+        let (before, last) = (liveness.incarnation, liveness.last_heard);
+        liveness.incarnation = incarnation;
+        liveness.last_heard = now;
+        let was_down = self.down.remove(&node);
         if before != 0 && before != incarnation {
             Some(LivenessChange::Restarted { node, last })
         } else {
-            was_silent.then_some(LivenessChange::NodeRecovered { node })
+            was_down.then_some(LivenessChange::NodeRecovered { node })
         }
     }
 
@@ -98,9 +98,9 @@ impl NodeTracker {
     /// Marks and returns the nodes that have newly timed out by `now`.
     pub(super) fn detect_timeouts(&mut self, now: Instant) -> Vec<LivenessChange> {
         let mut changes = Vec::new();
-        for (node, known) in &self.nodes {
-            if now.since(known.last) >= self.timeout && self.down.insert(*node) {
-                changes.push(LivenessChange::TimedOut { node: *node, last: known.last });
+        for (node, liveness) in &self.nodes {
+            if now.since(liveness.last_heard) >= self.timeout && self.down.insert(*node) {
+                changes.push(LivenessChange::TimedOut { node: *node, last: liveness.last_heard });
             }
         }
         changes

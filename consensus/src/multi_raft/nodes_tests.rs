@@ -1,4 +1,4 @@
-//! Tests that timeouts, returns and restarts are each reported once.
+//! Tests that a node's timeouts, recoveries and restarts are each reported once.
 
 use super::*;
 

@@ -37,14 +37,14 @@ struct ParkedMessages {
     since: Instant,
     /// When the group was last reported missing, and the number of reports.
     reported: Option<(Instant, u32)>,
-    kept: Vec<(NodeId, Envelope)>,
+    messages: Vec<(NodeId, Envelope)>,
 }
 
 /// The result of parking a message.
 #[derive(Debug, Default)]
 pub(super) struct ParkOutcome {
     /// The message's staged file, if the message was dropped.
-    pub(super) discard: Option<String>,
+    pub(super) discarded_file: Option<String>,
     /// Whether to report the group as missing.
     pub(super) should_report: bool,
 }
@@ -65,9 +65,9 @@ impl Parked {
         let size = size_of(&envelope);
         let is_full = self.groups.len() >= MAX_GROUPS && !self.groups.contains_key(&group);
         if is_full || self.bytes + size > MAX_BYTES {
-            return ParkOutcome { discard: staged_file(&envelope), should_report: false };
+            return ParkOutcome { discarded_file: staged_file(&envelope), should_report: false };
         }
-        let fresh = || ParkedMessages { since: now, reported: None, kept: Vec::new() };
+        let fresh = || ParkedMessages { since: now, reported: None, messages: Vec::new() };
         let slot = self.groups.entry(group).or_insert_with(fresh);
         let times = slot.reported.map_or(0, |(_, times)| times);
         let pause = (REPORT_BACKOFF_STEP * times).min(MAX_REPORT_INTERVAL);
@@ -75,19 +75,19 @@ impl Parked {
         if should_report {
             slot.reported = Some((now, times + 1));
         }
-        if slot.kept.len() >= MAX_PER_GROUP {
-            return ParkOutcome { discard: staged_file(&envelope), should_report };
+        if slot.messages.len() >= MAX_PER_GROUP {
+            return ParkOutcome { discarded_file: staged_file(&envelope), should_report };
         }
         self.bytes += size;
-        slot.kept.push((from, envelope));
-        ParkOutcome { discard: None, should_report }
+        slot.messages.push((from, envelope));
+        ParkOutcome { discarded_file: None, should_report }
     }
 
     /// Removes and returns a group's parked messages, in order.
     pub(super) fn take(&mut self, group: RegionId) -> Vec<(NodeId, Envelope)> {
-        let kept = self.groups.remove(&group).map(|slot| slot.kept).unwrap_or_default();
-        self.bytes -= kept.iter().map(|(_, envelope)| size_of(envelope)).sum::<usize>();
-        kept
+        let messages = self.groups.remove(&group).map(|slot| slot.messages).unwrap_or_default();
+        self.bytes -= messages.iter().map(|(_, envelope)| size_of(envelope)).sum::<usize>();
+        messages
     }
 
     /// Drops expired messages and returns their staged files.
@@ -96,8 +96,10 @@ impl Parked {
         self.groups.retain(|_, slot| {
             let keep = now.since(slot.since) < MAX_AGE;
             if !keep {
-                self.bytes -= slot.kept.iter().map(|(_, kept)| size_of(kept)).sum::<usize>();
-                files.extend(slot.kept.iter().filter_map(|(_, kept)| staged_file(kept)));
+                self.bytes -=
+                    slot.messages.iter().map(|(_, envelope)| size_of(envelope)).sum::<usize>();
+                files
+                    .extend(slot.messages.iter().filter_map(|(_, envelope)| staged_file(envelope)));
             }
             keep
         });

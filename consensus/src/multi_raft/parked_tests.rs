@@ -24,7 +24,7 @@ fn with_file(id: &str) -> Envelope {
 fn buffered_messages_are_delivered_once_and_in_order() {
     let mut parked = Parked::default();
     for sender in 1..=3 {
-        assert_eq!(parked.park(GROUP, NodeId(sender), with_bytes(1), at(0)).discard, None);
+        assert_eq!(parked.park(GROUP, NodeId(sender), with_bytes(1), at(0)).discarded_file, None);
     }
     let senders: Vec<u64> = parked.take(GROUP).into_iter().map(|(from, _)| from.0).collect();
     assert_eq!(senders, [1, 2, 3]);
@@ -48,9 +48,12 @@ fn a_dropped_message_returns_its_staged_file() {
     for _ in 0..MAX_PER_GROUP - 1 {
         parked.park(GROUP, NodeId(1), with_bytes(0), at(0));
     }
-    assert_eq!(parked.park(GROUP, NodeId(1), with_file("a"), at(0)).discard, None);
-    assert_eq!(parked.park(GROUP, NodeId(1), with_file("b"), at(0)).discard, Some("b".into()));
-    assert_eq!(parked.park(GROUP, NodeId(1), with_bytes(1), at(0)).discard, None);
+    assert_eq!(parked.park(GROUP, NodeId(1), with_file("a"), at(0)).discarded_file, None);
+    assert_eq!(
+        parked.park(GROUP, NodeId(1), with_file("b"), at(0)).discarded_file,
+        Some("b".into())
+    );
+    assert_eq!(parked.park(GROUP, NodeId(1), with_bytes(1), at(0)).discarded_file, None);
     assert!(parked.expire(at(2_999)).is_empty());
     assert_eq!(parked.expire(at(3_000)), ["a"]);
     assert!(parked.take(GROUP).is_empty());

@@ -13,7 +13,7 @@ use super::{OutgoingMessage, Plane};
 /// the parent as a snapshot, so it must create an empty peer
 /// ([`RaftEvent::Create`](super::RaftEvent::Create) with nothing applied and no members), to which
 /// the leader then sends a snapshot. An older local peer of the same group must be destroyed.
-/// Reported again while messages arrive, with a backoff of up to half a second.
+/// The unknown peer is reported again while messages arrive, with a backoff of up to half a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownPeer {
     /// The group.
@@ -24,7 +24,7 @@ pub struct UnknownPeer {
     pub from: NodeId,
     /// The sending peer.
     pub from_peer: PeerId,
-    /// True if the message only probes whether the group exists, so the peer is not needed.
+    /// True if the message only probes whether the group exists, so no peer needs to be created.
     pub is_probe: bool,
 }
 
@@ -53,7 +53,7 @@ pub struct MergeNotice {
     /// The source of the merge.
     pub group: RegionId,
     /// The target of the merge.
-    pub into: RegionId,
+    pub target: RegionId,
     /// The source's final descriptor, as received from the network.
     pub region: metapb::Region,
 }

@@ -14,13 +14,13 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     /// Completes the request identified by `token`.
     fn reply(&self, token: T, reply: Reply);
     /// Reports that a worker has taken the token's command from its mailbox.
-    fn proposing(&self, _token: &mut T, _now: Instant) {}
+    fn before_propose(&self, _token: &mut T, _now: Instant) {}
     /// Reports that the entry with these tokens is committed and about to be applied.
-    fn applying(&self, _tokens: &mut [T], _syncs: &RecentSyncs, _now: Instant) {}
+    fn before_apply(&self, _tokens: &mut [T], _syncs: &RecentSyncs, _now: Instant) {}
     /// Reports a change of a group's leader or term.
     fn leader_changed(&self, change: LeaderChange);
     /// Reports an applied membership change, or another change that the state machine flagged.
-    fn changed(&self, _group: RegionId) {}
+    fn on_group_changed(&self, _group: RegionId) {}
     /// Reports a message for a peer that is not hosted here. If the peer should exist, pass it to
     /// [`Node::create`](super::Node::create). Returns a response if the group is known to be gone.
     fn unknown_peer(&self, _unknown: UnknownPeer) -> Option<OutgoingMessage> {

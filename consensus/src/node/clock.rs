@@ -9,8 +9,8 @@ use crate::time::Instant;
 pub fn now() -> Instant {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a valid timespec that outlives the call.
-    let failed = unsafe { libc::clock_gettime(CLOCK, &mut time) };
-    assert_eq!(failed, 0, "every supported kernel has this clock");
+    let status = unsafe { libc::clock_gettime(CLOCK, &mut time) };
+    assert_eq!(status, 0, "every supported kernel has this clock");
     Instant((time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64 + 1)
 }
 

@@ -40,7 +40,7 @@ impl Heartbeats {
     pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &Beat) {
         self.monitor.update_disk_full(from, heartbeat.disk_full, clock::now());
         self.monitor.record_pressure(from, Pressure::reported_by(heartbeat));
-        self.liveness.lock().received(from, heartbeat, clock::now(), &self.quiescent);
+        self.liveness.lock().on_heartbeat(from, heartbeat, clock::now(), &self.quiescent);
     }
 
     /// Returns the times up to which liveness heartbeats confirm that a group stayed quiescent; see
@@ -78,15 +78,15 @@ pub(super) async fn send_heartbeats(
         for worker_status in &worker_statuses {
             to.extend(worker_status.neighbours.lock().iter());
         }
-        // Read the clock before the digests of the quiescent groups, so that a group counted as
-        // quiescent has had no write since that time.
+        // Read the clock before `build` looks up which groups are quiescent, so that a group
+        // counted as quiescent has had no write since that time.
         let time_ms = placement_ms(now);
         let disk_full = heartbeats.monitor.is_full();
         let pressure = heartbeats.monitor.own_pressure();
         for (node, mut heartbeat) in heartbeats.build(&to, time_ms) {
             pressure.attach(&mut heartbeat);
             // Add the number of our latest fsync, by which peers detect an older copy of our data.
-            heartbeat.vouches.push(witness.progress());
+            heartbeat.vouches.push(witness.heartbeat_entry());
             links.send_heartbeat(node, Beat { disk_full, ..heartbeat });
         }
     }

@@ -69,7 +69,7 @@ pub(super) struct Links {
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FxBuildHasher>>,
-    unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
+    on_unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 }
 
 impl Links {
@@ -82,7 +82,15 @@ impl Links {
         unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
     ) -> Self {
         let outboxes = RwLock::new(HashMap::default());
-        Self { identity, runtime, addresses, counters, witness, outboxes, unreachable }
+        Self {
+            identity,
+            runtime,
+            addresses,
+            counters,
+            witness,
+            outboxes,
+            on_unreachable: unreachable,
+        }
     }
 
     fn outbox(&self, to: NodeId, plane: Plane) -> Arc<Outbox> {
@@ -101,7 +109,7 @@ impl Links {
                     self.addresses.clone(),
                     self.counters.clone(),
                     self.witness.clone(),
-                    self.unreachable.clone(),
+                    self.on_unreachable.clone(),
                 ));
                 outbox
             })
@@ -110,32 +118,32 @@ impl Links {
 
     /// Sends messages, in order for each process and plane.
     pub(super) fn send(&self, messages: Vec<OutgoingMessage>) {
-        let mut groups: Vec<((NodeId, Plane), Vec<peer::Envelope>)> = Vec::new();
-        // Preallocate, because envelopes are large. Most batches go to two nodes.
+        let mut batches: Vec<((NodeId, Plane), Vec<peer::Envelope>)> = Vec::new();
+        // Preallocate, because envelopes are large. The messages usually go to two nodes.
         let capacity = messages.len().div_ceil(2).min(MAX_PREALLOCATED);
         for message in messages {
             let key = (message.to, message.plane);
-            match groups.iter_mut().find(|(known, _)| *known == key) {
+            match batches.iter_mut().find(|(known, _)| *known == key) {
                 Some((_, envelopes)) => envelopes.push(message.envelope),
                 None => {
                     let mut envelopes = Vec::with_capacity(capacity);
                     envelopes.push(message.envelope);
-                    groups.push((key, envelopes));
+                    batches.push((key, envelopes));
                 }
             }
         }
-        for ((to, plane), envelopes) in groups {
+        for ((to, plane), envelopes) in batches {
             let dropped = self.outbox(to, plane).push(envelopes);
             if dropped > 0 {
                 self.counters.messages_dropped.add(dropped as u64);
-                (self.unreachable)(to);
+                (self.on_unreachable)(to);
             }
         }
     }
 
     /// Sends a liveness heartbeat.
     pub(super) fn send_heartbeat(&self, to: NodeId, heartbeat: Beat) {
-        self.outbox(to, Plane::Control).heartbeat(heartbeat);
+        self.outbox(to, Plane::Control).set_heartbeat(heartbeat);
     }
 
     /// Closes all links.
@@ -146,8 +154,8 @@ impl Links {
     }
 }
 
-/// Opens a connection to a process. Data flows to the server, so its HTTP/2 flow control window
-/// applies.
+/// Opens a connection to a process. Data flows to the server, so the server's HTTP/2 flow control
+/// window applies.
 pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
     let endpoint =
         endpoint(address).map_err(|error| error.to_string())?.connect_timeout(CONNECT_TIMEOUT);
@@ -194,7 +202,7 @@ async fn run_link(
                         // Only a shutdown of either side ends the stream without an error.
                         Ok(_) => "the other side closed the stream".to_owned(),
                         Err(status) => {
-                            witness.refused(to, &status).await;
+                            witness.stop_if_rejected(to, &status).await;
                             status.message().to_owned()
                         }
                     }

@@ -37,8 +37,8 @@ const CAPACITY: usize = 65_536;
 struct MailQueue<T> {
     msgs: Vec<WorkerMsg<T>>,
     /// Bytes of the queued commands, and of the queued peer messages.
-    commands: usize,
-    messages: usize,
+    command_bytes: usize,
+    message_bytes: usize,
     sleeping: bool,
     /// Set by [`Mailbox::interrupt`].
     is_interrupted: bool,
@@ -72,8 +72,8 @@ impl<T> Mailbox<T> {
     pub(super) fn new(max_bytes: usize) -> Self {
         let queue = MailQueue {
             msgs: Vec::new(),
-            commands: 0,
-            messages: 0,
+            command_bytes: 0,
+            message_bytes: 0,
             sleeping: false,
             is_interrupted: false,
             closed: false,
@@ -86,11 +86,11 @@ impl<T> Mailbox<T> {
         let bytes = command_bytes(&msg);
         let mut queue = self.queue.lock();
         let has_capacity = queue.msgs.len() < CAPACITY
-            && (bytes == 0 || fits(queue.commands, bytes, self.max_bytes));
+            && (bytes == 0 || fits(queue.command_bytes, bytes, self.max_bytes));
         if queue.closed || !(force || has_capacity) {
             return Err(msg);
         }
-        queue.commands += bytes;
+        queue.command_bytes += bytes;
         self.add(queue, msg);
         Ok(())
     }
@@ -111,8 +111,8 @@ impl<T> Mailbox<T> {
         if queue.closed || queue.msgs.len() >= CAPACITY {
             return count;
         }
-        if queue.messages + bytes > self.max_bytes {
-            let queued = queue.messages;
+        if queue.message_bytes + bytes > self.max_bytes {
+            let queued = queue.message_bytes;
             bytes = 0;
             envelopes.retain(|envelope| {
                 let max = match envelope.entries.is_empty() {
@@ -127,7 +127,7 @@ impl<T> Mailbox<T> {
         }
         let dropped = count - envelopes.len();
         if !envelopes.is_empty() {
-            queue.messages += bytes;
+            queue.message_bytes += bytes;
             self.add(queue, WorkerMsg::Frame(from, envelopes));
         }
         dropped
@@ -156,7 +156,7 @@ impl<T> Mailbox<T> {
             self.arrived.wait_for(&mut queue, wait);
             queue.sleeping = false;
         }
-        (queue.commands, queue.messages, queue.is_interrupted) = (0, 0, false);
+        (queue.command_bytes, queue.message_bytes, queue.is_interrupted) = (0, 0, false);
         std::mem::swap(&mut queue.msgs, empty);
     }
 
@@ -170,7 +170,7 @@ impl<T> Mailbox<T> {
     /// Returns the bytes of the queued commands and messages.
     fn bytes(&self) -> usize {
         let queue = self.queue.lock();
-        queue.commands + queue.messages
+        queue.command_bytes + queue.message_bytes
     }
 
     /// Returns true if nothing is queued.
@@ -188,7 +188,7 @@ pub(super) fn can_defer_renewals(options: &RaftOptions) -> bool {
 /// The mailboxes of all workers.
 pub(super) struct Mailboxes<T> {
     pub(super) workers: Vec<Arc<Mailbox<T>>>,
-    pub(super) replies: Arc<dyn RaftCallbacks<T>>,
+    pub(super) callbacks: Arc<dyn RaftCallbacks<T>>,
     pub(super) counters: Arc<NodeCounters>,
     /// See [`can_defer_renewals`].
     pub(super) can_defer_renewals: bool,
@@ -204,13 +204,13 @@ impl<T: 'static> Mailboxes<T> {
         self.workers.iter().map(|worker| worker.bytes()).sum()
     }
 
-    fn of(&self, group: RegionId) -> &Mailbox<T> {
+    fn for_group(&self, group: RegionId) -> &Mailbox<T> {
         &self.workers[self.worker_of(group)]
     }
 
     /// Queues a request, or rejects it if the mailbox is full.
     pub(super) fn request(&self, group: RegionId, event: RaftEvent<T>) {
-        if let Err(msg) = self.of(group).push(WorkerMsg::Event(event), false) {
+        if let Err(msg) = self.for_group(group).push(WorkerMsg::Event(event), false) {
             self.counters.mailbox_refused.add(1);
             self.refuse(msg, RaftRefusal::Busy { reason: "Raft worker queue is full" });
         }
@@ -223,7 +223,7 @@ impl<T: 'static> Mailboxes<T> {
             | RaftEvent::Read { token, .. },
         ) = msg
         {
-            self.replies.reply(token, Reply::Refused(refusal));
+            self.callbacks.reply(token, Reply::Refused(refusal));
         }
     }
 
@@ -236,12 +236,12 @@ impl<T: 'static> Mailboxes<T> {
 
     /// Queues an event that must not be lost. The senders bound the number of such events.
     pub(super) fn notify(&self, group: RegionId, event: RaftEvent<T>) {
-        let _ = self.of(group).push(WorkerMsg::Event(event), true);
+        let _ = self.for_group(group).push(WorkerMsg::Event(event), true);
     }
 
     /// Queues an event that is dropped if the mailbox is full.
     pub(super) fn try_notify(&self, group: RegionId, event: RaftEvent<T>) {
-        let _ = self.of(group).push(WorkerMsg::Event(event), false);
+        let _ = self.for_group(group).push(WorkerMsg::Event(event), false);
     }
 
     /// Queues a lease renewal. If possible it is deferred to the worker's next turn, so that
@@ -249,25 +249,25 @@ impl<T: 'static> Mailboxes<T> {
     pub(super) fn renew_lease(&self, group: RegionId) {
         let event = RaftEvent::RenewLease { group };
         match self.can_defer_renewals {
-            true => self.of(group).push_without_wake(WorkerMsg::Event(event)),
+            true => self.for_group(group).push_without_wake(WorkerMsg::Event(event)),
             false => self.try_notify(group, event),
         }
     }
 
-    pub(super) fn unreachable(&self, node: NodeId) {
+    pub(super) fn report_unreachable(&self, node: NodeId) {
         for worker in &self.workers {
             let _ = worker.push(WorkerMsg::Event(RaftEvent::Unreachable { node }), false);
         }
     }
 
-    pub(super) fn heartbeat(&self, from: NodeId, incarnation: u64) {
+    pub(super) fn deliver_heartbeat(&self, from: NodeId, incarnation: u64) {
         for worker in &self.workers {
             let _ = worker
                 .push(WorkerMsg::Event(RaftEvent::LivenessHeartbeat { from, incarnation }), false);
         }
     }
 
-    pub(super) fn frame(&self, from: NodeId, envelopes: Vec<Envelope>) {
+    pub(super) fn deliver_frame(&self, from: NodeId, envelopes: Vec<Envelope>) {
         self.counters.messages_received.add(envelopes.len() as u64);
         if let [worker] = self.workers.as_slice() {
             self.deliver(worker, from, envelopes);
@@ -286,15 +286,15 @@ impl<T: 'static> Mailboxes<T> {
 
     /// Queues one peer message. Returns false if the mailbox is full.
     pub(super) fn message(&self, from: NodeId, envelope: Envelope) -> bool {
-        let worker = self.of(RegionId(envelope.group));
+        let worker = self.for_group(RegionId(envelope.group));
         self.counters.messages_received.add(1);
         self.deliver(worker, from, vec![envelope])
     }
 
     /// Asks the worker to take a snapshot for sending. The limit on concurrent transfers bounds
     /// these requests.
-    pub(super) fn snapshot(&self, ticket: SendTicket, request: SnapshotRequest) {
-        let _ = self.of(request.group).push(WorkerMsg::Snapshot(ticket, request), true);
+    pub(super) fn request_snapshot(&self, ticket: SendTicket, request: SnapshotRequest) {
+        let _ = self.for_group(request.group).push(WorkerMsg::Snapshot(ticket, request), true);
     }
 
     /// Queues peer messages. Returns false if any were dropped.
@@ -313,10 +313,10 @@ impl<T: 'static> Mailboxes<T> {
 
 impl<T: Send + 'static> SenderHost for Mailboxes<T> {
     fn take_snapshot(&self, ticket: SendTicket, request: SnapshotRequest) {
-        self.snapshot(ticket, request);
+        self.request_snapshot(ticket, request);
     }
 
-    fn sent(&self, request: &SnapshotRequest, delivered: bool) {
+    fn report_delivery(&self, request: &SnapshotRequest, delivered: bool) {
         let (group, to) = (request.group, request.to);
         self.notify(group, RaftEvent::SnapshotSent { group, to, delivered });
     }

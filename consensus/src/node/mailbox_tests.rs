@@ -127,7 +127,7 @@ fn a_lease_renewal_wakes_its_worker_only_if_the_next_tick_may_be_too_late() {
         let mailbox = Arc::new(Mailbox::new(MAX_BYTES));
         let mailboxes = Mailboxes {
             workers: vec![Arc::clone(&mailbox)],
-            replies: Arc::new(NoCallbacks),
+            callbacks: Arc::new(NoCallbacks),
             counters: Arc::default(),
             can_defer_renewals: can_defer_renewals(&options),
         };

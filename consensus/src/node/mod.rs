@@ -80,8 +80,8 @@ pub struct NodeOptions {
     pub workers: usize,
     /// Maximum bytes of commands queued for one worker, and likewise of messages with entries.
     /// Beyond it, commands are rejected as busy and such messages are dropped (Raft resends them).
-    /// Messages without entries get the same amount again, and the batch being processed is extra,
-    /// so the worst case is six times this value.
+    /// Messages without entries are accepted up to twice this value. The batch being processed no
+    /// longer counts against these limits, so the worst case is six times this value.
     pub mailbox_bytes: usize,
     /// See [`DiskLimits::hang_timeout`].
     pub hang_timeout: Duration,
@@ -98,8 +98,8 @@ pub const MAILBOX_BYTES: usize = 64 << 20;
 pub struct Node<T> {
     mailboxes: Arc<Mailboxes<T>>,
     links: Arc<Links>,
-    receiver: Arc<SnapshotReceiver>,
-    sender: Arc<SnapshotSender>,
+    snapshot_receiver: Arc<SnapshotReceiver>,
+    snapshot_sender: Arc<SnapshotSender>,
     heartbeats: Arc<Heartbeats>,
     monitor: Arc<Monitor>,
     witness: Arc<Witness>,
@@ -107,7 +107,7 @@ pub struct Node<T> {
     counters: Arc<NodeCounters>,
     worker_statuses: Vec<Arc<WorkerStatus>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    failed: watch::Receiver<Option<Arc<EngineError>>>,
+    failure: watch::Receiver<Option<Arc<EngineError>>>,
 }
 
 impl<T: Send + 'static> Node<T> {
@@ -135,19 +135,19 @@ impl<T: Send + 'static> Node<T> {
         let workers = options.workers.max(1);
         let mailboxes = Arc::new(Mailboxes {
             workers: (0..workers).map(|_| Arc::new(Mailbox::new(options.mailbox_bytes))).collect(),
-            replies: replies.clone(),
+            callbacks: replies.clone(),
             counters: counters.clone(),
             can_defer_renewals: mailbox::can_defer_renewals(&options.raft),
         });
-        let (report, failed) = watch::channel(None);
-        let report = Arc::new(report);
-        let witness = Witness::open(&engine, options.incarnation, Arc::downgrade(&report));
+        let (failure_sender, failed) = watch::channel(None);
+        let failure_sender = Arc::new(failure_sender);
+        let witness = Witness::open(&engine, options.incarnation, Arc::downgrade(&failure_sender));
         let witness = Arc::new(witness.map_err(std::io::Error::other)?);
         runtime.spawn(witness.clone().save_loop());
-        let owners = Arc::downgrade(&mailboxes);
+        let weak_mailboxes = Arc::downgrade(&mailboxes);
         engine.on_log_damage(Box::new(move |key| {
-            if let Some((owners, group)) = owners.upgrade().zip(records::group_of(key)) {
-                owners.try_notify(group, RaftEvent::LogDamaged { group });
+            if let Some((mailboxes, group)) = weak_mailboxes.upgrade().zip(records::group_of(key)) {
+                mailboxes.try_notify(group, RaftEvent::LogDamaged { group });
             }
         }));
         let link_mailboxes = mailboxes.clone();
@@ -157,7 +157,7 @@ impl<T: Send + 'static> Node<T> {
             addresses.clone(),
             counters.clone(),
             witness.clone(),
-            Arc::new(move |node| link_mailboxes.unreachable(node)),
+            Arc::new(move |node| link_mailboxes.report_unreachable(node)),
         ));
         let sender = SnapshotSender::new(
             &options.snapshots,
@@ -169,12 +169,12 @@ impl<T: Send + 'static> Node<T> {
             mailboxes.clone(),
         );
         let monitor = Arc::new(Monitor::new(identity));
-        let (admits, delivers) = (replies.clone(), mailboxes.clone());
+        let (callbacks, snapshot_mailboxes) = (replies.clone(), mailboxes.clone());
         let receiver = Arc::new(SnapshotReceiver::new(
             &options.snapshots,
             engine.clone(),
-            Box::new(move |message| admits.admit_snapshot(message)),
-            Box::new(move |from, message| delivers.message(from, message)),
+            Box::new(move |message| callbacks.admit_snapshot(message)),
+            Box::new(move |from, message| snapshot_mailboxes.message(from, message)),
             monitor.clone(),
             counters.clone(),
         ));
@@ -195,7 +195,10 @@ impl<T: Send + 'static> Node<T> {
                 *machine = Arc::new(Mutex::new(fork));
             }
         }
-        runtime.spawn(watchdog::watch_engine(Arc::downgrade(&engine), Arc::downgrade(&report)));
+        runtime.spawn(watchdog::watch_engine(
+            Arc::downgrade(&engine),
+            Arc::downgrade(&failure_sender),
+        ));
         let now = clock::now();
         let mut parts: Vec<Vec<NewGroup>> = (0..workers).map(|_| Vec::new()).collect();
         for group in groups {
@@ -230,13 +233,14 @@ impl<T: Send + 'static> Node<T> {
                     mailboxes: mailboxes.clone(),
                     engine: engine.clone(),
                     machine: machines[number].clone(),
-                    replies: replies.clone(),
+                    callbacks: replies.clone(),
                     links: links.clone(),
                     sender: sender.clone(),
                     counters: counters.clone(),
                     worker_status: worker_status.clone(),
                 };
-                let (report, mailboxes, slot) = (report.clone(), mailboxes.clone(), slot.clone());
+                let (failure_sender, mailboxes, slot) =
+                    (failure_sender.clone(), mailboxes.clone(), slot.clone());
                 let to_open = to_open.take();
                 let thread = std::thread::Builder::new().name(format!("raft-{number}"));
                 threads.push(thread.spawn(move || {
@@ -259,7 +263,7 @@ impl<T: Send + 'static> Node<T> {
                     });
                     slot.close();
                     if let Err(error) = outcome {
-                        report.send_replace(Some(Arc::new(error)));
+                        failure_sender.send_replace(Some(Arc::new(error)));
                     }
                     mailboxes.close(number);
                 })?);
@@ -276,8 +280,8 @@ impl<T: Send + 'static> Node<T> {
         Ok(Arc::new(Self {
             mailboxes,
             links,
-            receiver,
-            sender,
+            snapshot_receiver: receiver,
+            snapshot_sender: sender,
             heartbeats,
             monitor,
             witness,
@@ -285,7 +289,7 @@ impl<T: Send + 'static> Node<T> {
             counters,
             worker_statuses,
             threads: Mutex::new(threads),
-            failed,
+            failure: failed,
         }))
     }
 
@@ -343,9 +347,9 @@ impl<T: Send + 'static> Node<T> {
     pub fn peer_service(&self) -> PeerServer<PeerService<T>> {
         let service = PeerService {
             identity: self.identity,
-            addresses: self.sender.addresses.clone(),
+            addresses: self.snapshot_sender.addresses.clone(),
             mailboxes: self.mailboxes.clone(),
-            receiver: self.receiver.clone(),
+            receiver: self.snapshot_receiver.clone(),
             heartbeats: self.heartbeats.clone(),
             witness: self.witness.clone(),
         };
@@ -354,8 +358,8 @@ impl<T: Send + 'static> Node<T> {
 
     /// Updates the concurrency and rate limits of snapshot transfers, including running ones.
     pub fn limit_snapshots(&self, options: &SnapshotOptions) {
-        self.sender.set_limits(options);
-        self.receiver.set_limits(options);
+        self.snapshot_sender.set_limits(options);
+        self.snapshot_receiver.set_limits(options);
     }
 
     /// Returns the witness, which detects processes that run on an older copy of their data.
@@ -381,15 +385,16 @@ impl<T: Send + 'static> Node<T> {
             .collect()
     }
 
-    /// Returns the confirmed times that apply to a local group with this period of quiescence.
+    /// Returns the times up to which liveness heartbeats confirm that a local group stayed
+    /// quiescent. `quiesced` is the group's current period of quiescence.
     pub fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {
         self.heartbeats.quiescence_proof(quiesced)
     }
 
     /// Returns the running and queued snapshot transfers in both directions.
     pub fn snapshots(&self) -> Vec<SnapshotProgress> {
-        let mut all = self.sender.list();
-        all.extend(self.receiver.list());
+        let mut all = self.snapshot_sender.list();
+        all.extend(self.snapshot_receiver.list());
         all
     }
 
@@ -398,15 +403,15 @@ impl<T: Send + 'static> Node<T> {
         self.worker_statuses.iter().fold((0, 0), |(groups, awake), worker_status| {
             (
                 groups + worker_status.groups.load(Ordering::Relaxed),
-                awake + worker_status.awake.load(Ordering::Relaxed),
+                awake + worker_status.awake_groups.load(Ordering::Relaxed),
             )
         })
     }
 
     /// Waits until the engine fails. The process must then stop: unsynced writes are lost and must
     /// not be acknowledged.
-    pub async fn failed(&self) -> Arc<EngineError> {
-        let mut failed = self.failed.clone();
+    pub async fn wait_for_failure(&self) -> Arc<EngineError> {
+        let mut failed = self.failure.clone();
         loop {
             if let Some(error) = failed.borrow_and_update().clone() {
                 return error;
@@ -421,8 +426,8 @@ impl<T: Send + 'static> Node<T> {
     /// Stops snapshot transfers (keeping partially received data), lets the workers drain their
     /// queues, stops them and closes the links. Blocks, so do not call it on a runtime thread.
     pub fn shutdown(&self) {
-        self.sender.close();
-        self.receiver.close();
+        self.snapshot_sender.close();
+        self.snapshot_receiver.close();
         self.mailboxes.stop();
         for thread in self.threads.lock().drain(..) {
             let _ = thread.join();

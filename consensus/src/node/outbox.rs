@@ -70,7 +70,7 @@ impl Outbox {
     }
 
     /// Sets the next heartbeat to send, replacing an unsent one.
-    pub(super) fn heartbeat(&self, heartbeat: Beat) {
+    pub(super) fn set_heartbeat(&self, heartbeat: Beat) {
         self.queue.lock().heartbeat = Some(heartbeat);
         self.waker.wake();
     }

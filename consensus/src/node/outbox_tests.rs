@@ -37,8 +37,8 @@ fn the_handshake_comes_first_and_messages_stay_in_order() {
     outbox.set_link_up(true);
     assert_eq!(outbox.push((0..3).map(numbered)), 0);
     assert_eq!(outbox.push((3..5).map(numbered)), 0);
-    outbox.heartbeat(Beat { incarnation: 1, sequence: 1, ..Beat::default() });
-    outbox.heartbeat(Beat { incarnation: 1, sequence: 2, ..Beat::default() });
+    outbox.set_heartbeat(Beat { incarnation: 1, sequence: 1, ..Beat::default() });
+    outbox.set_heartbeat(Beat { incarnation: 1, sequence: 2, ..Beat::default() });
     let first = Some(Frame { hello: Some(Hello::default()), ..Frame::default() });
     let mut stream = Frames { first, ..frames(&outbox) };
     let (all, ended) = drain(&mut stream);
@@ -58,8 +58,8 @@ fn the_handshake_comes_first_and_messages_stay_in_order() {
 fn the_newest_messages_are_dropped_and_counted() {
     let outbox = Arc::new(Outbox::default());
     outbox.set_link_up(true);
-    let more = CAPACITY as u64 + 10;
-    assert_eq!(outbox.push((0..more).map(numbered)), 10);
+    let over_capacity = CAPACITY as u64 + 10;
+    assert_eq!(outbox.push((0..over_capacity).map(numbered)), 10);
     let (all, _) = drain(&mut frames(&outbox));
     let last = all.last().unwrap().envelopes.last().unwrap().index;
     assert_eq!(last, CAPACITY as u64 - 1);
@@ -85,8 +85,8 @@ fn queued_bytes_and_frame_sizes_are_bounded() {
 #[test]
 fn a_disconnected_outbox_buffers_little_and_a_disconnect_clears_it() {
     let outbox = Arc::new(Outbox::default());
-    let more = CAPACITY_WHILE_DOWN as u64 + 1;
-    assert_eq!(outbox.push((0..more).map(numbered)), 1);
+    let over_capacity = CAPACITY_WHILE_DOWN as u64 + 1;
+    assert_eq!(outbox.push((0..over_capacity).map(numbered)), 1);
     // Messages queued while the link was down are kept when it comes up.
     assert_eq!(outbox.set_link_up(true), 0);
     assert_eq!(outbox.set_link_up(false), CAPACITY_WHILE_DOWN);

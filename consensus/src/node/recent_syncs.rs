@@ -13,7 +13,7 @@ const CAPACITY: usize = 1_024;
 pub struct RecentSyncs {
     syncs: VecDeque<(Instant, Instant)>,
     /// The start of the newest write that is no longer kept.
-    evicted: Instant,
+    last_evicted_start: Instant,
 }
 
 impl RecentSyncs {
@@ -21,7 +21,7 @@ impl RecentSyncs {
         if self.syncs.len() == CAPACITY
             && let Some((oldest, _)) = self.syncs.pop_front()
         {
-            self.evicted = oldest;
+            self.last_evicted_start = oldest;
         }
         self.syncs.push_back((start, end));
     }
@@ -30,7 +30,7 @@ impl RecentSyncs {
     /// the next write to start. Returns `None` if that write is unfinished or no longer kept.
     pub fn durable_at(&self, proposed: Instant) -> Option<Instant> {
         let next = self.syncs.partition_point(|(start, _)| *start < proposed);
-        self.syncs.get(next).filter(|_| proposed > self.evicted).map(|(_, end)| *end)
+        self.syncs.get(next).filter(|_| proposed > self.last_evicted_start).map(|(_, end)| *end)
     }
 }
 
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_durable_after_the_next_write_unless_that_is_unknown() {
+    fn durable_at_is_the_end_of_the_next_write_if_that_write_is_recorded() {
         let mut syncs = RecentSyncs::default();
         for number in 1..=CAPACITY as u64 + 1 {
             syncs.record(Instant(number * 10), Instant(number * 10 + 5));

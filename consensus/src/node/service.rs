@@ -94,7 +94,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         // Reject a peer that runs on an older copy of its data directory.
         let run = self.witness.admit(from, &metadata)?;
         mark_peer_connection(caller);
-        if let Some(at) = first.at.filter(|at| listen::dialable(&at.address).is_ok()) {
+        if let Some(at) = first.at.filter(|at| listen::check_dialable(&at.address).is_ok()) {
             self.addresses.learn_address(from, at);
         }
         while let Some(mut frame) = frames.message().await? {
@@ -106,10 +106,10 @@ impl<T: Send + 'static> Peer for PeerService<T> {
                     self.witness.observe(from, run, &mut heartbeat);
                 }
                 self.heartbeats.on_heartbeat(from, &heartbeat);
-                self.mailboxes.heartbeat(from, heartbeat.incarnation);
+                self.mailboxes.deliver_heartbeat(from, heartbeat.incarnation);
             }
             if !frame.envelopes.is_empty() {
-                self.mailboxes.frame(from, frame.envelopes);
+                self.mailboxes.deliver_frame(from, frame.envelopes);
             }
         }
         Ok(Response::new(Closed {}))

@@ -65,7 +65,7 @@ pub(super) async fn run(
     let total = snapshot.total_bytes;
     sender.record_progress(ticket, (sent, total));
     let sender = Arc::clone(sender);
-    let reading = background::spawn("snapshot-send", move || {
+    let reader_task = background::spawn("snapshot-send", move || {
         let read = snapshot.read(from, CHUNK_BYTES, &mut |chunk, sent| {
             send(&sender, chunk, &chunks) && {
                 sender.record_progress(ticket, (sent, total));
@@ -77,7 +77,7 @@ pub(super) async fn run(
     let outcome = outcome_of(responses.message().await);
     // Ends the RPC, which also stops the reader.
     drop(responses);
-    match reading.await {
+    match reader_task.await {
         // A local read error is the cause of the broken stream, so report that.
         Ok((snapshot, Err(error))) if outcome != DeliveryOutcome::Delivered => {
             (Some(snapshot), DeliveryOutcome::Refused(error.to_string()))

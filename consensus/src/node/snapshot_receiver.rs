@@ -52,7 +52,8 @@ pub(super) struct SnapshotReceiver {
     state: Mutex<ReceiverState>,
     /// Notified when an RPC ends.
     ended: Notify,
-    closed: Condvar,
+    /// Like `ended`, for the blocking wait in [`Self::close`].
+    ended_blocking: Condvar,
 }
 
 struct ReceiverState {
@@ -73,7 +74,7 @@ impl SnapshotReceiver {
         counters: Arc<NodeCounters>,
     ) -> Self {
         let mut registry = ReceiveRegistry::new(options.receiving, options.resume());
-        match engine.unfinished() {
+        match engine.unfinished_files() {
             Ok(found) => {
                 registry
                     .restore_all(found, clock::now())
@@ -96,7 +97,7 @@ impl SnapshotReceiver {
                 closed: false,
             }),
             ended: Notify::new(),
-            closed: Condvar::new(),
+            ended_blocking: Condvar::new(),
         }
     }
 
@@ -130,20 +131,21 @@ impl SnapshotReceiver {
         responses: &ResponseSender,
     ) -> Result<SnapshotAnswer, String> {
         let bytes = self.state.lock().registry.space_needed(header.total_bytes);
-        let arrived = self.monitor.admit(bytes).and_then(|()| TransferRequest::of(from, header));
-        let admitted = arrived
+        let parsed =
+            self.monitor.check_space(bytes).and_then(|()| TransferRequest::of(from, header));
+        let admitted = parsed
             .and_then(|(request, message)| (self.admit)(&message).map(|()| (request, message)));
         let (request, message) = match admitted {
-            Ok(arrived) => arrived,
+            Ok(admitted) => admitted,
             Err(reason) => return Ok(result(Err(reason))),
         };
         let (position, stopped) = match self.admit_transfer(&request).await {
             Ok(admitted) => admitted,
             Err(response) => return Ok(response),
         };
-        let (position, ended) =
+        let (position, outcome) =
             self.receive_chunks(&request, position, stopped, chunks, responses).await;
-        self.finish_rpc(&request, position, ended, message)
+        self.finish_rpc(&request, position, outcome, message)
     }
 
     /// Acquires a receive slot. First stops and awaits any earlier RPC of the same transfer.
@@ -160,15 +162,15 @@ impl SnapshotReceiver {
                     return Err(busy(Duration::from_millis(500)));
                 }
                 match state.registry.admit(request.clone(), clock::now()) {
-                    Admission::Resume { from, superseded: gone } => {
+                    Admission::Resume { from, superseded } => {
                         let (stop, stopped) = watch::channel(false);
                         state.stop_signals.insert(request.id.clone(), stop);
-                        for id in &gone {
+                        for id in &superseded {
                             state.stop(id);
                         }
                         drop(state);
                         // The files of running transfers are removed once they have stopped.
-                        gone.iter().for_each(|id| remove(&*self.engine, id));
+                        superseded.iter().for_each(|id| remove(&*self.engine, id));
                         return Ok((from, stopped));
                     }
                     Admission::Busy(wait) => return Err(busy(wait)),
@@ -193,9 +195,9 @@ impl SnapshotReceiver {
     ) -> (TransferPosition, ReceiveOutcome) {
         let (sender, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
         let (opened, opening) = oneshot::channel();
-        let (this, arrived) = (Arc::clone(self), request.clone());
+        let (this, request) = (Arc::clone(self), request.clone());
         let mut writing = background::spawn("snapshot-receive", move || {
-            this.write(arrived, position, opened, receiver)
+            this.write(request, position, opened, receiver)
         });
         if let Ok(next) = opening.await {
             let _ = responses.send(Ok(resume_at(next))).await;
@@ -205,11 +207,11 @@ impl SnapshotReceiver {
         loop {
             tokio::select! {
                 biased;
-                ended = &mut writing => return match ended {
+                joined = &mut writing => return match joined {
                     Ok((position, ReceiveOutcome::Interrupted(reason))) => {
                         (position, ReceiveOutcome::Interrupted(interruption.unwrap_or(reason)))
                     }
-                    Ok(ended) => ended,
+                    Ok(output) => output,
                     Err(_) => {
                         let reason = "cannot start a writer thread".to_owned();
                         (TransferPosition::default(), ReceiveOutcome::Failed(reason))
@@ -276,32 +278,32 @@ impl SnapshotReceiver {
             |at| self.state.lock().registry.record_progress(&id, at, clock::now());
         record_progress(staging.position());
         // If the RPC was cancelled, the channel is closed and no chunks follow.
-        let _ = opened.send(staging.position().next);
-        let taken = loop {
+        let _ = opened.send(staging.position().next_chunk);
+        let write_result = loop {
             let Some(chunk) = chunks.blocking_recv() else {
                 break Err(ReceiveOutcome::Interrupted("the transfer was interrupted".to_owned()));
             };
             let length = chunk.data.len() as u64;
-            match staging.take(chunk) {
-                Err(ended) => break Err(ended),
-                Ok(taken) => {
+            match staging.write_chunk(chunk) {
+                Err(outcome) => break Err(outcome),
+                Ok(outcome) => {
                     self.counters.snapshot_chunks_received.add(1);
                     self.counters.snapshot_bytes_received.add(length);
                     record_progress(staging.position());
-                    if taken == ChunkOutcome::Last {
+                    if outcome == ChunkOutcome::Last {
                         break Ok(());
                     }
                 }
             }
         };
-        staging.end(taken, engine)
+        staging.end(write_result, engine)
     }
 
     fn finish_rpc(
         &self,
         request: &TransferRequest,
         position: TransferPosition,
-        ended: ReceiveOutcome,
+        outcome: ReceiveOutcome,
         message: Envelope,
     ) -> Result<SnapshotAnswer, String> {
         let deliver = || {
@@ -310,15 +312,16 @@ impl SnapshotReceiver {
             is_delivered
         };
         let (id, mut state) = (&request.id, self.state.lock());
-        let outcome = state.registry.ended(id, ended, position, clock::now(), deliver);
-        if !outcome.keep {
-            // Remove it under the lock, before the sender can restart under the same name.
+        let outcome = state.registry.on_call_ended(id, outcome, position, clock::now(), deliver);
+        if !outcome.keep_staged {
+            // Remove the staged file under the lock, before the sender can restart under the same
+            // name.
             remove(&*self.engine, id);
         }
         state.stop_signals.remove(id);
         drop(state);
         self.ended.notify_waiters();
-        self.closed.notify_all();
+        self.ended_blocking.notify_all();
         outcome.response
     }
 
@@ -336,7 +339,7 @@ impl SnapshotReceiver {
         }
         let deadline = std::time::Instant::now() + SHUTDOWN_TIMEOUT;
         while state.registry.running() > 0 {
-            if self.closed.wait_until(&mut state, deadline).timed_out() {
+            if self.ended_blocking.wait_until(&mut state, deadline).timed_out() {
                 tracing::warn!("shutting down while snapshots are still being received");
                 return;
             }

@@ -26,7 +26,7 @@ pub(super) trait SenderHost: Send + Sync + 'static {
     /// Requests a snapshot of the group, to be passed to [`SnapshotSender::snapshot_taken`].
     fn take_snapshot(&self, ticket: SendTicket, request: SnapshotRequest);
     /// Reports whether the snapshot was delivered.
-    fn sent(&self, request: &SnapshotRequest, delivered: bool);
+    fn report_delivery(&self, request: &SnapshotRequest, delivered: bool);
 }
 
 /// The sending side of all snapshot transfers of a process.
@@ -139,7 +139,7 @@ impl SnapshotSender {
                 let host = Arc::clone(&self.host);
                 self.runtime.spawn(async move {
                     tokio::time::sleep(wait).await;
-                    host.sent(&request, delivered);
+                    host.report_delivery(&request, delivered);
                 });
             }
         }
@@ -159,12 +159,12 @@ impl SnapshotSender {
                 tracing::info!(%group, %to, "stopped sending a snapshot");
                 return;
             }
-            ended = snapshot_attempt::run(&self, ticket, &request, snapshot) => ended,
+            result = snapshot_attempt::run(&self, ticket, &request, snapshot) => result,
         };
         let will_retry = {
             let mut state = self.state.lock();
             state.calls.remove(&ticket);
-            state.queue.ended(ticket, &outcome, snapshot, clock::now())
+            state.queue.on_call_ended(ticket, &outcome, snapshot, clock::now())
         };
         self.changed.notify_one();
         match outcome {

@@ -53,8 +53,8 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
     let accept = directory.join(ACCEPT_FILE);
     if accept.exists() {
         let (mut history, mut batch) = (load_history(engine)?, WriteBatch::new());
-        // The current time in milliseconds is above any run number (`generation`) that a peer has
-        // seen.
+        // Restart the run numbers (`generation`) at the current time in milliseconds, which is
+        // above any run number that a peer has seen.
         history.forget_before(clock::wall_ms());
         batch.put(Cf::Meta, HISTORY, history.encode());
         batch.delete(Cf::Meta, STALE);
@@ -96,7 +96,7 @@ pub async fn mark_stale(
     EngineError::OlderCopy { reason }
 }
 
-/// Stops the process with an error.
+/// The channel for a fatal error, which stops the process.
 type FailureSender = watch::Sender<Option<Arc<EngineError>>>;
 
 /// Holds this process's run history, and the latest `RunPoint` observed for each other process.
@@ -131,15 +131,19 @@ impl Witness {
     }
 
     /// Returns the current run and its latest durable sync number, for [`ObserveRequest::point`].
-    pub fn point(&self) -> Bytes {
-        let point = self.history.current().map(|run| RunPoint { synced: self.synced(), ..run });
+    pub fn run_point(&self) -> Bytes {
+        let point = self
+            .history
+            .current()
+            .map(|run| RunPoint { sync_number: self.durable_sync_number(), ..run });
         point.as_ref().map(RunPoint::encode).unwrap_or_default()
     }
 
     /// Checks the store's run history and records its progress. The request may omit either.
     ///
     /// # Errors
-    /// `DATA_LOSS` for an older copy, or `FAILED_PRECONDITION` while the original may be running.
+    /// `DATA_LOSS` for an older copy, or `FAILED_PRECONDITION` while another process with the same
+    /// store id may be running.
     pub fn observe_store(&self, request: &Request<ObserveRequest>) -> Result<(), Status> {
         let ObserveRequest { store_id, history, point, .. } = request.get_ref();
         let (store, mut stores) = (NodeId(*store_id), self.stores.lock());
@@ -169,11 +173,11 @@ impl Witness {
     }
 
     /// Returns the entry that carries the sync number in a heartbeat.
-    pub(super) fn progress(&self) -> Vouch {
-        Vouch { node: SYNC_NUMBER_NODE_ID, time_ms: self.synced() }
+    pub(super) fn heartbeat_entry(&self) -> Vouch {
+        Vouch { node: SYNC_NUMBER_NODE_ID, time_ms: self.durable_sync_number() }
     }
 
-    fn synced(&self) -> u64 {
+    fn durable_sync_number(&self) -> u64 {
         self.engine.upgrade().map_or(0, |engine| engine.sync_numbers().durable)
     }
 
@@ -194,12 +198,16 @@ impl Witness {
         else {
             return;
         };
-        self.peers.lock().observe(from, RunPoint { synced: vouch.time_ms, ..run }, clock::now());
+        self.peers.lock().observe(
+            from,
+            RunPoint { sync_number: vouch.time_ms, ..run },
+            clock::now(),
+        );
     }
 
     /// Marks the data directory as stale and stops the process, if `status` is a witness's
     /// rejection of the directory.
-    pub async fn refused(&self, by: impl Display, status: &Status) {
+    pub async fn stop_if_rejected(&self, by: impl Display, status: &Status) {
         if let Some(engine) = self.engine.upgrade().filter(|_| status.code() == Code::DataLoss) {
             self.fail(mark_stale(engine, by, status).await);
         }
@@ -249,7 +257,7 @@ fn check(seen: &Observations, node: NodeId, history: &[u8]) -> Result<RunHistory
         Verdict::InUse => Err(Status::failed_precondition(format!(
             "another process with the id {node} was running a moment ago"
         ))),
-        Verdict::OlderCopy(RunPoint { generation, synced, .. }) => {
+        Verdict::OlderCopy(RunPoint { generation, sync_number: synced, .. }) => {
             Err(Status::data_loss(format!("sync {synced} of run {generation}")))
         }
     }

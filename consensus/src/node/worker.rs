@@ -1,9 +1,9 @@
 //! The threads of a Raft worker, which run its *turns* (passes over its queued input) and its *disk
 //! jobs* (log writes and state machine calls).
 //!
-//! Any of them can do either; `worker_slot` decides which does what. While the disk is fast, one
-//! thread does everything, which causes the fewest wake-ups, and its mailbox fills during an fsync.
-//! [`crate::worker`] defines the turns and jobs.
+//! Any thread can run a turn or a job; `worker_slot` decides which does what. While the disk is
+//! fast, one thread does everything, which causes the fewest wake-ups, and its mailbox fills during
+//! an fsync. [`crate::worker`] defines the turns and jobs.
 
 use std::ops::DerefMut;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ const HUNG_POLL: Duration = Duration::from_millis(20);
 pub(super) struct WorkerStatus {
     /// When the worker last began a turn.
     last_turn: AtomicU64,
-    /// When the worker's running log write started, or its last turn began if there is none.
+    /// When the worker's running log write started. If no write is running, when its last turn
+    /// began.
     pub(super) last_progress: AtomicU64,
     /// Whether the worker has opened its groups, which can be slow even on a healthy disk.
     pub(super) has_started: AtomicBool,
@@ -49,7 +50,7 @@ pub(super) struct WorkerStatus {
     /// Number of hosted groups.
     pub(super) groups: AtomicU64,
     /// Number of hosted groups that are not quiescent.
-    pub(super) awake: AtomicU64,
+    pub(super) awake_groups: AtomicU64,
 }
 
 /// The production [`Environment`] of a worker.
@@ -58,7 +59,7 @@ pub(super) struct WorkerContext<M: StateMachine> {
     pub(super) mailboxes: Arc<Mailboxes<M::Token>>,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) machine: Arc<Mutex<M>>,
-    pub(super) replies: Arc<dyn RaftCallbacks<M::Token>>,
+    pub(super) callbacks: Arc<dyn RaftCallbacks<M::Token>>,
     pub(super) links: Arc<Links>,
     pub(super) sender: Arc<SnapshotSender>,
     pub(super) counters: Arc<NodeCounters>,
@@ -68,7 +69,7 @@ pub(super) struct WorkerContext<M: StateMachine> {
 /// A worker, with the state that moves between its threads.
 pub(super) struct RunningWorker<T> {
     worker: Worker<T>,
-    fsyncs: JobSpeed,
+    fsync_speed: JobSpeed,
     machine_jobs: JobSpeed,
     recent_syncs: RecentSyncs,
 }
@@ -77,7 +78,7 @@ impl<T> RunningWorker<T> {
     pub(super) fn new(worker: Worker<T>) -> Box<Self> {
         Box::new(Self {
             worker,
-            fsyncs: JobSpeed::default(),
+            fsync_speed: JobSpeed::default(),
             machine_jobs: JobSpeed::default(),
             recent_syncs: RecentSyncs::default(),
         })
@@ -85,7 +86,7 @@ impl<T> RunningWorker<T> {
 
     fn speed(&mut self, kind: JobKind) -> Option<&mut JobSpeed> {
         match kind {
-            JobKind::SyncedWrite => Some(&mut self.fsyncs),
+            JobKind::SyncedWrite => Some(&mut self.fsync_speed),
             JobKind::UnsyncedWrite => None,
             JobKind::StateMachineCall => Some(&mut self.machine_jobs),
         }
@@ -179,10 +180,10 @@ pub(super) fn run<M: StateMachine>(
         node.worker_status.record_turn(now, worker.writing_since());
         node.report_proposing(&mut msgs, now);
         node.counters.count_msgs(&msgs);
-        if worker.begin(&mut msgs, &mut node) {
+        if worker.begin_turn(&mut msgs, &mut node) {
             node.worker_status.update(worker);
         }
-        while let Some(step) = worker.next() {
+        while let Some(step) = worker.peek_step() {
             if let TurnStep::Leaders(changes) = step {
                 node.counters.leader_changes.add(changes.len() as u64);
             }
@@ -199,7 +200,7 @@ impl<M: StateMachine> WorkerContext<M> {
                 RaftEvent::Propose { token, .. } | RaftEvent::ChangeMembers { token, .. },
             ) = msg
             {
-                self.replies.proposing(token, now);
+                self.callbacks.before_propose(token, now);
             }
         }
     }
@@ -207,7 +208,7 @@ impl<M: StateMachine> WorkerContext<M> {
     fn report_applying(&self, job: &mut DiskJob<M::Token>, syncs: &RecentSyncs, now: Instant) {
         let DiskJob::Apply(tasks) = job else { return };
         for entry in tasks.iter_mut().flat_map(|task| &mut task.entries) {
-            self.replies.applying(&mut entry.tokens, syncs, now);
+            self.callbacks.before_apply(&mut entry.tokens, syncs, now);
         }
     }
 }
@@ -220,7 +221,7 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
     }
 
     fn placement_ms(&self, now: Instant) -> u64 {
-        self.replies.placement_ms(now)
+        self.callbacks.placement_ms(now)
     }
 
     fn send(&mut self, messages: Vec<OutgoingMessage>) {
@@ -228,24 +229,24 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
     }
 
     fn reply(&mut self, token: M::Token, reply: Reply) {
-        self.replies.reply(token, reply);
+        self.callbacks.reply(token, reply);
     }
 
     fn leader_changed(&mut self, change: LeaderChange) {
         self.sender.leader_changed(&change);
-        self.replies.leader_changed(change);
+        self.callbacks.leader_changed(change);
     }
 
-    fn changed(&mut self, group: RegionId) {
-        self.replies.changed(group);
+    fn report_change(&mut self, group: RegionId) {
+        self.callbacks.on_group_changed(group);
     }
 
     fn unknown_peer(&mut self, unknown: UnknownPeer) -> Option<OutgoingMessage> {
-        self.replies.unknown_peer(unknown)
+        self.callbacks.unknown_peer(unknown)
     }
 
     fn admits_snapshot(&mut self, message: &Envelope) -> bool {
-        let admitted = self.replies.admit_snapshot(message);
+        let admitted = self.callbacks.admit_snapshot(message);
         if let Err(reason) = &admitted {
             tracing::info!(group = %RegionId(message.group), %reason, "rejected a received snapshot");
         }
@@ -287,7 +288,7 @@ impl<M: StateMachine> Environment<M::Token> for WorkerContext<M> {
         Ok(())
     }
 
-    fn discard(&mut self, id: &str) {
+    fn discard_staged(&mut self, id: &str) {
         super::snapshot_receiver::remove(&*self.engine, id);
     }
 
@@ -350,9 +351,9 @@ impl WorkerStatus {
 
     fn update<T>(&self, worker: &Worker<T>) {
         let multi_raft = worker.multi_raft();
-        let (groups, awake) = multi_raft.counts();
+        let (groups, awake) = multi_raft.group_counts();
         self.groups.store(groups as u64, Ordering::Relaxed);
-        self.awake.store(awake as u64, Ordering::Relaxed);
+        self.awake_groups.store(awake as u64, Ordering::Relaxed);
         let mut neighbours = self.neighbours.lock();
         neighbours.clear();
         neighbours.extend(multi_raft.neighbours());

@@ -45,7 +45,7 @@ impl ChunkIndex {
     }
 
     /// Records that chunk `sequence` was read and that the next one starts at `next`.
-    fn read(&mut self, sequence: u64, next: ChunkMark) {
+    fn record_read(&mut self, sequence: u64, next: ChunkMark) {
         let at = sequence as usize + 1;
         // A chunk that is read again is identical, because the snapshot is immutable.
         if at == self.0.len() {
@@ -62,7 +62,7 @@ pub(super) struct Chunker<'a> {
     size: usize,
     sequence: u64,
     /// The start of the chunk being built.
-    at: ChunkMark,
+    chunk_start: ChunkMark,
     data: BytesMut,
     records: u64,
 }
@@ -74,24 +74,24 @@ impl<'a> Chunker<'a> {
         let at = marks.at(sequence)?.clone();
         let data = BytesMut::with_capacity(size + SPARE_BYTES);
         let records = at.records;
-        Some(Self { marks, size, sequence, at, data, records })
+        Some(Self { marks, size, sequence, chunk_start: at, data, records })
     }
 
     /// Returns the unread key ranges of each family, for a region that ends at `end`.
     pub(super) fn remaining_ranges(&self, end: &[u8]) -> Vec<(Cf, KeyRange)> {
         let mut remaining_ranges = Cf::region(&self.marks.0[0].start, end);
-        remaining_ranges.retain(|(cf, _)| *cf >= self.at.cf);
+        remaining_ranges.retain(|(cf, _)| *cf >= self.chunk_start.cf);
         if let Some((cf, range)) = remaining_ranges.first_mut()
-            && *cf == self.at.cf
+            && *cf == self.chunk_start.cf
         {
-            range.start = self.at.start.clone();
+            range.start = self.chunk_start.start.clone();
         }
         remaining_ranges
     }
 
     /// Returns the bytes of all chunks so far, including those of earlier attempts.
     pub(super) fn bytes(&self) -> u64 {
-        self.at.bytes
+        self.chunk_start.bytes
     }
 
     /// Adds the next record. Returns the chunk that it completes, if any.
@@ -114,9 +114,10 @@ impl<'a> Chunker<'a> {
         let (sequence, records) = (self.sequence, self.records);
         let data = self.data.split().freeze();
         let crc = crc32fast::hash(&data);
-        let (bytes, digest) = (self.at.bytes + data.len() as u64, fold_digest(self.at.digest, crc));
-        self.at = ChunkMark { cf, start: start.freeze(), records, bytes, digest };
-        self.marks.read(sequence, self.at.clone());
+        let (bytes, digest) =
+            (self.chunk_start.bytes + data.len() as u64, fold_digest(self.chunk_start.digest, crc));
+        self.chunk_start = ChunkMark { cf, start: start.freeze(), records, bytes, digest };
+        self.marks.record_read(sequence, self.chunk_start.clone());
         self.sequence += 1;
         Some(SnapshotChunk { sequence, data, crc, ..SnapshotChunk::default() })
     }
@@ -126,7 +127,7 @@ impl<'a> Chunker<'a> {
         let (sequence, records) = (self.sequence, self.records);
         let data = self.data.freeze();
         let crc = crc32fast::hash(&data);
-        let digest = fold_digest(self.at.digest, crc);
+        let digest = fold_digest(self.chunk_start.digest, crc);
         SnapshotChunk { header: None, sequence, data, crc, last: true, records, digest }
     }
 }

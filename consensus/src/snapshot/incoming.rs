@@ -30,7 +30,8 @@ impl IncomingTransfer {
         self.state == TransferState::Running
     }
 
-    /// Returns true if this transfer is actively waiting ahead of position `queue_position`.
+    /// Returns true if this transfer waits ahead of `queue_position` and its sender has requested a
+    /// slot within [`WAITER_TIMEOUT`].
     pub(super) fn is_queued_ahead_of(&self, queue_position: u64, now: Instant) -> bool {
         match self.state {
             TransferState::Waiting { last_request: Some(last_request) } => {

@@ -52,7 +52,7 @@ pub struct SnapshotProgress {
     pub total_bytes: u64,
     /// A value that changes whenever the queue advances: a transfer ahead makes progress, or the
     /// receiver responds that it is busy.
-    pub queue: u64,
+    pub queue_progress: u64,
 }
 
 /// Folds a chunk's checksum into the digest of all chunks.

@@ -112,9 +112,9 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Reads the chunks from `from` on. A chunk ends with the record that brings it to `size` bytes
-    /// or more. `take` receives each chunk with the cumulative byte count, and returns whether to
-    /// continue.
+    /// Reads the chunks starting at number `from`. A chunk ends with the record that brings it to
+    /// `size` bytes or more. `on_chunk` receives each chunk with the cumulative byte count, and
+    /// returns whether to continue.
     ///
     /// # Errors
     /// The data cannot be read.
@@ -122,7 +122,7 @@ impl OutgoingSnapshot {
         &mut self,
         from: u64,
         size: usize,
-        take: &mut dyn FnMut(SnapshotChunk, u64) -> bool,
+        on_chunk: &mut dyn FnMut(SnapshotChunk, u64) -> bool,
     ) -> Result<(), EngineError> {
         // `resume_position` has already checked that this chunk is known.
         let Some(mut chunker) = Chunker::new(&mut self.chunk_index, from, size) else {
@@ -132,11 +132,11 @@ impl OutgoingSnapshot {
         for (cf, range) in chunker.remaining_ranges(&self.source.end) {
             let visit = &mut |key: &[u8], value: &[u8]| {
                 if let Some(chunk) = chunker.add(cf, key, value) {
-                    more = take(chunk, chunker.bytes());
+                    more = on_chunk(chunk, chunker.bytes());
                 }
                 if more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             };
-            self.source.reader.sweep(cf, &range.start, &range.end, visit)?;
+            self.source.reader.scan_uncached(cf, &range.start, &range.end, visit)?;
             if !more {
                 return Ok(());
             }
@@ -144,7 +144,7 @@ impl OutgoingSnapshot {
         let before = chunker.bytes();
         let last = chunker.finish();
         let bytes = before + last.data.len() as u64;
-        take(last, bytes);
+        on_chunk(last, bytes);
         Ok(())
     }
 }

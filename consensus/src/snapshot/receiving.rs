@@ -24,7 +24,7 @@ const CAPACITY: usize = 4_096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TransferPosition {
     /// The chunk to send next; all before it are staged.
-    pub next: u64,
+    pub next_chunk: u64,
     /// Number of records in the staged chunks.
     pub records: u64,
     /// Size of the staged chunks in bytes.
@@ -73,7 +73,7 @@ pub enum Admission {
 pub struct ReceiveRegistry {
     slots: usize,
     /// How long an interrupted transfer can be resumed, and a finished one is remembered.
-    keep: Duration,
+    retention: Duration,
     last_queue_position: u64,
     transfers: BTreeMap<String, IncomingTransfer>,
 }
@@ -95,14 +95,14 @@ pub struct CallOutcome {
     /// The final response, or the error with which to abort the RPC so that the sender can resume.
     pub response: Result<SnapshotAnswer, String>,
     /// Whether to keep the staged data. If false, it must be removed.
-    pub keep: bool,
+    pub keep_staged: bool,
 }
 
 impl TransferPosition {
     /// Returns the position stored with a staged file's checkpoint.
     pub fn of(staged: &StagedTransfer) -> Self {
         Self {
-            next: staged.next_sequence,
+            next_chunk: staged.next_sequence,
             records: staged.records,
             bytes: staged.bytes,
             digest: staged.digest,
@@ -114,7 +114,7 @@ impl TransferRequest {
     /// Parses an RPC's header into the request and the Raft message for the group.
     ///
     /// # Errors
-    /// Fails if the header is invalid. The message is returned to the sender.
+    /// Fails if the header is invalid. The error text is returned to the sender.
     pub fn of(from: NodeId, header: SnapshotHeader) -> Result<(Self, Envelope), String> {
         let message = header.message.ok_or("the snapshot header has no Raft message")?;
         let request = Self {
@@ -129,12 +129,12 @@ impl TransferRequest {
 
     /// Returns the record to store with a checkpoint, so that the transfer can resume at `position`
     /// after a restart.
-    pub fn note(&self, position: TransferPosition) -> StagedTransfer {
+    pub fn checkpoint_record(&self, position: TransferPosition) -> StagedTransfer {
         StagedTransfer {
             group: self.group.0,
             to_peer: self.to.0,
             from_node: self.from.0,
-            next_sequence: position.next,
+            next_sequence: position.next_chunk,
             records: position.records,
             bytes: position.bytes,
             digest: position.digest,
@@ -144,9 +144,9 @@ impl TransferRequest {
 }
 
 impl ReceiveRegistry {
-    /// Allows `slots` concurrent transfers. An interrupted one can be resumed for `keep`.
-    pub fn new(slots: usize, keep: Duration) -> Self {
-        Self { slots, keep, last_queue_position: 0, transfers: BTreeMap::new() }
+    /// Allows `slots` concurrent transfers. An interrupted one can be resumed for `retention`.
+    pub fn new(slots: usize, retention: Duration) -> Self {
+        Self { slots, retention, last_queue_position: 0, transfers: BTreeMap::new() }
     }
 
     /// Sets the maximum number of concurrent transfers. Running ones continue.
@@ -257,7 +257,7 @@ impl ReceiveRegistry {
             *id == request.id
                 || other.request.group != request.group
                 || other.request.to != request.to
-                || other.staged.next > 0
+                || other.staged.next_chunk > 0
                 || !matches!(other.state, TransferState::Waiting { .. })
         });
         if let Some(known) = self.transfers.get_mut(&request.id) {
@@ -282,7 +282,7 @@ impl ReceiveRegistry {
 
     /// Handles the end of an RPC, with data up to `durable` on disk. If the snapshot is complete,
     /// calls `deliver`, which passes its message to the group and returns whether that succeeded.
-    pub fn ended(
+    pub fn on_call_ended(
         &mut self,
         id: &str,
         ended: ReceiveOutcome,
@@ -294,7 +294,7 @@ impl ReceiveRegistry {
             ReceiveOutcome::Interrupted(reason) => {
                 return CallOutcome {
                     response: Err(reason),
-                    keep: self.interrupted(id, durable, now),
+                    keep_staged: self.record_interruption(id, durable, now),
                 };
             }
             ReceiveOutcome::Finished if !self.is_active(id) => {
@@ -306,17 +306,17 @@ impl ReceiveRegistry {
         };
         let keep = outcome.is_ok();
         if keep {
-            self.finished(id, now);
+            self.mark_delivered(id, now);
         } else {
             self.transfers.remove(id);
         }
-        CallOutcome { response: Ok(result(outcome)), keep }
+        CallOutcome { response: Ok(result(outcome)), keep_staged: keep }
     }
 
     /// Records an interruption at `staged`. Returns false if the staged data should be removed.
-    fn interrupted(&mut self, id: &str, staged: TransferPosition, now: Instant) -> bool {
+    fn record_interruption(&mut self, id: &str, staged: TransferPosition, now: Instant) -> bool {
         let Some(transfer) = self.transfers.get_mut(id) else { return false };
-        if staged.next == 0 || transfer.state == TransferState::Superseded {
+        if staged.next_chunk == 0 || transfer.state == TransferState::Superseded {
             self.transfers.remove(id);
             return false;
         }
@@ -327,7 +327,7 @@ impl ReceiveRegistry {
     }
 
     /// Marks a transfer as delivered. It is remembered for a while, in case the response is lost.
-    fn finished(&mut self, id: &str, now: Instant) {
+    fn mark_delivered(&mut self, id: &str, now: Instant) {
         if let Some(transfer) = self.transfers.get_mut(id) {
             transfer.state = TransferState::Finished;
             transfer.last_activity = now;
@@ -336,17 +336,17 @@ impl ReceiveRegistry {
 
     /// Forgets transfers that were not resumed in time. Returns the ids of their staged files.
     pub fn expire(&mut self, now: Instant) -> Vec<String> {
-        let keep = self.keep;
+        let retention = self.retention;
         let mut expired = Vec::new();
         self.transfers.retain(|id, transfer| {
-            let staged = transfer.staged.next > 0;
+            let staged = transfer.staged.next_chunk > 0;
             let is_expired = match transfer.state {
                 TransferState::Running | TransferState::Superseded => false,
                 TransferState::Waiting { last_request: Some(last_request) } if !staged => {
                     now.since(last_request) >= WAITER_TIMEOUT
                 }
                 TransferState::Waiting { .. } | TransferState::Finished => {
-                    now.since(transfer.last_activity) >= keep
+                    now.since(transfer.last_activity) >= retention
                 }
             };
             if is_expired && staged && transfer.state != TransferState::Finished {
@@ -371,7 +371,7 @@ impl ReceiveRegistry {
     pub fn list(&self) -> Vec<SnapshotProgress> {
         let is_shown = |transfer: &&IncomingTransfer| match transfer.state {
             TransferState::Running => true,
-            TransferState::Waiting { .. } => transfer.staged.next > 0,
+            TransferState::Waiting { .. } => transfer.staged.next_chunk > 0,
             TransferState::Superseded | TransferState::Finished => false,
         };
         let mut all: Vec<&IncomingTransfer> = self.transfers.values().filter(is_shown).collect();
@@ -384,7 +384,7 @@ impl ReceiveRegistry {
             running: transfer.is_running(),
             bytes: transfer.staged.bytes,
             total_bytes: transfer.request.total_bytes.max(transfer.staged.bytes),
-            queue: 0,
+            queue_progress: 0,
         };
         all.into_iter().map(to_progress).collect()
     }

@@ -31,7 +31,12 @@ fn request(id: &str, group: u64) -> TransferRequest {
 }
 
 fn position(next: u64) -> TransferPosition {
-    TransferPosition { next, records: next * 10, bytes: next * 100, digest: next as u32 }
+    TransferPosition {
+        next_chunk: next,
+        records: next * 10,
+        bytes: next * 100,
+        digest: next as u32,
+    }
 }
 
 fn resume_at(next: u64) -> Admission {
@@ -50,50 +55,50 @@ fn rejected_senders_are_admitted_in_order() {
     assert_eq!(receiver.admit(request("c", 3), at(0)), busy());
     assert_eq!(receiver.admit(request("d", 4), at(100)), busy());
     assert_eq!(receiver.running(), 2);
-    receiver.finished("a", at(200));
+    receiver.mark_delivered("a", at(200));
     // The slot is reserved for c, so d waits although it retries first.
     assert_eq!(receiver.admit(request("d", 4), at(300)), busy());
     assert_eq!(receiver.admit(request("c", 3), at(500)), resume_at(0));
-    receiver.finished("b", at(600));
+    receiver.mark_delivered("b", at(600));
     assert_eq!(receiver.admit(request("d", 4), at(800)), resume_at(0));
 }
 
 #[test]
-fn a_retry_with_a_newer_snapshot_keeps_its_position() {
+fn a_retry_with_a_newer_snapshot_keeps_its_place_in_the_queue() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(receiver.admit(request("b1", 2), at(0)), busy());
     assert_eq!(receiver.admit(request("c1", 3), at(0)), busy());
     assert_eq!(receiver.admit(request("b2", 2), at(500)), busy());
     assert_eq!(receiver.admit(request("c2", 3), at(500)), busy());
-    receiver.finished("a", at(600));
+    receiver.mark_delivered("a", at(600));
     assert_eq!(receiver.admit(request("c3", 3), at(900)), busy());
     let superseded = vec!["b2".to_owned()];
     let from = position(0);
     assert_eq!(receiver.admit(request("b3", 2), at(1_000)), Admission::Resume { from, superseded });
-    receiver.finished("b3", at(1_100));
+    receiver.mark_delivered("b3", at(1_100));
     let superseded = vec!["c3".to_owned()];
     assert_eq!(receiver.admit(request("c4", 3), at(1_400)), Admission::Resume { from, superseded });
 }
 
 #[test]
-fn a_sender_that_does_not_retry_loses_its_position() {
+fn a_sender_that_does_not_retry_loses_its_place_in_the_queue() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(receiver.admit(request("b", 2), at(0)), busy());
-    receiver.finished("a", at(1_000));
+    receiver.mark_delivered("a", at(1_000));
     assert_eq!(receiver.admit(request("c", 3), at(2_000)), busy(), "the slot is reserved for b");
     assert_eq!(receiver.admit(request("c", 3), at(2_500)), resume_at(0));
 }
 
 #[test]
-fn an_interrupted_transfer_resumes_and_keeps_its_position() {
+fn an_interrupted_transfer_resumes_and_keeps_its_place_in_the_queue() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(receiver.admit(request("b", 2), at(100)), busy());
     receiver.record_progress("a", position(7), at(200));
     // Only five of the seven chunks are durable.
-    assert!(receiver.interrupted("a", position(5), at(300)));
+    assert!(receiver.record_interruption("a", position(5), at(300)));
     assert_eq!(
         receiver.admit(request("b", 2), at(400)),
         resume_at(0),
@@ -101,7 +106,7 @@ fn an_interrupted_transfer_resumes_and_keeps_its_position() {
     );
     assert_eq!(receiver.admit(request("a", 1), at(500)), busy());
     assert_eq!(receiver.admit(request("c", 3), at(500)), busy());
-    receiver.finished("b", at(600));
+    receiver.mark_delivered("b", at(600));
     assert_eq!(receiver.admit(request("c", 3), at(700)), busy(), "transfer a is queued ahead of c");
     assert_eq!(receiver.admit(request("a", 1), at(1_000)), resume_at(5));
 }
@@ -110,7 +115,7 @@ fn an_interrupted_transfer_resumes_and_keeps_its_position() {
 fn a_transfer_without_chunks_is_forgotten() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
-    assert!(!receiver.interrupted("a", position(0), at(100)));
+    assert!(!receiver.record_interruption("a", position(0), at(100)));
     assert!(receiver.list().is_empty());
 }
 
@@ -120,7 +125,7 @@ fn a_new_call_replaces_an_abandoned_one() {
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     receiver.record_progress("a", position(3), at(100));
     assert_eq!(receiver.admit(request("a", 1), at(200)), Admission::TakeOver);
-    assert!(receiver.interrupted("a", position(3), at(300)));
+    assert!(receiver.record_interruption("a", position(3), at(300)));
     assert_eq!(receiver.admit(request("a", 1), at(300)), resume_at(3));
 }
 
@@ -142,10 +147,10 @@ fn a_new_leaders_transfer_supersedes_the_old_one() {
         "the superseded transfer holds no slot"
     );
     // The old RPC ends, and its staged data is discarded.
-    assert!(!receiver.interrupted("old", position(3), at(300)));
+    assert!(!receiver.record_interruption("old", position(3), at(300)));
     assert!(!receiver.is_active("old") && receiver.is_active("new"));
     // A transfer that was already interrupted is superseded too.
-    assert!(receiver.interrupted("new", position(2), at(400)));
+    assert!(receiver.record_interruption("new", position(2), at(400)));
     let superseded = vec!["new".to_owned()];
     assert_eq!(
         receiver.admit(request("newer", 1), at(500)),
@@ -157,40 +162,50 @@ fn a_new_leaders_transfer_supersedes_the_old_one() {
 fn rpc_results_map_to_transfer_outcomes() {
     let must_not_deliver = || -> bool { panic!("unexpected delivery") };
     let broken = || ReceiveOutcome::Interrupted("cut".to_owned());
-    let abort = |keep| CallOutcome { response: Err("cut".to_owned()), keep };
+    let abort = |keep| CallOutcome { response: Err("cut".to_owned()), keep_staged: keep };
     let refused =
-        |why: &str| CallOutcome { response: Ok(result(Err(why.to_owned()))), keep: false };
+        |why: &str| CallOutcome { response: Ok(result(Err(why.to_owned()))), keep_staged: false };
     let mut receiver = registry(2);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     assert_eq!(
-        receiver.ended("a", broken(), position(0), at(1), must_not_deliver),
+        receiver.on_call_ended("a", broken(), position(0), at(1), must_not_deliver),
         abort(false),
         "no chunk was staged"
     );
     assert_eq!(receiver.admit(request("a", 1), at(2)), resume_at(0));
-    assert_eq!(receiver.ended("a", broken(), position(3), at(3), must_not_deliver), abort(true));
+    assert_eq!(
+        receiver.on_call_ended("a", broken(), position(3), at(3), must_not_deliver),
+        abort(true)
+    );
     assert_eq!(receiver.admit(request("a", 1), at(4)), resume_at(3));
     let full = ReceiveOutcome::Failed("the disk is full".to_owned());
     assert_eq!(
-        receiver.ended("a", full, position(3), at(5), must_not_deliver),
+        receiver.on_call_ended("a", full, position(3), at(5), must_not_deliver),
         refused("the disk is full")
     );
     assert_eq!(receiver.running(), 0);
     // A complete snapshot is delivered once, and is finished only if the group accepts it.
     assert_eq!(receiver.admit(request("a", 1), at(6)), resume_at(0));
-    let outcome = receiver.ended("a", ReceiveOutcome::Finished, position(9), at(7), || false);
+    let outcome =
+        receiver.on_call_ended("a", ReceiveOutcome::Finished, position(9), at(7), || false);
     assert_eq!(outcome, refused("Raft worker queue is full"));
     assert_eq!(receiver.admit(request("a", 1), at(9)), resume_at(0));
-    let outcome = receiver.ended("a", ReceiveOutcome::Finished, position(9), at(10), || true);
-    assert_eq!(outcome, CallOutcome { response: Ok(result(Ok(()))), keep: true });
+    let outcome =
+        receiver.on_call_ended("a", ReceiveOutcome::Finished, position(9), at(10), || true);
+    assert_eq!(outcome, CallOutcome { response: Ok(result(Ok(()))), keep_staged: true });
     assert_eq!(receiver.admit(request("a", 1), at(12)), Admission::Finished);
     // A superseded transfer is not delivered.
     assert_eq!(receiver.admit(request("old", 2), at(13)), resume_at(0));
     let superseded = vec!["old".to_owned()];
     let from = position(0);
     assert_eq!(receiver.admit(request("new", 2), at(14)), Admission::Resume { from, superseded });
-    let outcome =
-        receiver.ended("old", ReceiveOutcome::Finished, position(9), at(15), must_not_deliver);
+    let outcome = receiver.on_call_ended(
+        "old",
+        ReceiveOutcome::Finished,
+        position(9),
+        at(15),
+        must_not_deliver,
+    );
     assert_eq!(outcome, refused("superseded by another transfer"));
 }
 
@@ -199,7 +214,7 @@ fn a_lost_final_response_is_repeated() {
     let mut receiver = registry(1);
     assert_eq!(receiver.admit(request("a", 1), at(0)), resume_at(0));
     receiver.record_progress("a", position(9), at(100));
-    receiver.finished("a", at(200));
+    receiver.mark_delivered("a", at(200));
     assert_eq!(receiver.admit(request("a", 1), at(300)), Admission::Finished);
     assert_eq!(receiver.expire(at(60_199)), [""; 0]);
     assert_eq!(receiver.admit(request("a", 1), at(60_199)), Admission::Finished);
@@ -232,7 +247,7 @@ fn abandoned_transfers_expire() {
     assert_eq!(receiver.expire(at(60_000)), ["b"]);
     // A running transfer never expires, however slow it is.
     assert_eq!(receiver.expire(at(600_000)), [""; 0]);
-    assert!(receiver.interrupted("a", position(6), at(600_000)));
+    assert!(receiver.record_interruption("a", position(6), at(600_000)));
     assert_eq!(receiver.expire(at(660_000)), ["a"]);
     assert!(receiver.list().is_empty());
 }

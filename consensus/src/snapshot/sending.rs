@@ -32,7 +32,7 @@ pub struct SendQueue {
     snapshots_taken: u64,
     jobs: BTreeMap<SendTicket, SendJob>,
     /// Busy receivers, and the earliest time to retry each.
-    busy: BTreeMap<NodeId, Instant>,
+    busy_until: BTreeMap<NodeId, Instant>,
     /// Tasks that are ready to be returned.
     tasks: VecDeque<SendTask>,
 }
@@ -46,7 +46,7 @@ struct SendJob {
     /// Failed attempts since the last progress.
     attempts: u32,
     /// The time of the last progress, if any.
-    progress: Option<Instant>,
+    last_progress_at: Option<Instant>,
     /// Bytes sent, and the estimated total.
     bytes: (u64, u64),
     /// Number of busy responses from the receiver.
@@ -83,7 +83,7 @@ impl SendQueue {
             last_ticket: 0,
             snapshots_taken: 0,
             jobs: BTreeMap::new(),
-            busy: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             tasks: VecDeque::new(),
         }
     }
@@ -106,7 +106,7 @@ impl SendQueue {
             state: SendState::Waiting { until: Instant::default() },
             snapshot: None,
             attempts: 0,
-            progress: None,
+            last_progress_at: None,
             bytes: (0, 0),
             busy_responses: 0,
         };
@@ -152,14 +152,14 @@ impl SendQueue {
     pub fn record_progress(&mut self, ticket: SendTicket, bytes: (u64, u64), now: Instant) {
         if let Some(job) = self.jobs.get_mut(&ticket) {
             job.attempts = 0;
-            job.progress = Some(now);
+            job.last_progress_at = Some(now);
             job.bytes = bytes;
         }
     }
 
     /// Handles the end of an RPC. `snapshot` is the job's snapshot, if it is still available.
     /// Returns true if the job keeps its queue position and will be retried.
-    pub fn ended(
+    pub fn on_call_ended(
         &mut self,
         ticket: SendTicket,
         outcome: &DeliveryOutcome,
@@ -168,10 +168,10 @@ impl SendQueue {
     ) -> bool {
         // The job was cancelled.
         let Some(job) = self.jobs.get_mut(&ticket) else { return false };
-        let is_resumable = job.progress.map(|at| now.since(at) < self.resume_timeout);
+        let is_resumable = job.last_progress_at.map(|at| now.since(at) < self.resume_timeout);
         let wait = match outcome {
             DeliveryOutcome::Busy(wait) => {
-                self.busy.insert(job.request.node, now + *wait);
+                self.busy_until.insert(job.request.node, now + *wait);
                 job.busy_responses += 1;
                 Some(*wait).filter(|_| is_resumable != Some(false))
             }
@@ -187,7 +187,7 @@ impl SendQueue {
             job.state = SendState::Waiting { until: now + wait };
             // If the receiver has no chunks yet, drop the snapshot, which pins engine data. The
             // retry takes a newer one.
-            job.snapshot = snapshot.filter(|_| job.progress.is_some());
+            job.snapshot = snapshot.filter(|_| job.last_progress_at.is_some());
             return true;
         }
         if let Some(SendJob { request, .. }) = self.jobs.remove(&ticket) {
@@ -203,13 +203,13 @@ impl SendQueue {
         if let Some(task) = self.tasks.pop_front() {
             return Some(task);
         }
-        self.busy.retain(|_, until| *until > now);
+        self.busy_until.retain(|_, until| *until > now);
         if self.running() >= self.slots {
             return None;
         }
         let (ticket, job) = self.jobs.iter_mut().find(|(_, job)| match job.state {
             SendState::Waiting { until } => {
-                until <= now && !self.busy.contains_key(&job.request.node)
+                until <= now && !self.busy_until.contains_key(&job.request.node)
             }
             SendState::Running => false,
         })?;
@@ -228,7 +228,7 @@ impl SendQueue {
         }
         let due_time = |job: &SendJob| match job.state {
             SendState::Waiting { until } => {
-                let busy = self.busy.get(&job.request.node).copied().unwrap_or_default();
+                let busy = self.busy_until.get(&job.request.node).copied().unwrap_or_default();
                 Some(until.max(busy))
             }
             SendState::Running => None,
@@ -255,7 +255,7 @@ impl SendQueue {
                 running: job.state == SendState::Running,
                 bytes,
                 total_bytes: total.max(bytes),
-                queue,
+                queue_progress: queue,
             }
         };
         self.jobs.values().map(to_progress).collect()

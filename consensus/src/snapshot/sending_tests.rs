@@ -59,9 +59,9 @@ impl Sender {
     /// Executes the tasks due at `millis` and describes them. `r1 #2` means that group 1 sends the
     /// second snapshot that this sender took, so a repeated number means the same snapshot.
     fn work(&mut self, millis: u64) -> String {
-        let mut done = Vec::new();
+        let mut descriptions = Vec::new();
         while let Some(task) = self.queue.next(at(millis)) {
-            done.push(match task {
+            descriptions.push(match task {
                 SendTask::TakeSnapshot(ticket, _) => {
                     self.queue.snapshot_taken(ticket, Some(source()));
                     continue;
@@ -74,17 +74,17 @@ impl Sender {
                 SendTask::Stop(ticket) => format!("stop {}", ticket.0),
                 SendTask::Report(request, true, _) => format!("{} delivered", request.group),
                 SendTask::Report(request, false, wait) => {
-                    format!("{} not delivered, in {}", request.group, wait.as_millis())
+                    format!("{} not delivered, reported after {}", request.group, wait.as_millis())
                 }
             });
         }
-        done.join(", ")
+        descriptions.join(", ")
     }
 
     /// Ends the RPC of a ticket. Returns true if it will be retried.
     fn end(&mut self, ticket: u64, outcome: &DeliveryOutcome, millis: u64) -> bool {
         let snapshot = self.snapshots.remove(&ticket);
-        self.queue.ended(SendTicket(ticket), outcome, snapshot, at(millis))
+        self.queue.on_call_ended(SendTicket(ticket), outcome, snapshot, at(millis))
     }
 
     fn record_progress(&mut self, ticket: u64, millis: u64) {
@@ -108,19 +108,20 @@ fn two_transfers_run_concurrently_and_the_rest_queue() {
     sender.end(2, &DeliveryOutcome::Delivered, 0);
     assert_eq!(sender.work(0), "r2 delivered, r3 #3");
     sender.end(1, &DeliveryOutcome::Refused("no member".to_owned()), 0);
-    assert_eq!(sender.work(0), "r1 not delivered, in 500, r4 #4");
+    assert_eq!(sender.work(0), "r1 not delivered, reported after 500, r4 #4");
 }
 
 #[test]
-fn a_rejected_job_keeps_its_position() {
+fn a_rejected_job_keeps_its_place_in_the_queue() {
     let mut sender = Sender::new(2, &[(1, 4), (2, 4), (3, 5), (4, 5)]);
     assert_eq!(sender.work(1_000), "r1 #1, r2 #2");
     // Node 4 is busy. Its snapshots wait while the others proceed.
     assert!(sender.end(1, &busy(), 1_000));
     assert_eq!(sender.work(1_000), "r3 #3");
     assert!(sender.end(2, &busy(), 1_100));
-    let responses: Vec<u64> = sender.queue.list().iter().map(|shown| shown.queue).collect();
-    assert_eq!(responses, [1, 2, 2, 3], "a busy response changes the queue counter");
+    let queue_counters: Vec<u64> =
+        sender.queue.list().iter().map(|transfer| transfer.queue_progress).collect();
+    assert_eq!(queue_counters, [1, 2, 2, 3], "a busy response changes the queue counter");
     assert_eq!(sender.work(1_100), "r4 #4");
     sender.end(3, &DeliveryOutcome::Delivered, 1_200);
     assert_eq!(sender.work(1_500), "r3 delivered", "node 4 was still busy at 1100 ms");
@@ -155,7 +156,7 @@ fn an_interrupted_transfer_backs_off_until_it_times_out() {
     }
     assert_eq!(waits[..6], [100, 200, 400, 800, 1_600, 2_000]);
     assert!((61_000..63_000).contains(&now), "given up at {now}");
-    assert_eq!(sender.work(now), "r1 not delivered, in 500");
+    assert_eq!(sender.work(now), "r1 not delivered, reported after 500");
     assert_eq!(sender.queue.next_time(), None);
 }
 
@@ -178,11 +179,11 @@ fn a_transfer_that_cannot_resume_is_reported_to_raft() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 4)]);
     assert_eq!(sender.work(0), "r1 #1");
     assert!(!sender.end(1, &interrupted(), 10), "the transfer had not started");
-    assert_eq!(sender.work(10), "r1 not delivered, in 500, r2 #2");
+    assert_eq!(sender.work(10), "r1 not delivered, reported after 500, r2 #2");
     sender.record_progress(2, 20);
     sender.snapshots.clear();
     assert!(!sender.end(2, &interrupted(), 30), "the reader thread failed");
-    assert_eq!(sender.work(30), "r2 not delivered, in 500");
+    assert_eq!(sender.work(30), "r2 not delivered, reported after 500");
 }
 
 #[test]
@@ -208,7 +209,7 @@ fn a_deposed_leader_sends_no_snapshots() {
         sender.queue.leader_changed(&LeaderChange { group, term, leader: None, is_local });
         sender.work(0)
     };
-    assert_eq!(change(1, 6, true), "", "its own election cancels nothing");
+    assert_eq!(change(1, 6, true), "", "the sender's own election cancels nothing");
     assert_eq!(change(2, 8, false), "", "the transfer had not started");
     assert_eq!(change(1, 6, false), "stop 1, stop 2");
     assert!(sender.queue.list().is_empty());
@@ -228,7 +229,7 @@ fn requests_beyond_the_queue_limit_are_rejected() {
     (0..4_096).for_each(|group| sender.queue.enqueue(request(group, 4, 6)));
     assert_eq!(sender.work(0), "");
     sender.queue.enqueue(request(9_999, 4, 6));
-    assert_eq!(sender.work(0), "r9999 not delivered, in 0");
+    assert_eq!(sender.work(0), "r9999 not delivered, reported after 0");
     sender.queue.enqueue(request(5, 4, 6));
     assert_eq!(sender.work(0), "", "a queued request may be replaced");
 }

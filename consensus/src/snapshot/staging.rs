@@ -42,7 +42,7 @@ impl ChunkWriter {
         expected: TransferPosition,
         checkpoint_bytes: u64,
     ) -> Result<Self, EngineError> {
-        let resumed = match expected.next {
+        let resumed = match expected.next_chunk {
             0 => None,
             _ => engine.resume_stage(&request.id)?,
         };
@@ -76,9 +76,9 @@ impl ChunkWriter {
     /// Returns the outcome to pass to [`ChunkWriter::end`]: [`ReceiveOutcome::Interrupted`] if the
     /// chunk is out of order or was damaged in transit, so that it is resent;
     /// [`ReceiveOutcome::Failed`] if the transfer cannot succeed.
-    pub fn take(&mut self, chunk: SnapshotChunk) -> Result<ChunkOutcome, ReceiveOutcome> {
+    pub fn write_chunk(&mut self, chunk: SnapshotChunk) -> Result<ChunkOutcome, ReceiveOutcome> {
         let failed = |error: EngineError| ReceiveOutcome::Failed(error.to_string());
-        let next = self.position.next;
+        let next = self.position.next_chunk;
         if chunk.sequence != next || crc32fast::hash(&chunk.data) != chunk.crc {
             return Err(ReceiveOutcome::Interrupted(format!(
                 "chunk {next} is damaged or out of order"
@@ -94,7 +94,7 @@ impl ChunkWriter {
             records += 1;
         }
         self.position = TransferPosition {
-            next: next + 1,
+            next_chunk: next + 1,
             records: self.position.records + records,
             bytes: self.position.bytes + length,
             digest: fold_digest(self.position.digest, chunk.crc),
@@ -116,7 +116,7 @@ impl ChunkWriter {
     }
 
     fn checkpoint(&mut self) -> Result<(), EngineError> {
-        let note = self.request.note(self.position);
+        let note = self.request.checkpoint_record(self.position);
         self.stage.checkpoint(&note.encode_to_vec())?;
         self.durable = self.position;
         Ok(())
@@ -126,10 +126,10 @@ impl ChunkWriter {
     /// for the next RPC to resume from. Returns the durable position.
     pub fn end(
         mut self,
-        taken: Result<(), ReceiveOutcome>,
+        result: Result<(), ReceiveOutcome>,
         engine: &dyn Engine,
     ) -> (TransferPosition, ReceiveOutcome) {
-        match taken {
+        match result {
             Ok(()) => {
                 let finished = self.stage.finish();
                 let finished = finished.and_then(|_| engine.prepare_ingest(&self.request.id));
@@ -144,7 +144,7 @@ impl ChunkWriter {
                 }
                 (self.durable, ReceiveOutcome::Interrupted(reason))
             }
-            Err(ended) => (self.position, ended),
+            Err(outcome) => (self.position, outcome),
         }
     }
 }
@@ -155,13 +155,13 @@ fn take_record(data: &mut Bytes) -> Option<(Cf, Bytes, Bytes)> {
     if data.len() < 8 {
         return None;
     }
-    let (head, value) = (data.get_u32_le(), data.get_u32_le() as usize);
+    let (head, value_len) = (data.get_u32_le(), data.get_u32_le() as usize);
     let cf = Cf::from_number(head >> FAMILY_SHIFT)?;
-    let key = (head & ((1 << FAMILY_SHIFT) - 1)) as usize;
-    if data.len() < key.checked_add(value)? {
+    let key_len = (head & ((1 << FAMILY_SHIFT) - 1)) as usize;
+    if data.len() < key_len.checked_add(value_len)? {
         return None;
     }
-    Some((cf, data.split_to(key), data.split_to(value)))
+    Some((cf, data.split_to(key_len), data.split_to(value_len)))
 }
 
 #[cfg(test)]

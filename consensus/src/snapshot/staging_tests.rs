@@ -22,8 +22,8 @@ fn request() -> TransferRequest {
 
 /// Returns six chunks of one record each, and an empty last chunk.
 fn chunks() -> Vec<SnapshotChunk> {
-    let mut marks = ChunkIndex::new(Bytes::new());
-    let mut chunker = Chunker::new(&mut marks, 0, 1).unwrap();
+    let mut index = ChunkIndex::new(Bytes::new());
+    let mut chunker = Chunker::new(&mut index, 0, 1).unwrap();
     let key = |number| format!("k{number}");
     let mut chunks: Vec<_> = (0..6)
         .filter_map(|number| chunker.add(Cf::Data, key(number).as_bytes(), b"value"))
@@ -39,12 +39,12 @@ fn open(engine: &MemoryEngine, expected: TransferPosition) -> ChunkWriter {
 
 fn take(writer: &mut ChunkWriter, chunks: &[SnapshotChunk]) {
     for chunk in chunks {
-        assert_eq!(writer.take(chunk.clone()), Ok(ChunkOutcome::More));
+        assert_eq!(writer.write_chunk(chunk.clone()), Ok(ChunkOutcome::More));
     }
 }
 
 fn next(expected: u64) -> TransferPosition {
-    TransferPosition { next: expected, ..TransferPosition::default() }
+    TransferPosition { next_chunk: expected, ..TransferPosition::default() }
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn a_snapshot_is_complete_with_its_last_chunk() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
     let mut writer = open(&engine, TransferPosition::default());
     take(&mut writer, &chunks[..6]);
-    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkOutcome::Last));
+    assert_eq!(writer.write_chunk(chunks[6].clone()), Ok(ChunkOutcome::Last));
     assert_eq!(writer.position().records, 6);
     assert_eq!(writer.end(Ok(()), &engine).1, ReceiveOutcome::Finished);
     engine.ingest(&request().id, b"", b"").unwrap();
@@ -64,19 +64,20 @@ fn chunks_after_the_last_checkpoint_are_requested_again() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
     let mut writer = open(&engine, TransferPosition::default());
     take(&mut writer, &chunks[..5]);
-    assert_eq!(writer.position().next, 5);
+    assert_eq!(writer.position().next_chunk, 5);
     // The process crashes one chunk after the last checkpoint.
     drop(writer);
     let engine = engine.crash(|unsynced| unsynced);
     let mut writer = open(&engine, next(5));
-    assert_eq!(writer.position().next, 4);
+    assert_eq!(writer.position().next_chunk, 4);
     take(&mut writer, &chunks[4..6]);
     // After an interruption, all received chunks are kept.
-    let (durable, ended) = writer.end(Err(ReceiveOutcome::Interrupted("cut".to_owned())), &engine);
-    assert_eq!((durable.next, ended), (6, ReceiveOutcome::Interrupted("cut".to_owned())));
+    let (durable, outcome) =
+        writer.end(Err(ReceiveOutcome::Interrupted("cut".to_owned())), &engine);
+    assert_eq!((durable.next_chunk, outcome), (6, ReceiveOutcome::Interrupted("cut".to_owned())));
     let mut writer = open(&engine, durable);
     assert_eq!(writer.position(), durable);
-    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkOutcome::Last));
+    assert_eq!(writer.write_chunk(chunks[6].clone()), Ok(ChunkOutcome::Last));
     assert_eq!(writer.end(Ok(()), &engine).1, ReceiveOutcome::Finished);
 }
 
@@ -99,19 +100,23 @@ fn a_damaged_chunk_is_sent_again() {
     let (engine, chunks) = (MemoryEngine::new(), chunks());
     let mut writer = open(&engine, TransferPosition::default());
     take(&mut writer, &chunks[..1]);
-    let broken = |chunk| {
+    let rejected_at = |chunk| {
         Err(ReceiveOutcome::Interrupted(format!("chunk {chunk} is damaged or out of order")))
     };
     let damaged = SnapshotChunk { data: Bytes::from_static(b"other"), ..chunks[1].clone() };
-    assert_eq!(writer.take(damaged), broken(1));
+    assert_eq!(writer.write_chunk(damaged), rejected_at(1));
     assert_eq!(
-        writer.take(chunks[2].clone()),
-        broken(1),
+        writer.write_chunk(chunks[2].clone()),
+        rejected_at(1),
         "a chunk is rejected until the missing one arrives"
     );
-    assert_eq!(writer.take(chunks[0].clone()), broken(1), "a duplicate chunk is rejected");
+    assert_eq!(
+        writer.write_chunk(chunks[0].clone()),
+        rejected_at(1),
+        "a duplicate chunk is rejected"
+    );
     take(&mut writer, &chunks[1..6]);
-    assert_eq!(writer.take(chunks[6].clone()), Ok(ChunkOutcome::Last));
+    assert_eq!(writer.write_chunk(chunks[6].clone()), Ok(ChunkOutcome::Last));
 }
 
 #[test]
@@ -124,14 +129,17 @@ fn a_digest_mismatch_fails_the_transfer() {
     take(&mut writer, &[SnapshotChunk { data: other, crc, ..chunks[0].clone() }]);
     take(&mut writer, &chunks[1..6]);
     let message = "snapshot digest or record count mismatch: 6 records of 6";
-    assert_eq!(writer.take(chunks[6].clone()), Err(ReceiveOutcome::Failed(message.to_owned())));
+    assert_eq!(
+        writer.write_chunk(chunks[6].clone()),
+        Err(ReceiveOutcome::Failed(message.to_owned()))
+    );
     let cut_off = SnapshotChunk {
         data: Bytes::from_static(b"abc"),
         crc: crc32fast::hash(b"abc"),
         ..SnapshotChunk::default()
     };
-    let ended = open(&engine, TransferPosition::default()).take(cut_off);
-    assert_eq!(ended, Err(ReceiveOutcome::Failed("truncated record".to_owned())));
+    let outcome = open(&engine, TransferPosition::default()).write_chunk(cut_off);
+    assert_eq!(outcome, Err(ReceiveOutcome::Failed("truncated record".to_owned())));
 }
 
 /// Every family of a region is transferred, and a transfer can resume inside any family.
@@ -148,11 +156,11 @@ fn every_family_of_a_region_arrives() {
     }
     sender.write(batch).unwrap();
     let receiver = MemoryEngine::new();
-    let (mut marks, mut next) = (ChunkIndex::new(Bytes::from_static(b"b")), 0);
+    let (mut index, mut next) = (ChunkIndex::new(Bytes::from_static(b"b")), 0);
     let mut writer = open(&receiver, TransferPosition::default());
     loop {
         // Each chunk is sent by a separate attempt.
-        let mut chunker = Chunker::new(&mut marks, next, 1).unwrap();
+        let mut chunker = Chunker::new(&mut index, next, 1).unwrap();
         let mut chunk = None;
         for (cf, range) in chunker.remaining_ranges(b"d") {
             let visit = &mut |key: &[u8], value: &[u8]| {
@@ -164,7 +172,7 @@ fn every_family_of_a_region_arrives() {
                 break;
             }
         }
-        let outcome = writer.take(chunk.unwrap_or_else(|| chunker.finish())).unwrap();
+        let outcome = writer.write_chunk(chunk.unwrap_or_else(|| chunker.finish())).unwrap();
         next += 1;
         if outcome == ChunkOutcome::Last {
             break;

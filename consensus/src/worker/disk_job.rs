@@ -88,14 +88,16 @@ impl<T> DiskJob<T> {
                 tracing::info!(%group, %index, "installed a snapshot");
                 JobOutcome::Installed(group, index, installed)
             }
-            DiskJob::Merged(notice) => JobOutcome::Merged(environment.machine().merged(notice)?),
+            DiskJob::Merged(notice) => {
+                JobOutcome::Merged(environment.machine().on_merge_notice(notice)?)
+            }
             DiskJob::Destroy(group, peer) => {
                 environment.machine().destroy(group, peer)?;
                 tracing::info!(%group, %peer, "removed a replica");
                 JobOutcome::Destroyed(group)
             }
             DiskJob::Discard(id) => {
-                environment.discard(&id);
+                environment.discard_staged(&id);
                 JobOutcome::Discarded
             }
         })

@@ -2,7 +2,8 @@
 //!
 //! All log writes that are queued during a write are merged into one batch: this is the group
 //! commit. Merging is also needed for safety. raft-rs identifies a durable entry by index and term,
-//! so an entry that was overwritten and then restored must never be on disk in between.
+//! so if an entry is overwritten and then restored, the intermediate state must never reach the
+//! disk.
 
 use std::collections::VecDeque;
 
@@ -86,8 +87,8 @@ impl<T> DiskQueue<T> {
         self.machine_jobs.push_back(MachineJob { job, after_write: 0, has_waiting_clients: false });
     }
 
-    /// Queues a job of the state machine that rewrites Raft records, so that no earlier log write
-    /// can overwrite its result.
+    /// Queues a job of the state machine that rewrites Raft records. It starts after all earlier
+    /// log writes are durable, so that none of them can overwrite its result.
     pub(super) fn push_after_writes(&mut self, job: DiskJob<T>) {
         let after_write = self.last_write;
         self.machine_jobs.push_back(MachineJob { job, after_write, has_waiting_clients: false });
@@ -129,7 +130,7 @@ impl<T> DiskQueue<T> {
         self.bytes_during_machine_job = 0;
     }
 
-    /// Returns when the running job of a lane started.
+    /// Returns the start time of the running log write or state machine job, as selected by `lane`.
     pub(super) fn busy_since(&self, lane: Lane) -> Option<Instant> {
         match lane {
             Lane::Log => self.log_busy_since,

@@ -31,12 +31,13 @@ pub trait Environment<T> {
     /// Reports a change of a group's leader or term.
     fn leader_changed(&mut self, change: LeaderChange);
     /// Reports a change of a group's members or other metadata.
-    fn changed(&mut self, group: RegionId);
+    fn report_change(&mut self, group: RegionId);
     /// Reports a message for a peer that is not hosted here. Returns an immediate response, if any.
     fn unknown_peer(&mut self, unknown_peer: UnknownPeer) -> Option<OutgoingMessage>;
     /// Returns true if the fully received snapshot of this message is still acceptable.
     fn admits_snapshot(&mut self, message: &Envelope) -> bool;
-    /// Forwards an event to the worker that hosts the group. Returns it if that is this worker.
+    /// Forwards an event to the worker that hosts the group. Returns the event instead if this
+    /// worker hosts the group.
     fn forward(&mut self, group: RegionId, event: RaftEvent<T>) -> Option<RaftEvent<T>>;
     /// Queues a snapshot for sending. The worker receives
     /// [`WorkerMsg::Snapshot`](super::WorkerMsg::Snapshot) when a send slot is free.
@@ -51,7 +52,7 @@ pub trait Environment<T> {
     /// The process must stop: unsynced writes are lost and must not be acknowledged.
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError>;
     /// Removes the staged file of an unwanted snapshot.
-    fn discard(&mut self, id: &str);
+    fn discard_staged(&mut self, id: &str);
     /// Locks the state machine for one call. See [`StateMachine::fork`].
     fn machine(&mut self) -> impl DerefMut<Target = Self::StateMachine>;
 }
@@ -61,7 +62,7 @@ pub trait StateMachine {
     /// Identifies a request.
     type Token: Send + 'static;
 
-    /// Returns another handle of the same state, which a further worker may call concurrently for
+    /// Returns another handle of the same state, which another worker may call concurrently for
     /// its own groups. With `None`, all workers share this handle under one lock.
     fn fork(&mut self) -> Option<Self>
     where
@@ -94,7 +95,10 @@ pub trait StateMachine {
     ///
     /// # Errors
     /// An error of the engine stops the process.
-    fn merged(&mut self, _notice: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+    fn on_merge_notice(
+        &mut self,
+        _notice: MergeNotice,
+    ) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
         Ok(Vec::new())
     }
 

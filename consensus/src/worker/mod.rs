@@ -40,7 +40,7 @@ pub const STORE_HANG_TIMEOUT: Duration = Duration::from_secs(5);
 pub const PLACEMENT_HANG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A job of the state machine may take this many hang timeouts. Installing a snapshot needs many
-/// fsyncs, and the job may also wait for another worker's.
+/// fsyncs, and the job may also wait for another worker's job.
 const MACHINE_TIMEOUT_FACTOR: u32 = 6;
 
 const BACKLOGGED: RaftRefusal =
@@ -110,7 +110,7 @@ impl<T> Worker<T> {
     }
 
     /// Returns the step that [`Worker::step`] executes next, or `None` if the turn is over.
-    pub fn next(&self) -> Option<&TurnStep<T>> {
+    pub fn peek_step(&self) -> Option<&TurnStep<T>> {
         self.steps.front()
     }
 
@@ -140,7 +140,7 @@ impl<T> Worker<T> {
     }
 
     /// Begins a turn with all queued input. Returns true if a tick was due.
-    pub fn begin(
+    pub fn begin_turn(
         &mut self,
         msgs: &mut Vec<WorkerMsg<T>>,
         environment: &mut impl Environment<T>,
@@ -193,7 +193,7 @@ impl<T> Worker<T> {
 
     /// Handles a peer message. A snapshot's admission is checked again, because neighbouring
     /// regions may have changed since its first chunk arrived. The group's own entries may change
-    /// them too, so the check waits until these are applied.
+    /// those regions too, so the check waits until the entries are applied.
     fn on_message(
         &mut self,
         from: NodeId,
@@ -231,7 +231,7 @@ impl<T> Worker<T> {
                 if let Some(error) = self.multi_raft.take_failure() {
                     return Err(error);
                 }
-                turn::order(effects, &mut self.steps, &mut self.disk);
+                turn::queue_effects(effects, &mut self.steps, &mut self.disk);
             }
             TurnStep::Send(messages) => environment.send(messages),
             TurnStep::Reply(replies) => {
@@ -266,10 +266,10 @@ impl<T> Worker<T> {
         match outcome {
             JobOutcome::Written(number) => {
                 self.disk.finish_write(number);
-                return self.multi_raft.persisted(number);
+                return self.multi_raft.on_persisted(number);
             }
             JobOutcome::Applied(groups, outcome) => {
-                self.applied(outcome, environment);
+                self.on_applied(outcome, environment);
                 groups.into_iter().for_each(|group| self.multi_raft.apply_finished(group));
             }
             JobOutcome::SnapshotTaken(ticket, request, source) => {
@@ -290,13 +290,13 @@ impl<T> Worker<T> {
                 self.stop_hosting(merged, environment);
             }
             JobOutcome::Merged(removed) => self.stop_hosting(removed, environment),
-            JobOutcome::Destroyed(group) => self.multi_raft.deleted(group),
+            JobOutcome::Destroyed(group) => self.multi_raft.on_deleted(group),
             JobOutcome::Discarded => {}
         }
         self.disk.finish_machine_job();
     }
 
-    fn applied(&mut self, outcome: ApplyOutcome, environment: &mut impl Environment<T>) {
+    fn on_applied(&mut self, outcome: ApplyOutcome, environment: &mut impl Environment<T>) {
         let now = environment.now();
         for new in outcome.created {
             self.dispatch(new.group, RaftEvent::Create(Box::new(new)), environment);
@@ -304,10 +304,10 @@ impl<T> Worker<T> {
         for change in outcome.reconfigured {
             let group = change.group;
             self.multi_raft.step(RaftEvent::Reconfigured(change), now);
-            environment.changed(group);
+            environment.report_change(group);
         }
         self.stop_hosting(outcome.merged, environment);
-        outcome.changed.into_iter().for_each(|group| environment.changed(group));
+        outcome.changed.into_iter().for_each(|group| environment.report_change(group));
         for ApplyProgress { group, index, term } in outcome.progress {
             self.multi_raft.step(RaftEvent::Applied { group, index, term }, now);
         }

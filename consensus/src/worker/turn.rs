@@ -36,24 +36,24 @@ pub enum TurnStep<T> {
 /// 3. Snapshots are installed and replicas deleted after the entries, and after the write, which
 ///    may include their records. Staged files are removed last, because an installation may need
 ///    them.
-pub(super) fn order<T>(
+pub(super) fn queue_effects<T>(
     effects: Effects<T>,
     steps: &mut VecDeque<TurnStep<T>>,
     disk: &mut DiskQueue<T>,
 ) {
     // Destructure exhaustively, so that a new effect must be given a position.
     let Effects {
-        send,
+        messages: send,
         replies,
         apply,
         snapshots,
         installs,
         destroyed,
-        discards,
-        leaders,
+        discarded_files: discards,
+        leader_changes: leaders,
         unknown_peers,
-        merged,
-        truncated,
+        merge_notices: merged,
+        truncated_counts: truncated,
         persist,
     } = effects;
     steps.extend((!send.is_empty()).then_some(TurnStep::Send(send)));

@@ -307,7 +307,7 @@ impl Cluster {
 
     /// Proposes a membership change until it is applied. It is rejected while the leader is new or
     /// a learner is catching up.
-    pub(crate) async fn change(&self, node: u64, group: u64, members: &[GroupMember]) {
+    pub(crate) async fn change_members(&self, node: u64, group: u64, members: &[GroupMember]) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let (token, response) = oneshot::channel();
@@ -323,7 +323,7 @@ impl Cluster {
     }
 
     /// Creates an empty peer once a message for it arrives.
-    pub(crate) async fn host(&mut self, node: u64, group: u64, peer: u64) {
+    pub(crate) async fn create_peer_on_message(&mut self, node: u64, group: u64, peer: u64) {
         let running = self.nodes.get_mut(&node).unwrap();
         let (group, peer) = (RegionId(group), PeerId(peer));
         let unknown_peers = &running.unknown_peers;

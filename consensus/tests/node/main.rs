@@ -87,7 +87,7 @@ async fn a_node_behind_the_truncated_log_gets_a_snapshot() {
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 1_000..1_010).await;
     eventually("the follower keeps replicating", || cluster.count(follower, 1) == 1_010).await;
-    let staged = cluster.engine(follower).staged().unwrap();
+    let staged = cluster.engine(follower).staged_files().unwrap();
     assert!(staged.is_empty(), "left behind: {staged:?}");
     cluster.stop().await;
 }
@@ -103,11 +103,12 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     })
     .await;
     let refused = cluster.propose(leader, 1, 1).await.unwrap();
-    let Response::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(named) })) = refused
+    let Response::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(leader_hint) })) =
+        refused
     else {
         panic!("unexpected {refused:?}");
     };
-    assert_eq!(named.0, next);
+    assert_eq!(leader_hint.0, next);
     cluster.propose_all(next, 1, 0..1).await;
     cluster.stop().await;
 }
@@ -167,7 +168,8 @@ async fn a_failed_sync_stops_the_node() {
     cluster.fail_next_sync(leader);
     // The command may still commit elsewhere, but this node must not acknowledge it.
     let response = cluster.propose(leader, 1, 1);
-    let failed = tokio::time::timeout(Duration::from_secs(20), cluster.node(leader).failed());
+    let failed =
+        tokio::time::timeout(Duration::from_secs(20), cluster.node(leader).wait_for_failure());
     assert!(failed.await.unwrap().is_fatal());
     assert!(!matches!(response.await, Ok(Response::Applied)));
     // The other nodes continue without it.
@@ -191,21 +193,21 @@ async fn a_replica_moves_to_another_node_under_load() {
         roles.map(member).to_vec()
     };
 
-    cluster.change(leader, 1, &with_roles(Role::Voter, Role::Learner)).await;
-    cluster.host(4, 1, 4).await;
+    cluster.change_members(leader, 1, &with_roles(Role::Voter, Role::Learner)).await;
+    cluster.create_peer_on_message(4, 1, 4).await;
     cluster.propose_all(leader, 1, 100..200).await;
     eventually("the learner has caught up", || cluster.count(4, 1) == 200).await;
     eventually("the learner installs a snapshot", || {
         cluster.node(4).counters().snapshots_installed.get() > 0
     })
     .await;
-    cluster.change(leader, 1, &with_roles(Role::DemotingVoter, Role::IncomingVoter)).await;
+    cluster.change_members(leader, 1, &with_roles(Role::DemotingVoter, Role::IncomingVoter)).await;
     cluster.propose_all(leader, 1, 200..300).await;
-    cluster.change(leader, 1, &with_roles(Role::Learner, Role::Voter)).await;
+    cluster.change_members(leader, 1, &with_roles(Role::Learner, Role::Voter)).await;
     cluster.propose_all(leader, 1, 300..400).await;
     let mut rest = with_roles(Role::Learner, Role::Voter);
     rest.retain(|member| member.peer != PeerId(removed));
-    cluster.change(leader, 1, &rest).await;
+    cluster.change_members(leader, 1, &rest).await;
     eventually("the removed replica's data is deleted", || cluster.count(removed, 1) == 0).await;
     assert_eq!(cluster.view(removed, 1).leader(), None);
 

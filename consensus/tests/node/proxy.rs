@@ -1,4 +1,4 @@
-//! A TCP proxy for a node that can cut connections, flip bits and limit the rate.
+//! A TCP proxy in front of a node. The proxy can cut connections, flip bits and limit the rate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ struct ProxyState {
 pub(crate) struct Proxy {
     address: String,
     state: Arc<Mutex<ProxyState>>,
-    accepting: tokio::task::JoinHandle<()>,
+    accept_task: tokio::task::JoinHandle<()>,
 }
 
 impl Proxy {
@@ -33,12 +33,12 @@ impl Proxy {
         let address = listener.local_addr().unwrap().to_string();
         let state = Arc::new(Mutex::new(ProxyState { target, ..ProxyState::default() }));
         let shared = Arc::clone(&state);
-        let accepting = tokio::spawn(async move {
+        let accept_task = tokio::spawn(async move {
             while let Ok((caller, _)) = listener.accept().await {
                 tokio::spawn(forward(caller, Arc::clone(&shared)));
             }
         });
-        Self { address, state, accepting }
+        Self { address, state, accept_task }
     }
 
     pub(crate) fn address(&self) -> String {
@@ -74,7 +74,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.accepting.abort();
+        self.accept_task.abort();
     }
 }
 

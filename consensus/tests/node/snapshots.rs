@@ -19,9 +19,9 @@ use crate::cluster::{CLUSTER, Cluster, Setup, eventually};
 /// fill many chunks.
 const PADDING: usize = 16 * 1024;
 /// The number of commands, and thus of keys, that each group gets.
-const NUMBERS: u64 = 512;
+const KEY_COUNT: u64 = 512;
 /// Approximate size of the snapshot: 8 MiB, or 32 chunks.
-const BYTES: u64 = NUMBERS * (PADDING as u64 + 32);
+const BYTES: u64 = KEY_COUNT * (PADDING as u64 + 32);
 
 async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
     let setup = Setup { raft: crate::small_logs(), snapshots, padding: PADDING };
@@ -29,7 +29,7 @@ async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
 }
 
 /// Returns options under which a transfer takes seconds, long enough to inject a fault.
-fn slow() -> SnapshotOptions {
+fn slow_options() -> SnapshotOptions {
     SnapshotOptions { send_mib_per_sec: 2, checkpoint_mib: 1, ..SnapshotOptions::default() }
 }
 
@@ -47,8 +47,8 @@ async fn make_lag(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
     cluster.stop_node(lagging).await;
     for group in groups {
         let leader = cluster.leader(*group).await;
-        for first in (10..NUMBERS).step_by(50) {
-            cluster.propose_all(leader, *group, first..(first + 50).min(NUMBERS)).await;
+        for first in (10..KEY_COUNT).step_by(50) {
+            cluster.propose_all(leader, *group, first..(first + 50).min(KEY_COUNT)).await;
         }
     }
 }
@@ -66,22 +66,22 @@ fn receiving(cluster: &Cluster, node: u64) -> Option<SnapshotProgress> {
 }
 
 /// Waits until `bytes` are staged on `node`, and returns the number of chunks received.
-async fn staged(cluster: &Cluster, node: u64, bytes: u64) -> u64 {
+async fn await_staged(cluster: &Cluster, node: u64, bytes: u64) -> u64 {
     let has_received = || receiving(cluster, node).is_some_and(|snapshot| snapshot.bytes >= bytes);
     eventually("part of the snapshot has arrived", has_received).await;
     cluster.node(node).counters().snapshot_chunks_received.get()
 }
 
 async fn await_caught_up(cluster: &Cluster, node: u64, group: u64) {
-    let all = || cluster.count(node, group) as u64 == NUMBERS;
-    eventually("the snapshot is installed", all).await;
+    let has_all_keys = || cluster.count(node, group) as u64 == KEY_COUNT;
+    eventually("the snapshot is installed", has_all_keys).await;
     cluster.assert_replicas_equal(group).await;
     // The counter is updated just after the data becomes visible.
     let is_install_counted = || cluster.node(node).counters().snapshots_installed.get() >= 1;
     eventually("the replica caught up by a snapshot, not by the log", is_install_counted).await;
     let has_no_staged_files = || {
         let engine = cluster.engine(node);
-        engine.staged().unwrap().is_empty() && engine.unfinished().unwrap().is_empty()
+        engine.staged_files().unwrap().is_empty() && engine.unfinished_files().unwrap().is_empty()
     };
     eventually("no staged file remains", has_no_staged_files).await;
 }
@@ -90,7 +90,7 @@ async fn await_caught_up(cluster: &Cluster, node: u64, group: u64) {
 async fn a_transfer_resumes_after_a_cut_connection() {
     // Node 1 is on RocksDB, node 3 in memory.
     for lagging in [1, 3] {
-        let mut cluster = catching_up(slow(), lagging).await;
+        let mut cluster = catching_up(slow_options(), lagging).await;
         cluster.route_through_proxy(lagging).await;
         cluster.proxy(lagging).cut_after(BYTES / 2);
         let leader = cluster.leader(1).await;
@@ -112,8 +112,8 @@ async fn a_transfer_resumes_after_a_cut_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_resumes_after_a_receiver_restart() {
     for (lagging, killed) in [(1, false), (3, false), (3, true)] {
-        let mut cluster = catching_up(slow(), lagging).await;
-        let before = staged(&cluster, lagging, BYTES / 2).await;
+        let mut cluster = catching_up(slow_options(), lagging).await;
+        let before = await_staged(&cluster, lagging, BYTES / 2).await;
         if killed {
             cluster.kill_node(lagging).await;
         } else {
@@ -138,9 +138,9 @@ async fn a_transfer_resumes_after_a_receiver_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_sender_starts_a_new_transfer() {
-    let mut cluster = catching_up(slow(), 3).await;
-    let before = staged(&cluster, 3, BYTES / 2).await;
-    let old = cluster.engine(3).unfinished().unwrap();
+    let mut cluster = catching_up(slow_options(), 3).await;
+    let before = await_staged(&cluster, 3, BYTES / 2).await;
+    let old = cluster.engine(3).unfinished_files().unwrap();
     let leader = cluster.leader(1).await;
     cluster.stop_node(leader).await;
     cluster.start_node(leader).await;
@@ -154,7 +154,7 @@ async fn a_restarted_sender_starts_a_new_transfer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chunk_damaged_in_transit_is_resent() {
-    let mut cluster = catching_up(slow(), 1).await;
+    let mut cluster = catching_up(slow_options(), 1).await;
     cluster.route_through_proxy(1).await;
     cluster.proxy(1).flip_after(BYTES / 3);
     await_caught_up(&cluster, 1, 1).await;
@@ -192,11 +192,11 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
     let done = || {
         let count = |node: u64, sending: bool| {
             let all = cluster.node(node).snapshots();
-            all.iter().filter(|one| one.running && one.sending == sending).count()
+            all.iter().filter(|it| it.running && it.sending == sending).count()
         };
         max_sent = max_sent.max(count(2, true));
         max_received = max_received.max(count(3, false));
-        groups.iter().all(|group| cluster.count(3, *group) as u64 == NUMBERS)
+        groups.iter().all(|group| cluster.count(3, *group) as u64 == KEY_COUNT)
     };
     eventually("all snapshots are installed", done).await;
     let took = started_at.elapsed();
@@ -217,15 +217,15 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_abandoned_transfer_is_removed() {
-    let options = SnapshotOptions { resume_secs: 1, ..slow() };
+    let options = SnapshotOptions { resume_secs: 1, ..slow_options() };
     let mut cluster = catching_up(options, 3).await;
-    staged(&cluster, 3, BYTES / 3).await;
+    await_staged(&cluster, 3, BYTES / 3).await;
     // Stop all possible senders.
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
     eventually("the abandoned transfer is removed", || receiving(&cluster, 3).is_none()).await;
     eventually("the transfer's file is deleted", || {
-        cluster.engine(3).unfinished().unwrap().is_empty()
+        cluster.engine(3).unfinished_files().unwrap().is_empty()
     })
     .await;
     assert_eq!(cluster.node(3).counters().snapshots_abandoned.get(), 1);
@@ -353,7 +353,7 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     assert!(result.accepted, "{result:?}");
     // The group discards the outdated snapshot.
     eventually("the outdated snapshot is discarded", || {
-        cluster.engine(1).staged().unwrap().is_empty()
+        cluster.engine(1).staged_files().unwrap().is_empty()
     })
     .await;
     cluster.stop().await;

@@ -1,8 +1,8 @@
 //! Random membership changes under crashes, partitions and leadership transfers.
 //!
-//! Checks that both voter sets are odd in every applied configuration, that replicas with the same
-//! applied index are equal, and that each term has one leader. After all faults are healed, the
-//! group must make progress and all members must catch up.
+//! Checks that both voter sets have an odd size in every applied configuration, that replicas with
+//! the same applied index are equal, and that each term has one leader. After all faults are
+//! healed, the group must make progress and all members must catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use quorate_consensus::multi_raft::{GroupMember, RaftEvent, RaftOptions};
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
 
 use crate::cluster::Cluster;
-use crate::host::list;
+use crate::host::format_members;
 
 const GROUP: u64 = 1;
 /// Processes 1 to 6; the group starts on the first three, or on the first one alone.
@@ -60,7 +60,7 @@ struct Chaos {
     /// The applied state at each index.
     applied: BTreeMap<u64, String>,
     /// A counter that keeps peer ids unique.
-    joined: u64,
+    peer_counter: u64,
     changes: usize,
     /// Versions of the configurations that replaced a group's only voter.
     replacements: BTreeSet<u64>,
@@ -83,30 +83,30 @@ impl Chaos {
         }
         cluster.settle();
         let (applied, replacements) = (BTreeMap::new(), BTreeSet::new());
-        Self { cluster, applied, joined: 1, changes: 0, replacements }
+        Self { cluster, applied, peer_counter: 1, changes: 0, replacements }
     }
 
     /// Returns the leader of the highest term and its applied members.
     fn leader(&self) -> Option<(u64, Vec<GroupMember>)> {
-        let hosts = self.cluster.hosts.iter().filter(|(_, host)| host.runs);
-        let led = hosts.filter_map(|(node, host)| {
+        let hosts = self.cluster.hosts.iter().filter(|(_, host)| host.is_running);
+        let leaders = hosts.filter_map(|(node, host)| {
             let hosted = host.groups.get(&GROUP).filter(|hosted| hosted.view.is_leader())?;
             Some((hosted.view.term(), *node, hosted.applied.members.clone()))
         });
-        led.max_by_key(|(term, ..)| *term).map(|(_, node, members)| (node, members))
+        leaders.max_by_key(|(term, ..)| *term).map(|(_, node, members)| (node, members))
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Vec<GroupMember>)) {
         let Some((leader, mut members)) = self.leader() else { return };
         change(&mut members);
-        self.cluster.change(leader, GROUP, &list(&members), None);
+        self.cluster.change_members(leader, GROUP, &format_members(&members), None);
     }
 
     fn run(&mut self, step: Step) {
         match step {
             Step::Add(node) => {
-                self.joined += 1;
-                let peer = PeerId(self.joined * 10 + node);
+                self.peer_counter += 1;
+                let peer = PeerId(self.peer_counter * 10 + node);
                 self.change(|members| {
                     members.push(GroupMember { peer, node: NodeId(node), role: Role::Learner });
                 });
@@ -147,12 +147,12 @@ impl Chaos {
                 }
             }
             Step::Stop(node, keep) => {
-                if self.cluster.host(node).runs {
+                if self.cluster.host(node).is_running {
                     self.cluster.stop(node, keep);
                 }
             }
             Step::Restart(node) => {
-                if !self.cluster.host(node).runs {
+                if !self.cluster.host(node).is_running {
                     self.cluster.restart(node);
                 }
             }
@@ -195,7 +195,7 @@ impl Chaos {
     }
 
     fn check(&mut self) {
-        for host in self.cluster.hosts.values().filter(|host| host.runs) {
+        for host in self.cluster.hosts.values().filter(|host| host.is_running) {
             let Some(hosted) = host.groups.get(&GROUP) else { continue };
             let applied = &hosted.applied;
             if applied.members.is_empty() {
@@ -204,19 +204,20 @@ impl Chaos {
             let state = format!("{applied:?}");
             let known = self.applied.entry(applied.index).or_insert_with(|| state.clone());
             assert_eq!(*known, state, "n{} differs", host.node);
-            for votes in [GroupMember::is_incoming, GroupMember::is_outgoing] {
-                let voters = applied.members.iter().filter(|member| votes(member)).count();
-                assert_eq!(voters % 2, 1, "{}", list(&applied.members));
+            for is_in_voter_set in [GroupMember::is_incoming, GroupMember::is_outgoing] {
+                let voters =
+                    applied.members.iter().filter(|member| is_in_voter_set(member)).count();
+                assert_eq!(voters % 2, 1, "{}", format_members(&applied.members));
             }
             self.changes = self.changes.max(applied.conf_ver as usize - 1);
-            let vote = |role| applied.members.iter().filter(|member| member.role == role).count();
-            let (incoming, demoting) = (vote(Role::IncomingVoter), vote(Role::DemotingVoter));
-            if (incoming, demoting, vote(Role::Voter)) == (1, 1, 0) {
+            let count = |role| applied.members.iter().filter(|member| member.role == role).count();
+            let (incoming, demoting) = (count(Role::IncomingVoter), count(Role::DemotingVoter));
+            if (incoming, demoting, count(Role::Voter)) == (1, 1, 0) {
                 self.replacements.insert(applied.conf_ver);
             }
         }
         let newest = self.cluster.leaders.iter().map(|(term, _)| *term).max().unwrap_or(0);
-        for host in self.cluster.hosts.values().filter(|host| host.runs) {
+        for host in self.cluster.hosts.values().filter(|host| host.is_running) {
             let Some(hosted) = host.groups.get(&GROUP) else { continue };
             let is_stale =
                 hosted.view.holds_lease(self.cluster.now) && hosted.view.term().0 < newest;
@@ -259,7 +260,7 @@ fn run(voters: u64) -> (usize, usize, usize) {
     let config = ProptestConfig { failure_persistence: None, ..Default::default() };
     let cases = config.cases as usize;
     let mut runner = proptest::test_runner::TestRunner::new(config);
-    let seen = std::cell::Cell::new((0, 0));
+    let totals = std::cell::Cell::new((0, 0));
     runner
         .run(&vec(step(), 1..120), |steps| {
             let mut chaos = Chaos::new(voters);
@@ -268,12 +269,12 @@ fn run(voters: u64) -> (usize, usize, usize) {
                 chaos.run(step);
             }
             chaos.heal();
-            let (changes, replacements) = seen.get();
-            seen.set((changes + chaos.changes, replacements + chaos.replacements.len()));
+            let (changes, replacements) = totals.get();
+            totals.set((changes + chaos.changes, replacements + chaos.replacements.len()));
             Ok(())
         })
         .unwrap();
-    let (changes, replacements) = seen.get();
+    let (changes, replacements) = totals.get();
     (changes, replacements, cases)
 }
 

@@ -50,7 +50,7 @@ pub(crate) struct Cluster {
     snapshots: Vec<Snapshot>,
     tickets: u64,
     /// If true, each delivered Raft message is added to the output.
-    pub(crate) traces: bool,
+    pub(crate) trace_messages: bool,
     tokens: u64,
     /// The (term, node) of each elected leader, and the (node, peer) of each unknown peer report.
     pub(crate) leaders: Vec<(u64, u64)>,
@@ -76,13 +76,13 @@ impl Cluster {
     }
 
     /// Returns a new request token.
-    pub(crate) fn token(&mut self) -> u64 {
+    pub(crate) fn next_token(&mut self) -> u64 {
         self.tokens += 1;
         self.tokens
     }
 
-    fn runs(&self, node: u64) -> bool {
-        self.hosts.get(&node).is_some_and(|host| host.runs)
+    fn is_running(&self, node: u64) -> bool {
+        self.hosts.get(&node).is_some_and(|host| host.is_running)
     }
 
     fn start(&mut self, node: u64, engine: MemoryEngine, starts: u64) {
@@ -105,8 +105,14 @@ impl Cluster {
     }
 
     /// Proposes a membership change that expects the configuration `version` (default: current).
-    pub(crate) fn change(&mut self, node: u64, group: u64, wanted: &str, version: Option<u64>) {
-        let token = self.token();
+    pub(crate) fn change_members(
+        &mut self,
+        node: u64,
+        group: u64,
+        wanted: &str,
+        version: Option<u64>,
+    ) {
+        let token = self.next_token();
         let current = || self.hosts[&node].groups.get(&group).map_or(0, |h| h.applied.conf_ver);
         let version = version.unwrap_or_else(current);
         let members = parse_members(wanted);
@@ -118,7 +124,7 @@ impl Cluster {
     }
 
     pub(crate) fn propose(&mut self, node: u64, group: u64, text: &str, suspends_lease: bool) {
-        let token = self.token();
+        let token = self.next_token();
         let event = RaftEvent::Propose {
             group: RegionId(group),
             command: framed(text),
@@ -136,7 +142,7 @@ impl Cluster {
     /// Crashes a node. The first `keep` of its unsynced writes survive.
     pub(crate) fn stop(&mut self, node: u64, keep: usize) {
         let host = self.host(node);
-        host.runs = false;
+        host.is_running = false;
         host.engine = host.engine.crash(|unsynced| unsynced.min(keep));
         self.in_flight.retain(|(from, to, _)| *from != node && *to != node);
         self.snapshots.retain(|snapshot| snapshot.from != node);
@@ -146,7 +152,9 @@ impl Cluster {
         let old = self.hosts.remove(&node).unwrap();
         self.start(node, old.engine, old.starts + 1);
         for (group, hosted) in old.groups {
-            if let Some(new) = self.host(node).open(group, hosted.peer, hosted.first, false) {
+            if let Some(new) =
+                self.host(node).open(group, hosted.peer, hosted.initial_members, false)
+            {
                 self.step(node, RaftEvent::Create(Box::new(new)));
             }
         }
@@ -160,7 +168,9 @@ impl Cluster {
             self.time_ms += self.options.tick_ms;
         }
         for node in nodes {
-            let Some(host) = self.hosts.get_mut(node).filter(|host| host.runs) else { continue };
+            let Some(host) = self.hosts.get_mut(node).filter(|host| host.is_running) else {
+                continue;
+            };
             let neighbours: Vec<NodeId> = self.workers[node].multi_raft().neighbours().collect();
             let beats =
                 host.liveness.heartbeats(&neighbours, self.time_ms, self.now, &host.quiescent);
@@ -181,7 +191,7 @@ impl Cluster {
     }
 
     fn post(&mut self, from: u64, to: u64, wire: InFlight) {
-        if self.runs(to) && !self.cuts.contains(&(from, to)) {
+        if self.is_running(to) && !self.cuts.contains(&(from, to)) {
             self.in_flight.push((from, to, wire));
         }
     }
@@ -192,7 +202,7 @@ impl Cluster {
             let mut made_progress = false;
             let nodes: Vec<u64> = self.hosts.keys().copied().collect();
             for node in nodes {
-                made_progress |= self.work(node);
+                made_progress |= self.run_turn(node);
             }
             made_progress |= self.deliver(|_, _| true);
             if !made_progress {
@@ -225,7 +235,7 @@ impl Cluster {
             let from_node = NodeId(from);
             let event = match wire {
                 InFlight::Message(envelope) => {
-                    if self.traces {
+                    if self.trace_messages {
                         self.emit(format!("{from}->{to} {}", describe(&envelope)));
                     }
                     RaftEvent::Message { from: from_node, envelope }
@@ -235,7 +245,7 @@ impl Cluster {
                     self.host(to).on_heartbeat(from_node, &beat, now)
                 }
             };
-            if self.runs(to) {
+            if self.is_running(to) {
                 self.step(to, event);
             }
         }
@@ -243,16 +253,18 @@ impl Cluster {
     }
 
     /// Runs one turn of a node, and then its jobs. Returns false if it is idle or hung.
-    pub(crate) fn work(&mut self, node: u64) -> bool {
-        let Some(host) = self.hosts.get_mut(&node).filter(|host| host.runs) else { return false };
+    pub(crate) fn run_turn(&mut self, node: u64) -> bool {
+        let Some(host) = self.hosts.get_mut(&node).filter(|host| host.is_running) else {
+            return false;
+        };
         let worker = self.workers.get_mut(&node).unwrap();
         (host.now, host.time_ms) = (self.now, self.time_ms);
         if worker.is_hung(self.now) || (host.msgs.is_empty() && worker.sleeps_until().is_some()) {
             return false;
         }
         let mut msgs = std::mem::take(&mut host.msgs);
-        worker.begin(&mut msgs, host);
-        while worker.next().is_some() {
+        worker.begin_turn(&mut msgs, host);
+        while worker.peek_step().is_some() {
             worker.step(host).unwrap();
         }
         self.run_jobs(node);
@@ -270,7 +282,7 @@ impl Cluster {
 
     /// Finishes the node's paused job in a lane, if there is one, and starts the next jobs.
     pub(crate) fn resume(&mut self, node: u64, lane: Lane) {
-        let Some(host) = self.hosts.get_mut(&node).filter(|host| host.runs) else { return };
+        let Some(host) = self.hosts.get_mut(&node).filter(|host| host.is_running) else { return };
         let Some(at) = host.paused_jobs.iter().position(|job| job.lane() == lane) else { return };
         host.now = self.now;
         let job = host.paused_jobs.remove(at);
@@ -280,16 +292,16 @@ impl Cluster {
 
     fn collect_output(&mut self, node: u64) {
         let host = self.host(node);
-        let (done, is_older) = (std::mem::take(&mut host.done), host.is_old_version);
+        let (done, is_old_version) = (std::mem::take(&mut host.turn_output), host.is_old_version);
         for OutgoingMessage { to, plane, mut envelope } in done.sent {
-            if is_older {
+            if is_old_version {
                 envelope.applied = 0;
             }
             assert_ne!(plane, Plane::Bulk, "snapshots are sent separately");
             self.post(node, to.0, InFlight::Message(Box::new(envelope)));
         }
         self.output.extend(done.output);
-        self.leaders.extend(done.led.into_iter().map(|term| (term, node)));
+        self.leaders.extend(done.elected_terms.into_iter().map(|term| (term, node)));
         self.unknown_peers.extend(done.unknown_peers.into_iter().map(|peer| (node, peer)));
         for request in done.snapshots {
             self.tickets += 1;
@@ -308,17 +320,17 @@ impl Cluster {
 
     /// Takes all requested snapshots.
     pub(crate) fn take_snapshots(&mut self) {
-        let mut turns = Vec::new();
+        let mut msgs = Vec::new();
         for snapshot in self.snapshots.iter_mut().filter(|snapshot| !snapshot.is_started) {
             snapshot.is_started = true;
-            turns.push((
+            msgs.push((
                 snapshot.from,
                 WorkerMsg::Snapshot(snapshot.ticket, snapshot.request.clone()),
             ));
         }
-        for (from, turn) in turns {
-            self.host(from).msgs.push(turn);
-            self.work(from);
+        for (from, msg) in msgs {
+            self.host(from).msgs.push(msg);
+            self.run_turn(from);
         }
     }
 
@@ -345,7 +357,7 @@ impl Cluster {
             };
             let (from, request) = (snapshot.from, snapshot.request);
             let (group, peer, to) = (request.group, request.to, request.node.0);
-            let is_delivered = arrive && !self.cuts.contains(&(from, to)) && self.runs(to);
+            let is_delivered = arrive && !self.cuts.contains(&(from, to)) && self.is_running(to);
             if is_delivered {
                 self.post(from, to, InFlight::Message(message));
             }

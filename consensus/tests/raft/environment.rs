@@ -14,7 +14,7 @@ use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, RegionId, Term};
 
-use crate::host::{Host, parse, stored};
+use crate::host::{Host, encode_state, parse};
 
 impl Environment<u64> for Host {
     type StateMachine = Self;
@@ -26,7 +26,7 @@ impl Environment<u64> for Host {
         self.time_ms
     }
     fn send(&mut self, messages: Vec<OutgoingMessage>) {
-        self.done.sent.extend(messages);
+        self.turn_output.sent.extend(messages);
     }
     fn reply(&mut self, token: u64, reply: Reply) {
         self.emit(match reply {
@@ -37,13 +37,13 @@ impl Environment<u64> for Host {
     }
     fn leader_changed(&mut self, change: LeaderChange) {
         if change.is_local {
-            self.done.led.push(change.term.0);
+            self.turn_output.elected_terms.push(change.term.0);
             self.emit(format!("leads {} in term {}", change.group, change.term));
         }
     }
-    fn changed(&mut self, _group: RegionId) {}
+    fn report_change(&mut self, _group: RegionId) {}
     fn unknown_peer(&mut self, unknown_peer: UnknownPeer) -> Option<OutgoingMessage> {
-        self.done.unknown_peers.push(unknown_peer.peer.0);
+        self.turn_output.unknown_peers.push(unknown_peer.peer.0);
         self.emit(format!("reports unknown peer {} {}", unknown_peer.group, unknown_peer.peer));
         None
     }
@@ -55,15 +55,15 @@ impl Environment<u64> for Host {
     }
     fn enqueue_snapshot(&mut self, request: SnapshotRequest) {
         self.emit(format!("{} sends a snapshot to {}", request.group, request.to));
-        self.done.snapshots.push(request);
+        self.turn_output.snapshots.push(request);
     }
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
-        self.done.snapshot_sources.push((ticket, source));
+        self.turn_output.snapshot_sources.push((ticket, source));
     }
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError> {
         if sync { self.engine.write_synced(batch) } else { self.engine.write(batch) }
     }
-    fn discard(&mut self, id: &str) {
+    fn discard_staged(&mut self, id: &str) {
         self.emit(format!("discards {id}"));
     }
     fn machine(&mut self) -> impl DerefMut<Target = Self> {
@@ -89,7 +89,7 @@ impl StateMachine for Host {
             members: hosted.applied.members.clone(),
             start: Bytes::new(),
             end: Bytes::new(),
-            state: stored(&hosted.applied),
+            state: encode_state(&hosted.applied),
             reader: self.engine.snapshot(),
         }))
     }

@@ -29,7 +29,7 @@ enum Step {
     Read,
     Transfer,
     /// Send the requested snapshots; false loses them in transit.
-    Sent(bool),
+    SendSnapshots(bool),
 }
 
 fn number() -> impl Strategy<Value = u64> {
@@ -147,7 +147,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => any::<bool>().prop_map(Step::Change),
         2 => Just(Step::Read),
         1 => Just(Step::Transfer),
-        1 => any::<bool>().prop_map(Step::Sent),
+        1 => any::<bool>().prop_map(Step::SendSnapshots),
     ]
 }
 
@@ -159,7 +159,7 @@ fn single_node() -> Cluster {
     cluster.holds_snapshots = true;
     cluster.create(1, 1, [1, 2, 3].into(), false);
     let host = cluster.host(1);
-    (host.stalls, host.installs_slowly) = (true, true);
+    (host.writes_slowly, host.installs_slowly) = (true, true);
     cluster
 }
 
@@ -171,17 +171,17 @@ fn run(cluster: &mut Cluster, step: Step) {
             cluster.step(1, RaftEvent::Message { from, envelope });
         }
         Step::Tick => cluster.tick(&[1]),
-        Step::Work => _ = cluster.work(1),
+        Step::Work => _ = cluster.run_turn(1),
         Step::Resume => [Lane::Log, Lane::Machine].into_iter().for_each(|it| cluster.resume(1, it)),
         Step::Propose => cluster.propose(1, 1, "x", false),
         // The state machine rejects the change, so only snapshots change the members.
         Step::Change(joint) => {
             let wanted = if joint { "1,2d,3d" } else { "1,2,3,4l" };
-            cluster.change(1, 1, wanted, Some(99));
+            cluster.change_members(1, 1, wanted, Some(99));
         }
         Step::Read => cluster.step(1, RaftEvent::Read { group, token: 0 }),
         Step::Transfer => cluster.step(1, RaftEvent::TransferLeader { group, to: NodeId(2) }),
-        Step::Sent(delivered) => cluster.send_snapshots(delivered),
+        Step::SendSnapshots(delivered) => cluster.send_snapshots(delivered),
     }
 }
 

@@ -22,13 +22,13 @@ use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::wire::peer::Beat;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 
-use crate::show::short;
+use crate::show::abbreviate;
 
 pub(crate) const BACKLOG_BYTES: usize = 1 << 20;
 
 /// The state machine's state for one group.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedState {
     pub(crate) index: u64,
     pub(crate) term: u64,
     /// The configuration version, incremented by each membership change.
@@ -47,12 +47,12 @@ pub(crate) struct Host {
     pub(crate) quiescent: Arc<QuiescentGroups>,
     pub(crate) liveness: StoreLiveness,
     pub(crate) engine: MemoryEngine,
-    pub(crate) groups: BTreeMap<u64, Hosted>,
+    pub(crate) groups: BTreeMap<u64, HostedGroup>,
     /// Input for the worker's next turn.
     pub(crate) msgs: Vec<WorkerMsg<u64>>,
-    pub(crate) done: TurnOutput,
+    pub(crate) turn_output: TurnOutput,
     /// Whether log writes, installations and apply, respectively, wait for a script command.
-    pub(crate) stalls: bool,
+    pub(crate) writes_slowly: bool,
     pub(crate) installs_slowly: bool,
     pub(crate) applies_slowly: bool,
     /// The started jobs that wait for a script command.
@@ -61,7 +61,7 @@ pub(crate) struct Host {
     /// store support.
     pub(crate) is_old_version: bool,
     /// False while the node is stopped.
-    pub(crate) runs: bool,
+    pub(crate) is_running: bool,
     /// How many times the node has started, including this time.
     pub(crate) starts: u64,
 }
@@ -72,20 +72,20 @@ pub(crate) struct TurnOutput {
     pub(crate) output: Vec<String>,
     pub(crate) sent: Vec<OutgoingMessage>,
     /// Terms in which it was elected.
-    pub(crate) led: Vec<u64>,
+    pub(crate) elected_terms: Vec<u64>,
     /// Unknown peers for which it received messages.
     pub(crate) unknown_peers: Vec<u64>,
     pub(crate) snapshots: Vec<SnapshotRequest>,
     pub(crate) snapshot_sources: Vec<(SendTicket, Option<SnapshotSource>)>,
 }
 
-pub(crate) struct Hosted {
+pub(crate) struct HostedGroup {
     pub(crate) peer: u64,
     /// The group's members when this peer was created.
-    pub(crate) first: Vec<GroupMember>,
+    pub(crate) initial_members: Vec<GroupMember>,
     pub(crate) view: Arc<GroupView>,
     pub(crate) lease: Option<Lease>,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedState,
 }
 
 fn logger() -> slog::Logger {
@@ -115,7 +115,7 @@ pub(crate) fn parse_members(list: &str) -> Vec<GroupMember> {
     list.split(',').filter(|word| !word.is_empty()).map(member).collect()
 }
 
-pub(crate) fn list(members: &[GroupMember]) -> String {
+pub(crate) fn format_members(members: &[GroupMember]) -> String {
     let word = |member: &GroupMember| {
         let role = match member.role {
             Role::Voter => "",
@@ -136,7 +136,7 @@ pub(crate) fn framed(text: &str) -> Bytes {
 }
 
 /// Decodes the commands of an entry.
-pub(crate) fn commands(mut data: &[u8]) -> Vec<String> {
+pub(crate) fn decode_commands(mut data: &[u8]) -> Vec<String> {
     let mut commands = Vec::new();
     while let Some((length, rest)) = data.split_first_chunk() {
         let (text, rest) = rest.split_at(u32::from_be_bytes(*length) as usize);
@@ -171,13 +171,13 @@ impl Host {
             engine,
             groups: BTreeMap::new(),
             msgs: Vec::new(),
-            done: TurnOutput::default(),
-            stalls: false,
+            turn_output: TurnOutput::default(),
+            writes_slowly: false,
             installs_slowly: false,
             applies_slowly: false,
             paused_jobs: Vec::new(),
             is_old_version: false,
-            runs: true,
+            is_running: true,
             starts,
         };
         let limits = DiskLimits { hang_timeout: STORE_HANG_TIMEOUT, backlog_bytes: BACKLOG_BYTES };
@@ -185,12 +185,12 @@ impl Host {
     }
 
     pub(crate) fn emit(&mut self, message: String) {
-        self.done.output.push(format!("n{} {message}", self.node));
+        self.turn_output.output.push(format!("n{} {message}", self.node));
     }
 
     /// Runs a job and reports its outcome, or keeps it until a script command.
     pub(crate) fn run_or_pause(&mut self, worker: &mut Worker<u64>, job: DiskJob<u64>) {
-        let pauses = (self.stalls && matches!(job, DiskJob::Write(..)))
+        let pauses = (self.writes_slowly && matches!(job, DiskJob::Write(..)))
             || (self.installs_slowly && matches!(job, DiskJob::Install(_)))
             || (self.applies_slowly && matches!(job, DiskJob::Apply(_)));
         if pauses { self.paused_jobs.push(job) } else { self.run(worker, job) }
@@ -208,7 +208,7 @@ impl Host {
         beat: &Beat,
         now: Instant,
     ) -> RaftEvent<u64> {
-        self.liveness.received(from, beat, now, &self.quiescent);
+        self.liveness.on_heartbeat(from, beat, now, &self.quiescent);
         RaftEvent::LivenessHeartbeat { from, incarnation: beat.incarnation }
     }
 
@@ -224,8 +224,8 @@ impl Host {
         let first = members.clone();
         let applied = match self.engine.get(Cf::Meta, &key).unwrap() {
             Some(stored) => parse(&stored),
-            None if members.is_empty() => Applied::default(),
-            None => Applied { index: 5, term: 5, conf_ver: 1, members, commands: Vec::new() },
+            None if members.is_empty() => AppliedState::default(),
+            None => AppliedState { index: 5, term: 5, conf_ver: 1, members, commands: Vec::new() },
         };
         let is_member = applied.members.iter().any(|member| member.peer.0 == peer);
         if !applied.members.is_empty() && !is_member {
@@ -241,7 +241,10 @@ impl Host {
             view: view.clone(),
             campaign,
         };
-        self.groups.insert(group, Hosted { peer, first, view, lease: None, applied });
+        self.groups.insert(
+            group,
+            HostedGroup { peer, initial_members: first, view, lease: None, applied },
+        );
         Some(new)
     }
 
@@ -264,7 +267,7 @@ impl Host {
             assert_eq!(entry.index.0, applied.index + 1, "entries come without a gap");
             applied.index = entry.index.0;
             applied.term = entry.term.0;
-            let mut commands = commands(&entry.data);
+            let mut commands = decode_commands(&entry.data);
             let change = commands.first_mut().filter(|command| command.starts_with('='));
             if let Some(command) = change {
                 let (version, list) = command[1..].split_once(':').unwrap();
@@ -284,24 +287,24 @@ impl Host {
             if !entry.tokens.is_empty() {
                 assert_eq!(entry.tokens.len(), commands.len(), "a token for each command");
                 let tokens: Vec<String> = entry.tokens.iter().map(|t| format!("#{t}")).collect();
-                let what: Vec<&str> = commands.iter().map(|command| short(command)).collect();
-                let (at, what, whose) = (entry.index, what.join(","), tokens.join(" "));
-                let words = format!("n{node} {group} applied {at}: {what} for {whose}");
-                self.done.output.push(words);
+                let what: Vec<&str> = commands.iter().map(|command| abbreviate(command)).collect();
+                let (at, what, tokens) = (entry.index, what.join(","), tokens.join(" "));
+                let line = format!("n{node} {group} applied {at}: {what} for {tokens}");
+                self.turn_output.output.push(line);
             }
             if !applied.members.iter().any(|member| member.peer.0 == hosted.peer) {
                 break;
             }
         }
         let mut batch = WriteBatch::new();
-        batch.put(Cf::Meta, group.0.to_be_bytes().to_vec(), stored(applied));
+        batch.put(Cf::Meta, group.0.to_be_bytes().to_vec(), encode_state(applied));
         self.engine.write(batch).unwrap();
         let (index, term) = (LogIndex(applied.index), Term(applied.term));
         outcome.progress.push(ApplyProgress { group, index, term });
     }
 
     /// Returns the first index, last index and entry count of the log in the engine.
-    pub(crate) fn log(&self, group: u64) -> (u64, u64, usize) {
+    pub(crate) fn log_extent(&self, group: u64) -> (u64, u64, usize) {
         let (mut first, mut last, mut count) = (0, 0, 0);
         let start = group.to_be_bytes();
         let end = (group + 1).to_be_bytes();
@@ -320,17 +323,17 @@ impl Host {
 }
 
 /// Encodes the applied state as it is stored in the engine and sent in a snapshot.
-pub(crate) fn stored(applied: &Applied) -> Bytes {
-    let Applied { index, term, conf_ver, members, commands } = applied;
-    format!("{index} {term} {conf_ver} {} {}", list(members), commands.join(",")).into()
+pub(crate) fn encode_state(applied: &AppliedState) -> Bytes {
+    let AppliedState { index, term, conf_ver, members, commands } = applied;
+    format!("{index} {term} {conf_ver} {} {}", format_members(members), commands.join(",")).into()
 }
 
-pub(crate) fn parse(stored: &[u8]) -> Applied {
+pub(crate) fn parse(stored: &[u8]) -> AppliedState {
     let text = std::str::from_utf8(stored).unwrap();
     let mut words = text.splitn(5, ' ');
     let mut number = || words.next().unwrap().parse().unwrap();
     let (index, term, conf_ver) = (number(), number(), number());
     let members = parse_members(words.next().unwrap());
     let commands = words.next().unwrap().split(',').filter(|c| !c.is_empty()).map(str::to_owned);
-    Applied { index, term, conf_ver, members, commands: commands.collect() }
+    AppliedState { index, term, conf_ver, members, commands: commands.collect() }
 }

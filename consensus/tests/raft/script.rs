@@ -1,7 +1,8 @@
 //! The language of the scripts.
 //!
-//! Each line is a command. A line that begins with `=` is the expected output until the cluster is
-//! idle, and `#` begins a comment. A peer's last digit is its node. Tokens count up from #1.
+//! Each line is a command. The `=` lines after a command are the output expected from running the
+//! cluster until it is idle, and `#` begins a comment. The last digit of a peer id is its node.
+//! Requests are numbered from #1 in the output.
 //!
 //! ```text
 //! option NAME=VALUE          before the first create
@@ -23,14 +24,14 @@
 //! read N rG · renew N rG · transfer N rG to M · unreachable N M
 //! cut 1->2 … · cut 1-2 … · heal
 //! stall N · persist N                 writes on N finish only at `persist`
-//! stop N [keep COUNT] · restart N     unsynced writes beyond COUNT are lost (default: none)
+//! stop N [keep COUNT] · restart N     unsynced writes beyond COUNT (default: 0) are lost
 //! hold snapshots · take snapshots · send snapshots · lose snapshots · slow installs N · install N
 //! slow applying N · apply N           entries are applied only at `apply`
 //! flow N                              ends `stall` and `slow applying`
 //! quarantine N rG                     the state machine has found its data damaged
 //! damage-log N rG                     the engine has found a damaged block in the log
 //! copy-disk N · restore-disk N        the disk goes back to a copy, while N is stopped
-//! older N                             N neither reports its applied index nor gives support
+//! older N                             N runs an old version: no applied index, no store support
 //! manual · auto              step by hand · run until idle after each command
 //! work N · deliver [1->2 …] · deliver-one 1->2 · drop 1->2 … · repeat 1->2
 //! vouched N rG                        the closed timestamp of a quiescent replica
@@ -51,13 +52,13 @@ use crate::cluster::Cluster;
 pub(crate) fn run(name: &str) {
     let path = format!("{}/tests/raft/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let script = std::fs::read_to_string(&path).unwrap();
-    let mut written = String::new();
+    let mut transcript = String::new();
     let mut runner = Runner::new();
     for line in script.lines() {
         if line.starts_with('=') {
             continue;
         }
-        writeln!(written, "{line}").unwrap();
+        writeln!(transcript, "{line}").unwrap();
         let command = line.trim();
         if command.is_empty() || command.starts_with('#') {
             continue;
@@ -68,22 +69,22 @@ pub(crate) fn run(name: &str) {
             runner.cluster.settle();
         }
         for output in std::mem::take(&mut runner.cluster.output) {
-            writeln!(written, "= {output}").unwrap();
+            writeln!(transcript, "= {output}").unwrap();
         }
     }
     if std::env::var_os("QUORATE_REWRITE").is_some() {
-        std::fs::write(&path, written).unwrap();
+        std::fs::write(&path, transcript).unwrap();
         return;
     }
-    for (at, (is, expected)) in written.lines().zip(script.lines()).enumerate() {
+    for (at, (actual, expected)) in transcript.lines().zip(script.lines()).enumerate() {
         assert_eq!(
-            is,
+            actual,
             expected,
             "{name}.txt:{}: actual (left) and expected (right) differ",
             at + 1
         );
     }
-    assert_eq!(written.lines().count(), script.lines().count(), "{name}.txt ends differently");
+    assert_eq!(transcript.lines().count(), script.lines().count(), "{name}.txt ends differently");
 }
 
 pub(crate) struct Runner {
@@ -99,7 +100,7 @@ fn copy_of(engine: &MemoryEngine) -> MemoryEngine {
             batch.put(cf, key.to_vec(), value.to_vec());
             ControlFlow::Continue(())
         };
-        engine.sweep(cf, b"", b"", visit).unwrap();
+        engine.scan_uncached(cf, b"", b"", visit).unwrap();
     }
     copy.write_synced(batch).unwrap();
     copy
@@ -170,11 +171,11 @@ impl Runner {
             }
             ["change", node, id, list, rest @ ..] => {
                 let version = if let ["at", version] = rest { Some(number(version)) } else { None };
-                cluster.change(number(node), group(id), list, version);
+                cluster.change_members(number(node), group(id), list, version);
             }
-            ["members", id] => cluster.members(group(id)),
-            ["progress", node, id] => cluster.progress(number(node), group(id)),
-            ["unapplied", node, id] => cluster.unapplied(number(node), group(id)),
+            ["members", id] => cluster.print_members(group(id)),
+            ["progress", node, id] => cluster.print_progress(number(node), group(id)),
+            ["unapplied", node, id] => cluster.print_unapplied(number(node), group(id)),
             ["lowest-match", node, id] => cluster.lowest_match(number(node), group(id)),
             ["keep", id, "awake"] => cluster.keep_awake(group(id), true),
             ["let", id, "sleep"] => cluster.keep_awake(group(id), false),
@@ -206,7 +207,7 @@ impl Runner {
             }
             ["fill", node, id, count] => self.fill(number(node), group(id), number(count)),
             ["read", node, id] => {
-                let token = cluster.token();
+                let token = cluster.next_token();
                 cluster.step(number(node), RaftEvent::Read { group: RegionId(group(id)), token });
             }
             ["renew", node, id] => {
@@ -221,12 +222,12 @@ impl Runner {
             }
             ["cut", which @ ..] => cluster.cuts.extend(links(which)),
             ["heal"] => cluster.cuts.clear(),
-            ["stall", node] => cluster.host(number(node)).stalls = true,
+            ["stall", node] => cluster.host(number(node)).writes_slowly = true,
             ["persist", node] => cluster.resume(number(node), Lane::Log),
             ["install" | "apply", node] => cluster.resume(number(node), Lane::Machine),
             ["flow", node] => {
                 let host = cluster.host(number(node));
-                (host.stalls, host.applies_slowly) = (false, false);
+                (host.writes_slowly, host.applies_slowly) = (false, false);
                 cluster.resume(number(node), Lane::Log);
                 cluster.resume(number(node), Lane::Machine);
             }
@@ -249,13 +250,13 @@ impl Runner {
             ["copy-disk", node] => self.copy = Some(copy_of(&cluster.host(number(node)).engine)),
             ["restore-disk", node] => cluster.host(number(node)).engine = self.copy.take().unwrap(),
             ["older", node] => cluster.host(number(node)).is_old_version = true,
-            ["trace", switch] => cluster.traces = *switch == "on",
+            ["trace", switch] => cluster.trace_messages = *switch == "on",
             ["clock", millis] => cluster.time_ms = number(millis),
             ["fresh", id] => cluster.closed_timestamps(group(id)),
             ["vouched", node, id] => cluster.quiescent_closed_timestamp(number(node), group(id)),
-            ["status", id] => cluster.status(group(id)),
+            ["status", id] => cluster.print_status(group(id)),
             ["log", node, id] => {
-                let words = match cluster.host(number(node)).log(group(id)) {
+                let words = match cluster.host(number(node)).log_extent(group(id)) {
                     (_, _, 0) => "empty".to_owned(),
                     (first, last, 1) if first == last => format!("i{first} alone"),
                     (first, last, count) => {
@@ -300,7 +301,7 @@ impl Runner {
                     hosted.lease = lease;
                 }
                 match lease {
-                    Some(lease) if lease.renew => "valid, to be renewed",
+                    Some(lease) if lease.should_renew => "valid, to be renewed",
                     Some(_) => "valid",
                     None => "no lease",
                 }
@@ -315,7 +316,7 @@ impl Runner {
             ["manual"] => self.manual = true,
             ["auto"] => self.manual = false,
             ["work", node] => {
-                cluster.work(number(node));
+                cluster.run_turn(number(node));
             }
             ["deliver"] => {
                 cluster.deliver(|_, _| true);

@@ -7,15 +7,16 @@ use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, Role};
 
 use crate::cluster::Cluster;
-use crate::host::{Host, list};
+use crate::host::{Host, format_members};
 
 impl Cluster {
     /// Prints the members that each node has applied.
-    pub(crate) fn members(&mut self, group: u64) {
-        let hosts = self.hosts.iter().filter(|(_, host)| host.runs);
+    pub(crate) fn print_members(&mut self, group: u64) {
+        let hosts = self.hosts.iter().filter(|(_, host)| host.is_running);
         let line = |(node, host): (&u64, &Host)| {
             let hosted = host.groups.get(&group)?;
-            let (version, members) = (hosted.applied.conf_ver, list(&hosted.applied.members));
+            let (version, members) =
+                (hosted.applied.conf_ver, format_members(&hosted.applied.members));
             Some(match hosted.applied.members.is_empty() {
                 true => format!("n{node} p{} waits", hosted.peer),
                 false => format!("n{node} p{} version {version}: {members}", hosted.peer),
@@ -26,16 +27,16 @@ impl Cluster {
     }
 
     /// Prints the other members' progress, and since when the leader has been unresponsive.
-    pub(crate) fn progress(&mut self, node: u64, group: u64) {
+    pub(crate) fn print_progress(&mut self, node: u64, group: u64) {
         let now = self.now;
         let ago = |since: Instant| format!("silent for {} ms", now.since(since).as_millis());
         let view = self.hosts[&node].groups[&group].view.clone();
         let mut lines = Vec::new();
         match view.replication() {
             Some(replication) => {
-                lines.push(format!("up to {}", replication.last));
+                lines.push(format!("up to {}", replication.last_index));
                 lines.extend(replication.peers.iter().map(|peer| {
-                    let snapshot = if peer.snapshot { ", gets a snapshot" } else { "" };
+                    let snapshot = if peer.needs_snapshot { ", gets a snapshot" } else { "" };
                     let silent = peer.unresponsive_since.map(ago).map(|ago| format!(", {ago}"));
                     let (id, matched) = (peer.peer, peer.matched);
                     format!("{id} has {matched}{snapshot}{}", silent.unwrap_or_default())
@@ -53,7 +54,7 @@ impl Cluster {
     }
 
     /// Prints each member's committed but unapplied entries, as the leader publishes them.
-    pub(crate) fn unapplied(&mut self, node: u64, group: u64) {
+    pub(crate) fn print_unapplied(&mut self, node: u64, group: u64) {
         let Some(replication) = self.hosts[&node].groups[&group].view.replication() else {
             return self.emit("settled".to_owned());
         };
@@ -79,7 +80,7 @@ impl Cluster {
 
     /// Prints each replica's closed timestamp.
     pub(crate) fn closed_timestamps(&mut self, group: u64) {
-        let running = self.hosts.iter().filter(|(_, host)| host.runs);
+        let running = self.hosts.iter().filter(|(_, host)| host.is_running);
         let hosted = running.filter_map(|(node, host)| Some((node, host.groups.get(&group)?)));
         let lines: Vec<String> = hosted
             .map(|(node, hosted)| match hosted.view.closed_timestamp().time_ms {
@@ -99,17 +100,17 @@ impl Cluster {
         let voters: Vec<NodeId> = voters.map(|member| member.node).collect();
         let (_, quiesced) = hosted.view.staleness();
         let proof = host.liveness.proof(quiesced);
-        let words = match proof.map_or(0, |proof| quorum_time(&proof.times, &voters)) {
+        let text = match proof.map_or(0, |proof| quorum_time(&proof.times, &voters)) {
             0 => "not confirmed".to_owned(),
             time => format!("closed timestamp {time}"),
         };
-        self.emit(words);
+        self.emit(text);
     }
 
-    pub(crate) fn status(&mut self, group: u64) {
+    pub(crate) fn print_status(&mut self, group: u64) {
         let mut lines = Vec::new();
         for (node, host) in &self.hosts {
-            if !host.runs {
+            if !host.is_running {
                 lines.push(format!("n{node} is down"));
                 continue;
             }
@@ -126,7 +127,7 @@ impl Cluster {
     }
 }
 
-pub(crate) fn short(command: &str) -> &str {
+pub(crate) fn abbreviate(command: &str) -> &str {
     if command.len() > 30 { "<long command>" } else { command }
 }
 

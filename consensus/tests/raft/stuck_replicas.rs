@@ -58,12 +58,12 @@ fn a_diverged_voter_is_stalled_until_it_is_rebuilt() {
 }
 
 #[test]
-fn a_leader_that_cannot_commit_its_first_entry_publishes_that_and_rebuilds_the_voter() {
+fn a_leader_that_cannot_commit_its_first_entry_reports_the_stall_and_rebuilds_the_voter() {
     let mut runner = forked(9);
     // Node 1 keeps its commit index, which a rebuild of node 2 must reach.
     runner.play("stop 1 keep 99; stop 3; restart 1; restart 2; tick 70");
     let replication = view(&runner, 1).replication().unwrap();
-    assert!(replication.committed < replication.last);
+    assert!(replication.committed < replication.last_index);
     assert_eq!(stalled(&runner, 1), [2]);
 
     runner.play("quarantine 2 r1; tick 30; propose 1 r1 last; tick 2");

@@ -21,7 +21,7 @@ fn start(voters: u64) -> (Host, Worker<u64>) {
 }
 
 /// Executes up to `max_steps` steps and jobs, beginning new turns while there is work. Returns a
-/// description of each, which is empty unless it is externally visible.
+/// description of each, which is empty unless the step or job is externally visible.
 fn work(
     (host, worker): &mut (Host, Worker<u64>),
     msg: WorkerMsg<u64>,
@@ -29,7 +29,7 @@ fn work(
 ) -> Vec<String> {
     let (mut msgs, mut steps) = (vec![msg], Vec::new());
     while steps.len() < max_steps {
-        if let Some(step) = worker.next() {
+        if let Some(step) = worker.peek_step() {
             steps.push(match step {
                 TurnStep::Send(messages) => format!("ack {}", messages[0].envelope.index),
                 _ => String::new(),
@@ -47,7 +47,7 @@ fn work(
         } else if msgs.is_empty() && worker.sleeps_until().is_some() {
             break;
         } else {
-            worker.begin(&mut msgs, host);
+            worker.begin_turn(&mut msgs, host);
         }
     }
     steps
@@ -101,21 +101,21 @@ fn an_awaited_command_is_applied_before_the_next_write() {
 #[test]
 fn commands_are_refused_while_too_much_log_waits_for_the_disk() {
     let mut process = start(1);
-    process.0.stalls = true;
+    process.0.writes_slowly = true;
     let large = "x".repeat(BACKLOG_BYTES * 2 / 3);
     // The first command is being written, two more fill the backlog, and the fourth is refused.
     for token in 1..=4 {
         work(&mut process, propose(token, &large), usize::MAX);
     }
     let refused = |host: &Host| -> Vec<String> {
-        host.done.output.iter().filter(|line| line.contains("refused")).cloned().collect()
+        host.turn_output.output.iter().filter(|line| line.contains("refused")).cloned().collect()
     };
     let expected =
         ["n1 #4 refused: Busy { reason: \"too many Raft log writes are waiting for the disk\" }"];
     assert_eq!(refused(&process.0), expected);
 
     let (host, worker) = &mut process;
-    host.stalls = false;
+    host.writes_slowly = false;
     let job = host.paused_jobs.remove(0);
     host.run(worker, job);
     work(&mut process, propose(5, &large), usize::MAX);
@@ -130,7 +130,7 @@ fn a_peer_is_not_created_while_its_deletion_is_queued() {
     let (group, peer) = (RegionId(2), PeerId(1));
     let new = host.open(group.0, peer.0, members(&[1, 2, 3].into()), false).unwrap();
     let events = [RaftEvent::Destroy { group, peer }, RaftEvent::Create(Box::new(new))];
-    worker.begin(&mut events.map(WorkerMsg::Event).into(), host);
+    worker.begin_turn(&mut events.map(WorkerMsg::Event).into(), host);
     work(&mut process, WorkerMsg::Event(RaftEvent::Tick), usize::MAX);
-    assert_eq!(process.1.multi_raft().counts().0, 1, "only the first group is hosted");
+    assert_eq!(process.1.multi_raft().group_counts().0, 1, "only the first group is hosted");
 }

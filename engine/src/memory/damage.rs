@@ -24,7 +24,7 @@ impl MemoryEngine {
 impl MemoryState {
     /// Fails if the key cannot be read.
     pub(super) fn check_key(&self, cf: Cf, key: &[u8]) -> Result<(), EngineError> {
-        self.readable()?;
+        self.check_readable()?;
         let covers = |it: &&Damage| it.cf == cf && *it.start <= *key && is_below(key, &it.end);
         self.damage.iter().find(covers).map_or(Ok(()), |damage| Err(read_error(damage)))
     }
@@ -32,7 +32,7 @@ impl MemoryState {
     /// Fails if the end of the range is damaged. This imitates RocksDB, where an ingest first reads
     /// the range's last key.
     pub(super) fn check_end(&self, cf: Cf, range: &KeyRange) -> Result<(), EngineError> {
-        let mut inside = self.damage.iter().filter_map(|it| it.inside(cf, range));
+        let mut inside = self.damage.iter().filter_map(|it| it.intersection(cf, range));
         inside.find(|it| it.end == range.end).map_or(Ok(()), |damage| Err(read_error(&damage)))
     }
 
@@ -65,10 +65,10 @@ impl MemoryState {
         let listed = self.damage.iter().position(|it| it == damage);
         let Some(at) = listed.or_else(|| self.damage.iter().position(|it| damage.is_part_of(it)))
         else {
-            return self.writable();
+            return self.check_writable();
         };
         self.sync()?;
-        self.number += 1;
+        self.last_batch += 1;
         self.clear_range(damage.cf, &damage.start, &damage.end, &mut Vec::new());
         let rest = self.damage.remove(at).without(damage);
         self.damage.extend(rest);
@@ -77,7 +77,7 @@ impl MemoryState {
 
     /// Completes a whole scrub pass in each call, because simulated damage needs no search.
     pub(super) fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
-        self.readable()?;
+        self.check_readable()?;
         match self.damage.iter().find(|it| it.cf.number().is_none()) {
             Some(damage) => Err(read_error(damage)),
             None => Ok(ScrubStep { bytes: budget_bytes, pass_complete: true }),

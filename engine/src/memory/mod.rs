@@ -40,7 +40,7 @@ pub struct MemoryEngine {
 struct MemoryState {
     families: [Versions; Cf::ALL.len()],
     /// Number of the last batch.
-    number: u64,
+    last_batch: u64,
     /// Number of open snapshots at each batch number.
     snapshots: BTreeMap<u64, usize>,
     /// Undo records of the unsynced batches, oldest first.
@@ -81,8 +81,8 @@ impl MemoryEngine {
         state.snapshots.clear();
         state.families.iter_mut().for_each(Versions::drop_old_versions);
         let kept = keep(state.unsynced.len()).min(state.unsynced.len());
-        state.number += 1;
-        let number = state.number;
+        state.last_batch += 1;
+        let number = state.last_batch;
         for replaced in state.unsynced.drain(kept..).rev() {
             for (cf, (key, value)) in replaced.into_iter().rev() {
                 state.families[cf.index()].set(&key, value, number, false);
@@ -91,7 +91,7 @@ impl MemoryEngine {
         // Batches replayed by recovery are durable.
         let restarted = MemoryState {
             families: state.families,
-            number,
+            last_batch: number,
             staged: state.staged,
             unfinished: state.unfinished,
             damage: state.damage,
@@ -110,19 +110,19 @@ impl MemoryEngine {
         self.state.lock().sync_fault = true;
     }
 
-    /// Lets `changes` more disk operations succeed (writes, syncs, ingests and discards). The next
-    /// one fails without effect and poisons the engine.
-    pub fn fail_after(&self, changes: usize) {
-        self.state.lock().operations_left = Some(changes);
+    /// Lets this many more disk operations succeed (writes, syncs, ingests and discards). The next
+    /// operation fails without effect and poisons the engine.
+    pub fn fail_after(&self, operations: usize) {
+        self.state.lock().operations_left = Some(operations);
     }
 }
 
 impl MemoryState {
-    fn writable(&self) -> Result<(), EngineError> {
+    fn check_writable(&self) -> Result<(), EngineError> {
         self.poison.clone().map_or(Ok(()), Err)
     }
 
-    fn readable(&self) -> Result<(), EngineError> {
+    fn check_readable(&self) -> Result<(), EngineError> {
         if self.crashed { Err(EngineError::Closed) } else { Ok(()) }
     }
 
@@ -132,8 +132,8 @@ impl MemoryState {
     }
 
     /// Counts one disk operation, and fails if an injected fault is due.
-    fn change(&mut self) -> Result<(), EngineError> {
-        self.writable()?;
+    fn count_disk_operation(&mut self) -> Result<(), EngineError> {
+        self.check_writable()?;
         match &mut self.operations_left {
             Some(0) => return Err(self.poison(fault("a change"))),
             Some(left) => *left -= 1,
@@ -143,13 +143,13 @@ impl MemoryState {
     }
 
     fn write(&mut self, batch: WriteBatch) -> Result<(), EngineError> {
-        self.change()?;
+        self.count_disk_operation()?;
         if batch.is_empty() {
             return Ok(());
         }
         self.stats.batches += 1;
         self.stats.written_bytes += batch.bytes() as u64;
-        self.number += 1;
+        self.last_batch += 1;
         let mut replaced = Vec::with_capacity(batch.len());
         for op in batch.into_ops() {
             match op {
@@ -166,7 +166,7 @@ impl MemoryState {
 
     fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>, replaced: &mut Vec<(Cf, Entry)>) {
         let keep = !self.snapshots.is_empty();
-        let before = self.families[cf.index()].set(&key, value, self.number, keep);
+        let before = self.families[cf.index()].set(&key, value, self.last_batch, keep);
         replaced.push((cf, (key, before)));
     }
 
@@ -179,7 +179,7 @@ impl MemoryState {
     }
 
     fn sync(&mut self) -> Result<(), EngineError> {
-        self.change()?;
+        self.count_disk_operation()?;
         if std::mem::take(&mut self.sync_fault) {
             return Err(self.poison(fault("syncing")));
         }
@@ -209,7 +209,7 @@ impl Engine for MemoryEngine {
     fn stage(&self, name: &str) -> Result<Box<dyn Stage>, EngineError> {
         check_staged_name(name);
         let mut state = self.state.lock();
-        state.writable()?;
+        state.check_writable()?;
         state.unfinished.remove(name);
         Ok(Box::new(MemoryStage::new(Arc::clone(&self.state), name, Vec::new())))
     }
@@ -217,28 +217,28 @@ impl Engine for MemoryEngine {
     fn resume_stage(&self, name: &str) -> Result<Option<ResumedStage>, EngineError> {
         check_staged_name(name);
         let state = self.state.lock();
-        state.writable()?;
+        state.check_writable()?;
         let Some((entries, note)) = state.unfinished.get(name).cloned() else { return Ok(None) };
         Ok(Some((Box::new(MemoryStage::new(Arc::clone(&self.state), name, entries)), note)))
     }
 
-    fn unfinished(&self) -> Result<Vec<(String, Bytes)>, EngineError> {
+    fn unfinished_files(&self) -> Result<Vec<(String, Bytes)>, EngineError> {
         let state = self.state.lock();
-        state.readable()?;
+        state.check_readable()?;
         let pair = |(name, (_, note)): (&String, &(_, Bytes))| (name.clone(), note.clone());
         Ok(state.unfinished.iter().map(pair).collect())
     }
 
-    fn staged(&self) -> Result<Vec<String>, EngineError> {
+    fn staged_files(&self) -> Result<Vec<String>, EngineError> {
         let state = self.state.lock();
-        state.readable()?;
+        state.check_readable()?;
         Ok(state.staged.keys().cloned().collect())
     }
 
     fn discard_staged(&self, name: &str) -> Result<(), EngineError> {
         check_staged_name(name);
         let mut state = self.state.lock();
-        state.change()?;
+        state.count_disk_operation()?;
         state.staged.remove(name);
         state.unfinished.remove(name);
         Ok(())
@@ -254,14 +254,14 @@ impl Engine for MemoryEngine {
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {
         let state = self.state.lock();
-        state.writable()?;
+        state.check_writable()?;
         let found = state.staged.contains_key(name);
         if found { Ok(()) } else { Err(EngineError::NotStaged { name: name.to_owned() }) }
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
         let state = self.state.lock();
-        state.readable()?;
+        state.check_readable()?;
         if let Some((_, error)) = state.first_damage(cf, start, end, Direction::Forward) {
             return Err(error);
         }

@@ -17,9 +17,9 @@ const PAGE_SIZES: (usize, usize) = (16, 1024);
 impl MemoryEngine {
     pub(super) fn view(&self) -> MemoryView {
         let mut state = self.state.lock();
-        let number = state.number;
+        let number = state.last_batch;
         *state.snapshots.entry(number).or_default() += 1;
-        MemoryView { state: Arc::clone(&self.state), number }
+        MemoryView { state: Arc::clone(&self.state), batch_number: number }
     }
 }
 
@@ -32,7 +32,7 @@ impl Reader for MemoryEngine {
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         let state = self.state.lock();
-        state.readable()?;
+        state.check_readable()?;
         keys.iter().try_for_each(|key| state.check_key(cf, key))?;
         let family = &state.families[cf.index()];
         Ok(keys.iter().map(|key| family.get(key, u64::MAX).cloned()).collect())
@@ -50,20 +50,20 @@ impl Reader for MemoryEngine {
     }
 }
 
-/// A snapshot of the engine as of one batch.
+/// A snapshot of the engine as of the write batch with the sequence number `number`.
 pub(super) struct MemoryView {
     state: Arc<Mutex<MemoryState>>,
-    number: u64,
+    batch_number: u64,
 }
 
 impl Drop for MemoryView {
     fn drop(&mut self) {
         let mut state = self.state.lock();
         // The entry is missing if a simulated crash has cleared the snapshot counts.
-        let Some(count) = state.snapshots.get_mut(&self.number) else { return };
+        let Some(count) = state.snapshots.get_mut(&self.batch_number) else { return };
         *count -= 1;
         if *count == 0 {
-            state.snapshots.remove(&self.number);
+            state.snapshots.remove(&self.batch_number);
         }
         if state.snapshots.is_empty() {
             state.families.iter_mut().for_each(Versions::drop_old_versions);
@@ -75,7 +75,7 @@ impl Reader for MemoryView {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let state = self.state.lock();
         state.check_key(cf, key)?;
-        Ok(state.families[cf.index()].get(key, self.number).cloned())
+        Ok(state.families[cf.index()].get(key, self.batch_number).cloned())
     }
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
@@ -100,7 +100,7 @@ impl Reader for MemoryView {
                 (None, _) => {}
             }
             let state = self.state.lock();
-            state.readable()?;
+            state.check_readable()?;
             let damaged = state.first_damage(cf, start, end, direction);
             let page = match (&damaged, direction) {
                 (Some((edge, _)), Direction::Reverse) if edge.is_empty() => Vec::new(),
@@ -110,7 +110,7 @@ impl Reader for MemoryView {
                         (Some((edge, _)), Direction::Reverse) => low = Bound::Included(edge),
                         (None, _) => {}
                     }
-                    state.families[cf.index()].page(low, high, direction, self.number, limit)
+                    state.families[cf.index()].page(low, high, direction, self.batch_number, limit)
                 }
             };
             drop(state);

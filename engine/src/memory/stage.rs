@@ -34,7 +34,11 @@ impl MemoryStage {
 impl Stage for MemoryStage {
     fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         assert!(cf.number().is_some(), "{cf:?} holds no region data");
-        if self.entries.last().is_some_and(|(of, last, _)| (*of, last.as_ref()) >= (cf, key)) {
+        if self
+            .entries
+            .last()
+            .is_some_and(|(last_cf, last, _)| (*last_cf, last.as_ref()) >= (cf, key))
+        {
             return Err(EngineError::Unordered { name: self.name.clone() });
         }
         self.bytes += (key.len() + value.len()) as u64;
@@ -44,15 +48,15 @@ impl Stage for MemoryStage {
 
     fn checkpoint(&mut self, note: &[u8]) -> Result<(), EngineError> {
         let mut state = self.state.lock();
-        state.writable()?;
-        let kept = (self.entries.clone(), Bytes::copy_from_slice(note));
-        state.unfinished.insert(self.name.clone(), kept);
+        state.check_writable()?;
+        let checkpoint = (self.entries.clone(), Bytes::copy_from_slice(note));
+        state.unfinished.insert(self.name.clone(), checkpoint);
         Ok(())
     }
 
     fn finish(self: Box<Self>) -> Result<StagedFile, EngineError> {
         let mut state = self.state.lock();
-        state.writable()?;
+        state.check_writable()?;
         state.unfinished.remove(&self.name);
         let entries = self.entries.len() as u64;
         state.staged.insert(self.name.clone(), Arc::new(self.entries));
@@ -67,7 +71,7 @@ impl MemoryState {
         name: &str,
         parts: &[(Cf, KeyRange)],
     ) -> Result<(), EngineError> {
-        self.writable()?;
+        self.check_writable()?;
         let missing = || EngineError::NotStaged { name: name.to_owned() };
         let file = Arc::clone(self.staged.get(name).ok_or_else(missing)?);
         let inside = |(cf, key, _): &StagedRecord| {
@@ -78,7 +82,7 @@ impl MemoryState {
         }
         parts.iter().try_for_each(|(cf, range)| self.check_end(*cf, range))?;
         self.sync()?;
-        self.number += 1;
+        self.last_batch += 1;
         let mut replaced = Vec::new();
         for (cf, range) in parts {
             self.clear_range(*cf, &range.start, &range.end, &mut replaced);

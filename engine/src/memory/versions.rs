@@ -92,12 +92,12 @@ impl Versions {
             return Vec::new();
         }
         let range = self.keys.range::<[u8], _>((start, end));
-        let shown = |(key, versions): (&Bytes, &Vec<ValueVersion>)| {
+        let visible_entry = |(key, versions): (&Bytes, &Vec<ValueVersion>)| {
             visible(versions, number).map(|value| (key.clone(), value.clone()))
         };
         match direction {
-            Direction::Forward => range.filter_map(shown).take(limit).collect(),
-            Direction::Reverse => range.rev().filter_map(shown).take(limit).collect(),
+            Direction::Forward => range.filter_map(visible_entry).take(limit).collect(),
+            Direction::Reverse => range.rev().filter_map(visible_entry).take(limit).collect(),
         }
     }
 

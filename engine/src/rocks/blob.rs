@@ -100,7 +100,7 @@ pub(super) fn list_all(shared: &RocksShared) -> Result<Vec<LiveBlob>, EngineErro
 
 /// Decodes an entry of an SST file's data block. If it is a blob reference, returns the user key,
 /// the number of the blob file and the offset of the value.
-pub(super) fn reference<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a [u8], u64, u64)> {
+pub(super) fn decode_reference<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a [u8], u64, u64)> {
     let (key, [REFERENCE_TYPE, ..]) = key.split_last_chunk::<8>()? else { return None };
     let mut fields = value.get(1..)?;
     Some((key, take_varint(&mut fields)?, take_varint(&mut fields)?))

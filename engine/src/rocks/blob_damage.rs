@@ -66,9 +66,9 @@ pub(super) fn check_sizes(shared: &RocksShared) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Examines the files on which garbage collection has failed. It also fails on overwritten and
-/// deleted values whose references still exist, so those are compacted away. Collection must be
-/// disabled.
+/// Examines the files on which garbage collection has failed. Collection also fails on damaged
+/// values that were overwritten or deleted but are still referenced, so this function compacts
+/// those references away. The caller must have disabled collection.
 pub(super) fn unblock_collection(
     engine: &RocksEngine,
     files: &[LiveBlob],
@@ -153,7 +153,7 @@ fn find_references(
     for block in &sst.blocks {
         // A block that is damaged, or that a repair has emptied, has no usable references.
         let _ = sst.visit_entries(block.handle, &mut |key, value| {
-            let reference = blob::reference(key, value);
+            let reference = blob::decode_reference(key, value);
             let inside = reference.filter(|(_, file, at)| *file == number && offsets.contains(at));
             keys.extend(inside.map(|(key, ..)| key.to_vec()));
         });
@@ -172,7 +172,7 @@ fn rewrite_readable(engine: &RocksEngine, file: &LiveBlob, keys: &Keys) -> Resul
         // Do not wait for a write stall to end. Its cause may be a damaged SST file, which is
         // examined only after this function returns.
         let exclusive = shared.damage.write_gate.try_write_for(WRITE_GATE_TIMEOUT);
-        if exclusive.is_none() || shared.gauge(rocksdb::properties::IS_WRITE_STOPPED) > 0 {
+        if exclusive.is_none() || shared.sum_property(rocksdb::properties::IS_WRITE_STOPPED) > 0 {
             shared.damage.suspects.add_blob_file(file.number);
             break;
         }

@@ -2,15 +2,16 @@
 //!
 //! While its collection is enabled, RocksDB copies the live values of the oldest blob files in
 //! every compaction, whether those files have garbage or not. That would rewrite as much as keeping
-//! the values in SST files. So it is enabled only while a family has too much garbage, and only for
-//! as many files as are needed to free a part of it.
+//! the values in SST files. So it is enabled only while a column family has too much garbage, and
+//! only for as many files as are needed to free a part of it.
 //!
 //! A value becomes garbage when a compaction drops its reference. References are small, so the
-//! levels are scaled down by the ratio of SST bytes to all bytes. Otherwise the upper levels could
-//! hide as much overwritten data as the last level holds, and collection would copy it.
+//! levels fill slowly and are rarely compacted. Their target sizes are therefore scaled down by the
+//! ratio of SST bytes to all bytes. Otherwise the upper levels could hide as much overwritten data
+//! as the last level holds, and collection would copy it.
 //!
 //! SST files are scaled down too. One compaction collects the blobs of one SST file, and RocksDB
-//! deletes no blob file of the family while it runs, so it must be short.
+//! deletes no blob file of the family during that compaction, so the compaction must be short.
 
 use parking_lot::Mutex;
 
@@ -95,7 +96,7 @@ pub(super) fn adjust(
     free_bytes: &dyn Fn() -> u64,
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
-    let mut current = shared.blobs.current.lock();
+    let mut current = shared.blob_collector.current.lock();
     let has_failed = shared.damage.suspects.take_collection_failure();
     let lost = shared.damage.lost.list();
     for (cf, current) in FAMILIES.into_iter().zip(current.iter_mut()) {
@@ -148,16 +149,16 @@ fn plan(files: &[LiveBlob], space: u64) -> Option<Round> {
 /// rarely change.
 fn scaled_options(shared: &RocksShared, cf: Cf) -> FamilyOptions {
     let name = rocksdb::properties::LIVE_SST_FILES_SIZE;
-    let ssts = shared.database().property_int_value_cf(shared.family(cf), name).ok().flatten();
+    let sst_bytes = shared.database().property_int_value_cf(shared.family(cf), name).ok().flatten();
     let (total, garbage) = blob::usage(shared, cf);
-    let ssts = ssts.unwrap_or(0).max(1);
-    let factor = 1 + total.saturating_sub(garbage) / ssts;
+    let sst_bytes = sst_bytes.unwrap_or(0).max(1);
+    let factor = 1 + total.saturating_sub(garbage) / sst_bytes;
     let level_base_bytes =
-        (shared.blobs.level_base_bytes >> factor.ilog2()).max(MIN_LEVEL_BASE_BYTES);
-    let file_bytes = (ssts / FILES_PER_FAMILY)
+        (shared.blob_collector.level_base_bytes >> factor.ilog2()).max(MIN_LEVEL_BASE_BYTES);
+    let file_bytes = (sst_bytes / FILES_PER_FAMILY)
         .next_power_of_two()
         .clamp(level_base_bytes / MAX_FILE_RATIO, level_base_bytes.saturating_mul(MAX_FILE_RATIO))
-        .min(shared.blobs.file_bytes);
+        .min(shared.blob_collector.file_bytes);
     FamilyOptions { level_base_bytes, file_bytes, round: None }
 }
 

@@ -69,7 +69,7 @@ pub(super) struct DamageFindings {
     /// no file).
     pub(super) unexplained: BTreeMap<Option<u64>, u32>,
     /// Families whose [`STALL_LIMITS`] are currently disabled.
-    lifted: BTreeSet<Cf>,
+    stalls_disabled: BTreeSet<Cf>,
 }
 
 /// A live SST file.
@@ -94,7 +94,7 @@ pub(super) struct DamagedFile {
 pub(super) enum DamagedPart {
     /// The metadata is damaged, with the reason. No part of the file can be trusted.
     Whole(String),
-    /// These data blocks, in key order, with bounds inside those of the file.
+    /// Only these data blocks are damaged. They are in key order, clipped to the file's bounds.
     Blocks(Vec<DataBlock>),
 }
 
@@ -227,7 +227,7 @@ pub(super) fn examine(
     let blobs = blob_damage::examine(engine, shared.damage.suspects.take_blobs());
     blobs.map_err(|error| shared.poison(error))?;
     let suspects = shared.damage.suspects.take();
-    if suspects.is_empty() && findings.files.is_empty() && findings.lifted.is_empty() {
+    if suspects.is_empty() && findings.files.is_empty() && findings.stalls_disabled.is_empty() {
         return Ok(());
     }
     let mut examine_all = || {
@@ -240,7 +240,7 @@ pub(super) fn examine(
         let mut live = live_files(shared)?;
         findings.unexplained.retain(|file, _| file.is_none_or(|file| live.contains_key(&file)));
         let mut refresh =
-            |it: &mut DamagedFile| live.remove(&it.file.number).map(|now| it.file = now);
+            |it: &mut DamagedFile| live.remove(&it.file.number).map(|file| it.file = file);
         findings.files.retain(|_, damaged| refresh(damaged).is_some());
         restore_stall_limits(shared, findings)
     };
@@ -295,10 +295,10 @@ fn record(
     let (shared, file) = (&*engine.shared, &damaged.file);
     // Compactions of the family now fail, and a stall would block the writes that repair needs.
     if let Some(cf) = file.cf
-        && findings.lifted.insert(cf)
+        && findings.stalls_disabled.insert(cf)
     {
         shared.stall_thresholds[cf.index()].set_lifted(true);
-        set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, _, lifted)| (name, lifted)))?;
+        set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, _, disabled)| (name, disabled)))?;
     }
     let is_regional = file.cf.is_some_and(|cf| cf.number().is_some());
     let is_repaired = match (&damaged.part, file.cf) {
@@ -351,19 +351,19 @@ fn restore_stall_limits(
     shared: &RocksShared,
     findings: &mut DamageFindings,
 ) -> Result<(), EngineError> {
-    for cf in findings.lifted.clone() {
+    for cf in findings.stalls_disabled.clone() {
         let level_0 = properties::num_files_at_level(0);
         let files = shared.database().property_int_value_cf(shared.family(cf), &level_0);
         if files.ok().flatten().is_none_or(|files| files < L0_SLOWDOWN_FILES)
             && findings.files.values().all(|damaged| damaged.file.cf != Some(cf))
         {
             set_stall_limits(shared, cf, STALL_LIMITS.map(|(name, normal, _)| (name, normal)))?;
-            findings.lifted.remove(&cf);
+            findings.stalls_disabled.remove(&cf);
             shared.stall_thresholds[cf.index()].set_lifted(false);
             // Keep `stall_error` from reporting the compactions that failed on the damage.
             shared
                 .recovered_errors
-                .store(shared.gauge(properties::BACKGROUND_ERRORS), Ordering::Relaxed);
+                .store(shared.sum_property(properties::BACKGROUND_ERRORS), Ordering::Relaxed);
         }
     }
     Ok(())
@@ -374,6 +374,6 @@ fn set_stall_limits(
     cf: Cf,
     limits: [(&str, &str); STALL_LIMITS.len()],
 ) -> Result<(), EngineError> {
-    let set = shared.database().set_options_cf(shared.family(cf), &limits);
-    set.map_err(|error| EngineError::from_rocks("changing write stall limits", &error))
+    let result = shared.database().set_options_cf(shared.family(cf), &limits);
+    result.map_err(|error| EngineError::from_rocks("changing write stall limits", &error))
 }

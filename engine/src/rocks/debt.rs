@@ -37,7 +37,7 @@ impl StallThresholds {
         // RocksDB delays writes one memtable below its maximum. One more is kept in reserve for the
         // writes that are admitted before all leaders have learned of the backlog.
         let stall_memtables = memtables.saturating_sub(2);
-        let backlog = |normal, stall| Backlog { current: 0, normal, stall };
+        let backlog = |normal, stall| Backlog { current: 0, normal, stall_threshold: stall };
         // RocksDB itself adds compaction threads a quarter of the way to a stall.
         let normal_files = compact_files + stall_files.saturating_sub(compact_files) / 4;
         let thresholds = WriteDebt {

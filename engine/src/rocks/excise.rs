@@ -63,7 +63,7 @@ impl ExcisedRanges {
 /// be damaged.
 pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), EngineError> {
     let shared = &*engine.shared;
-    shared.writable()?;
+    shared.check_writable()?;
     let mut findings = shared.damage.findings.lock();
     damage::examine(engine, &mut findings)?;
     // If `damage` is only a part of a file's damaged range, the rest must stay unreadable after its
@@ -86,7 +86,7 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     };
     let mut covered = Vec::new();
     for DamagedFile { file, part } in findings.files.values() {
-        let (part, is_all_damage) = match part {
+        let (part, is_only_damage) = match part {
             _ if file.cf != Some(damage.cf) => continue,
             DamagedPart::Whole(_) if !covers(&file.smallest, &file.end()) => continue,
             DamagedPart::Whole(reason) => (DamagedPart::Whole(reason.clone()), true),
@@ -96,19 +96,19 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
                 if inside.is_empty() {
                     continue;
                 }
-                let is_all_damage = inside.len() == blocks.len();
-                (DamagedPart::Blocks(inside), is_all_damage)
+                let is_only_damage = inside.len() == blocks.len();
+                (DamagedPart::Blocks(inside), is_only_damage)
             }
         };
-        covered.push((DamagedFile { file: file.clone(), part }, is_all_damage));
+        covered.push((DamagedFile { file: file.clone(), part }, is_only_damage));
     }
-    for (damaged, is_all_damage) in covered {
+    for (damaged, is_only_damage) in covered {
         let number = damaged.file.number;
         // If damage remains, the file is queued for verification again below.
         findings.files.remove(&number);
         findings.unexplained.remove(&Some(number));
-        let result = remove(engine, &damaged, is_all_damage);
-        if !is_all_damage || result.is_err() {
+        let result = remove(engine, &damaged, is_only_damage);
+        if !is_only_damage || result.is_err() {
             shared.damage.suspects.add(Some(number), &damage.reason);
         }
         result?;
@@ -116,12 +116,12 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     lost::delete(engine, damage)
 }
 
-/// Deletes the keys of a damaged part and patches the file. `is_all_damage` means that the file has
-/// no other damage.
+/// Deletes the keys of a damaged part and patches the file. `is_only_damage` means that the file
+/// has no other damage.
 fn remove(
     engine: &RocksEngine,
     damaged: &DamagedFile,
-    is_all_damage: bool,
+    is_only_damage: bool,
 ) -> Result<(), EngineError> {
     let (shared, file) = (&*engine.shared, &damaged.file);
     let ranges = damaged.ranges();
@@ -133,16 +133,16 @@ fn remove(
     engine.write_synced(batch)?;
     drop_damaged_part(shared, damaged)?;
     // The file is valid now. If this rewrite fails, an ordinary compaction replaces it later.
-    if is_all_damage
+    if is_only_damage
         && !rewrite(shared, file.number)?
         && matches!(damaged.part, DamagedPart::Whole(_))
     {
         // RocksDB may still have the old file open. All keys of the range are deleted, so the files
-        // inside it can be dropped; RocksDB does that below level 0 only.
+        // inside it can be dropped. RocksDB drops no files of level 0.
         let (database, family) = (shared.database(), file.family(shared));
-        let dropped = || database.delete_file_in_range_cf(family, &file.smallest, &file.largest);
-        let dropped = shared.rows.clear(dropped);
-        dropped.map_err(|error| shared.poison(EngineError::from_rocks(OPERATION, &error)))?;
+        let drop_files = || database.delete_file_in_range_cf(family, &file.smallest, &file.largest);
+        let result = shared.row_cache.clear(drop_files);
+        result.map_err(|error| shared.poison(EngineError::from_rocks(OPERATION, &error)))?;
     }
     Ok(())
 }

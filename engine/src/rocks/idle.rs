@@ -3,7 +3,8 @@
 //! RocksDB compacts only as writes fill its memtables and levels. Once writes have nearly stopped,
 //! this module estimates the bytes that recent deletions made obsolete, and compacts each key range
 //! in which they are a large enough fraction of the files to be rewritten. Without new deletions it
-//! does no IO. Compacting drops only the references to blobs; the module `blob_gc` frees those.
+//! does no IO. Compacting drops only the references to blobs; the module `blob_gc` frees the blobs
+//! themselves.
 
 use std::mem;
 use std::ops::ControlFlow;
@@ -55,14 +56,14 @@ struct DeletedSpan {
     start: Vec<u8>,
     end: Vec<u8>,
     /// Estimated bytes that a compaction frees.
-    gain: u64,
+    reclaimable_bytes: u64,
     /// The sampled deleted key at `start`, or `None` for a range deletion.
     key: Option<SampledKey>,
 }
 
 impl IdleReclaimer {
     /// Records the deletions of a batch that has been written.
-    pub(super) fn note(&self, ops: &[Op], written: u64) {
+    pub(super) fn record_deletions(&self, ops: &[Op], written: u64) {
         if ops.iter().any(|op| !matches!(op, Op::Put { .. })) {
             self.deletions.lock().add(ops, written);
         }
@@ -77,22 +78,22 @@ pub(super) fn maintain(
     let shared = &*engine.shared;
     manifest::record_checksum(shared)?;
     let written = shared.written_bytes.load(Ordering::Relaxed);
-    let mut activity = shared.idle.activity.lock();
+    let mut activity = shared.idle_reclaimer.activity.lock();
     let is_quiet =
         written.saturating_sub(mem::replace(&mut activity.written, written)) < QUIET_BYTES;
     activity.quiet_calls = if is_quiet { activity.quiet_calls.saturating_add(1) } else { 0 };
     let idle_calls = activity.quiet_calls.saturating_sub(QUIET_CALLS - 1);
-    let collecting = blob_gc::adjust(engine, idle_calls, free_bytes);
+    let blob_gc_result = blob_gc::adjust(engine, idle_calls, free_bytes);
     activity.calls_since_pass = activity.calls_since_pass.saturating_add(1);
     let is_due = idle_calls > 0 && activity.calls_since_pass >= QUIET_CALLS;
-    let has_work = !activity.has_scanned_ssts || shared.idle.deletions.lock().changed;
+    let has_work = !activity.has_scanned_ssts || shared.idle_reclaimer.deletions.lock().changed;
     if !is_due || !has_work || has_old_snapshot(engine) {
-        return collecting;
+        return blob_gc_result;
     }
     activity.calls_since_pass = 0;
     let is_first_pass = !mem::replace(&mut activity.has_scanned_ssts, true);
-    let Deletions { families, .. } = mem::take(&mut *shared.idle.deletions.lock());
-    let mut result = collecting;
+    let Deletions { families, .. } = mem::take(&mut *shared.idle_reclaimer.deletions.lock());
+    let mut result = blob_gc_result;
     for (cf, deletions) in Cf::ALL.into_iter().zip(families) {
         // A failure in one family must not skip the others.
         result = result.and(reclaim_family(engine, cf, deletions, is_first_pass, free_bytes));
@@ -131,7 +132,7 @@ fn reclaim_family(
         let (Some(first), Some(end)) = (spans.first(), spans.iter().map(|it| &it.end).max()) else {
             continue;
         };
-        let gain: u64 = spans.iter().map(|span| span.gain).sum();
+        let gain: u64 = spans.iter().map(|span| span.reclaimable_bytes).sum();
         let cost: u64 = overlapping(&files, &first.start, end).map(|file| file.size as u64).sum();
         let is_worthwhile = gain >= MIN_GAIN_BYTES && cost / MAX_COST_RATIO <= gain;
         // A quarter of the free space is left for the WAL.
@@ -143,7 +144,7 @@ fn reclaim_family(
             pending.extend([right, left]);
         } else {
             // Keep these spans: later deletions may make them worth a compaction.
-            let family = &mut shared.idle.deletions.lock().families[cf.index()];
+            let family = &mut shared.idle_reclaimer.deletions.lock().families[cf.index()];
             for span in spans {
                 match span.key {
                     Some(key) => family.add_key(&span.start, key),
@@ -184,7 +185,7 @@ fn estimate(
         let weight = weight(&start, &end);
         // A range within one block has an estimated size of 0, but may refer to many large values.
         let gain = size(&start, &end) * weight + HALF_BLOCK_BYTES * (weight - 1);
-        spans.push(DeletedSpan { gain, start, end, key: None });
+        spans.push(DeletedSpan { reclaimable_bytes: gain, start, end, key: None });
     }
     let written = shared.written_bytes.load(Ordering::Relaxed);
     let mut keys = deletions.keys.into_iter().filter(|(key, _)| *key < past_last).peekable();
@@ -201,13 +202,13 @@ fn estimate(
         // `level` is the sampling level, not an LSM level: the key stands for `2^level` deletions.
         let scattered = if is_recent { entry_bytes(files, &start) << key.level } else { 0 };
         spans.push(DeletedSpan {
-            gain: size(&start, &end).max(scattered) * weight(&start, &end),
+            reclaimable_bytes: size(&start, &end).max(scattered) * weight(&start, &end),
             start,
             end,
             key: Some(key),
         });
     }
-    spans.retain(|span| span.gain > 0);
+    spans.retain(|span| span.reclaimable_bytes > 0);
     spans.sort_by(|left, right| left.start.cmp(&right.start));
     Ok(spans)
 }
@@ -227,7 +228,7 @@ fn first_key(
     if blob::FAMILIES.contains(&cf) {
         ffi::scan_keys(shared.database(), shared.family(cf), start, end, &mut |key, _| visit(key));
     } else {
-        engine.sweep(cf, start, end, &mut |key, _| visit(key))?;
+        engine.scan_uncached(cf, start, end, &mut |key, _| visit(key))?;
     }
     Ok(first)
 }

@@ -10,7 +10,7 @@ use rocksdb::{IngestExternalFileOptions, ReadTier, SstFileWriter};
 use super::RocksShared;
 use super::damage::{failed_on_live_file, read_failed};
 use super::list::{StagedFamily, StagedSegment, segment_path};
-use super::stage::{WRITING, failed, finished, open, remove};
+use super::stage::{WRITING, load_finished, open, remove, write_error};
 use super::{manifest, read};
 use crate::{Cf, Engine, EngineError, RocksEngine, check_staged_name};
 
@@ -22,11 +22,11 @@ pub(super) fn ingest(
 ) -> Result<(), EngineError> {
     check_staged_name(name);
     let shared = &*engine.shared;
-    shared.writable()?;
-    let list = finished(shared, name)?;
+    shared.check_writable()?;
+    let list = load_finished(shared, name)?;
     // Ingested data is durable immediately, so earlier writes must be durable first.
     engine.sync()?;
-    shared.rows.clear(|| {
+    shared.row_cache.clear(|| {
         for (cf, KeyRange { start, end }) in replaced {
             // Delete only up to the last existing key, because `end` may be unbounded. If the range
             // is empty (the usual case), delete nothing, so that the file goes to the last level.
@@ -45,22 +45,23 @@ pub(super) fn ingest(
 
 /// Removes the keys from `start` up to `end` from a family.
 ///
-/// Ingests an SST file with only a range tombstone instead of writing one. A tombstone in the
-/// memtable would force a flush before the ingest, and the flushed file, which also holds writes to
-/// all other regions, would be compacted with the whole next level.
+/// Ingests an SST file with only a range tombstone instead of writing the tombstone to the
+/// memtable. A tombstone in the memtable would force a flush before the ingest, and the flushed
+/// file, which also holds writes to all other regions, would be compacted with the whole next
+/// level.
 fn clear(
     shared: &RocksShared,
     name: &str,
     cf: Cf,
     (start, end): (&[u8], &[u8]),
 ) -> Result<(), EngineError> {
-    let number = shared.segments().fetch_add(1, Ordering::Relaxed);
+    let number = shared.next_segment().fetch_add(1, Ordering::Relaxed);
     let path = segment_path(shared.staged_dir(), name, number);
     let mut writer = SstFileWriter::create(&shared.staged_options(cf).compressed);
     let opened = open(&writer, &path);
     let added = opened
-        .and_then(|()| writer.delete_range(start, end).map_err(failed))
-        .and_then(|()| writer.finish().map_err(failed))
+        .and_then(|()| writer.delete_range(start, end).map_err(write_error))
+        .and_then(|()| writer.finish().map_err(write_error))
         .and_then(|()| add(shared, name, cf, std::slice::from_ref(&path), shared.can_link()));
     // The file remains if the ingest failed or the file system has no hard links.
     remove(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
@@ -83,7 +84,7 @@ fn add_part(shared: &RocksShared, name: &str, part: &StagedFamily) -> Result<(),
     }
 }
 
-/// Ingests SST files. If `moved`, RocksDB unlinks the given paths.
+/// Ingests SST files. If `move_files`, RocksDB unlinks the given paths.
 ///
 /// If a memtable overlaps the files, RocksDB would stall all writers to flush it. This function
 /// flushes it beforehand instead, without a write stall.
@@ -92,14 +93,14 @@ fn add(
     name: &str,
     cf: Cf,
     paths: &[PathBuf],
-    moved: bool,
+    move_files: bool,
 ) -> Result<(), EngineError> {
     let during = "ingesting a staged file";
-    let mut result = try_add(shared, cf, paths, moved, false);
+    let mut result = try_add(shared, cf, paths, move_files, false);
     if result.as_ref().is_err_and(|error| error.to_string().contains("requires flush")) {
         let flushed = shared.database().flush_cf(&shared.family(cf));
         flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
-        result = try_add(shared, cf, paths, moved, true);
+        result = try_add(shared, cf, paths, move_files, true);
     }
     result.map_err(|error| match error.kind() {
         _ if failed_on_live_file(shared, &error) => read_failed(shared, cf, &error),
@@ -114,18 +115,18 @@ fn try_add(
     shared: &RocksShared,
     cf: Cf,
     paths: &[PathBuf],
-    moved: bool,
+    move_files: bool,
     may_flush: bool,
 ) -> Result<(), rocksdb::Error> {
     let mut options = IngestExternalFileOptions::default();
-    options.set_move_files(moved);
+    options.set_move_files(move_files);
     options.set_allow_blocking_flush(may_flush);
     let family = shared.family(cf);
-    let _shared = shared.damage.write_gate.read();
+    let _write_gate = shared.damage.write_gate.read();
     shared.database().ingest_external_file_cf_opts(&family, &options, paths.to_vec())
 }
 
-fn replace_link(kept: &Path, link: &Path) -> io::Result<()> {
+fn replace_link(original: &Path, link: &Path) -> io::Result<()> {
     remove(link)?;
-    fs::hard_link(kept, link)
+    fs::hard_link(original, link)
 }

@@ -207,11 +207,11 @@ fn parse_segment(file: &str) -> Option<(&str, u64)> {
 }
 
 /// Returns the sorted names that have a list with this extension (`open` or `done`).
-pub(super) fn names(dir: &Path, ending: &str) -> io::Result<Vec<String>> {
+pub(super) fn names(dir: &Path, extension: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         let file = entry?.file_name();
-        let name = file.to_str().and_then(|file| file.strip_suffix(ending)?.strip_suffix('.'));
+        let name = file.to_str().and_then(|file| file.strip_suffix(extension)?.strip_suffix('.'));
         names.extend(name.map(str::to_owned));
     }
     names.sort();

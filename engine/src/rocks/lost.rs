@@ -74,7 +74,7 @@ pub(super) fn add(engine: &RocksEngine, mut added: Vec<Damage>) -> Result<(), En
 /// Deletes the lost keys inside `damage`, which makes them readable again.
 pub(super) fn delete(engine: &RocksEngine, damage: &Damage) -> Result<(), EngineError> {
     let ranges = engine.shared.damage.lost.list();
-    let parts = ranges.iter().filter_map(|range| range.inside(damage.cf, &damage.range()));
+    let parts = ranges.iter().filter_map(|range| range.intersection(damage.cf, &damage.range()));
     let parts: Vec<_> = parts.collect();
     if parts.is_empty() {
         return Ok(());

@@ -78,7 +78,7 @@ impl ManifestPrefix {
 /// Records the checksum if the MANIFEST has changed. The record is durable with the next sync.
 pub(super) fn record_checksum(shared: &RocksShared) -> Result<(), EngineError> {
     let during = "recording the checksum of the MANIFEST";
-    shared.writable()?;
+    shared.check_writable()?;
     let (database, mut recorded) = (shared.database(), shared.manifest.lock());
     let next = recorded.refresh(database.path());
     let next = next.map_err(|error| EngineError::from_io(during, &error))?;

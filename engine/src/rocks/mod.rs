@@ -84,16 +84,16 @@ struct RocksShared {
     /// Released after `database` is closed: fields drop in this order.
     _lock: DirectoryLock,
     manifest: Mutex<ManifestPrefix>,
-    idle: IdleReclaimer,
-    blobs: BlobCollector,
+    idle_reclaimer: IdleReclaimer,
+    blob_collector: BlobCollector,
     /// See [`RocksOptions::memtable_bytes`].
     memtable_bytes: u64,
-    reads: ReadOptions,
+    read_options: ReadOptions,
     /// Options for point reads that must not do disk IO.
     nonblocking_reads: ReadOptions,
-    writes: WriteOptions,
+    write_options: WriteOptions,
     cache: Cache,
-    rows: RowCache,
+    row_cache: RowCache,
     damage: DamageTracker,
     /// Indexed by [`Cf::index`].
     stall_thresholds: [StallThresholds; Cf::ALL.len()],
@@ -104,7 +104,7 @@ struct RocksShared {
     /// test has injected another one ([`RocksOptions::env`]).
     can_link: bool,
     /// Number of the next segment (one SST file of a staged file).
-    segments: AtomicU64,
+    next_segment: AtomicU64,
     /// Finished staged files whose segments this process wrote or has checked.
     verified: Mutex<BTreeSet<String>>,
     /// RocksDB's background error count at the last time that no flush or compaction was pending.
@@ -113,7 +113,7 @@ struct RocksShared {
     poison: OnceLock<EngineError>,
     /// Number of calls of `sync` so far.
     sync_calls: AtomicU64,
-    syncing: Mutex<SyncState>,
+    sync_state: Mutex<SyncState>,
     /// See [`SyncNumbers`].
     recovered_sync: u64,
     durable_sync: AtomicU64,
@@ -147,9 +147,9 @@ impl RocksEngine {
                 what: path.as_ref().display().to_string(),
                 reason: format!("no column family {name}"),
             })?;
-            // SAFETY: handles live in a map on the heap that the boxed database owns. It is never
-            // borrowed mutably, so they stay where they are until `RocksShared` drops it, and they
-            // do not leave `RocksShared` for longer than a borrow of it.
+            // SAFETY: the handles live in a heap-allocated map that the boxed database owns. The
+            // database is never borrowed mutably, so the handles do not move until `RocksShared`
+            // drops it. `RocksShared` lends them out only for as long as it is borrowed itself.
             Ok(unsafe { &*std::ptr::from_ref(found) })
         };
         let default = family(DEFAULT_FAMILY)?;
@@ -157,7 +157,7 @@ impl RocksEngine {
         for cf in Cf::ALL {
             families[cf.index()] = family(cf.name())?;
         }
-        let (file, readahead) = (opened.synced, LogReadahead::default());
+        let (file, readahead) = (opened.synced_file, LogReadahead::default());
         let stall_thresholds =
             Cf::ALL.map(|cf| StallThresholds::of(&options.family(cf, &opened.cache)));
         let shared = RocksShared {
@@ -166,25 +166,25 @@ impl RocksEngine {
             database,
             _lock: opened.lock,
             manifest: Mutex::default(),
-            idle: IdleReclaimer::default(),
-            blobs: BlobCollector::new(options),
+            idle_reclaimer: IdleReclaimer::default(),
+            blob_collector: BlobCollector::new(options),
             memtable_bytes: options.memtable_bytes as u64,
-            reads: ReadOptions::default(),
+            read_options: ReadOptions::default(),
             nonblocking_reads: read::cache_only_options(),
-            writes: WriteOptions::default(),
+            write_options: WriteOptions::default(),
             cache: opened.cache,
-            rows: RowCache::new(RocksOptions::row_cache_bytes(options.block_cache_bytes)),
+            row_cache: RowCache::new(RocksOptions::row_cache_bytes(options.block_cache_bytes)),
             damage: DamageTracker { suspects: opened.suspects, ..DamageTracker::default() },
             stall_thresholds,
             staged_options: opened.staged_options,
             staged_dir: opened.staged_dir,
             can_link: options.env.is_none(),
-            segments: AtomicU64::new(opened.next_segment),
+            next_segment: AtomicU64::new(opened.next_segment),
             verified: Mutex::default(),
             recovered_errors: AtomicU64::new(0),
             poison: OnceLock::new(),
             sync_calls: AtomicU64::new(0),
-            syncing: Mutex::new(SyncState {
+            sync_state: Mutex::new(SyncState {
                 file,
                 chain: opened.chain,
                 covered_calls: 0,
@@ -198,7 +198,7 @@ impl RocksEngine {
             syncs: AtomicU64::new(0),
         };
         manifest::record_checksum(&shared)?;
-        shared.write_synced(&WriteBatch::new(), &mut shared.syncing.lock())?;
+        shared.write_synced(&WriteBatch::new(), &mut shared.sync_state.lock())?;
         let engine = Self { shared: Arc::new(shared) };
         damage::check_at_start(&engine).map(|()| engine)
     }
@@ -226,8 +226,8 @@ impl RocksShared {
         self.can_link
     }
 
-    fn segments(&self) -> &AtomicU64 {
-        &self.segments
+    fn next_segment(&self) -> &AtomicU64 {
+        &self.next_segment
     }
 
     fn verified(&self) -> &Mutex<BTreeSet<String>> {
@@ -239,14 +239,14 @@ impl RocksShared {
         self.poison.get_or_init(|| error).clone()
     }
 
-    fn writable(&self) -> Result<(), EngineError> {
+    fn check_writable(&self) -> Result<(), EngineError> {
         self.poison.get().cloned().map_or(Ok(()), Err)
     }
 
     /// Writes the batch. If `sync` is given, the batch also carries the next sync's marker keys,
     /// which detect lost writes (module `chain`).
     fn write(&self, batch: &WriteBatch, sync: Option<&SyncChain>) -> Result<(), EngineError> {
-        let _shared = self.damage.write_gate.read();
+        let _gate = self.damage.write_gate.read();
         self.write_ungated(batch, sync)
     }
 
@@ -256,7 +256,7 @@ impl RocksShared {
         batch: &WriteBatch,
         sync: Option<&SyncChain>,
     ) -> Result<(), EngineError> {
-        self.writable()?;
+        self.check_writable()?;
         let capacity = batch.bytes() + OP_OVERHEAD * (batch.len() + 8);
         let mut converted = rocksdb::WriteBatch::with_capacity_bytes(capacity);
         for op in batch.ops() {
@@ -273,12 +273,12 @@ impl RocksShared {
         }
         self.logged_bytes
             .fetch_add(converted.size_in_bytes() as u64 + RECORD_HEADER, Ordering::Relaxed);
-        self.rows
-            .write(batch.ops(), || self.database.write_opt(converted, &self.writes))
+        self.row_cache
+            .write(batch.ops(), || self.database.write_opt(converted, &self.write_options))
             .map_err(|error| self.poison(EngineError::from_rocks("writing a batch", &error)))?;
         self.batches.fetch_add(1, Ordering::Relaxed);
         let written = self.written_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
-        self.idle.note(batch.ops(), written);
+        self.idle_reclaimer.record_deletions(batch.ops(), written);
         Ok(())
     }
 
@@ -294,14 +294,20 @@ impl RocksShared {
         self.durable_sync.store(syncing.chain.number, Ordering::Release);
         syncing.covered_calls = covered_calls;
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        syncing.readahead.synced(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
+        syncing
+            .readahead
+            .after_sync(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
         Ok(())
     }
 
     /// Returns the sum of an integer property over all column families.
-    fn gauge(&self, name: &properties::PropName) -> u64 {
-        let of = |family: &&ColumnFamily| self.database.property_int_value_cf(family, name);
-        self.families.iter().chain([&self.default]).filter_map(|family| of(family).ok()?).sum()
+    fn sum_property(&self, name: &properties::PropName) -> u64 {
+        let property = |family: &&ColumnFamily| self.database.property_int_value_cf(family, name);
+        self.families
+            .iter()
+            .chain([&self.default])
+            .filter_map(|family| property(family).ok()?)
+            .sum()
     }
 }
 
@@ -312,14 +318,14 @@ impl Engine for RocksEngine {
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
         if batch.is_empty() {
-            return self.shared.writable();
+            return self.shared.check_writable();
         }
         self.shared.write(&batch, None)
     }
 
     fn sync(&self) -> Result<(), EngineError> {
         let call = self.shared.sync_calls.fetch_add(1, Ordering::AcqRel) + 1;
-        let mut syncing = self.shared.syncing.lock();
+        let mut syncing = self.shared.sync_state.lock();
         if syncing.covered_calls >= call {
             return Ok(());
         }
@@ -327,7 +333,7 @@ impl Engine for RocksEngine {
     }
 
     fn write_synced(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        if let Some(mut syncing) = self.shared.syncing.try_lock() {
+        if let Some(mut syncing) = self.shared.sync_state.try_lock() {
             return self.shared.write_synced(&batch, &mut syncing);
         }
         // Another fsync is in flight. Write now, and share the next fsync with other waiters.
@@ -337,13 +343,13 @@ impl Engine for RocksEngine {
 
     fn stage(&self, name: &str) -> Result<Box<dyn Stage>, EngineError> {
         check_staged_name(name);
-        self.shared.writable()?;
+        self.shared.check_writable()?;
         Ok(Box::new(RocksStage::new(Arc::clone(&self.shared), name)?))
     }
 
     fn resume_stage(&self, name: &str) -> Result<Option<ResumedStage>, EngineError> {
         check_staged_name(name);
-        self.shared.writable()?;
+        self.shared.check_writable()?;
         let stage = RocksStage::resume(Arc::clone(&self.shared), name)?;
         Ok(stage.map(|stage| {
             let note = stage.note();
@@ -351,12 +357,12 @@ impl Engine for RocksEngine {
         }))
     }
 
-    fn unfinished(&self) -> Result<Vec<(String, Bytes)>, EngineError> {
-        stage::unfinished(&self.shared.staged_dir)
+    fn unfinished_files(&self) -> Result<Vec<(String, Bytes)>, EngineError> {
+        stage::list_unfinished(&self.shared.staged_dir)
             .map_err(|error| EngineError::from_io("listing staged files", &error))
     }
 
-    fn staged(&self) -> Result<Vec<String>, EngineError> {
+    fn staged_files(&self) -> Result<Vec<String>, EngineError> {
         list::names(&self.shared.staged_dir, "done")
             .map_err(|error| EngineError::from_io("listing staged files", &error))
     }
@@ -377,9 +383,9 @@ impl Engine for RocksEngine {
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {
         check_staged_name(name);
-        self.shared.writable()?;
+        self.shared.check_writable()?;
         let (shared, tier) = (&self.shared, ReadTier::Memtable);
-        for part in stage::finished(&self.shared, name)?.parts {
+        for part in stage::load_finished(&self.shared, name)?.parts {
             let mut end = part.last;
             end.push(0);
             if read::last_key(shared, part.cf, &part.first, &end, tier)?.is_some() {
@@ -442,18 +448,19 @@ impl Engine for RocksEngine {
 
     fn stall_error(&self) -> Option<EngineError> {
         let shared = &self.shared;
-        let failures = shared.gauge(properties::BACKGROUND_ERRORS);
-        if shared.gauge(properties::IS_WRITE_STOPPED) == 0 {
-            let pending = shared.gauge(properties::MEM_TABLE_FLUSH_PENDING)
-                + shared.gauge(properties::COMPACTION_PENDING);
+        let failures = shared.sum_property(properties::BACKGROUND_ERRORS);
+        if shared.sum_property(properties::IS_WRITE_STOPPED) == 0 {
+            let pending = shared.sum_property(properties::MEM_TABLE_FLUSH_PENDING)
+                + shared.sum_property(properties::COMPACTION_PENDING);
             if pending == 0 {
                 // No work is pending, so RocksDB has recovered from all earlier errors.
                 shared.recovered_errors.store(failures, Ordering::Relaxed);
             }
             return None;
         }
-        let stall_error = failures > shared.recovered_errors.load(Ordering::Relaxed);
-        stall_error.then(|| open::background_failure(shared.database.path(), shared.memtable_bytes))
+        let has_new_failures = failures > shared.recovered_errors.load(Ordering::Relaxed);
+        has_new_failures
+            .then(|| open::background_failure(shared.database.path(), shared.memtable_bytes))
     }
 
     fn stats(&self) -> EngineStats {
@@ -464,14 +471,15 @@ impl Engine for RocksEngine {
             syncs: shared.syncs.load(Ordering::Relaxed),
             batches: shared.batches.load(Ordering::Relaxed),
             written_bytes: shared.written_bytes.load(Ordering::Relaxed),
-            memtable_bytes: shared.gauge(properties::CUR_SIZE_ALL_MEM_TABLES),
+            memtable_bytes: shared.sum_property(properties::CUR_SIZE_ALL_MEM_TABLES),
             block_cache_bytes: shared.cache.get_usage() as u64,
-            table_reader_bytes: shared.gauge(properties::ESTIMATE_TABLE_READERS_MEM),
-            sst_bytes: shared.gauge(properties::LIVE_SST_FILES_SIZE),
+            table_reader_bytes: shared.sum_property(properties::ESTIMATE_TABLE_READERS_MEM),
+            sst_bytes: shared.sum_property(properties::LIVE_SST_FILES_SIZE),
             blob_bytes: blobs.iter().map(|(total, _)| total).sum(),
             blob_garbage_bytes: blobs.iter().map(|(_, garbage)| garbage).sum(),
             wal_bytes: open::wal_bytes(shared.database.path()),
-            pending_compaction_bytes: shared.gauge(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
+            pending_compaction_bytes: shared
+                .sum_property(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
             snapshots: snapshots.ok().flatten().unwrap_or(0),
         }
     }

@@ -43,7 +43,7 @@ pub(super) struct OpenedDatabase {
     pub(super) staged_dir: PathBuf,
     /// The next unused number for a segment (an SST file in `staged/`).
     pub(super) next_segment: u64,
-    pub(super) synced: SyncedFile,
+    pub(super) synced_file: SyncedFile,
     pub(super) chain: SyncChain,
     pub(super) lock: DirectoryLock,
 }
@@ -87,7 +87,7 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
         staged_options,
         staged_dir,
         next_segment,
-        synced,
+        synced_file: synced,
         chain,
         lock,
     })

@@ -13,7 +13,7 @@
 //!   time on an idle machine and 1.3 on a busy one. Inconclusive, so disabled.
 //! * Memtables of 64 MiB instead of 32: 0.8 of the CPU for synced batches of 128, on the busy
 //!   machine only; no difference otherwise.
-//! * The hyper clock cache instead of LRU: 0.9 of the CPU for a read from SST files (busy).
+//! * The hyper clock cache instead of LRU: 0.9 of the CPU for an SST read on the busy machine.
 //! * SST files of 8 MiB instead of 32: deleting a file delays WAL fsyncs, by 8 ms for 32 MiB and
 //!   2 ms for 8 MiB (`scripts/snapshot-impact.sh`, and counted with strace).
 //! * RocksDB's auto-tuned rate limiter: flushes fell behind and writes stalled for seconds. Not
@@ -40,8 +40,9 @@ const MIN_FILE_BYTES: u64 = 8 << 20;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Lower bound of the target size of the first level below level 0. RocksDB's default.
 const MIN_LEVEL_BASE_BYTES: u64 = 256 << 20;
-/// Window size and number of tombstones in it that mark an SST file for compaction. MVCC garbage
-/// collection and expiry delete keys in such runs, and every scan would have to skip them.
+/// `(window, tombstones)`: an SST file is marked for compaction if any `window` consecutive entries
+/// include that many tombstones. MVCC garbage collection and expiry delete long runs of keys, which
+/// every scan would otherwise have to skip.
 const DELETION_TRIGGER: (usize, usize) = (4_096, 2_048);
 /// Number of level-0 files that triggers compaction of an append-mostly family. Twice RocksDB's
 /// default, because each such compaction rewrites the whole next level.
@@ -114,7 +115,7 @@ impl RocksEngine {
     /// Changes [`RocksOptions::block_cache_bytes`]. Excess blocks are evicted as new ones arrive.
     pub fn resize_cache(&self, bytes: usize) {
         self.shared.cache.clone().set_capacity(bytes);
-        self.shared.rows.resize(RocksOptions::row_cache_bytes(bytes));
+        self.shared.row_cache.resize(RocksOptions::row_cache_bytes(bytes));
     }
 }
 
@@ -155,13 +156,14 @@ impl RocksOptions {
             StagedOptions { cf, compressed: options, uncompressed }
         };
         let staged = Cf::REGIONAL.into_iter().map(staged).collect();
-        let (mut database, suspects) = (self.database(), Arc::default());
+        let (mut database, suspects) = (self.database_options(), Arc::default());
         ffi::tolerate_damage(&mut database, &suspects);
         PreparedOptions { database, families, cache, staged, suspects }
     }
 
     pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
-        let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.metadata(cache))];
+        let mut families =
+            vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.metadata_options(cache))];
         for cf in Cf::ALL {
             families.push(ColumnFamilyDescriptor::new(cf.name(), self.family(cf, cache)));
         }
@@ -170,12 +172,12 @@ impl RocksOptions {
 
     pub(super) fn family(&self, cf: Cf, cache: &Cache) -> Options {
         let mut options = match cf {
-            Cf::Raft => self.raft(cache),
-            Cf::Meta => self.with_insert_hints(self.metadata(cache)),
+            Cf::Raft => self.raft_options(cache),
+            Cf::Meta => self.with_insert_hints(self.metadata_options(cache)),
             // Lookups in these families usually hit.
-            Cf::Data | Cf::Value | Cf::Journal => self.data(cache),
+            Cf::Data | Cf::Value | Cf::Journal => self.data_options(cache),
             Cf::Lock | Cf::Rollback => self.miss_optimized(cache),
-            Cf::Write => self.versions(cache),
+            Cf::Write => self.versions_options(cache),
         };
         options.set_target_file_size_base(self.file_bytes());
         options.set_max_bytes_for_level_base(self.level_base_bytes());
@@ -222,7 +224,7 @@ impl RocksOptions {
         (self.memtable_bytes as u64).saturating_mul(2).max(MIN_LEVEL_BASE_BYTES)
     }
 
-    fn database(&self) -> Options {
+    fn database_options(&self) -> Options {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -263,10 +265,10 @@ impl RocksOptions {
 
     /// Options for the Raft log, which is written once, soon deleted by range, and read only for a
     /// lagging follower. Large memtables keep much of it out of SST files. No Bloom filters.
-    fn raft(&self, cache: &Cache) -> Options {
+    fn raft_options(&self, cache: &Cache) -> Options {
         let mut options = self.with_insert_hints(family());
         options.set_write_buffer_size(self.memtable_bytes / 2);
-        options.set_block_based_table_factory(&table(cache, 16 << 10));
+        options.set_block_based_table_factory(&table_options(cache, 16 << 10));
         options
     }
 
@@ -286,16 +288,16 @@ impl RocksOptions {
     /// Options for metadata: a few hundred bytes per region, constantly overwritten. The memtable
     /// is still full-sized, because every write adds an applied index, and one full memtable
     /// flushes all column families.
-    fn metadata(&self, cache: &Cache) -> Options {
+    fn metadata_options(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
-        options.set_block_based_table_factory(&table(cache, 4 << 10));
+        options.set_block_based_table_factory(&table_options(cache, 4 << 10));
         options
     }
 
     /// Options for user data: whole-key Bloom filters, except in the last level, where most reads
     /// hit and filters would take the most memory.
-    fn data(&self, cache: &Cache) -> Options {
+    fn data_options(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_optimize_filters_for_hits(true);
@@ -312,7 +314,7 @@ impl RocksOptions {
     }
 
     /// Options for MVCC commit records: prefix Bloom filters over the key without its version.
-    fn versions(&self, cache: &Cache) -> Options {
+    fn versions_options(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_prefix_extractor(SliceTransform::create(
@@ -349,7 +351,7 @@ fn never_compress(options: &mut Options) {
     options.set_compression_type(DBCompressionType::None);
 }
 
-fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
+fn table_options(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(block_bytes);
@@ -363,10 +365,10 @@ fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
 }
 
 /// Returns table options for region data, with a whole-key Bloom filter. The index and the filter
-/// grow with the data, so they are partitioned: only their top levels are pinned, and the
-/// partitions of level 0, which every read consults.
+/// grow with the data, so they are partitioned. Only their top-level blocks and the partitions of
+/// level-0 files, which every read consults, are pinned in the cache.
 fn table_with_filter(cache: &Cache) -> BlockBasedOptions {
-    let mut table = table(cache, 4 << 10);
+    let mut table = table_options(cache, 4 << 10);
     table.set_bloom_filter(10.0, false);
     table.set_whole_key_filtering(true);
     table.set_optimize_filters_for_memory(true);

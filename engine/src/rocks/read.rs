@@ -26,7 +26,7 @@ pub(super) struct RocksSnapshot {
     shared: Arc<RocksShared>,
     /// The number of damaged ranges that `excise` had deleted when the snapshot was taken; see
     /// [`ReadView`].
-    excised: usize,
+    excised_count: usize,
 }
 
 impl RocksSnapshot {
@@ -39,11 +39,11 @@ impl RocksSnapshot {
         let snapshot = database.snapshot();
         let mut options = ReadOptions::default();
         options.set_snapshot(&snapshot);
-        Self { options, snapshot, shared, excised }
+        Self { options, snapshot, shared, excised_count: excised }
     }
 
     fn view(&self) -> ReadView<'_> {
-        ReadView { shared: &self.shared, excised: self.excised }
+        ReadView { shared: &self.shared, excised_count: self.excised_count }
     }
 
     fn nonblocking_options(&self) -> ReadOptions {
@@ -101,7 +101,13 @@ impl Reader for RocksSnapshot {
         scan_bounded(self.view(), cf, (start, end), direction, options, visit)
     }
 
-    fn sweep(&self, cf: Cf, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), EngineError> {
+    fn scan_uncached(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), EngineError> {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
         options.fill_cache(false);
@@ -112,7 +118,7 @@ impl Reader for RocksSnapshot {
 
 impl RocksEngine {
     fn view(&self) -> ReadView<'_> {
-        ReadView::now(&self.shared)
+        ReadView::latest(&self.shared)
     }
 
     /// Calls `scan_from`, but serves the newest version from the row cache if one key is scanned.
@@ -129,10 +135,10 @@ impl RocksEngine {
         let Some(key) = without_version(start).filter(|_| is_cached) else {
             return scan_from(start, visit);
         };
-        let newest = self.shared.rows.newest(key, || {
+        let newest = self.shared.row_cache.get_newest(key, || {
             let mut newest = None;
             scan_from(&[key, &[0; 8]].concat(), &mut |stored, value| {
-                newest = Some(row_cache::record(stored, value));
+                newest = Some(row_cache::encode_record(stored, value));
                 ControlFlow::Break(())
             })?;
             Ok(newest)
@@ -157,17 +163,17 @@ impl RocksEngine {
 
 impl Reader for RocksEngine {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let read = || get(self.view(), cf, key, &self.shared.reads);
-        self.shared.rows.get(cf, key, read)
+        let read = || get(self.view(), cf, key, &self.shared.read_options);
+        self.shared.row_cache.get(cf, key, read)
     }
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        multi_get(self.view(), cf, keys, &self.shared.reads)
+        multi_get(self.view(), cf, keys, &self.shared.read_options)
     }
 
     fn get_nonblocking(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let read = || get_bounded(self.view(), cf, key, &self.shared.nonblocking_reads, &mut 0);
-        self.shared.rows.get(cf, key, read)
+        self.shared.row_cache.get(cf, key, read)
     }
 
     fn multi_get_nonblocking(
@@ -212,8 +218,8 @@ impl Reader for RocksEngine {
 }
 
 /// Returns options that read only from memtables and the block cache. A cache miss fails the read
-/// as incomplete and does not load the block. The last level has no filters, so absent keys miss as
-/// often as present ones.
+/// as incomplete and does not load the block. The last level has no Bloom filters, so reads of
+/// absent keys miss the cache as often as reads of present ones.
 pub(super) fn cache_only_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
@@ -332,7 +338,7 @@ fn scan(
         }
     }
     // The cursor also stops on a read error.
-    cursor.status().map_err(|error| view.failed(cf, (start, end), &error))?;
+    cursor.status().map_err(|error| view.on_read_error(cf, (start, end), &error))?;
     view.check_lost(cf, is_inside)?;
     view.check_range(cf, start, end)
 }
@@ -359,6 +365,6 @@ pub(super) fn last_key(
         last = Some(key.to_vec());
         ControlFlow::Break(())
     };
-    scan(ReadView::now(shared), cf, (start, end), Direction::Reverse, options, visit)?;
+    scan(ReadView::latest(shared), cf, (start, end), Direction::Reverse, options, visit)?;
     Ok(last)
 }

@@ -30,8 +30,9 @@ const STEP: u64 = 128 << 10;
 /// Readahead distance. With small batches the estimated position lags by at most one step, and the
 /// next check is one step later.
 const DISTANCE: u64 = 4 * STEP;
-/// Readahead stops after this many bytes of consecutive fsyncs that each cover at least a [`STEP`].
-/// Nearly all pages are then overwritten completely and need not be read.
+/// Minimum size of a *bulk write*: a series of fsyncs that each cover at least a [`STEP`].
+/// Readahead stops during a bulk write, because nearly all pages are overwritten completely and
+/// need not be read.
 const BULK_BYTES: u64 = 16 * STEP;
 /// Readahead resumes this many bytes after the end of a bulk write (see [`BULK_BYTES`]).
 const BULK_PAUSE: u64 = 128 * STEP;
@@ -60,12 +61,12 @@ pub(super) struct LogReadahead {
     /// The inodes of the files that were dropped from the page cache since the last bulk write.
     evicted: BTreeSet<u64>,
     /// File offset up to which readahead was requested.
-    requested: u64,
+    requested_offset: u64,
 }
 
 impl LogReadahead {
     /// Prefetches if needed; call it after each fsync. `logged` is the total of bytes logged.
-    pub(super) fn synced(&mut self, dir: &Path, logged: u64) {
+    pub(super) fn after_sync(&mut self, dir: &Path, logged: u64) {
         let range = self.next_range(dir, logged);
         if !range.is_empty()
             && let Ok(file) = File::open(&self.file)
@@ -97,7 +98,7 @@ impl LogReadahead {
             return 0..0;
         }
         let at = (logged - self.file_start) / STEP * STEP;
-        std::mem::replace(&mut self.requested, at + DISTANCE).max(at)..at + DISTANCE
+        std::mem::replace(&mut self.requested_offset, at + DISTANCE).max(at)..at + DISTANCE
     }
 
     /// Finds the current WAL file. Lists the directory, which may be large, only if the known file
@@ -114,7 +115,7 @@ impl LogReadahead {
         self.list_from = self.last_check + LISTING_INTERVAL;
         let newest = log_files(dir).map(|entry| entry.path()).max_by_key(|it| number(it));
         if let Some(file) = newest.filter(|file| *file != self.file) {
-            (self.modified, self.file_start, self.requested) =
+            (self.modified, self.file_start, self.requested_offset) =
                 (modified(&file), self.last_change, 0);
             self.file = file;
         }

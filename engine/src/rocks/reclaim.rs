@@ -69,8 +69,8 @@ pub(super) fn reclaim_space(shared: &RocksShared, free_bytes: &dyn Fn() -> u64) 
 /// Returns the worst-case temporary space in bytes for compacting a file's key range.
 fn space_needed(file: &LiveFile, all: &[LiveFile]) -> u64 {
     let family = all.iter().filter(|it| it.column_family_name == file.column_family_name);
-    let read = family.filter(|it| {
+    let inputs = family.filter(|it| {
         it.level == 0 || (it.start_key <= file.end_key && file.start_key <= it.end_key)
     });
-    read.map(|it| it.size as u64).sum::<u64>().min(STEP_BYTES)
+    inputs.map(|it| it.size as u64).sum::<u64>().min(STEP_BYTES)
 }

@@ -55,7 +55,7 @@ pub(super) struct RowCache {
 }
 
 /// Builds a [`NewestRecord`] from a stored key and its value.
-pub(super) fn record(stored: &[u8], value: &[u8]) -> Bytes {
+pub(super) fn encode_record(stored: &[u8], value: &[u8]) -> Bytes {
     [version(stored), value].concat().into()
 }
 
@@ -90,7 +90,7 @@ impl RowCache {
         read: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
     ) -> Result<Option<Bytes>, EngineError> {
         match cf {
-            Cf::Lock => self.lock(key, read),
+            Cf::Lock => self.get_lock(key, read),
             Cf::Data => self.read_through(
                 key,
                 |row| row.raw.clone().map(Some),
@@ -104,7 +104,7 @@ impl RowCache {
     }
 
     /// Returns the lock of a key. Calls `read` unless the key is cached as unlocked.
-    pub(super) fn lock(
+    pub(super) fn get_lock(
         &self,
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
@@ -119,7 +119,7 @@ impl RowCache {
     }
 
     /// Returns the newest commit record of a key. Calls `read` on a cache miss.
-    pub(super) fn newest(
+    pub(super) fn get_newest(
         &self,
         key: &[u8],
         read: impl FnOnce() -> Result<NewestRecord, EngineError>,
@@ -136,18 +136,19 @@ impl RowCache {
     fn read_through<T>(
         &self,
         key: &[u8],
-        known: impl FnOnce(&CachedRow) -> Option<T>,
+        lookup: impl FnOnce(&CachedRow) -> Option<T>,
         read: impl FnOnce() -> Result<T, EngineError>,
         is_cacheable: impl FnOnce(&T) -> bool,
-        keep: impl FnOnce(&mut CachedRow, &T),
+        fill: impl FnOnce(&mut CachedRow, &T),
     ) -> Result<T, EngineError> {
         let shard = &self.shards[self.shard_of(key)];
         let finished_writes = {
             let mut shard = shard.lock();
             if shard.writes_in_flight == 0
-                && let Some(Some(known)) = shard.with(key, self.young_capacity(), |row| known(row))
+                && let Some(Some(cached)) =
+                    shard.with(key, self.young_capacity(), |row| lookup(row))
             {
-                return Ok(known);
+                return Ok(cached);
             }
             shard.finished_writes
         };
@@ -160,7 +161,7 @@ impl RowCache {
             if !shard.young.contains_key(key) {
                 shard.old.entry(key.into()).or_default();
             }
-            shard.with(key, self.young_capacity(), |row| keep(row, &found));
+            shard.with(key, self.young_capacity(), |row| fill(row, &found));
         }
         Ok(found)
     }
@@ -206,7 +207,7 @@ impl RowCache {
                 shard.with(key, self.young_capacity(), |row| match (put, &mut row.newest) {
                     (Some((stored, value)), Some(newest)) if is_only_write => {
                         if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
-                            *newest = Some(record(stored, value));
+                            *newest = Some(encode_record(stored, value));
                         }
                     }
                     _ => *row = CachedRow::default(),

@@ -27,7 +27,7 @@ pub(super) struct ScrubCursor {
 /// See [`Engine::scrub`](crate::Engine::scrub).
 pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
     let shared = &*engine.shared;
-    shared.writable()?;
+    shared.check_writable()?;
     let ScrubCursor { files, open, blobs, open_blob } = &mut *shared.damage.scrub.lock();
     // With an injected file system, the files cannot be read directly.
     if files.is_empty() && blobs.is_empty() && shared.can_link() {
@@ -69,7 +69,7 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
     if found_damage {
         damage::examine(engine, &mut shared.damage.findings.lock())?;
         // Another thread may have examined the file first and poisoned the engine.
-        shared.writable()?;
+        shared.check_writable()?;
     }
     Ok(ScrubStep { bytes, pass_complete: files.is_empty() && blobs.is_empty() })
 }
@@ -82,12 +82,12 @@ fn advance(
     budget: u64,
     bytes: &mut u64,
 ) -> io::Result<bool> {
-    let stored = |block: &sst::DataBlock| block.handle.size + TRAILER_BYTES as u64;
+    let stored_size = |block: &sst::DataBlock| block.handle.size + TRAILER_BYTES as u64;
     let Some((sst, next)) = open else {
         let sst = SstFile::open(&file.path, file.size)?;
-        // The rest of the file is metadata, or the padding of the empty replacement of a damaged
-        // file, which is not read.
-        *bytes += file.size.saturating_sub(sst.blocks.iter().map(stored).sum()).min(budget);
+        // Count the bytes outside the data blocks, up to the budget. They are metadata, except in
+        // the empty file that replaces a damaged one, where they include padding that is not read.
+        *bytes += file.size.saturating_sub(sst.blocks.iter().map(stored_size).sum()).min(budget);
         *open = Some((sst, 0));
         return Ok(false);
     };
@@ -97,7 +97,7 @@ fn advance(
     while *bytes < budget
         && let Some(block) = sst.blocks.get(*next)
     {
-        *bytes += stored(block);
+        *bytes += stored_size(block);
         *next += 1;
         if !sst.is_intact(block.handle)? {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "block checksum mismatch"));

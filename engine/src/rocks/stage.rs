@@ -9,7 +9,7 @@
 //! RocksDB cannot append to an SST file that another process started. So a staged file is a
 //! sequence of segments, each a complete, durable SST file of one column family. Every checkpoint
 //! closes a segment and records it in the list. If a segment's first entries are incompressible,
-//! compression is disabled for it, because RocksDB would try every block.
+//! compression is disabled for it, because RocksDB would otherwise try to compress every block.
 
 use std::fs::{self, File};
 use std::io;
@@ -69,7 +69,7 @@ impl SegmentSample {
 
 impl OpenSegment {
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        self.writer.put(key, value).map_err(failed)?;
+        self.writer.put(key, value).map_err(write_error)?;
         self.unwritten += (key.len() + value.len()) as u64;
         if self.unwritten >= WRITEBACK_BYTES {
             self.unwritten = 0;
@@ -96,16 +96,16 @@ impl RocksStage {
     ) -> Result<Option<Self>, EngineError> {
         let dir = shared.staged_dir();
         let list = match SegmentList::read(&open_path(dir, name)) {
-            Ok(Some(list)) if list.is_intact(dir, name).map_err(reading)? => list,
+            Ok(Some(list)) if list.is_intact(dir, name).map_err(read_error)? => list,
             Ok(None) => return Ok(None),
             Ok(Some(_)) => return discard_unfinished(&shared, name).map(|()| None),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 return discard_unfinished(&shared, name).map(|()| None);
             }
-            Err(error) => return Err(reading(error)),
+            Err(error) => return Err(read_error(error)),
         };
         // Drop the segments written after the checkpoint; the sender will send that data again.
-        list::remove_unlisted(dir, name).map_err(reading)?;
+        list::remove_unlisted(dir, name).map_err(read_error)?;
         Ok(Some(Self::with(shared, name, list)))
     }
 
@@ -128,7 +128,7 @@ impl RocksStage {
             self.begin_segment()?;
         }
         let Some(current) = &mut self.current else { return Ok(()) };
-        current.writer.finish().map_err(failed)?;
+        current.writer.finish().map_err(write_error)?;
         let path = segment_path(self.shared.staged_dir(), &self.name, current.number);
         let segment = current
             .file
@@ -150,7 +150,7 @@ impl RocksStage {
         // for longer than the writer; the extended lifetime never leaves the struct.
         let options: &'static Options = unsafe { &*std::ptr::from_ref(options) };
         let writer = SstFileWriter::create(options);
-        let number = self.shared.segments().fetch_add(1, Ordering::Relaxed);
+        let number = self.shared.next_segment().fetch_add(1, Ordering::Relaxed);
         let path = segment_path(self.shared.staged_dir(), &self.name, number);
         open(&writer, &path)?;
         let file = File::open(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
@@ -170,7 +170,7 @@ impl RocksStage {
 /// Opens a writer. `SstFileWriter::open` borrows the writer for its whole lifetime parameter, so
 /// this wrapper shortens that lifetime.
 pub(super) fn open<'a>(writer: &'a SstFileWriter<'a>, path: &Path) -> Result<(), EngineError> {
-    writer.open(path).map_err(failed)
+    writer.open(path).map_err(write_error)
 }
 
 impl Stage for RocksStage {
@@ -180,9 +180,9 @@ impl Stage for RocksStage {
         if last.is_some_and(|last| last >= (cf, key)) {
             return Err(EngineError::Unordered { name: self.name.clone() });
         }
-        let is_new = last.is_none_or(|(of, _)| of != cf);
+        let is_new_cf = last.is_none_or(|(last_cf, _)| last_cf != cf);
         let is_full = |it: &OpenSegment| self.list.bytes - it.offset >= SEGMENT_BYTES;
-        if is_new || self.current.as_ref().is_some_and(is_full) {
+        if is_new_cf || self.current.as_ref().is_some_and(is_full) {
             self.end_segment()?;
         }
         match &mut self.current {
@@ -193,7 +193,7 @@ impl Stage for RocksStage {
                 self.sample.lengths.push((key.len(), value.len()));
             }
         }
-        if is_new {
+        if is_new_cf {
             let (first, segments) = (key.to_vec(), Vec::new());
             self.list.parts.push(StagedFamily { cf, first, last: Vec::new(), segments });
         }
@@ -252,11 +252,11 @@ const WRITEBACK_BYTES: u64 = 1 << 20;
 const SEGMENT_BYTES: u64 = 32 << 20;
 pub(super) const WRITING: &str = "writing a staged file";
 
-pub(super) fn failed(error: rocksdb::Error) -> EngineError {
+pub(super) fn write_error(error: rocksdb::Error) -> EngineError {
     EngineError::from_rocks(WRITING, &error)
 }
 
-fn reading(error: io::Error) -> EngineError {
+fn read_error(error: io::Error) -> EngineError {
     EngineError::from_io("reading a staged file", &error)
 }
 
@@ -269,7 +269,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 
 /// Returns the names of the unfinished files that can be resumed, each with the opaque bytes that
 /// the caller saved with its last checkpoint.
-pub(super) fn unfinished(dir: &Path) -> io::Result<Vec<(String, Bytes)>> {
+pub(super) fn list_unfinished(dir: &Path) -> io::Result<Vec<(String, Bytes)>> {
     let mut found = Vec::new();
     for name in list::names(dir, "open")? {
         match SegmentList::read(&open_path(dir, &name)) {
@@ -288,7 +288,9 @@ pub(super) fn unfinished(dir: &Path) -> io::Result<Vec<(String, Bytes)>> {
 fn discard_unfinished(shared: &RocksShared, name: &str) -> Result<(), EngineError> {
     tracing::warn!(name, "discarding a damaged staged file; the snapshot will be received again");
     let dir = shared.staged_dir();
-    remove(&open_path(dir, name)).and_then(|()| list::remove_unlisted(dir, name)).map_err(reading)
+    remove(&open_path(dir, name))
+        .and_then(|()| list::remove_unlisted(dir, name))
+        .map_err(read_error)
 }
 
 /// Removes a staged file, finished or not.
@@ -300,8 +302,9 @@ pub(super) fn discard(shared: &RocksShared, name: &str) -> io::Result<()> {
     list::remove_unlisted(dir, name)
 }
 
-/// Returns the list of a finished file. Verifies the segments if an earlier process wrote them.
-pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<SegmentList, EngineError> {
+/// Returns the segment list of a finished file. Verifies the segments if an earlier process wrote
+/// them.
+pub(super) fn load_finished(shared: &RocksShared, name: &str) -> Result<SegmentList, EngineError> {
     let dir = shared.staged_dir();
     let bad = |reason: &str| {
         let (name, reason) = (name.to_owned(), reason.to_owned());
@@ -313,10 +316,10 @@ pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<SegmentList, 
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Err(bad(&error.to_string()));
         }
-        Err(error) => return Err(reading(error)),
+        Err(error) => return Err(read_error(error)),
     };
     if !shared.verified().lock().contains(name) {
-        if !list.is_intact(dir, name).map_err(reading)? {
+        if !list.is_intact(dir, name).map_err(read_error)? {
             return Err(bad("one of its SST files is missing or damaged"));
         }
         shared.verified().lock().insert(name.to_owned());

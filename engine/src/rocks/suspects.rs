@@ -30,7 +30,8 @@ pub(super) struct BlobSuspects {
 pub(super) struct SuspectQueue {
     ssts: Mutex<SuspectFiles>,
     blobs: Mutex<BlobSuspects>,
-    /// A compaction has failed on a blob, which only garbage collection reads.
+    /// True if blob garbage collection has failed. No other part of a compaction reads blobs, so
+    /// any blob error in a compaction sets this.
     collection_failed: AtomicBool,
 }
 

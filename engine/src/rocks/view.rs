@@ -13,12 +13,12 @@ use crate::{Cf, Damage, EngineError};
 pub(super) struct ReadView<'a> {
     pub(super) shared: &'a RocksShared,
     /// How many ranges had been excised when the read or its snapshot began.
-    pub(super) excised: usize,
+    pub(super) excised_count: usize,
 }
 
 impl<'a> ReadView<'a> {
-    pub(super) fn now(shared: &'a RocksShared) -> Self {
-        Self { shared, excised: shared.damage.excised.count() }
+    pub(super) fn latest(shared: &'a RocksShared) -> Self {
+        Self { shared, excised_count: shared.damage.excised.count() }
     }
 
     pub(super) fn get(
@@ -37,17 +37,17 @@ impl<'a> ReadView<'a> {
         let overlaps =
             |it: &Damage| keys.iter().any(|key| (&it.start[..]..&it.end[..]).contains(key));
         self.shared.damage.lost.check(cf, overlaps)?;
-        self.shared.damage.excised.check(self.excised, cf, overlaps)
+        self.shared.damage.excised.check(self.excised_count, cf, overlaps)
     }
 
-    /// Fails if a scan has reached a lost range, as decided by `passed`. Call it after each step,
-    /// before [`Self::check_range`]. A scan that ends before a lost range succeeds.
+    /// Fails if a scan has reached a lost range, as decided by `has_reached`. Call it after each
+    /// step, before [`Self::check_range`]. A scan that ends before a lost range succeeds.
     pub(super) fn check_lost(
         self,
         cf: Cf,
-        passed: impl Fn(&Damage) -> bool,
+        has_reached: impl Fn(&Damage) -> bool,
     ) -> Result<(), EngineError> {
-        self.shared.damage.lost.check(cf, passed)
+        self.shared.damage.lost.check(cf, has_reached)
     }
 
     /// Fails if part of `[start, end)` was excised since the previous call. Call it after each step
@@ -59,17 +59,17 @@ impl<'a> ReadView<'a> {
         end: &[u8],
     ) -> Result<(), EngineError> {
         let excised = &self.shared.damage.excised;
-        let since = std::mem::replace(&mut self.excised, excised.count());
+        let since = std::mem::replace(&mut self.excised_count, excised.count());
         excised.check(since, cf, |it| *start < *it.end && (end.is_empty() || *it.start < *end))
     }
 
     /// Converts the error of a point read, and reports damage.
     pub(super) fn failed_on_key(self, cf: Cf, key: &[u8], error: &rocksdb::Error) -> EngineError {
-        self.failed(cf, (key, &[key, &[0]].concat()), error)
+        self.on_read_error(cf, (key, &[key, &[0]].concat()), error)
     }
 
     /// Converts the error of a read of `[start, end)`, and reports damage.
-    pub(super) fn failed(
+    pub(super) fn on_read_error(
         self,
         cf: Cf,
         (start, end): (&[u8], &[u8]),

@@ -133,7 +133,7 @@ fn an_ingested_region_replaces_blobs() {
         stage.put(key, value).unwrap();
         ControlFlow::Continue(())
     };
-    engine.snapshot().sweep(Cf::Data, b"", &key(10), copy).unwrap();
+    engine.snapshot().scan_uncached(Cf::Data, b"", &key(10), copy).unwrap();
     stage.finish().unwrap();
     engine.ingest("copy", b"", b"").unwrap();
     assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(10));

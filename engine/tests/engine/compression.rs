@@ -39,7 +39,10 @@ fn compression_depends_on_the_first_entries_of_a_staged_sst_file() {
     // 60 values are fewer than the engine samples to decide on compression.
     for count in [60, 1_000] {
         let plain = u64::from(count) * VALUE_BYTES as u64;
-        assert!(stored_bytes(count, 0) < plain / 4, "{count} values are not compressed");
-        assert!(stored_bytes(count, count.min(100)) > plain, "{count} noisy values are compressed");
+        assert!(stored_bytes(count, 0) < plain / 4, "{count} values should be compressed");
+        assert!(
+            stored_bytes(count, count.min(100)) > plain,
+            "{count} values that start with noise should not be compressed"
+        );
     }
 }

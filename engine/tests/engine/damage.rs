@@ -119,7 +119,9 @@ fn check_reads_and_excise(engine: &dyn Engine) {
     assert_damaged(engine.get(Cf::Data, &bad));
     assert_damaged(engine.multi_get(Cf::Data, &[&key(0), &bad]));
     assert_damaged(engine.approximate_size(Cf::Data, &bad, b""));
-    assert_damaged(snapshot.sweep(Cf::Data, b"", b"", &mut |_, _| ControlFlow::Continue(())));
+    assert_damaged(
+        snapshot.scan_uncached(Cf::Data, b"", b"", &mut |_, _| ControlFlow::Continue(())),
+    );
     let check_kept = |reader: &dyn Reader| {
         for number in &kept {
             assert_eq!(reader.get(Cf::Data, &key(*number)).unwrap().unwrap(), value(*number));
@@ -267,7 +269,7 @@ fn the_rest_of_a_partly_excised_range_stays_unreadable() {
         let lost: Vec<_> = (0..KEYS).filter(|it| covers(&damage, &key(*it))).collect();
         let (first, boundary) = (key(lost[0]), key(lost[lost.len() / 2]));
         let left = quorate_proto::KeyRange::new(Vec::new(), boundary.clone());
-        engine.excise(&damage.inside(Cf::Data, &left).unwrap()).unwrap();
+        engine.excise(&damage.intersection(Cf::Data, &left).unwrap()).unwrap();
         wait_until(|| !file.exists());
         put(&engine, Cf::Data, lost[..1].iter().copied());
 
@@ -284,7 +286,9 @@ fn the_rest_of_a_partly_excised_range_stays_unreadable() {
             }
             let stop = &mut |_: &[u8], _: &[u8]| ControlFlow::Break(());
             engine.scan(Cf::Data, b"", b"", Direction::Forward, stop).unwrap();
-            engine.sweep(Cf::Data, b"", &boundary, &mut |_, _| ControlFlow::Continue(())).unwrap();
+            engine
+                .scan_uncached(Cf::Data, b"", &boundary, &mut |_, _| ControlFlow::Continue(()))
+                .unwrap();
             assert_eq!(
                 engine.damage(),
                 [Damage { start: boundary.clone().into(), ..damage.clone() }]
@@ -297,8 +301,8 @@ fn the_rest_of_a_partly_excised_range_stays_unreadable() {
 
         engine.excise(&engine.damage()[0]).unwrap();
         drop(engine);
-        let left = count(&open(dir.path()).unwrap(), Cf::Data, Direction::Forward);
-        assert_eq!(left, Ok(KEYS + 1 - lost.len() as u32));
+        let remaining = count(&open(dir.path()).unwrap(), Cf::Data, Direction::Forward);
+        assert_eq!(remaining, Ok(KEYS + 1 - lost.len() as u32));
     }
 }
 
@@ -379,7 +383,7 @@ fn damage_in_a_truncated_part_of_the_log_is_harmless() {
 }
 
 #[test]
-fn a_damaged_block_of_the_log_is_dropped_once_its_owner_has_truncated_it() {
+fn a_damaged_log_block_is_dropped_once_the_log_is_truncated_past_it() {
     let (_dir, engine, file) = one_file(Cf::Raft);
     let (sender, damaged) = std::sync::mpsc::channel();
     engine.on_log_damage(Box::new(move |key| _ = sender.send(key.to_vec())));

@@ -1,5 +1,5 @@
-//! Seeded damage to real SST and blob files, checked against a map: no read is ever wrong, and excising
-//! changes nothing outside the reported ranges.
+//! Damages real SST and blob files at random, and compares reads with an in-memory map. No read may
+//! be wrong, and deleting the damaged ranges (`excise`) must change nothing outside them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -126,8 +126,8 @@ fn run(seed: u64) -> usize {
         let inode = || fs::metadata(damage.reason.split(':').next()?).ok().map(|file| file.ino());
         let before = inode();
         engine.excise(&damage).unwrap();
-        // RocksDB keeps reading a replaced file that it had open, if it could not be compacted
-        // away. That needs a restart (`docs/damage.md`).
+        // If the damaged file was replaced but could not be compacted away, RocksDB keeps reading
+        // the old file through its open handle until a restart (`docs/damage.md`).
         let needs_restart = inode().is_some_and(|after| Some(after) != before);
         model.retain(|key, _| !covers(&damage, key));
         excised += 1;

@@ -86,8 +86,8 @@ fn a_killed_process_keeps_all_writes_before_the_last_sync() {
     engine.write(entry(1)).unwrap();
     engine.write_synced(entry(2)).unwrap();
     engine.write(entry(3)).unwrap();
-    let killed = copy(dir.path());
-    let restarted = open(killed.path()).unwrap();
+    let crash_copy = copy(dir.path());
+    let restarted = open(crash_copy.path()).unwrap();
     assert!(has_entry(&restarted, 1) && has_entry(&restarted, 2) && !has_entry(&restarted, 3));
 }
 
@@ -100,13 +100,13 @@ fn a_power_failure_may_lose_unsynced_writes() {
     engine.write(entry(2)).unwrap();
     engine.write(entry(3)).unwrap();
     for kept in [synced, synced + 20] {
-        let failed = copy(dir.path());
-        truncate(&log_file(failed.path()), kept);
-        let restarted = open(failed.path()).unwrap();
+        let crash_copy = copy(dir.path());
+        truncate(&log_file(crash_copy.path()), kept);
+        let restarted = open(crash_copy.path()).unwrap();
         assert!(has_entry(&restarted, 1) && !has_entry(&restarted, 2) && !has_entry(&restarted, 3));
         restarted.write_synced(entry(4)).unwrap();
         drop(restarted);
-        assert!(has_entry(&open(failed.path()).unwrap(), 4));
+        assert!(has_entry(&open(crash_copy.path()).unwrap(), 4));
     }
 }
 
@@ -177,8 +177,8 @@ fn recycled_logs_recover_to_their_end() {
         engine.write_synced(entry(number)).unwrap();
         number += 1;
         if round % 3 == 2 {
-            let killed = copy(dir.path());
-            let restarted = open(killed.path()).unwrap();
+            let crash_copy = copy(dir.path());
+            let restarted = open(crash_copy.path()).unwrap();
             assert!((0..number).step_by(37).all(|number| has_entry(&restarted, number)), "{round}");
             assert!(has_entry(&restarted, number - 1));
         }
@@ -268,11 +268,11 @@ fn unfinished_staged_files_are_removed_at_start() {
     let engine = open(dir.path()).unwrap();
     let mut stage = engine.stage("half").unwrap();
     stage.put(b"a", &[1; 100_000]).unwrap();
-    let killed = copy(dir.path());
-    assert!(killed.path().join("staged/half.0.seg").exists());
-    let restarted = open(killed.path()).unwrap();
-    assert!(!killed.path().join("staged/half.0.seg").exists());
-    assert_eq!(restarted.staged().unwrap(), Vec::<String>::new());
+    let crash_copy = copy(dir.path());
+    assert!(crash_copy.path().join("staged/half.0.seg").exists());
+    let restarted = open(crash_copy.path()).unwrap();
+    assert!(!crash_copy.path().join("staged/half.0.seg").exists());
+    assert_eq!(restarted.staged_files().unwrap(), Vec::<String>::new());
 }
 
 #[test]
@@ -296,8 +296,8 @@ fn concurrent_syncs_make_each_callers_writes_durable() {
         }
     });
     assert!(engine.stats().syncs <= 200);
-    let failed = copy(dir.path());
-    let restarted = open(failed.path()).unwrap();
+    let crash_copy = copy(dir.path());
+    let restarted = open(crash_copy.path()).unwrap();
     for writer in 0..4 {
         assert!((0..50).all(|number| has_entry(&restarted, writer * 1000 + number)));
     }
@@ -313,18 +313,18 @@ fn a_damaged_staged_file_is_not_resumed() {
     stage.put(b"b", &[7; 1000]).unwrap();
     stage.checkpoint(b"second").unwrap();
     drop((stage, engine));
-    let files = |path: &Path, ending: &str| -> Vec<PathBuf> {
+    let files = |path: &Path, extension: &str| -> Vec<PathBuf> {
         let files = fs::read_dir(path.join("staged")).unwrap().map(|item| item.unwrap().path());
-        files.filter(|path| path.extension().is_some_and(|name| name == ending)).collect()
+        files.filter(|path| path.extension().is_some_and(|name| name == extension)).collect()
     };
     assert_eq!(files(dir.path(), "seg").len(), 2);
-    for ending in ["seg", "open"] {
+    for extension in ["seg", "open"] {
         let damaged = copy(dir.path());
-        let file = files(damaged.path(), ending).pop().unwrap();
+        let file = files(damaged.path(), extension).pop().unwrap();
         flip(&file, length(&file) / 2);
         let engine = open(damaged.path()).unwrap();
-        assert!(engine.resume_stage("one").unwrap().is_none(), "{ending}");
-        assert!(engine.unfinished().unwrap().is_empty());
+        assert!(engine.resume_stage("one").unwrap().is_none(), "{extension}");
+        assert!(engine.unfinished_files().unwrap().is_empty());
         assert!(files(damaged.path(), "seg").is_empty(), "segments remain");
     }
     // A file that is damaged after it was finished must be rejected by the next process's ingest.
@@ -353,7 +353,8 @@ fn a_nonblocking_read_does_no_disk_io() {
     let nonblocking = |key: &str| engine.get_nonblocking(Cf::Data, key.as_bytes()).map(value);
     assert_eq!(nonblocking("a"), Ok(Some(10_000)), "in a memtable");
     engine.flush().unwrap();
-    // Compact the file now. Otherwise releasing a snapshot would, and the new file is not cached.
+    // Compact the file now. Otherwise releasing the snapshot below would start a compaction, whose
+    // output file would not be cached.
     let mut batch = WriteBatch::new();
     batch.delete(Cf::Data, "bb");
     engine.write(batch).unwrap();

@@ -52,7 +52,7 @@ fn handles_and_snapshots_of_a_crashed_engine_are_closed() {
     assert_eq!(handle.get(Cf::Data, b"a"), Err(EngineError::Closed));
     assert_eq!(snapshot.get(Cf::Data, b"a"), Err(EngineError::Closed));
     assert_eq!(stage.finish().unwrap_err(), EngineError::Closed);
-    assert_eq!(restarted.staged().unwrap(), Vec::<String>::new());
+    assert_eq!(restarted.staged_files().unwrap(), Vec::<String>::new());
     drop(snapshot);
     restarted.write_synced(put("a", "1")).unwrap();
 }
@@ -69,7 +69,7 @@ fn ingestion_makes_earlier_writes_durable() {
     engine.write(put("b", "unsynced")).unwrap();
     let restarted = engine.crash(|_| 0);
     assert_eq!(data(&restarted), ["a=1", "b=new"]);
-    assert_eq!(restarted.staged().unwrap(), ["file"]);
+    assert_eq!(restarted.staged_files().unwrap(), ["file"]);
 }
 
 #[test]
@@ -128,21 +128,21 @@ proptest! {
         synced in prop::collection::vec(changes(), 0..6),
         unsynced in prop::collection::vec(changes(), 0..6),
         kept in 0_usize..7,
-        snapshot_before in any::<bool>(),
+        holds_snapshots in any::<bool>(),
     ) {
         let engine = MemoryEngine::new();
         let mut snapshots = Vec::new();
         let write = |engine: &MemoryEngine, batch: &Vec<Change>| engine.write(to_batch(batch)).unwrap();
         for batch in &synced {
             write(&engine, batch);
-            if snapshot_before {
+            if holds_snapshots {
                 snapshots.push(engine.snapshot());
             }
         }
         engine.sync().unwrap();
         for batch in &unsynced {
             write(&engine, batch);
-            if snapshot_before {
+            if holds_snapshots {
                 snapshots.push(engine.snapshot());
             }
         }

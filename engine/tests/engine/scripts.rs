@@ -92,7 +92,7 @@ impl Runner {
                 let mut stage = engine.stage(name)?;
                 put(stage.as_mut(), entries)?;
                 if *command == "stage" {
-                    return Ok(vec![shown(&stage.finish()?)]);
+                    return Ok(vec![describe(&stage.finish()?)]);
                 }
             }
             ["begin", name, note, entries @ ..] => {
@@ -111,15 +111,15 @@ impl Runner {
             ["complete", name, entries @ ..] => {
                 let (mut stage, _) = engine.resume_stage(name)?.unwrap();
                 put(stage.as_mut(), entries)?;
-                return Ok(vec![shown(&stage.finish()?)]);
+                return Ok(vec![describe(&stage.finish()?)]);
             }
             ["unfinished"] => {
-                let found = engine.unfinished()?.into_iter();
+                let found = engine.unfinished_files()?.into_iter();
                 let found = found.map(|(name, note)| format!("{name}:{}", note.escape_ascii()));
                 return Ok(vec![found.collect::<Vec<_>>().join(" ")]);
             }
             ["prepare", name] => engine.prepare_ingest(name)?,
-            ["staged"] => return Ok(vec![engine.staged()?.join(" ")]),
+            ["staged"] => return Ok(vec![engine.staged_files()?.join(" ")]),
             ["discard", name] => engine.discard_staged(name)?,
             ["ingest", name, start, end] => engine.ingest(name, &bytes(start), &bytes(end))?,
             _ => return read(engine.as_ref(), &words),
@@ -137,16 +137,16 @@ fn put(stage: &mut dyn Stage, entries: &[&str]) -> Result<(), EngineError> {
     Ok(())
 }
 
-fn shown(file: &StagedFile) -> String {
+fn describe(file: &StagedFile) -> String {
     format!("{}: {} entries, {} bytes", file.name, file.entries, file.bytes)
 }
 
 fn read(reader: &dyn Reader, words: &[&str]) -> Result<Vec<String>, EngineError> {
-    let shown = |value: &bytes::Bytes| value.escape_ascii().to_string();
+    let escape = |value: &bytes::Bytes| value.escape_ascii().to_string();
     match words {
         ["get", cf, wanted] => {
             let value = reader.get(family(cf), &bytes(wanted))?;
-            Ok(vec![value.as_ref().map_or("none".to_owned(), shown)])
+            Ok(vec![value.as_ref().map_or("none".to_owned(), escape)])
         }
         ["multi-get", cf, keys @ ..] => {
             let keys: Vec<Vec<u8>> = keys.iter().map(|word| bytes(word)).collect();
@@ -154,7 +154,7 @@ fn read(reader: &dyn Reader, words: &[&str]) -> Result<Vec<String>, EngineError>
             let values = reader.multi_get(family(cf), &keys)?;
             let values: Vec<_> = values
                 .iter()
-                .map(|value| value.as_ref().map_or("none".to_owned(), shown))
+                .map(|value| value.as_ref().map_or("none".to_owned(), escape))
                 .collect();
             Ok(vec![values.join(" ")])
         }
@@ -168,7 +168,7 @@ fn read(reader: &dyn Reader, words: &[&str]) -> Result<Vec<String>, EngineError>
             let entries = collect(reader, family(cf), (&start, &end), direction, limit);
             let entries: Vec<_> = entries
                 .iter()
-                .map(|(key, value)| format!("{}={}", shown(key), shown(value)))
+                .map(|(key, value)| format!("{}={}", escape(key), escape(value)))
                 .collect();
             Ok(vec![entries.join(" ")])
         }

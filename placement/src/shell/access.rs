@@ -41,8 +41,8 @@ impl Access for AccessService {
     }
 
     async fn change_roles(&self, request: Request<RoleChange>) -> GrpcResult<RolesResponse> {
-        // Role bindings reject plaintext connections. Require TLS first, so that no process is cut
-        // off.
+        // Once a role is granted, plaintext connections are rejected. Require TLS first, so that no
+        // process is cut off.
         if !self.0.security.requires_tls() && !request.get_ref().grant.is_empty() {
             let message =
                 "roles are bound to certificates: switch TLS on first, up to tls.mode=require";

@@ -96,12 +96,12 @@ pub(crate) async fn check_address(
 
 /// Returns true if `address` can only refer to this process, which has bound its port.
 fn is_own_address(address: &str, bound: SocketAddr) -> bool {
-    let is_ours = |one: &SocketAddr| {
-        one.port() == bound.port()
-            && (one.ip() == bound.ip()
-                || (bound.ip().is_unspecified() && UdpSocket::bind((one.ip(), 0)).is_ok()))
+    let is_ours = |candidate: &SocketAddr| {
+        candidate.port() == bound.port()
+            && (candidate.ip() == bound.ip()
+                || (bound.ip().is_unspecified() && UdpSocket::bind((candidate.ip(), 0)).is_ok()))
     };
-    listen::resolved(address).is_ok_and(|all| all.iter().any(is_ours))
+    listen::resolve_all(address).is_ok_and(|all| all.iter().any(is_ours))
 }
 
 /// Returns true if another instance of this member responds at the registered address. If that

@@ -64,11 +64,11 @@ macro_rules! admin_methods {
                 let wire::EventsRequest { follow, after, .. } = request;
                 let backlog = self.0.execute(request).await?;
                 let (sender, receiver) = mpsc::channel(EVENT_BUFFER);
-                let cluster = Arc::clone(&self.0);
+                let context = Arc::clone(&self.0);
                 tokio::spawn(async move {
-                    let ended =
-                        event_stream::send_events(&cluster, &caller, backlog, after, follow, &sender).await;
-                    if let Err(status) = ended {
+                    let result =
+                        event_stream::send_events(&context, &caller, backlog, after, follow, &sender).await;
+                    if let Err(status) = result {
                         // The client may have disconnected.
                         let _ = sender.send(Err(status)).await;
                     }

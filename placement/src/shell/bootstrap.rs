@@ -58,10 +58,10 @@ impl Founding for BootstrapService {
 /// A member's listening sockets: one for gRPC and an optional one for the status pages.
 pub(crate) struct Sockets {
     pub(crate) security: Arc<Security>,
-    pub(crate) serving: TcpListener,
-    pub(crate) pages: Option<TcpListener>,
+    pub(crate) grpc_listener: TcpListener,
+    pub(crate) status_listener: Option<TcpListener>,
     /// Additional pages to serve on the status address.
-    pub(crate) extra: super::ExtraPages,
+    pub(crate) extra_pages: super::ExtraPages,
 }
 
 /// Waits until the group is bootstrapped, then initializes this member's data directory. Meanwhile
@@ -83,7 +83,7 @@ pub(crate) async fn bootstrap(
     // This context only backs the services: there is no leader, and nothing is replicated.
     let state = ClusterState::load(&**engine)?;
     let local = start::local(config, me, group, fingerprint);
-    let cluster = ServiceContext::new(
+    let context = ServiceContext::new(
         local,
         MembershipStatus::NoCheckNeeded,
         state,
@@ -95,7 +95,7 @@ pub(crate) async fn bootstrap(
     let service = BootstrapService(response(me.id, fingerprint, false, &own));
     let dir_name = config.data.display().to_string();
     let outcome = local_member.poll_members(sockets.security.dialer(), group, &dir_name);
-    let outcome = server::serve_until(outcome, config, engine, &cluster, service, sockets).await?;
+    let outcome = server::serve_until(outcome, config, engine, &context, service, sockets).await?;
     disk::init(engine.as_ref(), me.id, group, &outcome?)?;
     Ok(())
 }

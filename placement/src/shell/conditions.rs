@@ -47,32 +47,32 @@ impl DiskLatency for ConditionsService {
 }
 
 /// Reports this member's conditions to the leader. Never returns.
-pub(super) async fn report_loop(cluster: Arc<ServiceContext>, monitor: Arc<Monitor>) {
-    monitor.report_loop(|report| send(&cluster, report, true)).await;
+pub(super) async fn report_loop(context: Arc<ServiceContext>, monitor: Arc<Monitor>) {
+    monitor.report_loop(|report| send(&context, report, true)).await;
 }
 
 /// Reports a fatal engine error to the other members, since the local log is no longer writable.
-pub(super) async fn report_failure(cluster: &ServiceContext, monitor: &Monitor, why: &EngineError) {
-    monitor.report_failure(why, |report| send(cluster, report, false)).await;
+pub(super) async fn report_failure(context: &ServiceContext, monitor: &Monitor, why: &EngineError) {
+    monitor.report_failure(why, |report| send(context, report, false)).await;
 }
 
 /// Sends to all members concurrently: a member with a stalled disk may not know the current leader.
-async fn send(cluster: &ServiceContext, report: ConditionReport, include_self: bool) -> bool {
-    let report = &ConditionReport { cluster_id: cluster.cluster_id(), placement: true, ..report };
-    let members: Vec<_> = cluster.local.members(&cluster.state.read()).cloned().collect();
+async fn send(context: &ServiceContext, report: ConditionReport, include_self: bool) -> bool {
+    let report = &ConditionReport { cluster_id: context.cluster_id(), placement: true, ..report };
+    let members: Vec<_> = context.local.members(&context.state.read()).cloned().collect();
     let calls = FuturesUnordered::new();
     for member in members {
         calls.push(async move {
-            match member.id == cluster.local.me.id {
-                true => include_self && cluster.execute(report.clone()).await.is_ok(),
-                false => call(cluster, &member.address, report.clone()).await.is_some(),
+            match member.id == context.local.me.id {
+                true => include_self && context.execute(report.clone()).await.is_ok(),
+                false => call(context, &member.address, report.clone()).await.is_some(),
             }
         });
     }
     timeout(RPC_TIMEOUT, calls.any(std::future::ready)).await.unwrap_or(false)
 }
 
-async fn call(cluster: &ServiceContext, address: &str, report: ConditionReport) -> Option<()> {
-    let channel = cluster.security.dialer().dial(address).await.ok()?;
+async fn call(context: &ServiceContext, address: &str, report: ConditionReport) -> Option<()> {
+    let channel = context.security.dialer().dial(address).await.ok()?;
     ConditionsClient::new(channel).report(report).await.ok().map(drop)
 }

@@ -40,23 +40,23 @@ const DIVERGED: &[u8] = b"diverged";
 /// The consistency checks of one member.
 pub(super) struct MemberChecks {
     pub(super) service: ConsistencyService,
-    cluster: Arc<ServiceContext>,
+    context: Arc<ServiceContext>,
     engine: Arc<dyn Engine>,
     divergence: mpsc::Receiver<String>,
 }
 
 impl MemberChecks {
     pub(super) fn new(
-        cluster: &Arc<ServiceContext>,
+        context: &Arc<ServiceContext>,
         engine: &Arc<dyn Engine>,
         checks: Arc<LocalChecks>,
         monitor: &Arc<Monitor>,
     ) -> Self {
         let (diverged, divergence) = mpsc::channel(1);
-        let host = Arc::new(MemberCheckHost { cluster: Arc::clone(cluster), diverged });
-        let addresses = Arc::new(MemberAddresses(Arc::downgrade(cluster)));
+        let host = Arc::new(MemberCheckHost { context: Arc::clone(context), diverged });
+        let addresses = Arc::new(MemberAddresses(Arc::downgrade(context)));
         let service = ConsistencyService::new(host, checks, addresses, Arc::clone(monitor));
-        Self { service, cluster: Arc::clone(cluster), engine: Arc::clone(engine), divergence }
+        Self { service, context: Arc::clone(context), engine: Arc::clone(engine), divergence }
     }
 
     /// Runs the schedule until this member is found to have diverged. Returns the error to stop
@@ -69,7 +69,7 @@ impl MemberChecks {
                 Some(_) = running.join_next() => {}
                 () = sleep(TICK) => {}
             }
-            let as_leader = self.cluster.with_leader(|leader, state| {
+            let as_leader = self.context.with_leader(|leader, state| {
                 let is_allowed = state.cluster().is_some_and(|it| it.version >= CONSISTENCY_SINCE);
                 let interval = if is_allowed { state.settings().number(CHECK_INTERVAL) } else { 0 };
                 let regions = leader.tree().iter().map(|info| info.region.id);
@@ -81,7 +81,7 @@ impl MemberChecks {
             while running.len() < CONCURRENT
                 && let Some(group) = schedule.pop()
             {
-                running.spawn(check(Arc::clone(&self.cluster), self.service.clone(), group));
+                running.spawn(check(Arc::clone(&self.context), self.service.clone(), group));
             }
         };
         let (engine, mut batch) = (self.engine, WriteBatch::new());
@@ -108,11 +108,11 @@ fn diverged(reason: String) -> EngineError {
 }
 
 /// Starts one scheduled check. The replicas themselves report what it finds.
-async fn check(cluster: Arc<ServiceContext>, local_service: ConsistencyService, group: RegionId) {
+async fn check(context: Arc<ServiceContext>, local_service: ConsistencyService, group: RegionId) {
     for attempt in 1..=ATTEMPTS {
         let result = match group {
-            GROUP => local_service.lead(group).await.map(drop),
-            region => check_region(&cluster, region).await,
+            GROUP => local_service.run_check(group).await.map(drop),
+            region => check_region(&context, region).await,
         };
         match result {
             Ok(()) => return,
@@ -124,48 +124,48 @@ async fn check(cluster: Arc<ServiceContext>, local_service: ConsistencyService, 
     }
 }
 
-async fn check_region(cluster: &ServiceContext, region: RegionId) -> Result<(), Status> {
-    let address = cluster.with_leader(|leader, state| {
+async fn check_region(context: &ServiceContext, region: RegionId) -> Result<(), Status> {
+    let address = context.with_leader(|leader, state| {
         let store = leader.tree().get(region)?.leader?.store;
         Some(state.stores().get(&store)?.address.clone())
     });
     let address = address.flatten().ok_or_else(|| Status::unavailable("no leader is known"))?;
-    let mut store = connect(&cluster.security.dialer(), &address).await?;
+    let mut store = connect(&context.security.dialer(), &address).await?;
     store.check_scheduled(CheckRequest { region_id: region.0 }).await.map(drop)
 }
 
 struct MemberCheckHost {
-    cluster: Arc<ServiceContext>,
+    context: Arc<ServiceContext>,
     diverged: mpsc::Sender<String>,
 }
 
 impl CheckHost for MemberCheckHost {
     fn node(&self) -> NodeId {
-        self.cluster.local.me.id
+        self.context.local.me.id
     }
 
     fn cluster_version(&self) -> u32 {
-        self.cluster.state.read().cluster().map_or(0, |cluster| cluster.version)
+        self.context.state.read().cluster().map_or(0, |cluster| cluster.version)
     }
 
     fn peer(&self, group: RegionId) -> Option<PeerId> {
-        (group == GROUP).then(|| self.cluster.local.view.peer())
+        (group == GROUP).then(|| self.context.local.view.peer())
     }
 
     fn led_members(&self, group: RegionId) -> Option<Vec<GroupMember>> {
-        let (local, state) = (&self.cluster.local, self.cluster.state.read());
+        let (local, state) = (&self.context.local, self.context.state.read());
         let is_leader = group == GROUP && local.view.is_leader();
-        is_leader.then(|| local.members(&state).map(PlacementMember::raft).collect())
+        is_leader.then(|| local.members(&state).map(PlacementMember::to_raft_member).collect())
     }
 
     fn propose_marker(&self, group: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {
         // The check's id is attached to a no-op command: an empty `SaveRegions`.
         let command = mark(Command::SaveRegions(Vec::new()).encode(), id);
         Box::pin(async move {
-            let ended = self
-                .cluster
+            let outcome = self
+                .context
                 .submit_to_raft(|raft, token| raft.propose(group, command, token, false));
-            match ended.await {
+            match outcome.await {
                 Some(RaftOutcome::Applied(_)) => Ok(()),
                 Some(RaftOutcome::Refused(refusal)) => Err(refusal.to_string()),
                 Some(RaftOutcome::ReadAt) | None => {
@@ -183,7 +183,7 @@ impl CheckHost for MemberCheckHost {
         state_checksum(source, throttle)
     }
 
-    fn diverged(&self, _: RegionId, _: PeerId, reason: String) {
+    fn on_diverged(&self, _: RegionId, _: PeerId, reason: String) {
         // If the channel is full or closed, the member is stopping already.
         let _ = self.diverged.try_send(reason);
     }

@@ -81,7 +81,7 @@ impl ServiceContext {
             security.enforce(rules);
         }
         let local = Arc::new(local);
-        let cluster = Self {
+        let context = Self {
             local: Arc::clone(&local),
             state: Arc::new(RwLock::new(state)),
             metrics: PlacementMetrics::default(),
@@ -99,7 +99,7 @@ impl ServiceContext {
             leader_term: watch::Sender::new(Term(0)),
             progress: watch::Sender::new(()),
         };
-        (Arc::new(cluster), event_rx)
+        (Arc::new(context), event_rx)
     }
 
     /// Attaches the Raft node. Must be called once, before the driver can emit a Raft effect.
@@ -127,7 +127,7 @@ impl ServiceContext {
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
     ) -> R {
-        self.run(|driver, state, at| (act(driver, state, at), driver.effects()))
+        self.run(|driver, state, at| (act(driver, state, at), driver.take_effects()))
     }
 
     /// Calls `act` and executes its effects while holding the driver lock, so that the driver sees
@@ -146,11 +146,9 @@ impl ServiceContext {
     /// Reads the leader's state, if this member is leader. Checks no lease, so it may be stale.
     pub(crate) fn with_leader<R>(
         &self,
-        with_leader: impl FnOnce(&Leader, &ClusterState) -> R,
+        read: impl FnOnce(&Leader, &ClusterState) -> R,
     ) -> Option<R> {
-        self.with_driver(|driver, state, _| {
-            driver.leader_state().map(|leader| with_leader(leader, state))
-        })
+        self.with_driver(|driver, state, _| driver.leader_state().map(|leader| read(leader, state)))
     }
 
     /// Scans the health of all regions, and then calls `act` with the leader and counts, which
@@ -192,18 +190,18 @@ impl ServiceContext {
             match self.with_driver(|driver, state, at| call.step(driver, state, at)) {
                 CallStep::Again => {}
                 CallStep::ReadIndex => {
-                    let ended = self.submit_to_raft(|raft, token| raft.read(GROUP, token)).await;
+                    let outcome = self.submit_to_raft(|raft, token| raft.read(GROUP, token)).await;
                     call.raft_result(
-                        ended.unwrap_or(RaftOutcome::Refused(RaftRefusal::ReadTimedOut)),
+                        outcome.unwrap_or(RaftOutcome::Refused(RaftRefusal::ReadTimedOut)),
                     );
                 }
                 CallStep::Propose(command) => {
                     let propose = |raft: &Node<ProposalToken>, token| {
                         raft.propose(GROUP, command, token, false)
                     };
-                    let ended = self.submit_to_raft(propose).await;
+                    let outcome = self.submit_to_raft(propose).await;
                     call.raft_result(
-                        ended.unwrap_or(RaftOutcome::Refused(RaftRefusal::Undetermined)),
+                        outcome.unwrap_or(RaftOutcome::Refused(RaftRefusal::Undetermined)),
                     );
                 }
                 CallStep::Wait(pause) => _ = timeout(pause, progress.changed()).await,
@@ -232,9 +230,9 @@ impl ServiceContext {
         &self,
         execute: impl FnOnce(&Node<ProposalToken>, ProposalToken),
     ) -> Option<RaftOutcome> {
-        let (sender, end) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         execute(self.raft.get()?, ProposalToken::Call(sender));
-        timeout(self.request_timeout, end).await.ok()?.ok()
+        timeout(self.request_timeout, receiver).await.ok()?.ok()
     }
 
     fn execute_effect(&self, effect: DriverEffect) {
@@ -332,7 +330,7 @@ impl ServiceContext {
     /// Resolves once this member is no longer leader in `term`. The channel is not exposed: it is
     /// written under the driver lock, so calling the driver while borrowing it would deadlock.
     pub(crate) async fn leadership_lost(&self, term: Term) {
-        let _ = self.leader_term.subscribe().wait_for(|now| *now != term).await;
+        let _ = self.leader_term.subscribe().wait_for(|current| *current != term).await;
     }
 
     /// Resolves once the driver decides that the member must exit.
@@ -350,7 +348,7 @@ impl ServiceContext {
 
 /// Feeds events and ticks to the driver. Never returns.
 pub(crate) async fn drive(
-    cluster: Arc<ServiceContext>,
+    context: Arc<ServiceContext>,
     mut event_rx: mpsc::UnboundedReceiver<DriverEvent>,
 ) {
     let mut ticker = interval(TICK_INTERVAL);
@@ -358,11 +356,11 @@ pub(crate) async fn drive(
     loop {
         let event = tokio::select! {
             _ = ticker.tick() => {
-                let snapshots = cluster.raft.get().map(|raft| raft.snapshots());
+                let snapshots = context.raft.get().map(|raft| raft.snapshots());
                 DriverEvent::Tick(snapshots.unwrap_or_default())
             }
             Some(event) = event_rx.recv() => event,
         };
-        cluster.run(|driver, state, at| ((), driver.step(event, state, at)));
+        context.run(|driver, state, at| ((), driver.step(event, state, at)));
     }
 }

@@ -25,27 +25,27 @@ const DIVERGED: &str =
 /// Watches the engine until the member stops.
 pub(super) async fn watch(
     engine: Weak<dyn Engine>,
-    cluster: Weak<ServiceContext>,
+    context: Weak<ServiceContext>,
     node: Weak<Node<ProposalToken>>,
 ) {
     for round in 0..usize::MAX {
         let Some(engine) = engine.upgrade() else { return };
         let poll = move || (engine.damage(), engine.take_repaired());
         let Ok((found, repaired)) = tokio::task::spawn_blocking(poll).await else { return };
-        let Some((cluster, node)) = cluster.upgrade().zip(node.upgrade()) else { return };
+        let Some((context, node)) = context.upgrade().zip(node.upgrade()) else { return };
         node.monitor().report_repairs(repaired);
-        handle_damage(cluster, node, found.first().map(|damage| damage.reason.as_str()), round);
+        handle_damage(context, node, found.first().map(|damage| damage.reason.as_str()), round);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn handle_damage(
-    cluster: Arc<ServiceContext>,
+    context: Arc<ServiceContext>,
     node: Arc<Node<ProposalToken>>,
     damage: Option<&str>,
     round: usize,
 ) {
-    let (local, state) = (&cluster.local, cluster.state.read());
+    let (local, state) = (&context.local, context.state.read());
     let others =
         local.members(&state).filter(|it| it.id != local.me.id && it.role != Role::Learner);
     let voters: Vec<NodeId> = others.map(|member| member.id).collect();
@@ -56,7 +56,8 @@ fn handle_damage(
         None => None,
     };
     let can_rebuild = problem.is_some() && !voters.is_empty();
-    // A quarantined leader accepts no proposals, so keep serving if no voter can take over.
+    // A quarantined leader accepts no proposals, and the transfer may fail, so a member is
+    // quarantined only once it no longer leads.
     let is_leader = local.view.is_leader();
     local.view.set_quarantined(can_rebuild && !is_leader);
     if can_rebuild && is_leader {
@@ -74,7 +75,7 @@ fn handle_damage(
 /// `progress`, so only it can tell that none of them is intact.
 fn repair_advice(voters: &[NodeId], progress: &[PeerProgress]) -> &'static str {
     let needs_snapshot =
-        |voter: &NodeId| progress.iter().any(|it| it.peer.0 == voter.0 && it.snapshot);
+        |voter: &NodeId| progress.iter().any(|it| it.peer.0 == voter.0 && it.needs_snapshot);
     if voters.is_empty() {
         "no other voter; see `quorate recover placement --help`"
     } else if voters.iter().all(needs_snapshot) {
@@ -98,7 +99,7 @@ mod tests {
                 peer: PeerId(peer),
                 matched: LogIndex(9),
                 applied: None,
-                snapshot: snapshots[peer as usize - 2],
+                needs_snapshot: snapshots[peer as usize - 2],
                 stalled: false,
                 unresponsive_since: None,
             });

@@ -2,7 +2,7 @@
 //!
 //! The engine's meta column family holds:
 //! - `identity`: the member's id and group. An initial member writes it once. A joining member
-//!   writes it before it requests an id, when it has the id, and whenever its address changes.
+//!   writes it before requesting an id, after receiving the id, and whenever its address changes.
 //! - `folders`: the ids of the data directories that the group was bootstrapped with. Before the
 //!   bootstrap, only this directory's id.
 //! - The keys of [`AppliedStatus`].
@@ -80,13 +80,13 @@ pub(crate) fn open(
     id: NodeId,
     group: &[PlacementMember],
 ) -> Result<OpenedDataDir, PlacementError> {
-    let initial_members = match identity(engine.as_ref(), dir)? {
-        Some(known) if known.member != id => {
-            let (found, configured) = (known.member.0, id.0);
+    let initial_members = match read_identity(engine.as_ref(), dir)? {
+        Some(stored) if stored.member != id => {
+            let (found, configured) = (stored.member.0, id.0);
             let dir = dir.display().to_string();
             return Err(PlacementError::OtherMember { folder: dir, found, configured });
         }
-        Some(known) => known.initial_members,
+        Some(stored) => stored.initial_members,
         None => {
             check_empty(engine.as_ref(), dir)?;
             // A single-member group also gets a directory id, so that a restart with an empty disk
@@ -126,19 +126,19 @@ pub(crate) fn load(
 ///
 /// # Errors
 /// Fails if the identity cannot be read or decoded, or has a newer format.
-pub(crate) fn identity(
+pub(crate) fn read_identity(
     engine: &dyn Engine,
     dir: &Path,
 ) -> Result<Option<Identity>, PlacementError> {
     let dir_name = dir.display().to_string();
     let Some(bytes) = engine.get(Cf::Meta, IDENTITY)? else { return Ok(None) };
-    let known: wire::Identity = decode(&dir_name, "its identity", &bytes)?;
-    if known.format > FORMAT {
-        let found = known.format;
+    let stored: wire::Identity = decode(&dir_name, "its identity", &bytes)?;
+    if stored.format > FORMAT {
+        let found = stored.format;
         return Err(PlacementError::NewerFormat { folder: dir_name, found, known: FORMAT });
     }
     let wire::Identity { member_id, initial_members, data_id, fingerprint, name, address, .. } =
-        known;
+        stored;
     let joined = (data_id != 0).then_some(JoinedMember { data_id, fingerprint, name, address });
     let initial_members = members_from_wire(&dir_name, initial_members)?;
     Ok(Some(Identity { member: NodeId(member_id), initial_members, joined }))
@@ -154,11 +154,11 @@ pub(crate) fn require_version(
     batch: &mut WriteBatch,
     version: u32,
 ) -> Result<(), EngineError> {
-    let known = engine.get(Cf::Meta, IDENTITY)?.and_then(|it| wire::Identity::decode(it).ok());
-    if let Some(known) =
-        known.filter(|known| version >= ROLES_AND_RESTORE_SINCE && version > known.format)
+    let stored = engine.get(Cf::Meta, IDENTITY)?.and_then(|it| wire::Identity::decode(it).ok());
+    if let Some(stored) =
+        stored.filter(|stored| version >= ROLES_AND_RESTORE_SINCE && version > stored.format)
     {
-        batch.put(Cf::Meta, IDENTITY, wire::Identity { format: version, ..known }.encode_to_vec());
+        batch.put(Cf::Meta, IDENTITY, wire::Identity { format: version, ..stored }.encode_to_vec());
     }
     Ok(())
 }
@@ -182,7 +182,7 @@ pub(crate) fn init_joining(
 ///
 /// # Errors
 /// Fails if the write fails.
-pub(crate) fn joined(
+pub(crate) fn save_joined(
     engine: &dyn Engine,
     member: NodeId,
     joined: &JoinedMember,
@@ -273,17 +273,17 @@ pub(crate) fn pending_dir_id(engine: &dyn Engine, dir: &Path) -> Result<u64, Pla
 pub(crate) fn dir_ids(engine: &dyn Engine, dir: &Path) -> Result<DataDirIds, PlacementError> {
     let dir_name = dir.display().to_string();
     let Some(bytes) = engine.get(Cf::Meta, DATA_DIR_IDS)? else { return Ok(DataDirIds::new()) };
-    let known: wire::FoundingFolders =
+    let stored: wire::FoundingFolders =
         decode(&dir_name, "the list of initial data directories", &bytes)?;
-    Ok(known.folders.iter().map(|one| (NodeId(one.member_id), one.number)).collect())
+    Ok(stored.folders.iter().map(|it| (NodeId(it.member_id), it.number)).collect())
 }
 
 fn put_dir_ids(dir_ids: &DataDirIds, batch: &mut WriteBatch) {
-    let one = |(member, number): (&NodeId, &u64)| wire::FoundingFolder {
+    let to_wire = |(member, number): (&NodeId, &u64)| wire::FoundingFolder {
         member_id: member.0,
         number: *number,
     };
-    let dir_ids = wire::FoundingFolders { folders: dir_ids.iter().map(one).collect() };
+    let dir_ids = wire::FoundingFolders { folders: dir_ids.iter().map(to_wire).collect() };
     batch.put(Cf::Meta, DATA_DIR_IDS, dir_ids.encode_to_vec());
 }
 
@@ -341,8 +341,8 @@ fn damaged(dir_name: &str, what: &str) -> PlacementError {
 
 /// Formats a group in the syntax of the `members` setting.
 pub(crate) fn format_members(group: &[PlacementMember]) -> String {
-    let one = |member: &PlacementMember| format!("{}={}", member.id.0, member.address);
-    group.iter().map(one).collect::<Vec<_>>().join(",")
+    let format_member = |member: &PlacementMember| format!("{}={}", member.id.0, member.address);
+    group.iter().map(format_member).collect::<Vec<_>>().join(",")
 }
 
 /// Hashes the member list with FNV-1a, to distinguish groups that have no cluster id yet. Members

@@ -29,15 +29,12 @@ const REGIONS: &str = "/pd/api/v1/regions";
 #[derive(Clone)]
 pub(super) struct Dispatcher {
     routes: Authorized<Forwarder>,
-    cluster: Arc<ServiceContext>,
+    ctx: Arc<ServiceContext>,
 }
 
 impl Dispatcher {
-    pub(super) fn new(routes: Routes, cluster: &Arc<ServiceContext>) -> Self {
-        Self {
-            routes: Authorized(Forwarder::new(routes.prepare(), cluster)),
-            cluster: Arc::clone(cluster),
-        }
+    pub(super) fn new(routes: Routes, ctx: &Arc<ServiceContext>) -> Self {
+        Self { routes: Authorized(Forwarder::new(routes.prepare(), ctx)), ctx: Arc::clone(ctx) }
     }
 }
 
@@ -56,8 +53,8 @@ impl Service<Request<Body>> for Dispatcher {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let asks_for_page = request.method() == Method::GET && request.uri().path() == REGIONS;
         if asks_for_page && let Ok(caller) = Caller::of(request.extensions()).cloned() {
-            let cluster = Arc::clone(&self.cluster);
-            return Either::Right(async move { Ok(regions(&cluster, &caller).await) }.boxed());
+            let ctx = Arc::clone(&self.ctx);
+            return Either::Right(async move { Ok(regions(&ctx, &caller).await) }.boxed());
         }
         if request.version() == Version::HTTP_2 {
             return Either::Left(self.routes.call(request));
@@ -70,11 +67,11 @@ impl Service<Request<Body>> for Dispatcher {
 }
 
 /// Returns the region count, or a redirect if another member is the leader.
-async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
+async fn regions(ctx: &ServiceContext, caller: &Caller) -> Response<Body> {
     if let Err((status, message)) = authorize_page(caller, REGIONS) {
         return text(status, message);
     }
-    let refused = match cluster.execute(CountRegions).await {
+    let refused = match ctx.execute(CountRegions).await {
         Ok(count) => {
             let mut page = text(StatusCode::OK, format!("{}\n", json!({ "count": count })));
             let json = HeaderValue::from_static("application/json");
@@ -83,9 +80,9 @@ async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
         }
         Err(refused) => refused,
     };
-    let leader = cluster.with_driver(|driver, state, _| driver.leader(state));
-    let elsewhere = leader.filter(|leader| leader.id != cluster.local.me.id);
-    let leader_url = elsewhere.and_then(|leader| {
+    let leader = ctx.with_driver(|driver, state, _| driver.leader(state));
+    let remote_leader = leader.filter(|leader| leader.id != ctx.local.me.id);
+    let leader_url = remote_leader.and_then(|leader| {
         HeaderValue::try_from(format!("{}://{}{REGIONS}", scheme(caller), leader.address)).ok()
     });
     let message = format!("{}\n", refused.message());
@@ -99,7 +96,8 @@ async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
     }
 }
 
-/// Returns the URL scheme that the caller used. Both are in use while TLS is being enabled.
+/// Returns the URL scheme that the caller used. Both HTTP and HTTPS are in use while TLS is being
+/// enabled.
 pub(super) fn scheme(caller: &Caller) -> &'static str {
     if *caller.principal() == Principal::Plain { "http" } else { "https" }
 }

@@ -18,14 +18,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Sends the retained events, then new ones as they are replicated. Ends when leadership is lost;
 /// the client resumes at the next leader from its last sequence number.
 pub(super) async fn send_events(
-    cluster: &ServiceContext,
+    ctx: &ServiceContext,
     caller: &Caller,
     mut events: Vec<ClusterEvent>,
     mut after: u64,
     follow: bool,
     sender: &mpsc::Sender<Result<wire::Event, Status>>,
 ) -> Result<(), Status> {
-    let term = cluster.leader_term();
+    let term = ctx.leader_term();
     loop {
         for event in events.drain(..) {
             after = event.sequence;
@@ -40,11 +40,11 @@ pub(super) async fn send_events(
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = sender.closed() => return Ok(()),
         }
-        if cluster.leader_term() != term || *cluster.stopping.borrow() {
-            return Err(cluster.not_leader());
+        if ctx.leader_term() != term || *ctx.stopping.borrow() {
+            return Err(ctx.not_leader());
         }
         {
-            let state = cluster.state.read();
+            let state = ctx.state.read();
             if state.events().last() > after {
                 events = state.events().after(after, 0);
             }

@@ -50,7 +50,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(super) struct Forwarder {
     routes: Routes,
-    cluster: Arc<ServiceContext>,
+    service_context: Arc<ServiceContext>,
     permits: Arc<Semaphore>,
 }
 
@@ -99,9 +99,9 @@ fn mode(path: &str) -> Option<Mode> {
 }
 
 impl Forwarder {
-    pub(super) fn new(routes: Routes, cluster: &Arc<ServiceContext>) -> Self {
+    pub(super) fn new(routes: Routes, service_context: &Arc<ServiceContext>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_UPSTREAMS));
-        Self { routes, cluster: Arc::clone(cluster), permits }
+        Self { routes, service_context: Arc::clone(service_context), permits }
     }
 
     /// Returns the leader's address if the request is to be forwarded.
@@ -116,7 +116,7 @@ impl Forwarder {
         if !is_wanted || headers.contains_key(FORWARDED) {
             return None;
         }
-        self.cluster
+        self.service_context
             .with_driver(|driver, state, _| driver.forwarding_target(requested_leader, state))
     }
 
@@ -138,7 +138,7 @@ impl Forwarder {
             .map_err(|error| unreachable_leader(&address, &error))?
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(PING_INTERVAL);
-        let channel = self.cluster.security.dialer().connect_lazy(&endpoint);
+        let channel = self.service_context.security.dialer().connect_lazy(&endpoint);
         Ok(Arc::clone(slot.insert(Arc::new(Upstream { channel, address, _permit: permit }))))
     }
 
@@ -159,7 +159,7 @@ impl Forwarder {
         let data = axum::body::Body::new(body)
             .into_data_stream()
             .take_while(move |_| ready(caller.permissions().check(requirement).is_ok()))
-            .take_until(shutdown_signal(&self.cluster));
+            .take_until(shutdown_signal(&self.service_context));
         let request = Request::from_parts(head, Body::new(axum::body::Body::from_stream(data)));
         async move {
             let mut channel = upstream.channel.clone();

@@ -41,7 +41,7 @@ impl From<PlacementRefusal> for Status {
 }
 
 fn encode_group(
-    KnownGroup { version, votes, required_confirmations: required }: KnownGroup,
+    KnownGroup { version, is_voter: votes, required_confirmations: required }: KnownGroup,
 ) -> String {
     format!("{version} {} {required}", u8::from(votes))
 }
@@ -51,14 +51,14 @@ fn decode_group(text: &str) -> Option<KnownGroup> {
     let [version, votes, required] = numbers[..] else { return None };
     Some(KnownGroup {
         version,
-        votes: votes == 1,
+        is_voter: votes == 1,
         required_confirmations: usize::try_from(required).ok()?,
     })
 }
 
 /// Converts a member's error status. An older version omits the requester's registered address,
-/// which is then assumed to be `own`.
-pub(crate) fn from_status<A>(status: &Status, own: &str) -> MemberResponse<A> {
+/// which is then assumed to be `own_address`.
+pub(crate) fn from_status<A>(status: &Status, own_address: &str) -> MemberResponse<A> {
     let kind = match status.code() {
         Code::InvalidArgument => RefusalKind::InvalidArgument,
         Code::NotFound => RefusalKind::NotFound,
@@ -84,12 +84,13 @@ pub(crate) fn from_status<A>(status: &Status, own: &str) -> MemberResponse<A> {
         | Code::DataLoss
         | Code::Unauthenticated => RefusalKind::Unavailable,
     };
-    let sent = |key| Some(status.metadata().get(key)?.to_str().ok()?.to_owned());
-    let recorded_address = Some(sent(RECORDED_ADDRESS).unwrap_or_else(|| own.to_owned()));
+    let metadata = |key| Some(status.metadata().get(key)?.to_str().ok()?.to_owned());
+    let recorded_address =
+        Some(metadata(RECORDED_ADDRESS).unwrap_or_else(|| own_address.to_owned()));
     MemberResponse::Refused(PlacementRefusal {
-        leader: sent(LEADER_HINT),
+        leader: metadata(LEADER_HINT),
         recorded_address,
-        known_group: sent(KNOWN_GROUP).as_deref().and_then(decode_group),
+        known_group: metadata(KNOWN_GROUP).as_deref().and_then(decode_group),
         ..PlacementRefusal::new(kind, status.message())
     })
 }
@@ -106,14 +107,18 @@ mod tests {
             MemberResponse::Refused(refusal) => refusal,
             reply => panic!("{reply:?}"),
         };
-        let known = |reply| refusal(reply).recorded_address;
-        let sent = PlacementRefusal::new(RefusalKind::Unavailable, "it moves later");
-        assert_eq!(known(reply(sent.clone().into())).as_deref(), Some(""));
-        let known_group = Some(KnownGroup { version: 7, votes: true, required_confirmations: 2 });
+        let recorded_address = |reply| refusal(reply).recorded_address;
+        let sent = PlacementRefusal::new(RefusalKind::Unavailable, "retry later");
+        assert_eq!(recorded_address(reply(sent.clone().into())).as_deref(), Some(""));
+        let known_group =
+            Some(KnownGroup { version: 7, is_voter: true, required_confirmations: 2 });
         let sent =
             PlacementRefusal { recorded_address: Some("m3:1".to_owned()), known_group, ..sent };
         assert_eq!(refusal(reply(sent.clone().into())), sent);
         // A member that runs an older version.
-        assert_eq!(known(reply(Status::unavailable("no leader"))).as_deref(), Some("m4:1"));
+        assert_eq!(
+            recorded_address(reply(Status::unavailable("no leader"))).as_deref(),
+            Some("m4:1")
+        );
     }
 }

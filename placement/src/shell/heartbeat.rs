@@ -34,26 +34,27 @@ type OrdersResult = Result<wire::StoreOrders, Status>;
 /// # Errors
 /// Fails if no first report arrives or it is rejected.
 pub(crate) async fn serve(
-    cluster: Arc<ServiceContext>,
+    context: Arc<ServiceContext>,
     mut reports: Streaming<wire::StoreReport>,
 ) -> Result<mpsc::Receiver<OrdersResult>, Status> {
     let first = tokio::time::timeout(IDLE_TIMEOUT, reports.next())
         .await
         .map_err(|_| Status::deadline_exceeded("timed out waiting for the first store report"))?
         .ok_or_else(|| Status::invalid_argument("the stream ended before its first report"))??;
-    let (store, number) = (StoreId(first.store_id), NEXT_STREAM_ID.fetch_add(1, Ordering::Relaxed));
-    let (term, response) = report(&cluster, first, number).await?;
+    let (store, stream_id) =
+        (StoreId(first.store_id), NEXT_STREAM_ID.fetch_add(1, Ordering::Relaxed));
+    let (term, response) = report(&context, first, stream_id).await?;
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     // Cannot fail: the queue is empty.
     let _ = sender.try_send(Ok(response));
-    cluster.streams.open(store, number, sender.clone());
+    context.streams.open(store, stream_id, sender.clone());
     tracing::debug!(%store, "stream opened");
     tokio::spawn(async move {
-        let ended = serve_reports(&cluster, reports, &sender, (store, number, term)).await;
-        cluster.streams.close(store, number);
+        let result = serve_reports(&context, reports, &sender, (store, stream_id, term)).await;
+        context.streams.close(store, stream_id);
         // The receiver is gone during shutdown.
-        let _ = cluster.events.send(DriverEvent::Disconnected(store, number));
-        match ended {
+        let _ = context.events.send(DriverEvent::Disconnected(store, stream_id));
+        match result {
             Ok(()) => tracing::debug!(%store, "stream closed"),
             Err(status) => {
                 tracing::debug!(%store, reason = status.message(), "stream ended");
@@ -66,17 +67,17 @@ pub(crate) async fn serve(
 }
 
 async fn serve_reports(
-    cluster: &Arc<ServiceContext>,
+    context: &Arc<ServiceContext>,
     mut reports: Streaming<wire::StoreReport>,
     sender: &OrderSender,
-    (store, number, term): (StoreId, u64, Term),
+    (store, stream_id, term): (StoreId, u64, Term),
 ) -> Result<(), Status> {
-    let mut stopped = std::pin::pin!(shutdown_signal(cluster));
+    let mut stopped = std::pin::pin!(shutdown_signal(context));
     loop {
         let next = tokio::select! {
             next = tokio::time::timeout(IDLE_TIMEOUT, reports.next()) => next,
-            () = cluster.leadership_lost(term) => return Err(cluster.not_leader()),
-            () = &mut stopped => return Err(cluster.not_leader()),
+            () = context.leadership_lost(term) => return Err(context.not_leader()),
+            () = &mut stopped => return Err(context.not_leader()),
             () = sender.closed() => return Ok(()),
         };
         let next = next
@@ -86,7 +87,7 @@ async fn serve_reports(
         if next.store_id != store.0 {
             return Err(Status::invalid_argument("the store id changed within a stream"));
         }
-        let (_, response) = report(cluster, next, number).await?;
+        let (_, response) = report(context, next, stream_id).await?;
         // Backpressure: while the store does not read, its reports are not processed.
         if sender.send(Ok(response)).await.is_err() {
             return Ok(());
@@ -96,16 +97,16 @@ async fn serve_reports(
 
 /// Processes one report. Returns the leader's term and the response.
 async fn report(
-    cluster: &ServiceContext,
+    context: &ServiceContext,
     mut report: wire::StoreReport,
     stream: u64,
 ) -> Result<(Term, wire::StoreOrders), Status> {
     let (store, transport) = (StoreId(report.store_id), report.transport.take());
     let ReportOutcome { term, mut orders, stale } =
-        cluster.execute(Heartbeat::new(report, stream)?).await?;
-    orders.rules = transport.and_then(|status| cluster.rules_for(store, *status));
-    cluster.metrics.reports.add(1);
-    cluster.metrics.orders.add(orders.orders.len() as u64);
-    cluster.metrics.stale_regions.add(stale as u64);
+        context.execute(Heartbeat::new(report, stream)?).await?;
+    orders.rules = transport.and_then(|status| context.rules_for(store, *status));
+    context.metrics.reports.add(1);
+    context.metrics.orders.add(orders.orders.len() as u64);
+    context.metrics.stale_regions.add(stale as u64);
     Ok((term, orders))
 }

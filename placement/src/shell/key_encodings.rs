@@ -1,7 +1,7 @@
 //! Tracks the key encoding that each connection uses, and corrects it when a store reports that a
 //! connection belongs to a raw client.
 //!
-//! The state of a connection is one integer, `note` in its [`Caller`]: three flag bits, with the
+//! The state of a connection is one integer, `flags` in its [`Caller`]: three flag bits, with the
 //! connection number above them. A connection gets a number when it first receives a route with
 //! boundaries rounded to the memcomparable form. None of this is replicated, and losing it costs a
 //! client one retry. [`key_lookup`](crate::core::driver::requests::key_lookup) makes the decisions.
@@ -35,7 +35,7 @@ pub(super) fn is_sdk<R>(request: &Request<R>) -> bool {
 /// Returns the key encoding for the response to a lookup of `keys`, and records what they reveal
 /// about the connection. Every call that returns regions to a client gets its encoding here.
 pub(super) fn key_encoding<'k, R>(
-    cluster: &ServiceContext,
+    context: &ServiceContext,
     request: &Request<R>,
     keys: impl IntoIterator<Item = &'k [u8]>,
 ) -> KeyEncoding {
@@ -48,23 +48,28 @@ pub(super) fn key_encoding<'k, R>(
     let hints = EncodingHints {
         raw: state & RAW != 0,
         memcomparable: state & MEMCOMPARABLE != 0,
-        decodes: state & DECODES != 0,
+        decodes_boundaries: state & DECODES != 0,
         connection: state >> FLAG_BITS,
-        tags: cluster.state.read().cluster().is_some_and(|it| it.version >= TAGS_SINCE),
+        supports_route_tags: context
+            .state
+            .read()
+            .cluster()
+            .is_some_and(|it| it.version >= TAGS_SINCE),
     };
-    let mut form = keys.into_iter().fold(KeyEncoding::Guessed(hints), KeyEncoding::after);
-    let Some(encoding_state) = encoding_state else { return form };
-    let flags = match &mut form {
+    let mut encoding =
+        keys.into_iter().fold(KeyEncoding::Guessed(hints), KeyEncoding::with_evidence);
+    let Some(encoding_state) = encoding_state else { return encoding };
+    let flags = match &mut encoding {
         KeyEncoding::Plain => RAW,
         KeyEncoding::Guessed(hints) => {
-            if hints.connection == 0 && hints.rounds() {
-                hints.connection = cluster.connections.number(encoding_state);
+            if hints.connection == 0 && hints.needs_rounding() {
+                hints.connection = context.connections.number(encoding_state);
             }
             (u32::from(hints.raw) * RAW) | (u32::from(hints.memcomparable) * MEMCOMPARABLE)
         }
     };
     encoding_state.fetch_or(flags, Relaxed);
-    form
+    encoding
 }
 
 /// Records that the connection has requested a timestamp or a keyspace. Raw API V1 clients do

@@ -82,24 +82,24 @@ impl EventCounts {
 }
 
 /// Writes all metrics. Leader-only metrics are 0 or absent on followers.
-pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Exposition) {
-    if let Some(monitor) = cluster.monitor() {
+pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Exposition) {
+    if let Some(monitor) = context.monitor() {
         monitor.write(page);
     }
-    if let Some(raft) = cluster.raft_counters() {
+    if let Some(raft) = context.raft_counters() {
         let help = "time to write and fsync one batch of the Raft log";
         page.histogram("quorate_placement_fsync_seconds", help, &raft.fsync);
         let help = "time to apply one batch of committed entries";
         page.histogram("quorate_placement_apply_seconds", help, &raft.apply);
     }
-    let view = &cluster.local.view;
-    let (metrics, engine) = (&cluster.metrics, engine.stats());
-    let leads = cluster.leader_term() != Term(0);
-    let streams = cluster.streams.count() as u64;
-    cluster.with_counts(|leader, state, at, counts| {
+    let view = &context.local.view;
+    let (metrics, engine) = (&context.metrics, engine.stats());
+    let leads = context.leader_term() != Term(0);
+    let streams = context.streams.count() as u64;
+    context.with_counts(|leader, state, at, counts| {
         let regions = leader.map_or(state.saved_regions().len() as u64, |_| counts.regions);
         let unsatisfiable = leader.map_or(0, |leader| leader.rule_conditions(state, at.now).len());
-        let raft_progress = RaftProgress::of(cluster.local.me.id, view, |_| None, at.now);
+        let raft_progress = RaftProgress::of(context.local.me.id, view, |_| None, at.now);
         let operators = || leader.into_iter().flat_map(|leader| leader.operators().iter());
         for (name, help, value) in [
             ("leading", "1 if this member is the placement leader, else 0", leads.into()),
@@ -145,7 +145,7 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
             (
                 "silent_members",
                 "placement members that do not respond (leader only)",
-                raft_progress.silent().count() as u64,
+                raft_progress.silent_members().count() as u64,
             ),
             (
                 "unsatisfiable_rules",
@@ -179,7 +179,7 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
                 family.sample(&[("store", &store.to_string())], u8::from(is_slow));
             }
         }
-        let members = leader.into_iter().flat_map(|leader| leader.members().iter());
+        let members = leader.into_iter().flat_map(|leader| leader.lifecycles().iter());
         let states = members.map(|(_, record)| (record.state.name(), 1));
         let help = "replicas in a membership change, by lifecycle state (leader only)";
         write_labeled_gauge(page, "members_by_state", help, "state", &MemberState::NAMES, states);

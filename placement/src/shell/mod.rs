@@ -105,10 +105,10 @@ fn start(
     source: MemberConfigSource,
     shutdown: Boxed<()>,
 ) -> Boxed<Result<(), PlacementError>> {
-    Box::pin(member(config, extra, source, shutdown))
+    Box::pin(run_member(config, extra, source, shutdown))
 }
 
-async fn member(
+async fn run_member(
     config: PlacementConfig,
     extra: ExtraPages,
     source: MemberConfigSource,
@@ -128,7 +128,12 @@ async fn member(
         security.advertise(&address).map_err(PlacementError::Config)?;
     }
     security.watch_files();
-    let sockets = Sockets { serving, pages, extra, security: Arc::clone(&security) };
+    let sockets = Sockets {
+        grpc_listener: serving,
+        status_listener: pages,
+        extra_pages: extra,
+        security: Arc::clone(&security),
+    };
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     consistency::refuse_diverged(engine.as_ref())?;
@@ -142,19 +147,19 @@ async fn member(
     let start =
         address_check::check_address(&config, &engine, bound, start, &security.dialer()).await?;
     security.advertise(&start.me.address).map_err(PlacementError::Config)?;
-    let Sockets { serving, pages: status_socket, .. } = sockets;
+    let Sockets { grpc_listener: serving, status_listener: status_socket, .. } = sockets;
     let incoming =
-        Incoming::new(serving, ListenerLimits::serving(config.limits.connections), &security)
+        Incoming::new(serving, ListenerLimits::for_grpc(config.limits.connections), &security)
             .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
     let bootstrap_service =
         BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
     check_initial_stores(&config, &start.state)?;
 
     let (local, applied, fingerprint) = (start.local(&config), start.applied, start.fingerprint);
-    let (cluster, event_rx) =
+    let (context, event_rx) =
         ServiceContext::new(local, start.membership, start.state, &config, &security);
-    let me = &cluster.local.me;
-    let new_group = applied.group(&cluster.local);
+    let me = &context.local.me;
+    let new_group = applied.group(&context.local);
     let options = NodeOptions {
         mailbox_bytes: MAILBOX_BYTES,
         hang_timeout: quorate_consensus::worker::PLACEMENT_HANG_TIMEOUT,
@@ -168,17 +173,17 @@ async fn member(
     options.raft.validate().map_err(PlacementError::Config)?;
     let machine = PlacementStateMachine::new(
         Arc::clone(&engine),
-        Arc::clone(&cluster.state),
+        Arc::clone(&context.state),
         applied,
-        &cluster,
+        &context,
     );
     let checks = Arc::default();
     let node = Node::<ProposalToken>::start(
         options,
         Arc::clone(&engine),
         CheckedMachine::new(machine, &checks),
-        Arc::new(DriverReplies(cluster.events.clone())),
-        Arc::new(MemberAddresses(Arc::downgrade(&cluster))),
+        Arc::new(DriverReplies(context.events.clone())),
+        Arc::new(MemberAddresses(Arc::downgrade(&context))),
         vec![new_group],
         tokio::runtime::Handle::current(),
     )
@@ -187,18 +192,18 @@ async fn member(
     node.watch_machine(&engine, &config.data, conditions::RESERVE_BYTES)
         .map_err(|error| PlacementError::System { what: "start the host monitor", error })?;
     let (files, raft) = (Arc::downgrade(&engine), Arc::downgrade(&node));
-    tokio::spawn(damage::watch(files, Arc::downgrade(&cluster), raft));
-    cluster.attach(Arc::clone(&node));
-    let checks = consistency::MemberChecks::new(&cluster, &engine, checks, node.monitor());
+    tokio::spawn(damage::watch(files, Arc::downgrade(&context), raft));
+    context.attach(Arc::clone(&node));
+    let checks = consistency::MemberChecks::new(&context, &engine, checks, node.monitor());
     tracing::info!(member = %me.name, address = %me.address, "placement member started");
 
-    let driver_task = tokio::spawn(drive(Arc::clone(&cluster), event_rx));
+    let driver_task = tokio::spawn(drive(Arc::clone(&context), event_rx));
     let monitor = Arc::clone(node.monitor());
-    let reports = tokio::spawn(conditions::report_loop(Arc::clone(&cluster), monitor));
+    let reports = tokio::spawn(conditions::report_loop(Arc::clone(&context), monitor));
     let pages =
-        pages::MemberPages { cluster: Arc::clone(&cluster), engine: Arc::clone(&engine), extra };
+        pages::MemberPages { context: Arc::clone(&context), engine: Arc::clone(&engine), extra };
     let pages = Arc::new(pages);
-    let state = Arc::clone(&pages);
+    let readiness = Arc::clone(&pages);
     let pages = tokio::spawn(async move {
         match status_socket {
             Some(socket) => {
@@ -212,29 +217,29 @@ async fn member(
         }
     });
     let tuning = tuning::DynamicSettings {
-        cluster: Arc::clone(&cluster),
+        context: Arc::clone(&context),
         engine: rocks,
         monitor: Arc::clone(node.monitor()),
     };
     let health = ProcessHealth::serving(&server::SERVICES).await;
-    let routes = server::routes(&cluster, bootstrap_service, &health)
+    let routes = server::routes(&context, bootstrap_service, &health)
         .add_service(ConfigService::server(source, Arc::new(tuning)))
         .add_service(checks.service.server())
-        .add_service(witness::server(&cluster, node.witness()))
+        .add_service(witness::server(&context, node.witness()))
         .add_service(node.peer_service());
-    let server = server::serve(&config, &cluster, routes, incoming);
-    let ended = tokio::select! {
-        ended = serve(&config, &cluster, &node, server, health, shutdown) => ended,
+    let server = server::serve(&config, &context, routes, incoming);
+    let result = tokio::select! {
+        result = serve(&config, &context, &node, server, health, shutdown) => result,
         error = checks.run() => Err(error.into()),
-        never = supervisor::report(move || state.ready()) => match never {},
+        never = supervisor::report(move || readiness.ready()) => match never {},
     };
-    if let Err(PlacementError::Engine(error)) = &ended {
+    if let Err(PlacementError::Engine(error)) = &result {
         [driver_task, pages, reports].iter().for_each(tokio::task::JoinHandle::abort);
-        cluster.stopping.send_replace(true);
-        conditions::report_failure(&cluster, node.monitor(), error).await;
+        context.stopping.send_replace(true);
+        conditions::report_failure(&context, node.monitor(), error).await;
         // Exit without waiting: acknowledged writes are durable, and the Raft worker may be stuck
         // in a write that never returns.
-        return ended;
+        return result;
     }
     for task in [driver_task, pages, reports] {
         task.abort();
@@ -251,13 +256,13 @@ async fn member(
         // Acknowledged writes are durable, so the process can exit with the worker still running.
         Err(_) => tracing::warn!("the raft worker did not stop within shutdown_secs"),
     }
-    ended
+    result
 }
 
 /// Serves until shutdown is requested or the engine or server fails.
 async fn serve(
     config: &PlacementConfig,
-    cluster: &Arc<ServiceContext>,
+    context: &Arc<ServiceContext>,
     node: &Arc<Node<ProposalToken>>,
     server: impl Future<Output = Result<(), tonic::transport::Error>>,
     health: ProcessHealth,
@@ -265,12 +270,12 @@ async fn serve(
 ) -> Result<(), PlacementError> {
     let mut server = std::pin::pin!(server);
     tokio::select! {
-        ended = &mut server => {
-            let message = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
+        result = &mut server => {
+            let message = result.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
             return Err(PlacementError::Server(message));
         }
-        error = node.failed() => return Err(PlacementError::Engine((*error).clone())),
-        ending = cluster.exit_requested() => return Err(ending.into()),
+        error = node.wait_for_failure() => return Err(PlacementError::Engine((*error).clone())),
+        reason = context.exit_requested() => return Err(reason.into()),
         () = shutdown => {}
     }
     // The other half of the timeout is reserved for the Raft worker.
@@ -280,10 +285,10 @@ async fn serve(
             let voters = driver.local().members(state).filter(|member| member.votes());
             driver.is_leader() && voters.count() > 1
         };
-        if !cluster.with_driver(should_transfer) {
+        if !context.with_driver(should_transfer) {
             return;
         }
-        match cluster.execute(TransferPlacementLeader::default()).await {
+        match context.execute(TransferPlacementLeader::default()).await {
             Ok(to) => tracing::info!(to = to.0, "transferred leadership"),
             Err(status) => tracing::warn!(
                 reason = status.message(),
@@ -295,11 +300,11 @@ async fn serve(
     // members hold an election.
     tokio::select! {
         _ = tokio::time::timeout(limit, transfer_leadership) => {}
-        ended = &mut server => {
-            return ended.map_err(|error| PlacementError::Server(error.to_string()));
+        result = &mut server => {
+            return result.map_err(|error| PlacementError::Server(error.to_string()));
         }
     }
-    cluster.stop(health).await;
+    context.stop(health).await;
     // Peers never close their streams, so wait only long enough for in-flight calls to finish.
     let grace = limit.min(Duration::from_millis(500));
     match tokio::time::timeout(grace, server).await {

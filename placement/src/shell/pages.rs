@@ -18,23 +18,23 @@ pub type ExtraPages = fn(&PlacementMember, Dialer) -> Router;
 
 /// The sources of the status pages.
 pub(crate) struct MemberPages {
-    pub(crate) cluster: Arc<ServiceContext>,
+    pub(crate) context: Arc<ServiceContext>,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) extra: ExtraPages,
 }
 
 impl StatusPages for MemberPages {
     fn health(&self, _regions: bool) -> Value {
-        let cluster = &self.cluster;
-        let (me, view) = (&cluster.local.me, &cluster.local.view);
-        let leader = cluster.with_driver(|driver, state, _| driver.leader(state));
+        let context = &self.context;
+        let (me, view) = (&context.local.me, &context.local.view);
+        let leader = context.with_driver(|driver, state, _| driver.leader(state));
         let role = match &leader {
             Some(leader) if leader.id == me.id => "leader",
             Some(_) => "follower",
             None => "looking for a leader",
         };
         let (stores, missing_stores, bootstrapped, saved) = {
-            let state = cluster.state.read();
+            let state = context.state.read();
             let stores: Vec<Value> = state
                 .stores()
                 .values()
@@ -47,7 +47,7 @@ impl StatusPages for MemberPages {
             "id": me.id.0,
             "name": me.name,
             "address": me.address,
-            "cluster_id": cluster.cluster_id(),
+            "cluster_id": context.cluster_id(),
             "role": role,
             "leader": leader.map(|leader| json!({
                 "id": leader.id.0, "name": leader.name, "address": leader.address,
@@ -55,13 +55,13 @@ impl StatusPages for MemberPages {
             "term": view.term().0,
             "committed": view.committed().0,
             "applied": view.applied().0,
-            "lease": cluster.holds_lease(),
+            "lease": context.holds_lease(),
             "bootstrapped": bootstrapped,
             "missing_stores": missing_stores,
             "stores": stores,
             "regions": saved,
         });
-        let leader_info = cluster.with_counts(|leader, state, at, counts| {
+        let leader_info = context.with_counts(|leader, state, at, counts| {
             let leader = leader?;
             let states = state.stores().values().map(|store| {
                 let state_name = leader.state_name(store, at.now);
@@ -86,12 +86,12 @@ impl StatusPages for MemberPages {
     }
 
     fn ready(&self) -> Result<(), String> {
-        let cluster = &self.cluster;
-        if *cluster.stopping.borrow() {
+        let context = &self.context;
+        if *context.stopping.borrow() {
             return Err("stopping".to_owned());
         }
-        if !cluster.is_attached() {
-            let message = match cluster.local.data_id {
+        if !context.is_attached() {
+            let message = match context.local.data_id {
                 0 => {
                     "the first start of a placement group waits for all of its members; later a \
                      majority is enough"
@@ -100,16 +100,16 @@ impl StatusPages for MemberPages {
             };
             return Err(message.to_owned());
         }
-        let (leader, takes_over) = cluster.with_driver(|driver, state, _| {
+        let (leader, is_taking_over) = context.with_driver(|driver, state, _| {
             (driver.leader(state), driver.is_raft_leader() && !driver.is_leader())
         });
         if leader.is_none() {
             return Err("no placement leader is known; a majority of the members must be up".into());
         }
-        if cluster.cluster_id() == 0 {
+        if context.cluster_id() == 0 {
             return Err("the first placement leader is setting up the cluster".to_owned());
         }
-        if takes_over {
+        if is_taking_over {
             return Err("this member is taking over the leadership".to_owned());
         }
         Ok(())
@@ -120,10 +120,10 @@ impl StatusPages for MemberPages {
     }
 
     fn routes(&self) -> Router {
-        (self.extra)(&self.cluster.local.me, self.cluster.security.dialer())
+        (self.extra)(&self.context.local.me, self.context.security.dialer())
     }
 
     fn metrics(&self, page: &mut Exposition) {
-        metrics::write(&self.cluster, self.engine.as_ref(), page);
+        metrics::write(&self.context, self.engine.as_ref(), page);
     }
 }

@@ -61,13 +61,13 @@ impl Pd for PdService {
         &self,
         request: Request<Streaming<pdpb::TsoRequest>>,
     ) -> GrpcResult<Self::TsoStream> {
-        let cluster = Arc::clone(&self.0);
-        cluster.check_leader()?;
+        let context = Arc::clone(&self.0);
+        context.check_leader()?;
         let caller = Caller::of(request.extensions())?.clone();
         let (sender, receiver) = mpsc::channel(TSO_BATCH);
         tokio::spawn(async move {
             let requests = request.into_inner();
-            if let Err(status) = serve_tso(&cluster, &caller, requests, &sender).await {
+            if let Err(status) = serve_tso(&context, &caller, requests, &sender).await {
                 // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;
             }
@@ -96,8 +96,8 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionByIdRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        let form = key_encoding(&self.0, &request, []);
-        self.0.handle(request.map(|request| Lookup { request, form })).await
+        let encoding = key_encoding(&self.0, &request, []);
+        self.0.handle(request.map(|request| Lookup { request, encoding })).await
     }
 
     async fn scan_regions(
@@ -129,8 +129,8 @@ impl Pd for PdService {
         // Driven by the response body, so a client that does not read gets backpressure.
         let state = (Arc::clone(&self.0), stream_head, requests);
         let responses = futures::stream::try_unfold(state, |mut state| async {
-            let (cluster, stream_head, requests) = &mut state;
-            let response = next_query(cluster, stream_head, requests).await?;
+            let (context, stream_head, requests) = &mut state;
+            let response = next_query(context, stream_head, requests).await?;
             Ok(response.map(|response| (response, state)))
         });
         Ok(Response::new(Box::pin(responses)))
@@ -197,7 +197,7 @@ impl Pd for PdService {
     ) -> GrpcResult<pdpb::UpdateServiceGcSafePointResponse> {
         let caller = Caller::of(request.extensions())?.clone();
         authorize_hold(&caller.permissions(), request.get_mut()).map_err(|denial| {
-            caller.security().denied(&caller, &denial);
+            caller.security().record_denial(&caller, &denial);
             Status::permission_denied(denial.to_string())
         })?;
         // Forward only after authorizing: the leader sees this member's role, not the caller's.
@@ -241,63 +241,63 @@ fn report_protocol_version<'a>(
 }
 
 /// Attaches the connection's key encoding to a request.
-fn lookup<R: ByKey>(cluster: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
-    let form = key_encoding(cluster, &request, [request.get_ref().key()]);
-    request.map(|request| Lookup { request, form })
+fn lookup<R: ByKey>(context: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
+    let encoding = key_encoding(context, &request, [request.get_ref().key()]);
+    request.map(|request| Lookup { request, encoding })
 }
 
 /// Serves the next request of a `QueryRegion` stream. Returns `None` at the end of the stream.
 async fn next_query(
-    cluster: &ServiceContext,
+    context: &ServiceContext,
     stream_head: &Request<()>,
     requests: &mut Streaming<pdpb::QueryRegionRequest>,
 ) -> Result<Option<pdpb::QueryRegionResponse>, Status> {
     let query = tokio::select! {
         query = requests.message() => query?,
-        () = shutdown_signal(cluster) => return Err(cluster.not_leader()),
+        () = shutdown_signal(context) => return Err(context.not_leader()),
     };
     let Some(query) = query else { return Ok(None) };
     // The caller's role may have been revoked since the stream was opened.
     let caller = Caller::of(stream_head.extensions())?;
     caller.permissions().check(Requirement::AnyRole).map_err(|denial| {
-        caller.security().denied(caller, &denial);
+        caller.security().record_denial(caller, &denial);
         Status::permission_denied(denial.to_string())
     })?;
-    cluster
+    context
         .metrics
         .lookups
         .add((query.keys.len() + query.prev_keys.len() + query.ids.len()) as u64);
     // The response lists each region once, so one key encoding applies to the whole request.
     let keys = query.keys.iter().chain(&query.prev_keys);
-    let form = key_encoding(cluster, stream_head, keys.map(|key| &key[..]));
-    Ok(Some(cluster.execute(Lookup { request: query, form }).await?.into()))
+    let encoding = key_encoding(context, stream_head, keys.map(|key| &key[..]));
+    Ok(Some(context.execute(Lookup { request: query, encoding }).await?.into()))
 }
 
 /// Serves a TSO stream, batching the requests that have already arrived.
 async fn serve_tso(
-    cluster: &ServiceContext,
+    context: &ServiceContext,
     caller: &Caller,
     requests: Streaming<pdpb::TsoRequest>,
     sender: &mpsc::Sender<Result<pdpb::TsoResponse, Status>>,
 ) -> Result<(), Status> {
     let mut batches = std::pin::pin!(futures::StreamExt::ready_chunks(requests, TSO_BATCH));
-    let mut stopped = std::pin::pin!(shutdown_signal(cluster));
+    let mut stopped = std::pin::pin!(shutdown_signal(context));
     loop {
         let batch = tokio::select! {
             batch = batches.next() => batch,
-            () = &mut stopped => return Err(cluster.not_leader()),
+            () = &mut stopped => return Err(context.not_leader()),
             () = sender.closed() => return Ok(()),
         };
         let Some(batch) = batch else { return Ok(()) };
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-        // Record the timestamp request per batch, not when the stream opens: raw clients open it
-        // too, but send nothing.
+        // A request for timestamps shows that the client is not a raw API V1 client. Opening the
+        // stream does not, because raw clients open it too and then send nothing.
         mark_as_decoding_client(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
         let timestamp_count = counts.iter().sum();
-        let timestamps = cluster.execute(Timestamps(counts)).await?;
-        let cluster_id = cluster.cluster_id();
-        cluster.metrics.timestamps.add(timestamp_count);
+        let timestamps = context.execute(Timestamps(counts)).await?;
+        let cluster_id = context.cluster_id();
+        context.metrics.timestamps.add(timestamp_count);
         for (request, timestamp) in batch.into_iter().zip(timestamps) {
             let theirs = request.header.as_ref().map_or(0, |header| header.cluster_id);
             if theirs != 0 && theirs != cluster_id {

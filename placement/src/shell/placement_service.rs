@@ -59,7 +59,7 @@ impl placement_server::Placement for PlacementService {
         if request.get_ref().wait.is_some()
             && let Err(denial) = permissions.check(Requirement::Node)
         {
-            caller.security().denied(caller, &denial);
+            caller.security().record_denial(caller, &denial);
             return Err(Status::permission_denied(denial.to_string()));
         }
         let mut response: Response<wire::DetectDeadlockResponse> = self.0.handle(request).await?;

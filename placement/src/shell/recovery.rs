@@ -28,9 +28,9 @@ const SUPERSEDED: &[u8] = b"superseded";
 pub(crate) struct PlacementRecoveryService(Arc<ServiceContext>);
 
 pub(super) fn server(
-    cluster: &Arc<ServiceContext>,
+    context: &Arc<ServiceContext>,
 ) -> PlacementRecoveryServer<PlacementRecoveryService> {
-    PlacementRecoveryServer::new(PlacementRecoveryService(Arc::clone(cluster)))
+    PlacementRecoveryServer::new(PlacementRecoveryService(Arc::clone(context)))
         .max_decoding_message_size(MAX_RECOVERY_BYTES)
 }
 
@@ -72,7 +72,7 @@ impl MemberDataDir {
             return Ok(None);
         }
         let dir = Self::open(path)?;
-        if disk::identity(&dir.engine, path)?.is_none() {
+        if disk::read_identity(&dir.engine, path)?.is_none() {
             return Ok(None);
         }
         Ok(SurvivingState::read(&dir.engine)?.map(|state| (dir, state)))

@@ -43,36 +43,36 @@ const GRACE: Duration = Duration::from_millis(300);
 
 /// Returns all services except the Raft transport. `health` tracks whether this member is serving.
 pub(crate) fn routes(
-    cluster: &Arc<ServiceContext>,
-    founding: BootstrapService,
+    context: &Arc<ServiceContext>,
+    bootstrap_service: BootstrapService,
     health: &ProcessHealth,
 ) -> Routes {
     // TiKV's clients may compress requests. Responses are never compressed.
-    let etcd = || compat_services::EtcdService(Arc::clone(cluster));
-    let pd = PdServer::new(pd::PdService(Arc::clone(cluster))).accept_compressed(Gzip);
-    let placement = PlacementServer::new(placement_service::PlacementService(Arc::clone(cluster)))
+    let etcd = || compat_services::EtcdService(Arc::clone(context));
+    let pd = PdServer::new(pd::PdService(Arc::clone(context))).accept_compressed(Gzip);
+    let placement = PlacementServer::new(placement_service::PlacementService(Arc::clone(context)))
         .max_decoding_message_size(MAX_FRAME_BYTES)
         .max_encoding_message_size(MAX_FRAME_BYTES);
-    let admin = AdminServer::new(admin_service::AdminService(Arc::clone(cluster)))
+    let admin = AdminServer::new(admin_service::AdminService(Arc::clone(context)))
         .max_encoding_message_size(MAX_FRAME_BYTES);
     Routes::default()
         .add_service(pd)
-        .add_service(AccessServer::new(AccessService(Arc::clone(cluster))))
+        .add_service(AccessServer::new(AccessService(Arc::clone(context))))
         .add_service(KvServer::new(etcd()).accept_compressed(Gzip))
         .add_service(ClusterServer::new(etcd()).accept_compressed(Gzip))
         .add_service(MetaStorageServer::new(etcd()).accept_compressed(Gzip))
         .add_service(
-            KeyspaceServer::new(KeyspaceService(Arc::clone(cluster))).accept_compressed(Gzip),
+            KeyspaceServer::new(KeyspaceService(Arc::clone(context))).accept_compressed(Gzip),
         )
-        .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(cluster))))
+        .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(context))))
         .add_service(placement)
         .add_service(admin)
-        .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(cluster))))
-        .add_service(DiskLatencyServer::new(conditions::ConditionsService(Arc::clone(cluster))))
-        .add_service(RoutesServer::new(RoutesService(Arc::clone(cluster))))
-        .add_service(ResilienceServer::new(ResilienceService(Arc::clone(cluster))))
-        .add_service(super::recovery::server(cluster))
-        .add_service(FoundingServer::new(founding))
+        .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(context))))
+        .add_service(DiskLatencyServer::new(conditions::ConditionsService(Arc::clone(context))))
+        .add_service(RoutesServer::new(RoutesService(Arc::clone(context))))
+        .add_service(ResilienceServer::new(ResilienceService(Arc::clone(context))))
+        .add_service(super::recovery::server(context))
+        .add_service(FoundingServer::new(bootstrap_service))
         .add_service(health.server().accept_compressed(Gzip))
 }
 
@@ -82,78 +82,79 @@ pub(crate) fn routes(
 /// Fails if the server fails.
 pub(crate) async fn serve(
     config: &PlacementConfig,
-    cluster: &Arc<ServiceContext>,
+    context: &Arc<ServiceContext>,
     routes: Routes,
     incoming: Incoming,
 ) -> Result<(), tonic::transport::Error> {
     let server = grpc_server(config.limits.streams_per_connection).accept_http1(true);
-    let dispatcher = Dispatcher::new(routes, cluster);
-    server.serve_with_incoming_shutdown(dispatcher, incoming, shutdown_signal(cluster)).await
+    let dispatcher = Dispatcher::new(routes, context);
+    server.serve_with_incoming_shutdown(dispatcher, incoming, shutdown_signal(context)).await
 }
 
 /// Resolves once shutdown is signaled.
-pub(crate) fn shutdown_signal(cluster: &ServiceContext) -> impl Future<Output = ()> + Send + use<> {
-    let mut stopping = cluster.stopping.subscribe();
+pub(crate) fn shutdown_signal(context: &ServiceContext) -> impl Future<Output = ()> + Send + use<> {
+    let mut stopping = context.stopping.subscribe();
     async move {
         // The context owns the sender and outlives the server. If it is gone anyway, stop.
         let _ = stopping.wait_for(|stopping| *stopping).await;
     }
 }
 
-/// Serves without taking part in Raft until `awaited` resolves, and returns its output.
+/// Serves without taking part in Raft until `future` resolves, and returns its output.
 ///
 /// # Errors
 /// Fails if the server cannot start or exits.
 pub(crate) async fn serve_until<T>(
-    awaited: impl Future<Output = T>,
+    future: impl Future<Output = T>,
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
-    cluster: &Arc<ServiceContext>,
+    context: &Arc<ServiceContext>,
     bootstrap_service: BootstrapService,
     sockets: &Sockets,
 ) -> Result<T, PlacementError> {
     let incoming = sockets
-        .serving
+        .grpc_listener
         .try_clone()
         .and_then(|socket| {
             Incoming::new(
                 socket,
-                ListenerLimits::serving(config.limits.connections),
+                ListenerLimits::for_grpc(config.limits.connections),
                 &sockets.security,
             )
         })
         .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
     let health = ProcessHealth::serving(&SERVICES).await;
-    let server = serve(config, cluster, routes(cluster, bootstrap_service, &health), incoming);
+    let server = serve(config, context, routes(context, bootstrap_service, &health), incoming);
     let member_pages = MemberPages {
-        cluster: Arc::clone(cluster),
+        context: Arc::clone(context),
         engine: Arc::clone(engine),
-        extra: sockets.extra,
+        extra: sockets.extra_pages,
     };
     let pages = async {
-        if let Some(socket) = sockets.pages.as_ref().and_then(|socket| socket.try_clone().ok())
+        if let Some(socket) =
+            sockets.status_listener.as_ref().and_then(|socket| socket.try_clone().ok())
             && let Err(error) = serve_pages(
                 socket,
                 Arc::new(member_pages),
                 &sockets.security,
-                shutdown_signal(cluster),
+                shutdown_signal(context),
             )
             .await
         {
             tracing::error!(%error, "cannot serve the status pages during startup");
         }
     };
-    let served = async { tokio::join!(server, pages).0 };
-    let mut served = std::pin::pin!(served);
-    let awaited = tokio::select! {
-        awaited = awaited => awaited,
-        ended = &mut served => {
+    let servers = async { tokio::join!(server, pages).0 };
+    let mut servers = std::pin::pin!(servers);
+    let output = tokio::select! {
+        output = future => output,
+        ended = &mut servers => {
             let message = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
             return Err(PlacementError::Server(message));
         }
     };
-    cluster.stop(health).await;
+    context.stop(health).await;
     // Clients will rediscover the leader. Connections that stay open are closed later.
-    let _ = tokio::time::timeout(GRACE, served).await;
-    Ok(awaited)
+    let _ = tokio::time::timeout(GRACE, servers).await;
+    Ok(output)
 }

@@ -107,7 +107,7 @@ pub(crate) async fn start(
     sockets: &Sockets,
 ) -> Result<StartState, PlacementError> {
     super::recovery::check_not_superseded(engine.as_ref(), &config.data)?;
-    let known = disk::identity(engine.as_ref(), &config.data)?;
+    let known = disk::read_identity(engine.as_ref(), &config.data)?;
     let dir_state = match &known {
         None => DataDirState::Empty,
         Some(Identity { joined: None, member, .. }) => DataDirState::InitialMember(*member),
@@ -176,14 +176,14 @@ async fn join(
     if joined.name.is_empty() {
         joined.name = format!("placement-{}", member.0);
     }
-    let join_members = response.members.into_iter().map(|join_members| PlacementMember {
-        id: NodeId(join_members.id),
-        name: join_members.name,
-        address: join_members.address,
-        role: if join_members.learner { Role::Learner } else { Role::Voter },
+    let join_members = response.members.into_iter().map(|listed| PlacementMember {
+        id: NodeId(listed.id),
+        name: listed.name,
+        address: listed.address,
+        role: if listed.learner { Role::Learner } else { Role::Voter },
     });
     let join_members: Vec<PlacementMember> = join_members.collect();
-    disk::joined(engine.as_ref(), member, &joined, &join_members)?;
+    disk::save_joined(engine.as_ref(), member, &joined, &join_members)?;
     tracing::info!(
         member = member.0,
         members = join_members.len(),
@@ -205,7 +205,7 @@ fn joined_member(
     let (applied, state) = disk::load(engine, &config.data)?;
     let membership =
         applied.membership(member, origin).ok_or_else(|| removed_error(config, member))?;
-    let me = applied.members.iter().find(|one| one.id == member).cloned();
+    let me = applied.members.iter().find(|listed| listed.id == member).cloned();
     let me = match me {
         Some(me) => PlacementMember { address, ..me },
         None => {
@@ -234,7 +234,7 @@ async fn confirm_membership(
         );
     }
     let local = LocalMember { known_address: joined.address.clone(), ..start.local(config) };
-    let (cluster, event_rx) = ServiceContext::new(
+    let (context, event_rx) = ServiceContext::new(
         local,
         start.membership,
         start.state.clone(),
@@ -243,12 +243,12 @@ async fn confirm_membership(
     );
     // Dropping the set aborts the task on every return path.
     let mut driver_tasks = JoinSet::new();
-    driver_tasks.spawn(drive(Arc::clone(&cluster), event_rx));
-    let mut membership = cluster.membership.subscribe();
+    driver_tasks.spawn(drive(Arc::clone(&context), event_rx));
+    let mut membership = context.membership.subscribe();
     let mut confirmation = std::pin::pin!(async {
         tokio::select! {
-            Ok(membership) = membership.wait_for(|now| *now != MembershipStatus::Unchecked) => Ok(*membership),
-            exit_reason = cluster.exit_requested() => Err(PlacementError::from(exit_reason)),
+            Ok(membership) = membership.wait_for(|status| *status != MembershipStatus::Unchecked) => Ok(*membership),
+            exit_reason = context.exit_requested() => Err(PlacementError::from(exit_reason)),
         }
     });
     let confirmation = match tokio::time::timeout(QUICK_CHECK_TIMEOUT, &mut confirmation).await {
@@ -257,7 +257,7 @@ async fn confirm_membership(
             tracing::info!("waiting for the group to confirm this member and its address");
             let bootstrap_service =
                 BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
-            server::serve_until(confirmation, config, engine, &cluster, bootstrap_service, sockets)
+            server::serve_until(confirmation, config, engine, &context, bootstrap_service, sockets)
                 .await?
         }
     };
@@ -329,7 +329,7 @@ fn group_of(
     if !configured.is_empty() {
         return Ok(configured);
     }
-    if let Some(identity) = disk::identity(engine, &config.data)? {
+    if let Some(identity) = disk::read_identity(engine, &config.data)? {
         return Ok(identity.initial_members);
     }
     Ok(vec![PlacementMember {

@@ -62,10 +62,10 @@ impl PlacementStateMachine {
         engine: Arc<dyn Engine>,
         state: Arc<RwLock<ClusterState>>,
         applied: AppliedStatus,
-        cluster: &ServiceContext,
+        context: &ServiceContext,
     ) -> Self {
-        let (events, security) = (cluster.events.clone(), Arc::clone(&cluster.security));
-        let view = Arc::clone(&cluster.local.view);
+        let (events, security) = (context.events.clone(), Arc::clone(&context.security));
+        let view = Arc::clone(&context.local.view);
         Self { engine, state, version: 0, applied, events, security, view }
     }
 
@@ -104,7 +104,7 @@ impl StateMachine for PlacementStateMachine {
         self.state.write().replace(loaded);
         self.view.set_quarantined(false);
         self.enforce_roles();
-        Ok(InstallOutcome { members: self.applied.raft(), merged: Vec::new() })
+        Ok(InstallOutcome { members: self.applied.raft_members(), merged: Vec::new() })
     }
 
     fn destroy(&mut self, _group: RegionId, _peer: PeerId) -> Result<(), EngineError> {
@@ -141,7 +141,7 @@ impl AddressResolver for MemberAddresses {
     }
 
     fn dialer(&self) -> Dialer {
-        self.0.upgrade().map(|cluster| cluster.security.dialer()).unwrap_or_default()
+        self.0.upgrade().map(|context| context.security.dialer()).unwrap_or_default()
     }
 
     fn own_address(&self) -> Option<Whereabouts> {
@@ -149,9 +149,9 @@ impl AddressResolver for MemberAddresses {
     }
 
     fn learn_address(&self, node: NodeId, at: Whereabouts) {
-        if let Some(cluster) = self.0.upgrade() {
+        if let Some(context) = self.0.upgrade() {
             // The receiver is gone during shutdown.
-            let _ = cluster.events.send(DriverEvent::AddressAnnounced(node, at));
+            let _ = context.events.send(DriverEvent::AddressAnnounced(node, at));
         }
     }
 }

@@ -26,10 +26,10 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Fails if this member is not the leader.
-pub(crate) async fn status(cluster: &ServiceContext) -> Result<wire::StatusResponse, Status> {
+pub(crate) async fn status(context: &ServiceContext) -> Result<wire::StatusResponse, Status> {
     let mut status =
-        cluster.execute(MeasureResilience::default()).await?.status.unwrap_or_default();
-    probe_members(cluster, &mut status).await;
+        context.execute(MeasureResilience::default()).await?.status.unwrap_or_default();
+    probe_members(context, &mut status).await;
     Ok(status)
 }
 
@@ -70,19 +70,19 @@ struct MemberProbe {
 /// Adds the health of the other members' processes, and the state of TLS. Returns the members'
 /// versions.
 async fn probe_members(
-    cluster: &ServiceContext,
+    context: &ServiceContext,
     status: &mut wire::StatusResponse,
 ) -> Vec<wire::ProcessBuild> {
     let members = status.members.iter_mut().map(|member| async move {
         let MemberProbe { is_healthy, transport, build } = match member.leader {
             true => MemberProbe {
                 is_healthy: true,
-                transport: Some(cluster.security.status()),
+                transport: Some(context.security.status()),
                 build: Some(own_build()),
             },
             false => {
                 let result =
-                    tokio::time::timeout(RPC_TIMEOUT, probe(cluster, &member.address)).await;
+                    tokio::time::timeout(RPC_TIMEOUT, probe(context, &member.address)).await;
                 result.ok().flatten().unwrap_or_default()
             }
         };
@@ -94,7 +94,7 @@ async fn probe_members(
     });
     let (transports, builds): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
     status.transports = transports.into_iter().flatten().collect();
-    let reported = cluster.transports.borrow();
+    let reported = context.transports.borrow();
     let left = StoreState::Left.name();
     let reporting = status.stores.iter().filter(|it| it.last.is_some() && it.state != left);
     status.transports.extend(reporting.filter_map(|entry| {
@@ -105,8 +105,8 @@ async fn probe_members(
 }
 
 /// Queries a member's health, TLS status and version.
-async fn probe(cluster: &ServiceContext, address: &str) -> Option<MemberProbe> {
-    let channel = cluster.security.dialer().dial(address).await.ok()?;
+async fn probe(context: &ServiceContext, address: &str) -> Option<MemberProbe> {
+    let channel = context.security.dialer().dial(address).await.ok()?;
     let mut resilience = ResilienceClient::new(channel.clone());
     let (mut health, mut access) = (HealthClient::new(channel.clone()), AccessClient::new(channel));
     let (health, transport, build) = tokio::join!(

@@ -37,7 +37,8 @@ impl Streams {
         self.0.lock().clear();
     }
 
-    /// Returns false if the stream is full or closed. The orders are then resent later.
+    /// Sends orders to a store. Returns false if the stream is full or closed. The orders are then
+    /// resent later.
     pub(crate) fn push(&self, store: StoreId, orders: wire::StoreOrders) -> bool {
         let streams = self.0.lock();
         streams.get(&store).is_some_and(|(_, sender)| sender.try_send(Ok(orders)).is_ok())

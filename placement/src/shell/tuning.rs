@@ -13,14 +13,14 @@ use crate::config::PlacementConfig;
 
 /// The components of a member that have dynamic settings.
 pub(super) struct DynamicSettings {
-    pub(super) cluster: Arc<ServiceContext>,
+    pub(super) context: Arc<ServiceContext>,
     pub(super) engine: RocksEngine,
     pub(super) monitor: Arc<Monitor>,
 }
 
 impl ConfigTarget<PlacementConfig> for DynamicSettings {
     fn id(&self) -> ProcessId {
-        let (cluster_id, node_id) = (self.cluster.cluster_id(), self.cluster.local.me.id.0);
+        let (cluster_id, node_id) = (self.context.cluster_id(), self.context.local.me.id.0);
         ProcessId { cluster_id, node_id, placement: true }
     }
 

@@ -19,23 +19,23 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if a process blocks the upgrade (the message names it), or this member is not the leader.
 pub(super) async fn check(
-    cluster: &ServiceContext,
+    context: &ServiceContext,
     request: &ChangeSettingsRequest,
 ) -> Result<(), Status> {
     let versions = request.settings.iter().filter(|setting| setting.name == CLUSTER_VERSION_NAME);
     let versions = versions.filter_map(|setting| setting.value.trim().parse().ok());
     let Some(version) = versions.max() else { return Ok(()) };
-    let me = cluster.local.me.id;
-    let members: Vec<_> = cluster.local.members(&cluster.state.read()).cloned().collect();
-    let dialer = &cluster.security.dialer();
+    let me = context.local.me.id;
+    let members: Vec<_> = context.local.members(&context.state.read()).cloned().collect();
+    let dialer = &context.security.dialer();
     let queries = members.into_iter().filter(|member| member.id != me).map(|member| async move {
         let response = tokio::time::timeout(RPC_TIMEOUT, bootstrap::call(dialer, &member, me))
             .await
             .ok()?
             .ok()?;
-        (response.fingerprint == cluster.local.fingerprint)
+        (response.fingerprint == context.local.fingerprint)
             .then_some((member.id, response.known_version))
     });
     let members = join_all(queries).await.into_iter().flatten().collect();
-    cluster.execute(CheckUpgrade { version, members }).await
+    context.execute(CheckUpgrade { version, members }).await
 }

@@ -1,5 +1,5 @@
 //! The `Witness` gRPC service: every member records the stores' starts and fsyncs, and refuses an
-//! older copy of a store's data directory. The records are local, so it needs no leader.
+//! older copy of a store's data directory. The records are local, so the service needs no leader.
 
 use std::sync::Arc;
 
@@ -14,16 +14,16 @@ use super::context::ServiceContext;
 
 /// Implements the `Witness` gRPC service.
 pub(super) struct WitnessService {
-    cluster: Arc<ServiceContext>,
+    context: Arc<ServiceContext>,
     witness: Arc<Witness>,
 }
 
 pub(super) fn server(
-    cluster: &Arc<ServiceContext>,
+    context: &Arc<ServiceContext>,
     witness: &Arc<Witness>,
 ) -> WitnessServer<WitnessService> {
-    let (cluster, witness) = (Arc::clone(cluster), Arc::clone(witness));
-    WitnessServer::new(WitnessService { cluster, witness })
+    let (context, witness) = (Arc::clone(context), Arc::clone(witness));
+    WitnessServer::new(WitnessService { context, witness })
 }
 
 #[tonic::async_trait]
@@ -31,8 +31,8 @@ impl witness_server::Witness for WitnessService {
     async fn observe(&self, request: Request<ObserveRequest>) -> GrpcResult<ObserveResponse> {
         let (cluster_id, store) =
             (request.get_ref().cluster_id, StoreId(request.get_ref().store_id));
-        let is_known = cluster_id == self.cluster.cluster_id()
-            && self.cluster.state.read().stores().contains_key(&store);
+        let is_known = cluster_id == self.context.cluster_id()
+            && self.context.state.read().stores().contains_key(&store);
         if !is_known {
             let message = format!("{store} of cluster {cluster_id} is not known to this member");
             return Err(Status::not_found(message));

@@ -14,7 +14,7 @@ use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId, Term};
 use quorate_wire::placement_state as wire;
 
-use crate::support::{initialize, joining};
+use crate::support::{initialize, store_join_request};
 
 fn group() -> Vec<PlacementMember> {
     let Command::Initialize { members, .. } = initialize(9, 1) else { unreachable!() };
@@ -55,7 +55,8 @@ impl Replica {
     /// Returns a member of a bootstrapped cluster with one store.
     fn bootstrapped() -> Self {
         let mut replica = Self::open(MemoryEngine::new());
-        let commands = [initialize(9, 1), Command::JoinStore(joining(1)), Command::Bootstrap];
+        let commands =
+            [initialize(9, 1), Command::JoinStore(store_join_request(1)), Command::Bootstrap];
         let responses = replica.apply(&commands);
         assert_eq!(
             responses[1..],
@@ -125,7 +126,7 @@ fn a_snapshot_replaces_everything_and_the_next_entry_follows_it() {
     assert_eq!(receiver.applied, sender.applied);
     assert_eq!(receiver.state.counters(), sender.state.counters());
     assert_eq!(receiver.state.stores(), sender.state.stores());
-    assert!(receiver.engine.staged().unwrap().is_empty());
+    assert!(receiver.engine.staged_files().unwrap().is_empty());
     let next_commands = [Command::AllocateIds { count: 1 }];
     assert_eq!(receiver.apply(&next_commands), sender.apply(&next_commands));
     let reopened = Replica::open(receiver.engine.crash(|written| written));
@@ -147,7 +148,7 @@ fn an_installation_that_a_crash_interrupted_is_finished_at_the_next_start() {
     assert_eq!(restarted.applied, sender.applied);
     assert_eq!(restarted.state.cluster(), sender.state.cluster());
     assert_eq!(restarted.state.saved_regions(), sender.state.saved_regions());
-    assert!(restarted.engine.staged().unwrap().is_empty());
+    assert!(restarted.engine.staged_files().unwrap().is_empty());
     let hard_state = restarted.engine.get(Cf::Raft, b"hard state").unwrap();
     assert_eq!(hard_state.as_deref(), Some(&b"of the snapshot"[..]));
 }

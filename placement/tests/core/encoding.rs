@@ -10,7 +10,7 @@ use quorate_wire::placement_state::{
 };
 
 /// Decodes a plan of the given cluster version, and checks that it encodes to the same bytes.
-fn read(version: u32, plan: wire::SavePlan) -> Plan {
+fn round_trip(version: u32, plan: wire::SavePlan) -> Plan {
     let command = wire::Command { version, kind: Some(wire::command::Kind::SavePlan(plan)) };
     let bytes = Bytes::from(command.encode_length_delimited_to_vec());
     let command = Command::decode(&mut bytes.clone()).unwrap();
@@ -61,7 +61,7 @@ fn operator_goals_and_outcomes() {
         ),
     ] {
         let plan = wire::SavePlan { operators: vec![operator(kind)], ..Default::default() };
-        assert_eq!(read(version, plan).operators[0].goal.to_string(), message);
+        assert_eq!(round_trip(version, plan).operators[0].goal.to_string(), message);
     }
     for (end, why, message) in [
         (End::Done, "", "done"),
@@ -73,9 +73,9 @@ fn operator_goals_and_outcomes() {
     ] {
         let operator = Some(operator(Kind::LeaveJoint(goal::LeaveJoint {})));
         let (end, why) = (end.into(), why.to_owned());
-        let note = wire::EndedOperator { operator, end, why, ..Default::default() };
-        let plan = wire::SavePlan { notes: vec![note], ..Default::default() };
-        assert_eq!(read(5, plan).outcomes[0].end.to_string(), message);
+        let outcome = wire::EndedOperator { operator, end, why, ..Default::default() };
+        let plan = wire::SavePlan { notes: vec![outcome], ..Default::default() };
+        assert_eq!(round_trip(5, plan).outcomes[0].outcome.to_string(), message);
     }
 }
 
@@ -95,7 +95,7 @@ fn member_states_and_intents() {
             ..Default::default()
         };
         let group = wire::GroupLifecycle { region_id: 7, members: vec![member] };
-        let plan = read(2, wire::SavePlan { lifecycles: vec![group], ..Default::default() });
+        let plan = round_trip(2, wire::SavePlan { lifecycles: vec![group], ..Default::default() });
         let record = &plan.lifecycles[0].1[0];
         format!("{:?} {:?}", record.state, record.intent)
     };

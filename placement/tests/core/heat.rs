@@ -13,7 +13,7 @@ use quorate_proto::{RegionId, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::support::{TestState, led, region, report, seconds};
+use crate::support::{TestState, region, report, seconds, status_led_by};
 
 /// A time at which a column of every period starts.
 const START_MS: u64 = 86_400_000;
@@ -28,7 +28,7 @@ fn regions(boundaries: &[impl AsRef<str>]) -> Vec<RegionStatus> {
         [""].into_iter().chain(boundaries.iter().map(AsRef::as_ref)).chain([""]).collect();
     (100..)
         .zip(keys.windows(2))
-        .map(|(id, ends)| led(&region(id, ends[0], ends[1], 9), 1, 6))
+        .map(|(id, ends)| status_led_by(&region(id, ends[0], ends[1], 9), 1, 6))
         .collect()
 }
 
@@ -37,20 +37,20 @@ fn numbered_boundaries(count: u64) -> Vec<String> {
 }
 
 /// A leader, and a member that fetches its samples.
-struct Sampled {
+struct HeatFixture {
     now_ms: u64,
     tree: RegionTree,
     windows: TrafficWindows,
     history: HeatHistory,
 }
 
-impl Sampled {
+impl HeatFixture {
     fn new(boundaries: &[impl AsRef<str>]) -> Self {
         let (tree, history) = Default::default();
         let windows = TrafficWindows::new(START_MS);
-        let mut sampled = Self { now_ms: START_MS, tree, windows, history };
-        sampled.set_boundaries(boundaries);
-        sampled
+        let mut fixture = Self { now_ms: START_MS, tree, windows, history };
+        fixture.set_boundaries(boundaries);
+        fixture
     }
 
     fn set_boundaries(&mut self, boundaries: &[impl AsRef<str>]) {
@@ -61,7 +61,7 @@ impl Sampled {
     }
 
     /// Records `traffic` for one sampling window, and adds the sample to the history.
-    fn window(&mut self, traffic: &[(RegionId, KeyTraffic)]) {
+    fn record_window(&mut self, traffic: &[(RegionId, KeyTraffic)]) {
         self.windows.record(traffic, &self.tree, self.now_ms);
         self.now_ms += WINDOW_MS;
         if let Some(sample) = self.windows.sample(&self.tree, self.now_ms) {
@@ -70,7 +70,7 @@ impl Sampled {
     }
 
     fn map(&self, period: HeatPeriod) -> HeatMap {
-        self.history.map(period, TrafficMetric::WrittenKeys)
+        self.history.heat_map(period, TrafficMetric::WrittenKeys)
     }
 
     fn counts(&self, period: HeatPeriod) -> Vec<Vec<u64>> {
@@ -80,16 +80,16 @@ impl Sampled {
 
 #[test]
 fn traffic_follows_its_keys_through_splits_and_merges() {
-    let mut heat = Sampled::new(&["m"]);
-    heat.window(&[writes(100, 10), writes(101, 61), writes(7, 999)]);
+    let mut heat = HeatFixture::new(&["m"]);
+    heat.record_window(&[writes(100, 10), writes(101, 61), writes(7, 999)]);
     heat.set_boundaries(&["m", "t"]);
-    heat.window(&[writes(102, 30), writes(102, 10)]);
+    heat.record_window(&[writes(102, 30), writes(102, 10)]);
     assert_eq!(heat.counts(HeatPeriod::TenMinutes), [[10, 31, 30], [0, 0, 40]]);
 
     // r101 is written to, and merged away before the window closes.
     heat.windows.record(&[writes(101, 5)], &heat.tree, heat.now_ms);
-    heat.tree.insert(led(&region(100, "", "t", 10), 1, 6)).unwrap();
-    heat.window(&[]);
+    heat.tree.insert(status_led_by(&region(100, "", "t", 10), 1, 6)).unwrap();
+    heat.record_window(&[]);
     assert_eq!(heat.counts(HeatPeriod::TenMinutes), [[41, 30], [0, 40], [5, 0]]);
     assert_eq!(heat.counts(HeatPeriod::Day), [[46, 70]]);
     assert_eq!(heat.map(HeatPeriod::TenMinutes).columns[2].regions, [Some(RegionId(101)), None]);
@@ -97,13 +97,13 @@ fn traffic_follows_its_keys_through_splits_and_merges() {
 
 #[test]
 fn a_failover_leaves_a_gap_and_nothing_counts_twice() {
-    let mut heat = Sampled::new(&["m"]);
-    heat.window(&[writes(100, 1)]);
+    let mut heat = HeatFixture::new(&["m"]);
+    heat.record_window(&[writes(100, 1)]);
     heat.history.push(heat.windows.sample(&heat.tree, heat.now_ms).unwrap());
     heat.now_ms += 1;
     heat.windows = TrafficWindows::new(heat.now_ms);
-    heat.window(&[writes(100, 2)]);
-    heat.window(&[writes(100, 4)]);
+    heat.record_window(&[writes(100, 2)]);
+    heat.record_window(&[writes(100, 4)]);
     let columns = heat.map(HeatPeriod::TenMinutes).columns;
     let starts: Vec<u64> = columns.iter().map(|column| column.start_ms - START_MS).collect();
     assert_eq!(starts, [0, 2 * WINDOW_MS]);
@@ -113,14 +113,14 @@ fn a_failover_leaves_a_gap_and_nothing_counts_twice() {
 
 #[test]
 fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_id() {
-    let mut heat = Sampled::new(&numbered_boundaries(10_000));
+    let mut heat = HeatFixture::new(&numbered_boundaries(10_000));
     let mut traffic: Vec<_> = (100..10_100).map(|region| writes(region, 1)).collect();
     traffic.push(writes(7_100, 5_000));
-    heat.window(&traffic);
+    heat.record_window(&traffic);
     // Adding regions shifts the row boundaries.
     heat.set_boundaries(&numbered_boundaries(10_500));
-    heat.window(&traffic);
-    assert!(heat.history.spans() <= 4 * (MAX_ROWS + 3 * HOTTEST));
+    heat.record_window(&traffic);
+    assert!(heat.history.span_count() <= 4 * (MAX_ROWS + 3 * HOTTEST));
     for HeatMap { rows, columns } in HeatPeriod::ALL.map(|period| heat.map(period)) {
         assert!((100..=MAX_ROWS).contains(&rows.len()));
         let hot = rows.iter().rposition(|row| *row <= "07000").unwrap();
@@ -135,8 +135,8 @@ fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_id() {
 #[test]
 fn long_keys_are_truncated_and_share_a_row() {
     let long = |last| format!("{}{last}", "k".repeat(8_191));
-    let mut heat = Sampled::new(&[long('a'), long('b'), "z".to_owned()]);
-    heat.window(&[writes(100, 1), writes(101, 2), writes(102, 4), writes(103, 8)]);
+    let mut heat = HeatFixture::new(&[long('a'), long('b'), "z".to_owned()]);
+    heat.record_window(&[writes(100, 1), writes(101, 2), writes(102, 4), writes(103, 8)]);
     assert_eq!(heat.map(HeatPeriod::Day).rows, ["", &"k".repeat(KEY_BYTES), "z"]);
     assert_eq!(heat.counts(HeatPeriod::Day), [[1, 6, 8]]);
 }
@@ -145,7 +145,7 @@ fn long_keys_are_truncated_and_share_a_row() {
 fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
     for seed in 0..3 {
         let mut random = SmallRng::seed_from_u64(seed);
-        let mut heat = Sampled::new(&["m"]);
+        let mut heat = HeatFixture::new(&["m"]);
         let mut written = Vec::new();
         for _ in 0..400 {
             let (mut boundaries, share) = (numbered_boundaries(400), random.random());
@@ -154,9 +154,10 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
             heat.now_ms += WINDOW_MS * [0, 0, 7, 300][random.random_range(0..4)];
             let ids = 100..=100 + boundaries.len() as u64;
             let traffic: Vec<_> = ids.map(|id| writes(id, random.random_range(0..99))).collect();
-            let sum: u64 = traffic.iter().map(|(_, one)| one.of(TrafficMetric::WrittenKeys)).sum();
+            let sum: u64 =
+                traffic.iter().map(|(_, counts)| counts.of(TrafficMetric::WrittenKeys)).sum();
             written.push((heat.now_ms, sum));
-            heat.window(&traffic);
+            heat.record_window(&traffic);
         }
         let mut columns = 0;
         for period in HeatPeriod::ALL {
@@ -168,7 +169,7 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
             assert_eq!(counts.iter().flatten().sum::<u64>(), recent.sum::<u64>(), "seed {seed}");
             columns += counts.len();
         }
-        assert!(heat.history.spans() <= columns * (MAX_ROWS + 3 * HOTTEST), "seed {seed}");
+        assert!(heat.history.span_count() <= columns * (MAX_ROWS + 3 * HOTTEST), "seed {seed}");
     }
 }
 
@@ -182,13 +183,13 @@ fn ten_thousand_regions_are_filtered_sorted_and_paged() {
     for (number, store) in (1..).zip(state.stores().values()) {
         let full_report = report(number, true, std::mem::take(&mut all));
         let traffic = vec![writes(900, 1), writes(5_000, 2)];
-        leader.report(store, ReceivedReport { traffic, ..full_report }, seconds(0));
+        leader.handle_report(store, ReceivedReport { traffic, ..full_report }, seconds(0));
     }
     let mut list = |change: fn(&mut wire::ListRegionsRequest)| {
         let mut request = wire::ListRegionsRequest { limit: 3, ..Default::default() };
         change(&mut request);
         let page = leader.list_regions(state, &request, seconds(WINDOW_MS / 1_000));
-        (page.total, page.regions.into_iter().map(|one| one.region.unwrap().id).collect::<Vec<_>>())
+        (page.total, page.regions.into_iter().map(|row| row.region.unwrap().id).collect::<Vec<_>>())
     };
     assert_eq!(list(|req| req.offset = 9_998), (10_000, vec![10_098, 10_099]));
     assert_eq!(list(|req| req.set_order(Order::WrittenKeys)).1, [5_000, 900, 100]);

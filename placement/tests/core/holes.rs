@@ -6,7 +6,7 @@ use quorate_placement::core::leader::Leader;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{KeyRange, Region, StoreId, Term};
 
-use crate::support::{TestState, initialize, led, region, report, seconds};
+use crate::support::{TestState, initialize, region, report, seconds, status_led_by};
 
 const REPORT_AFTER_SECS: u64 = REPORT_HOLE_AFTER.as_secs();
 
@@ -28,8 +28,8 @@ impl Placement {
 
     fn report_region(&mut self, region: &Region) {
         let store = self.machine.state.stores()[&StoreId(1)].clone();
-        let report = report(1, false, vec![led(region, 1, 6)]);
-        assert_eq!(self.leader.report(&store, report, seconds(self.second)).stale, 0);
+        let report = report(1, false, vec![status_led_by(region, 1, 6)]);
+        assert_eq!(self.leader.handle_report(&store, report, seconds(self.second)).stale, 0);
     }
 
     /// Reports that the first region was split and now starts at `start`.
@@ -41,7 +41,7 @@ impl Placement {
     }
 
     /// Advances `count` seconds and returns the text of the hole condition, if any.
-    fn after(&mut self, count: u64) -> Option<String> {
+    fn condition_after(&mut self, count: u64) -> Option<String> {
         for _ in 0..count {
             self.second += 1;
             self.leader.tick(&self.machine.state, seconds(self.second));
@@ -58,19 +58,19 @@ fn keys(start: &'static str, end: &'static str) -> KeyRange {
 #[test]
 fn a_lasting_hole_is_reported_until_it_is_filled() {
     let mut placement = Placement::new();
-    assert_eq!(placement.after(2 * REPORT_AFTER_SECS), None);
+    assert_eq!(placement.condition_after(2 * REPORT_AFTER_SECS), None);
     placement.split("m", 2);
-    assert_eq!(placement.after(REPORT_AFTER_SECS), None);
-    let text = placement.after(1).unwrap();
+    assert_eq!(placement.condition_after(REPORT_AFTER_SECS), None);
+    let text = placement.condition_after(1).unwrap();
     assert!(text.contains(&format!("keys {}:", keys("", "m"))), "{text}");
     assert!(text.contains("`quorate recover plan`"), "{text}");
 
     placement.report_region(&region(40, "c", "f", 2));
-    let text = placement.after(1).unwrap();
+    let text = placement.condition_after(1).unwrap();
     assert!(text.contains(&format!("keys {}, {}:", keys("", "c"), keys("f", "m"))), "{text}");
     placement.report_region(&region(41, "", "c", 2));
     placement.report_region(&region(42, "f", "m", 2));
-    assert_eq!(placement.after(1), None);
+    assert_eq!(placement.condition_after(1), None);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn transient_holes_from_splits_are_not_reported() {
     for version in 2..2 * REPORT_AFTER_SECS {
         let boundary = format!("k{version:03}");
         placement.split(&boundary, version);
-        assert_eq!(placement.after(2), None);
+        assert_eq!(placement.condition_after(2), None);
         placement.report_region(&region(100 + version, &start, &boundary, version));
         start = boundary;
     }
@@ -93,7 +93,7 @@ fn only_the_first_holes_are_named() {
     for (id, start, end) in [(40, "a", "b"), (41, "c", "d"), (42, "e", "f"), (43, "g", "h")] {
         placement.report_region(&region(id, start, end, 2));
     }
-    let text = placement.after(REPORT_AFTER_SECS + 1).unwrap();
+    let text = placement.condition_after(REPORT_AFTER_SECS + 1).unwrap();
     assert!(text.contains(&format!("{} and 2 more:", keys("d", "e"))), "{text}");
 }
 
@@ -103,7 +103,7 @@ fn a_hole_may_reach_to_the_end_of_all_keys() {
     let mut lower = region(40, "", "", 2);
     lower.range.end = [SENTINEL_START, b"m".as_slice()].concat().into();
     placement.report_region(&lower);
-    let text = placement.after(REPORT_AFTER_SECS + 1).unwrap();
+    let text = placement.condition_after(REPORT_AFTER_SECS + 1).unwrap();
     assert!(text.contains(&KeyRange::new(lower.range.end, "").to_string()), "{text}");
 }
 
@@ -111,14 +111,14 @@ fn a_hole_may_reach_to_the_end_of_all_keys() {
 fn time_in_which_the_leader_did_not_run_does_not_count() {
     let mut placement = Placement::new();
     placement.split("m", 2);
-    assert_eq!(placement.after(1), None);
+    assert_eq!(placement.condition_after(1), None);
     placement.second += 10 * REPORT_AFTER_SECS;
-    assert_eq!(placement.after(1), None);
+    assert_eq!(placement.condition_after(1), None);
 }
 
 #[test]
 fn a_cluster_that_waits_for_its_stores_has_no_hole() {
     let mut machine = TestState::default();
     machine.apply(initialize(77, 3));
-    assert_eq!(Placement::of(machine).after(2 * REPORT_AFTER_SECS), None);
+    assert_eq!(Placement::of(machine).condition_after(2 * REPORT_AFTER_SECS), None);
 }

@@ -9,10 +9,10 @@ use quorate_placement::core::replicated::command::Command;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
-use crate::support::{TestState, health, led, region, report, seconds};
+use crate::support::{TestState, health, region, report, seconds, status_led_by};
 
 fn leaderless(region: &Region) -> RegionStatus {
-    RegionStatus { leader: None, leader_reported: false, ..led(region, 2, 0) }
+    RegionStatus { leader: None, leader_reported: false, ..status_led_by(region, 2, 0) }
 }
 
 struct Placement {
@@ -25,13 +25,13 @@ impl Placement {
         let machine = TestState::active(3);
         let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
         for (number, store) in (1..).zip(machine.state.stores().values()) {
-            leader.report(store, report(number, true, Vec::new()), seconds(0));
+            leader.handle_report(store, report(number, true, Vec::new()), seconds(0));
         }
         Self { machine, leader }
     }
 
     /// Returns the first region, with the given start key and version.
-    fn first(&self, start: &str, version: u64) -> Region {
+    fn first_region(&self, start: &str, version: u64) -> Region {
         let mut region = self.machine.state.initial_regions().unwrap()[0].clone();
         region.range = KeyRange::new(start.as_bytes().to_vec(), region.range.end);
         region.epoch.version = version;
@@ -41,7 +41,7 @@ impl Placement {
     /// Delivers a report. Returns true if it changed a route.
     fn deliver(&mut self, report: ReceivedReport) -> bool {
         let store = self.machine.state.stores()[&report.store].clone();
-        self.leader.report(&store, report, seconds(1)).routes
+        self.leader.handle_report(&store, report, seconds(1)).routes_changed
     }
 
     fn reports_leaderless(&mut self, store: u64, region: &Region) -> bool {
@@ -52,7 +52,13 @@ impl Placement {
     }
 
     /// Reports that `store` hosts this replica, and returns the resulting orders.
-    fn hosts(&mut self, store: u64, region: RegionId, peer: PeerId, conf_ver: u64) -> Vec<Order> {
+    fn report_hosted(
+        &mut self,
+        store: u64,
+        region: RegionId,
+        peer: PeerId,
+        conf_ver: u64,
+    ) -> Vec<Order> {
         let hosted = vec![HostedReplica { region, peer, conf_ver }];
         self.deliver(ReceivedReport { hosted: hosted.clone(), ..report(store, false, Vec::new()) });
         // A repeated report must not duplicate the order.
@@ -66,8 +72,8 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
     let mut placement = Placement::new();
     let child = region(40, "", "m", 2);
     assert!(!placement.reports_leaderless(2, &child), "the parent's route still covers the keys");
-    let parent = placement.first("m", 2);
-    placement.deliver(report(1, false, vec![led(&parent, 1, 6)]));
+    let parent = placement.first_region("m", 2);
+    placement.deliver(report(1, false, vec![status_led_by(&parent, 1, 6)]));
     assert!(placement.leader.tree().find(b"a").is_none(), "no region covers the key");
 
     assert!(placement.reports_leaderless(2, &child), "the route changed");
@@ -83,8 +89,12 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
         "the counts include the sentinel region"
     );
     let message = "r40 was unknown to placement: s2 has a leaderless replica";
-    let decisions: Vec<&str> =
-        placement.leader.history().of(child.id).map(|decision| decision.what.as_str()).collect();
+    let decisions: Vec<&str> = placement
+        .leader
+        .history()
+        .of(child.id)
+        .map(|decision| decision.description.as_str())
+        .collect();
     assert_eq!(decisions, [message]);
     let saved = placement.leader.to_save(10);
     assert!(
@@ -93,7 +103,7 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
     );
 
     // A report from its leader takes precedence.
-    assert!(placement.deliver(report(3, false, vec![led(&child, 3, 7)])));
+    assert!(placement.deliver(report(3, false, vec![status_led_by(&child, 3, 7)])));
     let leader = placement.leader.tree().get(child.id).unwrap().leader.unwrap();
     assert_eq!(leader.store, StoreId(3));
 }
@@ -101,11 +111,11 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
 #[test]
 fn a_leaderless_report_never_replaces_a_known_region() {
     let mut placement = Placement::new();
-    let parent = placement.first("m", 2);
+    let parent = placement.first_region("m", 2);
     placement.deliver(report(
         1,
         false,
-        vec![led(&parent, 1, 6), led(&region(40, "", "m", 2), 1, 6)],
+        vec![status_led_by(&parent, 1, 6), status_led_by(&region(40, "", "m", 2), 1, 6)],
     ));
     let before = placement.leader.tree().clone();
     for claim in [
@@ -115,7 +125,7 @@ fn a_leaderless_report_never_replaces_a_known_region() {
         region(41, "", "m", 9),
         region(41, "a", "c", 9),
         // The region before the split.
-        placement.first("", 1),
+        placement.first_region("", 1),
     ] {
         assert!(!placement.reports_leaderless(2, &claim), "{claim:?}");
         assert_eq!(*placement.leader.tree(), before, "{claim:?}");
@@ -125,43 +135,58 @@ fn a_leaderless_report_never_replaces_a_known_region() {
 #[test]
 fn a_replica_that_missed_its_removal_is_destroyed() {
     let mut placement = Placement::new();
-    let mut region = placement.first("", 1);
+    let mut region = placement.first_region("", 1);
     let old = region.peer_on(StoreId(3)).unwrap().id;
     region.peers.retain(|peer| peer.store != StoreId(3));
     region.epoch.conf_ver = 5;
-    placement.deliver(report(1, false, vec![led(&region, 1, 6)]));
+    placement.deliver(report(1, false, vec![status_led_by(&region, 1, 6)]));
 
-    let orders = placement.hosts(3, region.id, old, 4);
+    let orders = placement.report_hosted(3, region.id, old, 4);
     assert_eq!(orders.len(), 1, "{orders:?}");
-    let Order { region: of, epoch, step, .. } = &orders[0];
-    assert_eq!((*of, epoch.conf_ver, step), (region.id, 5, &OperatorStep::Destroy { peer: old }));
+    let Order { region: region_id, epoch, step, .. } = &orders[0];
     assert_eq!(
-        placement.hosts(3, region.id, old, 4).len(),
+        (*region_id, epoch.conf_ver, step),
+        (region.id, 5, &OperatorStep::Destroy { peer: old })
+    );
+    assert_eq!(
+        placement.report_hosted(3, region.id, old, 4).len(),
         1,
         "the order is repeated until the replica is destroyed"
     );
 
     assert_eq!(
-        placement.hosts(3, region.id, old, 5),
+        placement.report_hosted(3, region.id, old, 5),
         [],
         "the replica's configuration is as new as placement's"
     );
     assert_eq!(
-        placement.hosts(3, region.id, PeerId(999), 6),
+        placement.report_hosted(3, region.id, PeerId(999), 6),
         [],
         "the replica was added after placement's configuration"
     );
     let member = region.peers[0].id;
-    assert_eq!(placement.hosts(1, region.id, member, 1), [], "a lagging member is not destroyed");
-    assert_eq!(placement.hosts(3, RegionId(77), old, 1), [], "the replica's region is unknown");
+    assert_eq!(
+        placement.report_hosted(1, region.id, member, 1),
+        [],
+        "a lagging member is not destroyed"
+    );
+    assert_eq!(
+        placement.report_hosted(3, RegionId(77), old, 1),
+        [],
+        "the replica's region is unknown"
+    );
 }
 
 #[test]
 fn stale_replica_is_destroyed_although_its_region_was_merged() {
     let mut placement = Placement::new();
-    let rest = placement.first("m", 2);
+    let rest = placement.first_region("m", 2);
     let mut source = region(40, "", "m", 2);
-    placement.deliver(report(1, false, vec![led(&rest, 1, 6), led(&source, 1, 6)]));
+    placement.deliver(report(
+        1,
+        false,
+        vec![status_led_by(&rest, 1, 6), status_led_by(&source, 1, 6)],
+    ));
     let saved = placement.leader.to_save(10);
     placement.machine.apply(Command::SaveRegions(saved));
     // The replica on s3 is removed, and the region is merged before its route is saved.
@@ -169,20 +194,20 @@ fn stale_replica_is_destroyed_although_its_region_was_merged() {
     source.peers[2] = Peer { id: PeerId(999), store: StoreId(2), role: Role::Voter };
     source.peers.remove(1);
     source.epoch = Epoch { conf_ver: 5, version: 9 };
-    placement.deliver(report(1, false, vec![led(&source, 1, 6)]));
-    placement.deliver(report(1, false, vec![led(&placement.first("", 10), 1, 6)]));
+    placement.deliver(report(1, false, vec![status_led_by(&source, 1, 6)]));
+    placement.deliver(report(1, false, vec![status_led_by(&placement.first_region("", 10), 1, 6)]));
     assert!(placement.leader.tree().get(source.id).is_none());
 
     let assert_destroyed = |placement: &mut Placement| {
-        let orders = placement.hosts(3, source.id, old, 1);
+        let orders = placement.report_hosted(3, source.id, old, 1);
         assert_eq!(orders.len(), 1, "{orders:?}");
-        let Order { region: of, epoch, step, .. } = &orders[0];
+        let Order { region: region_id, epoch, step, .. } = &orders[0];
         assert_eq!(
-            (*of, epoch.conf_ver, step),
+            (*region_id, epoch.conf_ver, step),
             (source.id, 5, &OperatorStep::Destroy { peer: old })
         );
         // A replica in the last configuration may still be needed.
-        assert_eq!(placement.hosts(2, source.id, PeerId(999), 1), []);
+        assert_eq!(placement.report_hosted(2, source.id, PeerId(999), 1), []);
     };
     assert_destroyed(&mut placement);
     // The last configuration survives a failover and a restart.
@@ -194,8 +219,8 @@ fn stale_replica_is_destroyed_although_its_region_was_merged() {
     placement.leader = Leader::new(Term(2), &reloaded, seconds(1));
     assert_destroyed(&mut placement);
     // The region turns out to still exist.
-    let back = Region { epoch: Epoch { conf_ver: 6, version: 11 }, ..source.clone() };
-    placement.deliver(report(1, false, vec![led(&back, 1, 6)]));
+    let reappeared = Region { epoch: Epoch { conf_ver: 6, version: 11 }, ..source.clone() };
+    placement.deliver(report(1, false, vec![status_led_by(&reappeared, 1, 6)]));
     assert!(placement.leader.tree().former(source.id).is_none());
 }
 
@@ -209,17 +234,17 @@ fn leaderless_reports_are_validated() {
         };
         ReceivedReport::try_from(report)
     };
-    let of = |region: &Region| wire::RegionReport {
+    let report_of = |region: &Region| wire::RegionReport {
         region: Some(region.into()),
         leader: region.peer_on(StoreId(1)).map(|peer| (*peer).into()),
         term: 9,
         ..wire::RegionReport::default()
     };
     let mut known = region(40, "", "m", 2);
-    let parsed = deliver(Some(of(&known))).unwrap().leaderless.remove(0);
+    let parsed = deliver(Some(report_of(&known))).unwrap().leaderless.remove(0);
     assert_eq!((parsed.leader, parsed.term, parsed.leader_reported), (None, Term(0), false));
     known.peers.retain(|peer| peer.store != StoreId(2));
-    assert_eq!(deliver(Some(of(&known))), Err(BadReport::NotHosted(known.id)));
+    assert_eq!(deliver(Some(report_of(&known))), Err(BadReport::NotHosted(known.id)));
     assert_eq!(deliver(Some(wire::RegionReport::default())), Err(BadReport::NoRegion));
     assert!(deliver(None).unwrap().leaderless.is_empty());
 }

@@ -27,7 +27,7 @@ fn change(machine: &mut TestState, name: &str, id: u32, state: State) {
 }
 
 #[track_caller]
-fn refused(machine: &mut TestState, name: &str, id: u32, state: State, expected: &str) {
+fn assert_refused(machine: &mut TestState, name: &str, id: u32, state: State, expected: &str) {
     let before = machine.state.keyspaces().clone();
     let outcome = machine.apply(command(name, id, state));
     let is_expected = matches!(&outcome, CommandOutcome::Refused(why) if why.contains(expected));
@@ -37,31 +37,31 @@ fn refused(machine: &mut TestState, name: &str, id: u32, state: State, expected:
 
 #[test]
 fn invalid_names_and_ids_are_refused() {
-    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
     for name in ["", "-a", "a b", "a/b", "é", "a\n", &"a".repeat(65)] {
-        refused(machine, name, 1, Enabled, "1 to 64");
+        assert_refused(machine, name, 1, Enabled, "1 to 64");
     }
-    refused(machine, "default", 1, Enabled, "reserved");
-    refused(machine, "DEFAULT", 0, Removing, "built in");
+    assert_refused(machine, "default", 1, Enabled, "reserved");
+    assert_refused(machine, "DEFAULT", 0, Removing, "built in");
     for id in [0, MAX_ID + 1, u32::MAX] {
-        refused(machine, "a", id, Enabled, "between 1 and");
+        assert_refused(machine, "a", id, Enabled, "between 1 and");
     }
     change(machine, &"a".repeat(64), MAX_ID, Enabled);
 }
 
 #[test]
 fn a_keyspace_id_is_never_reused() {
-    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
-    refused(machine, "shop", 2, Removing, "there is no keyspace");
+    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
+    assert_refused(machine, "shop", 2, Removing, "there is no keyspace");
     change(machine, "shop", 2, Enabled);
-    refused(machine, "shop", 3, Enabled, "exists already");
-    refused(machine, "bank", 2, Removing, "was given to the keyspace shop");
-    refused(machine, "shop", 2, Removed, "has not begun");
+    assert_refused(machine, "shop", 3, Enabled, "exists already");
+    assert_refused(machine, "bank", 2, Removing, "was given to the keyspace shop");
+    assert_refused(machine, "shop", 2, Removed, "has not begun");
     change(machine, "shop", 2, Removing);
-    refused(machine, "shop", 2, Enabled, "is being removed");
+    assert_refused(machine, "shop", 2, Enabled, "is being removed");
     change(machine, "shop", 2, Removed);
     assert_eq!(machine.state.keyspaces().named("shop"), None);
-    refused(machine, "bank", 2, Enabled, "ids are not reused");
+    assert_refused(machine, "bank", 2, Enabled, "ids are not reused");
 
     // Neither delayed duplicates of the first removal nor its tombstone affect a new keyspace with
     // the same name.
@@ -72,7 +72,7 @@ fn a_keyspace_id_is_never_reused() {
     assert_eq!((successor.id, successor.state()), (1, Enabled));
 
     // A restore can recreate the first keyspace with its old id, once the name is free.
-    refused(machine, "shop", 2, Enabled, "exists already");
+    assert_refused(machine, "shop", 2, Enabled, "exists already");
     change(machine, "shop", 1, Removing);
     change(machine, "shop", 1, Removed);
     change(machine, "shop", 2, Enabled);
@@ -80,13 +80,13 @@ fn a_keyspace_id_is_never_reused() {
 
 #[test]
 fn a_removal_revokes_the_grants_within_the_keyspace_only() {
-    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
     let bindings = |texts: &[&str]| -> Vec<_> {
         texts.iter().map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).collect()
     };
     let kept = bindings(&["a=admin", "b=read", r"c=read:r\x00\x00", r"d=write:x\x00\x00\x02"]);
-    let own = bindings(&[r"s=write:r\x00\x00\x01", r"s=read:x\x00\x00\x01news/"]);
-    let grant = [kept.clone(), own].concat();
+    let in_keyspace = bindings(&[r"s=write:r\x00\x00\x01", r"s=read:x\x00\x00\x01news/"]);
+    let grant = [kept.clone(), in_keyspace].concat();
     machine.apply(Command::ChangeRoles(RoleChange { grant, ..Default::default() }));
     let rules = |machine: &TestState| RoleBindings::from(machine.state.roles().unwrap().as_ref());
     let before = rules(machine);
@@ -99,11 +99,11 @@ fn a_removal_revokes_the_grants_within_the_keyspace_only() {
 
 #[test]
 fn the_number_of_keyspaces_is_bounded() {
-    let machine = &mut TestState::older(CLUSTER_VERSION, 1);
+    let machine = &mut TestState::at_version(CLUSTER_VERSION, 1);
     for id in 1..MAX_KEYSPACES as u32 {
         assert_eq!(machine.apply(command(&format!("k{id}"), id, Enabled)), CommandOutcome::Done);
     }
-    refused(machine, "more", MAX_ID, Enabled, "at most 10000");
+    assert_refused(machine, "more", MAX_ID, Enabled, "at most 10000");
     change(machine, "k1", 1, Removing);
     change(machine, "k1", 1, Removed);
     change(machine, "more", MAX_ID, Enabled);

@@ -12,8 +12,8 @@ fn labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 fn locations(levels: &Levels, stores: &[BTreeMap<String, String>]) -> Vec<Location> {
-    let mut map = LocationInterner::new(levels);
-    stores.iter().map(|labels| map.locate(labels)).collect()
+    let mut interner = LocationInterner::new(levels);
+    stores.iter().map(|labels| interner.locate(labels)).collect()
 }
 
 #[test]

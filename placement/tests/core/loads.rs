@@ -6,15 +6,15 @@ use quorate_placement::core::cluster::load::{Loads, RegionLoad, TIME_CONSTANT};
 use quorate_placement::core::cluster::tree::RegionTree;
 use quorate_proto::{RegionId, StoreId};
 
-use crate::support::{led, region, report, seconds};
+use crate::support::{region, report, seconds, status_led_by};
 
 /// Reports region 7 from `store`, with the counts since its last report.
 fn report_counts(loads: &mut Loads, store: u64, at: u64, written: u64, read: u64) {
-    let mut info = led(&region(7, "a", "b", 1), store, 6);
+    let mut info = status_led_by(&region(7, "a", "b", 1), store, 6);
     info.stats.written_keys = written;
     info.stats.written_bytes = written * 100;
     info.stats.read_keys = read;
-    loads.report(&report(store, false, vec![info]), seconds(at));
+    loads.record_report(&report(store, false, vec![info]), seconds(at));
 }
 
 fn load(loads: &Loads, at: u64) -> RegionLoad {
@@ -87,8 +87,8 @@ fn cpu_usage_is_measured_and_reset_by_a_restart() {
         let mut report = report(1, false, Vec::new());
         report.incarnation = incarnation;
         report.stats.cpu_us = cpu_us;
-        loads.report(&report, seconds(at));
-        loads.cores(StoreId(1))
+        loads.record_report(&report, seconds(at));
+        loads.cpu_usage(StoreId(1))
     };
     assert_eq!(report_cpu(0, 1, 5_000_000), 0.0);
     let mut cores = 0.0;
@@ -106,7 +106,7 @@ fn regions_that_are_gone_are_forgotten() {
         report_counts(&mut loads, 1, at, 100, 0);
     }
     let mut tree = RegionTree::default();
-    tree.insert(led(&region(7, "a", "b", 1), 1, 6)).unwrap();
+    tree.insert(status_led_by(&region(7, "a", "b", 1), 1, 6)).unwrap();
     loads.mark_departed(RegionId(7));
     loads.prune(&tree);
     assert_eq!(loads.iter(seconds(60) + Duration::ZERO).count(), 1);
@@ -122,9 +122,9 @@ fn total_load_and_lookup_by_minimum_load_match_the_rates_of_the_regions() {
         // Regions report at different intervals, change leaders, and fall idle one by one.
         for id in (1..=20).filter(|id| at % id == 0 && at < 100 + id * 10) {
             let store = 1 + at / 70 % 3;
-            let mut info = led(&region(id, "a", "b", 1), store, 6);
+            let mut info = status_led_by(&region(id, "a", "b", 1), store, 6);
             (info.stats.written_keys, info.stats.read_keys) = (id * id * id, id % 3 * 500);
-            loads.report(&report(store, false, vec![info]), seconds(at));
+            loads.record_report(&report(store, false, vec![info]), seconds(at));
         }
         let now = seconds(at + 1);
         let sum: f64 = loads.iter(now).map(|(_, load)| load.work()).sum();

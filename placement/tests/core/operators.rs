@@ -12,14 +12,16 @@ use quorate_placement::core::leader::{Leader, StatusCounts, TransferRefusal};
 use quorate_placement::core::replicated::command::{Command, JoinRefusal, StoreJoinRequest};
 use quorate_proto::{Epoch, RegionId, StoreId, Term};
 
-use crate::support::{TestState, health, joining, led, region, report, seconds};
+use crate::support::{
+    TestState, health, region, report, seconds, status_led_by, store_join_request,
+};
 
 fn transfer(id: u64, from: u64, to: u64) -> OperatorCandidate {
     OperatorCandidate {
         region: RegionId(id),
         epoch: Epoch { conf_ver: 1, version: 1 },
         goal: OperatorGoal::TransferLeader { from: StoreId(from), to: StoreId(to) },
-        by: "test",
+        proposer: "test",
         reason: "a test".to_owned(),
     }
 }
@@ -31,7 +33,7 @@ fn ms(seconds: u64) -> u64 {
 
 fn one_region() -> (OperatorController, RegionTree) {
     let mut tree = RegionTree::default();
-    tree.insert(led(&region(1, "", "", 1), 1, 6)).unwrap();
+    tree.insert(status_led_by(&region(1, "", "", 1), 1, 6)).unwrap();
     (OperatorController::new(Term(3), [], [], ms(0)), tree)
 }
 
@@ -39,23 +41,26 @@ fn one_region() -> (OperatorController, RegionTree) {
 fn an_order_is_sent_resent_and_completed() {
     let (mut operators, mut tree) = one_region();
     let id = operators.start(transfer(1, 1, 2), ms(0)).unwrap();
-    assert_eq!(id >> 32, 3, "ids of two leaders differ");
-    assert_eq!(operators.due(&tree, ms(0)).into_iter().collect::<Vec<_>>(), [StoreId(1)]);
-    assert!(operators.send(StoreId(2), &tree, 9, ms(0)).is_empty());
-    assert_eq!(operators.send(StoreId(1), &tree, 9, ms(0)).len(), 1);
-    assert!(operators.send(StoreId(1), &tree, 9, ms(0)).is_empty());
+    assert_eq!(id >> 32, 3, "an operator id starts with the leader's term");
+    assert_eq!(
+        operators.stores_with_due_orders(&tree, ms(0)).into_iter().collect::<Vec<_>>(),
+        [StoreId(1)]
+    );
+    assert!(operators.take_due_orders(StoreId(2), &tree, 9, ms(0)).is_empty());
+    assert_eq!(operators.take_due_orders(StoreId(1), &tree, 9, ms(0)).len(), 1);
+    assert!(operators.take_due_orders(StoreId(1), &tree, 9, ms(0)).is_empty());
     // The stream broke.
-    operators.resend(StoreId(1));
-    assert_eq!(operators.send(StoreId(1), &tree, 9, ms(0)).len(), 1);
+    operators.mark_for_resend(StoreId(1));
+    assert_eq!(operators.take_due_orders(StoreId(1), &tree, 9, ms(0)).len(), 1);
     // The order had no effect, so it is resent.
     let later = ms(0) + RESEND_AFTER.as_millis() as u64;
-    assert_eq!(operators.send(StoreId(1), &tree, 9, later).len(), 1);
-    let done = led(&region(1, "", "", 1), 2, 7);
+    assert_eq!(operators.take_due_orders(StoreId(1), &tree, 9, later).len(), 1);
+    let done = status_led_by(&region(1, "", "", 1), 2, 7);
     tree.insert(done.clone()).unwrap();
     operators.observe(&done, later);
     assert!(operators.of(RegionId(1)).is_none());
-    assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::Done);
-    assert!(operators.busy(later).is_empty());
+    assert_eq!(operators.ended().last().unwrap().outcome, OperatorOutcome::Done);
+    assert!(operators.busy_regions(later).is_empty());
 }
 
 #[test]
@@ -65,25 +70,27 @@ fn an_operator_times_out_and_the_region_backs_off() {
     operators.expire(|_| false, ms(4));
     assert!(operators.of(RegionId(1)).is_some());
     operators.expire(|_| false, ms(5));
-    assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::TimedOut);
-    assert!(operators.busy(ms(5)).contains(&RegionId(1)));
+    assert_eq!(operators.ended().last().unwrap().outcome, OperatorOutcome::TimedOut);
+    assert!(operators.busy_regions(ms(5)).contains(&RegionId(1)));
     let backoff_end = ms(5) + FAILURE_BACKOFF.as_millis() as u64;
     operators.expire(|_| false, backoff_end);
-    assert!(operators.busy(backoff_end).is_empty());
+    assert!(operators.busy_regions(backoff_end).is_empty());
 }
 
 #[test]
 fn another_change_supersedes_the_operator() {
-    for event in [led(&region(1, "", "", 1), 3, 7), led(&region(1, "", "m", 2), 1, 6)] {
+    for event in
+        [status_led_by(&region(1, "", "", 1), 3, 7), status_led_by(&region(1, "", "m", 2), 1, 6)]
+    {
         let (mut operators, _) = one_region();
         operators.start(transfer(1, 1, 2), ms(0)).unwrap();
         operators.observe(&event, ms(1));
-        assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::Superseded);
+        assert_eq!(operators.ended().last().unwrap().outcome, OperatorOutcome::Superseded);
     }
     let (mut operators, _) = one_region();
     operators.start(transfer(1, 1, 2), ms(0)).unwrap();
     operators.expire(|_| true, ms(1));
-    assert_eq!(operators.ended().last().unwrap().end, OperatorOutcome::Superseded);
+    assert_eq!(operators.ended().last().unwrap().outcome, OperatorOutcome::Superseded);
 }
 
 #[test]
@@ -99,10 +106,10 @@ fn a_split_is_done_when_the_region_ends_at_a_requested_key() {
     ] {
         let (mut operators, _) = one_region();
         operators.start(split(keys), ms(0)).unwrap();
-        operators.observe(&led(&region(1, "", "", 1), 3, 7), ms(1));
+        operators.observe(&status_led_by(&region(1, "", "", 1), 3, 7), ms(1));
         assert!(operators.of(RegionId(1)).is_some(), "a leader change does not end the split");
-        operators.observe(&led(&region(1, "", "f", 2), 1, 6), ms(1));
-        assert_eq!(operators.ended().last().unwrap().end, end, "{keys:?}");
+        operators.observe(&status_led_by(&region(1, "", "f", 2), 1, 6), ms(1));
+        assert_eq!(operators.ended().last().unwrap().outcome, end, "{keys:?}");
     }
 }
 
@@ -131,9 +138,9 @@ fn transfers_on_request_are_checked_first() {
     let no_leader = TransferRefusal::NoLeader(first.id);
     assert_eq!(leader.transfer(first.id, StoreId(1), seconds(0)), Err(no_leader));
     let store = machine.state.stores()[&StoreId(1)].clone();
-    let mut info = led(&first, 1, 6);
+    let mut info = status_led_by(&first, 1, 6);
     info.pending = vec![first.peer_on(StoreId(3)).unwrap().id];
-    leader.report(&store, report(1, true, vec![info]), seconds(0));
+    leader.handle_report(&store, report(1, true, vec![info]), seconds(0));
     assert_eq!(leader.transfer(first.id, StoreId(1), seconds(0)), Ok(None));
     match leader.transfer(first.id, StoreId(3), seconds(0)) {
         Err(TransferRefusal::NoEligibleVoter { voters, .. }) => assert_eq!(voters, "s1, s2"),
@@ -153,17 +160,19 @@ fn a_store_is_suspected_then_down_and_back_with_its_next_report() {
     };
     assert_eq!(state(&leader, &machine, seconds(1)), StoreState::Joining);
     let store = machine.state.stores()[&id].clone();
-    assert!(leader.report(&store, report(1, true, Vec::new()), seconds(1)).activate);
+    assert!(leader.handle_report(&store, report(1, true, Vec::new()), seconds(1)).needs_activation);
     machine.apply(Command::ActivateStore(id));
     let store = machine.state.stores()[&id].clone();
-    assert!(!leader.report(&store, report(1, false, Vec::new()), seconds(2)).activate);
+    assert!(
+        !leader.handle_report(&store, report(1, false, Vec::new()), seconds(2)).needs_activation
+    );
     assert_eq!(state(&leader, &machine, seconds(3)), StoreState::Up);
     let reported_at = seconds(2);
     assert_eq!(state(&leader, &machine, reported_at + SUSPECT_AFTER), StoreState::Suspect);
     assert_eq!(state(&leader, &machine, reported_at + DOWN_AFTER), StoreState::Down);
-    let back = reported_at + DOWN_AFTER + Duration::from_secs(1);
-    leader.report(&store, report(1, true, Vec::new()), back);
-    assert_eq!(state(&leader, &machine, back), StoreState::Up);
+    let recovered_at = reported_at + DOWN_AFTER + Duration::from_secs(1);
+    leader.handle_report(&store, report(1, true, Vec::new()), recovered_at);
+    assert_eq!(state(&leader, &machine, recovered_at), StoreState::Up);
 }
 
 #[test]
@@ -171,13 +180,14 @@ fn the_address_of_a_live_store_cannot_be_reused() {
     let machine = TestState::cluster(2, 2);
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let store = machine.state.stores()[&StoreId(1)].clone();
-    leader.report(&store, report(1, true, Vec::new()), seconds(0));
-    let newcomer = StoreJoinRequest { address: joining(1).address, ..joining(7) };
-    let address = joining(1).address;
+    leader.handle_report(&store, report(1, true, Vec::new()), seconds(0));
+    let newcomer =
+        StoreJoinRequest { address: store_join_request(1).address, ..store_join_request(7) };
+    let address = store_join_request(1).address;
     let refused = leader.may_use_address(&machine.state, &newcomer, seconds(1));
     assert_eq!(refused, Err(JoinRefusal::AddressInUse { store: StoreId(1), address }));
     // The same store, after a restart.
-    assert_eq!(leader.may_use_address(&machine.state, &joining(1), seconds(1)), Ok(()));
+    assert_eq!(leader.may_use_address(&machine.state, &store_join_request(1), seconds(1)), Ok(()));
     // The store is suspect by now.
     let later = seconds(0) + SUSPECT_AFTER;
     assert_eq!(leader.may_use_address(&machine.state, &newcomer, later), Ok(()));
@@ -188,20 +198,20 @@ fn a_copied_directory_cannot_join_while_the_original_runs() {
     let machine = TestState::cluster(2, 2);
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let store = machine.state.stores()[&StoreId(1)].clone();
-    leader.report(&store, report(1, true, Vec::new()), seconds(0));
+    leader.handle_report(&store, report(1, true, Vec::new()), seconds(0));
     let copy = StoreJoinRequest {
-        address: joining(7).address,
-        incarnation: joining(1).incarnation + 1,
-        ..joining(1)
+        address: store_join_request(7).address,
+        incarnation: store_join_request(1).incarnation + 1,
+        ..store_join_request(1)
     };
-    let address = joining(1).address;
+    let address = store_join_request(1).address;
     let refused = leader.may_use_address(&machine.state, &copy, seconds(1));
     assert_eq!(refused, Err(JoinRefusal::IdInUse { store: StoreId(1), address }));
     // A restart at the old address may join at once. At a new address it waits for the timeout.
-    let again = StoreJoinRequest { address: joining(1).address, ..copy.clone() };
-    assert_eq!(leader.may_use_address(&machine.state, &again, seconds(1)), Ok(()));
-    let moved = seconds(0) + SUSPECT_AFTER;
-    assert_eq!(leader.may_use_address(&machine.state, &copy, moved), Ok(()));
+    let restart = StoreJoinRequest { address: store_join_request(1).address, ..copy.clone() };
+    assert_eq!(leader.may_use_address(&machine.state, &restart, seconds(1)), Ok(()));
+    let after_timeout = seconds(0) + SUSPECT_AFTER;
+    assert_eq!(leader.may_use_address(&machine.state, &copy, after_timeout), Ok(()));
 }
 
 #[test]
@@ -210,23 +220,23 @@ fn a_new_leader_routes_at_once_and_saves_what_changes() {
     let first = machine.state.initial_regions().unwrap()[0].clone();
     let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
     let store = machine.state.stores()[&StoreId(1)].clone();
-    leader.report(&store, report(1, true, vec![led(&first, 1, 6)]), seconds(0));
+    leader.handle_report(&store, report(1, true, vec![status_led_by(&first, 1, 6)]), seconds(0));
     let saved = leader.to_save(100);
     assert_eq!(saved.len(), 1);
     assert!(leader.to_save(100).is_empty());
     leader.mark_unsaved(&saved);
     machine.apply(Command::SaveRegions(leader.to_save(100)));
     // An identical report changes no route.
-    leader.report(&store, report(1, false, vec![led(&first, 1, 6)]), seconds(1));
+    leader.handle_report(&store, report(1, false, vec![status_led_by(&first, 1, 6)]), seconds(1));
     assert!(leader.to_save(100).is_empty());
 
     let mut next = Leader::new(Term(2), &machine.reloaded(), seconds(9));
     let route = next.tree().find(b"a").unwrap();
     assert_eq!(route.leader.unwrap().store, StoreId(1));
     assert_eq!(health(&next, &machine.state, seconds(9)).counts.regions, 2);
-    next.report(&store, report(1, true, vec![led(&first, 1, 6)]), seconds(9));
+    next.handle_report(&store, report(1, true, vec![status_led_by(&first, 1, 6)]), seconds(9));
     // The store has lost the leadership, as its next full report shows.
-    next.report(&store, report(1, true, Vec::new()), seconds(10));
+    next.handle_report(&store, report(1, true, Vec::new()), seconds(10));
     assert!(next.tree().find(b"a").unwrap().leader.is_some(), "the last known leader stays");
 }
 
@@ -246,9 +256,13 @@ fn regions_are_unreported_until_the_stores_report() {
         leader.health(&machine.state, info, at)
     };
     assert_eq!(counts(&leader, seconds(1)), (0, 2, (0, 3)), "unreported, not leaderless");
-    let waits = "its leader has not reported to this placement leader yet";
-    assert_eq!(state(&leader, seconds(1)), waits);
-    leader.report(&stores[&StoreId(1)], report(1, true, vec![led(&first, 1, 6)]), seconds(1));
+    let unreported_text = "its leader has not reported to this placement leader yet";
+    assert_eq!(state(&leader, seconds(1)), unreported_text);
+    leader.handle_report(
+        &stores[&StoreId(1)],
+        report(1, true, vec![status_led_by(&first, 1, 6)]),
+        seconds(1),
+    );
     assert_eq!(
         counts(&leader, seconds(1)),
         (0, 1, (1, 3)),
@@ -256,16 +270,16 @@ fn regions_are_unreported_until_the_stores_report() {
     );
     assert_eq!(state(&leader, seconds(1)), "healthy");
     // A partial report does not mark the store as reported.
-    leader.report(&stores[&StoreId(2)], report(2, false, Vec::new()), seconds(2));
+    leader.handle_report(&stores[&StoreId(2)], report(2, false, Vec::new()), seconds(2));
     assert_eq!(counts(&leader, seconds(2)), (0, 1, (1, 3)));
-    leader.report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(2));
-    leader.report(&stores[&StoreId(3)], report(3, true, Vec::new()), seconds(2));
+    leader.handle_report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(2));
+    leader.handle_report(&stores[&StoreId(3)], report(3, true, Vec::new()), seconds(2));
     assert_eq!(counts(&leader, seconds(2)), (1, 0, (3, 3)), "the region is leaderless");
 
     // A store that never reports is waited for only until it is suspect.
     let mut leader = Leader::new(Term(3), &machine.state, seconds(0));
-    leader.report(&stores[&StoreId(1)], report(1, true, Vec::new()), seconds(19));
-    leader.report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(19));
+    leader.handle_report(&stores[&StoreId(1)], report(1, true, Vec::new()), seconds(19));
+    leader.handle_report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(19));
     assert_eq!(counts(&leader, seconds(19)), (0, 2, (2, 3)));
     assert_eq!(counts(&leader, seconds(0) + SUSPECT_AFTER), (2, 0, (2, 2)));
     assert_eq!(

@@ -35,16 +35,16 @@ struct Group {
     term: u64,
     now: Instant,
     /// The leader's last log index.
-    last: u64,
+    last_index: u64,
     /// The dead members, and when they died.
     dead: BTreeMap<NodeId, Instant>,
     /// Members that respond, but whose log is stuck at this index.
     stuck: BTreeMap<NodeId, u64>,
     /// Descriptions of the executed steps.
-    done: Vec<String>,
+    executed: Vec<String>,
 }
 
-fn joining(number: u64) -> MemberJoinRequest {
+fn member_join_request(number: u64) -> MemberJoinRequest {
     MemberJoinRequest {
         address: format!("10.0.0.{number}:2379"),
         data_id: 100 + number,
@@ -80,15 +80,15 @@ impl Group {
             me: NodeId(1),
             term: 1,
             now: seconds(0),
-            last: 1_000,
+            last_index: 1_000,
             dead: BTreeMap::new(),
             stuck: BTreeMap::new(),
-            done: Vec::new(),
+            executed: Vec::new(),
         }
     }
 
     fn request_join(&mut self, number: u64) -> NodeId {
-        match self.machine.apply(Command::JoinMember(joining(number))) {
+        match self.machine.apply(Command::JoinMember(member_join_request(number))) {
             CommandOutcome::MemberJoined(id) => id,
             other => panic!("not admitted: {other:?}"),
         }
@@ -96,26 +96,32 @@ impl Group {
 
     fn raft_progress(&self) -> RaftProgress {
         let others = self.machine.state.members().values().filter(|member| member.id != self.me);
-        let match_index = |member| LogIndex(self.stuck.get(&member).copied().unwrap_or(self.last));
-        let other = |member: &PlacementMember| MemberProgress {
+        let match_index =
+            |member| LogIndex(self.stuck.get(&member).copied().unwrap_or(self.last_index));
+        let member_progress = |member: &PlacementMember| MemberProgress {
             stalled: false,
             member: member.id,
             matched: match_index(member.id),
             applied: Some(match_index(member.id)),
-            snapshot: None,
+            snapshot_progress: None,
             silent_ms: self
                 .dead
                 .get(&member.id)
                 .map_or(0, |since| u64::try_from(self.now.since(*since).as_millis()).unwrap()),
         };
-        let last = LogIndex(self.last);
-        RaftProgress { me: self.me, last, committed: last, others: others.map(other).collect() }
+        let last = LogIndex(self.last_index);
+        RaftProgress {
+            me: self.me,
+            last_index: last,
+            committed: last,
+            others: others.map(member_progress).collect(),
+        }
     }
 
     /// Advances the leader once and executes its step.
     fn tick(&mut self) {
         self.now = self.now + Duration::from_millis(200);
-        self.last += 1;
+        self.last_index += 1;
         let raft_progress = self.raft_progress();
         let step =
             self.leader.advance_placement_group(&self.machine.state, &raft_progress, self.now);
@@ -125,12 +131,12 @@ impl Group {
         match step {
             None => {}
             Some(PlacementGroupStep::Transfer { to, .. }) => {
-                self.done.push(format!("lead {}", to.0));
+                self.executed.push(format!("lead {}", to.0));
                 self.elect(to);
             }
             Some(PlacementGroupStep::Change { members, command, what }) => {
                 self.check(&members);
-                self.done.push(what);
+                self.executed.push(what);
                 assert_eq!(self.machine.apply(command.clone()), CommandOutcome::MembersChanged);
                 // The same entry again changes nothing.
                 let again = self.machine.apply(command);
@@ -152,7 +158,7 @@ impl Group {
     /// Checks a configuration change as Raft would.
     fn check(&self, wanted: &[(NodeId, Role)]) {
         let present: Vec<GroupMember> =
-            self.machine.state.members().values().map(PlacementMember::raft).collect();
+            self.machine.state.members().values().map(PlacementMember::to_raft_member).collect();
         let wanted: Vec<GroupMember> =
             wanted.iter().map(|(id, role)| PlacementMember::peer(*id, *role)).collect();
         check_members(&present, &wanted).unwrap();
@@ -186,7 +192,7 @@ impl Group {
         self.elect(*next.unwrap());
     }
 
-    fn until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
+    fn run_until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
         for _ in 0..3_000 {
             if condition(self) {
                 return;
@@ -195,7 +201,7 @@ impl Group {
         }
         panic!(
             "timed out waiting until {what}; done: {:?}, waits: {}",
-            self.done,
+            self.executed,
             self.leader.placement_wait_reason()
         );
     }
@@ -206,7 +212,7 @@ impl Group {
     }
 
     fn state_of(&self, id: NodeId) -> Option<&'static str> {
-        let records = self.leader.members().of(PLACEMENT_GROUP);
+        let records = self.leader.lifecycles().of(PLACEMENT_GROUP);
         records.iter().find(|record| record.node == id).map(|record| record.state.name())
     }
 
@@ -221,7 +227,7 @@ impl Group {
 
     fn change(&mut self, id: NodeId, action: MemberAction, force: bool) -> Result<(), String> {
         let (raft_progress, now) = (self.raft_progress(), self.now);
-        let changed = self.leader.change_placement_member(
+        let result = self.leader.change_placement_member(
             &self.machine.state,
             &raft_progress,
             id,
@@ -229,7 +235,7 @@ impl Group {
             force,
             now,
         );
-        changed.map_err(|refused| refused.to_string())
+        result.map_err(|refusal| refusal.to_string())
     }
 }
 
@@ -238,23 +244,23 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
     let mut group = Group::bootstrapped(1);
     let second = group.request_join(2);
     assert_eq!(group.request_join(2), second, "the same data directory has the same id");
-    group.until("a lone learner waits for a partner", |group| {
+    group.run_until("a lone learner waits for a partner", |group| {
         group.state_of(second) == Some("Pairing")
     });
-    group.until("the learner is on standby", |group| {
+    group.run_until("the learner is on standby", |group| {
         group.state_of(second) == Some("StandbyLearner")
     });
     assert_eq!(group.voters().len(), 1, "two voters tolerate no more failures than one");
     let third = group.request_join(3);
-    group.until("the group has three voters", |group| group.voters().len() == 3);
-    group.until("no change is in progress", |group| {
-        group.leader.members().of(PLACEMENT_GROUP).is_empty()
+    group.run_until("the group has three voters", |group| group.voters().len() == 3);
+    group.run_until("no change is in progress", |group| {
+        group.leader.lifecycles().of(PLACEMENT_GROUP).is_empty()
     });
     let (fourth, fifth) = (group.request_join(4), group.request_join(5));
-    group.until("the group has five voters", |group| group.voters().len() == 5);
+    group.run_until("the group has five voters", |group| group.voters().len() == 5);
     let [two, three, four, five] = [second, third, fourth, fifth].map(|id| id.0);
     assert_eq!(
-        group.done,
+        group.executed,
         [
             format!("add placement-{two} as a learner"),
             format!("add placement-{three} as a learner"),
@@ -266,7 +272,7 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
             "leave the joint configuration".to_owned(),
         ]
     );
-    group.until("the events are recorded", |group| {
+    group.run_until("the events are recorded", |group| {
         group.events().iter().any(|text| text.ends_with("promoted, voters 5"))
     });
     let events = group.events();
@@ -279,7 +285,7 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
     assert_event(format!("placement-{two}+placement-{three} promoted, voters 3"));
     // A sixth member stays on standby: the group has at most five voters.
     let sixth = group.request_join(6);
-    group.until("the learner is on standby", |group| {
+    group.run_until("the learner is on standby", |group| {
         group.state_of(sixth) == Some("StandbyLearner")
     });
     assert_eq!(group.voters().len(), 5);
@@ -297,7 +303,7 @@ fn growth_continues_after_a_leader_crash_at_any_tick() {
             }
             group.tick();
         }
-        group.until("the group has three voters", |group| group.voters().len() == 3);
+        group.run_until("the group has three voters", |group| group.voters().len() == 3);
         group.request_join(4);
         group.request_join(5);
         for tick in 0..60 {
@@ -306,9 +312,9 @@ fn growth_continues_after_a_leader_crash_at_any_tick() {
             }
             group.tick();
         }
-        group.until("the group has five voters", |group| group.voters().len() == 5);
-        let adds = group.done.iter().filter(|what| what.starts_with("add ")).count();
-        assert_eq!(adds, 4, "no member is added twice: {:?}", group.done);
+        group.run_until("the group has five voters", |group| group.voters().len() == 5);
+        let adds = group.executed.iter().filter(|what| what.starts_with("add ")).count();
+        assert_eq!(adds, 4, "no member is added twice: {:?}", group.executed);
     }
 }
 
@@ -318,13 +324,13 @@ fn growth_completes_despite_a_leader_crash_after_every_step() {
     for number in 2..=5 {
         group.request_join(number);
     }
-    let mut seen = 0;
+    let mut steps_at_last_crash = 0;
     group.tick();
     while group.voters().len() < 5 {
-        let done = group.done.len();
-        assert!(seen < 3_000, "done: {:?}", group.done);
-        if done > seen {
-            seen = done;
+        let done = group.executed.len();
+        assert!(steps_at_last_crash < 3_000, "done: {:?}", group.executed);
+        if done > steps_at_last_crash {
+            steps_at_last_crash = done;
             group.crash();
         }
         group.tick();
@@ -348,9 +354,9 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
         "placement-9 is not a placement member; `quorate member list placement` shows them"
     );
     let new = group.request_join(4);
-    group.until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
+    group.run_until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
     group.replace(two, new.0).unwrap();
-    group.until("the dead member is removed", |group| {
+    group.run_until("the dead member is removed", |group| {
         !group.machine.state.members().contains_key(&two)
     });
     assert_eq!(group.voters(), [NodeId(1), NodeId(3), new].into());
@@ -360,9 +366,9 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
         ..MemberJoinRequest::default()
     };
     assert_eq!(group.machine.state.may_join_group(&rejoin), Err(MemberRefusal::Left(two)));
-    let again = group.machine.state.may_join_group(&joining(4));
+    let again = group.machine.state.may_join_group(&member_join_request(4));
     assert_eq!(again, Ok(Some(new)), "an existing member gets its id");
-    group.until("the event is recorded", |group| {
+    group.run_until("the event is recorded", |group| {
         group.events().contains(&"placement-2 removed".to_owned())
     });
 }
@@ -371,11 +377,13 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
 fn a_leader_that_is_replaced_hands_over_first() {
     let mut group = Group::bootstrapped(3);
     let new = group.request_join(4);
-    group.until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
+    group.run_until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
     let me = group.me;
     group.replace(me, new.0).unwrap();
-    group.until("the member is removed", |group| !group.machine.state.members().contains_key(&me));
-    assert!(group.done.iter().any(|what| what == "lead 2"), "{:?}", group.done);
+    group.run_until("the member is removed", |group| {
+        !group.machine.state.members().contains_key(&me)
+    });
+    assert!(group.executed.iter().any(|what| what == "lead 2"), "{:?}", group.executed);
     assert_eq!(group.voters(), [NodeId(2), NodeId(3), new].into());
 }
 
@@ -383,19 +391,23 @@ fn a_leader_that_is_replaced_hands_over_first() {
 fn a_cancelled_learner_is_removed() {
     let mut group = Group::bootstrapped(3);
     let new = group.request_join(4);
-    group.until("the member has joined", |group| group.machine.state.members().contains_key(&new));
+    group.run_until("the member has joined", |group| {
+        group.machine.state.members().contains_key(&new)
+    });
     group.change(new, MemberAction::Cancel, false).unwrap();
-    group.until("the member is removed", |group| !group.machine.state.members().contains_key(&new));
-    let refused = group.machine.apply(Command::JoinMember(joining(4)));
-    assert_eq!(refused, CommandOutcome::MemberRefused(MemberRefusal::Left(new)));
+    group.run_until("the member is removed", |group| {
+        !group.machine.state.members().contains_key(&new)
+    });
+    let refusal = group.machine.apply(Command::JoinMember(member_join_request(4)));
+    assert_eq!(refusal, CommandOutcome::MemberRefused(MemberRefusal::Left(new)));
 }
 
 #[test]
 fn membership_changes_need_a_newer_cluster_version() {
     let mut machine = Group::bootstrapped_at(1, 2).machine;
-    let refused = machine.state.may_join_group(&joining(2)).unwrap_err();
-    assert_eq!(refused, MemberRefusal::OldVersion);
+    let refusal = machine.state.may_join_group(&member_join_request(2)).unwrap_err();
+    assert_eq!(refusal, MemberRefusal::OldVersion);
     let change = vec![("cluster_version".to_owned(), "3".to_owned())];
     assert_eq!(machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
-    assert_eq!(machine.state.may_join_group(&joining(2)), Ok(None));
+    assert_eq!(machine.state.may_join_group(&member_join_request(2)), Ok(None));
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quorate_placement::core::leader::PLACEMENT_GROUP;
 use quorate_placement::core::replicated::command::{
-    Command, CommandOutcome, MOVES_SINCE, MemberJoinRequest, MemberRefusal,
+    ADDRESS_CHANGES_SINCE, Command, CommandOutcome, MemberJoinRequest, MemberRefusal,
 };
 use quorate_proto::{NodeId, Role};
 
-use super::{Group, joining};
+use super::{Group, member_join_request};
 
 const ELSEWHERE: &str = "10.9.9.9:2379";
 
@@ -18,21 +18,22 @@ fn group() -> (Group, NodeId) {
     let mut group = Group::bootstrapped(1);
     let second = group.request_join(2);
     group.request_join(3);
-    group.until("the group has three voters", |group| group.voters().len() == 3);
-    group.until("no change is in progress", |group| {
-        group.leader.members().of(PLACEMENT_GROUP).is_empty()
+    group.run_until("the group has three voters", |group| group.voters().len() == 3);
+    group.run_until("no change is in progress", |group| {
+        group.leader.lifecycles().of(PLACEMENT_GROUP).is_empty()
     });
     (group, second)
 }
 
 /// Returns the second member's join request from its new address.
-fn moved(id: NodeId) -> MemberJoinRequest {
-    MemberJoinRequest { id: Some(id), address: ELSEWHERE.to_owned(), ..joining(2) }
+fn move_request(id: NodeId) -> MemberJoinRequest {
+    MemberJoinRequest { id: Some(id), address: ELSEWHERE.to_owned(), ..member_join_request(2) }
 }
 
-/// Returns that request as it is replicated. The data directory id alone identifies the member.
+/// Returns the [`move_request`] as it is replicated. The data directory id alone identifies the
+/// member.
 fn command(id: NodeId) -> Command {
-    Command::JoinMember(MemberJoinRequest { id: None, ..moved(id) })
+    Command::JoinMember(MemberJoinRequest { id: None, ..move_request(id) })
 }
 
 /// Returns the leader's decision on a join request.
@@ -53,13 +54,13 @@ fn a_joined_member_moves_once_its_old_address_is_silent() {
     let still_running =
         MemberRefusal::StillRunning { member: second, address: "10.0.0.2:2379".to_owned() };
     assert_eq!(
-        decide(&group, &moved(second)),
+        decide(&group, &move_request(second)),
         Err(still_running),
         "the member or a copy runs at the old address"
     );
     group.dead.insert(second, group.now);
     group.now = group.now + Duration::from_secs(6);
-    assert_eq!(decide(&group, &moved(second)), Ok(None));
+    assert_eq!(decide(&group, &move_request(second)), Ok(None));
     let before = group.machine.state.counters();
     let version = before.members_version;
     // Apply the command twice, as after a retried proposal.
@@ -71,11 +72,17 @@ fn a_joined_member_moves_once_its_old_address_is_silent() {
     assert_eq!(group.machine.state.counters(), before, "a move changes no id or Raft membership");
     assert_eq!(group.machine.reloaded().members(), group.machine.state.members());
     assert_eq!(group.machine.reloaded().candidates(), group.machine.state.candidates());
-    assert_eq!(decide(&group, &moved(second)), Ok(Some(second)), "the new address is registered");
+    assert_eq!(
+        decide(&group, &move_request(second)),
+        Ok(Some(second)),
+        "the new address is registered"
+    );
     // The next membership change keeps the new address.
     group.dead.clear();
     group.request_join(4);
-    group.until("the fourth member has joined", |group| group.machine.state.members().len() == 4);
+    group.run_until("the fourth member has joined", |group| {
+        group.machine.state.members().len() == 4
+    });
     assert!(group.machine.state.counters().members_version > version);
     assert_eq!(address(&group, second), ELSEWHERE);
 }
@@ -87,12 +94,12 @@ fn only_the_member_itself_can_change_its_address() {
     group.now = group.now + Duration::from_secs(6);
     // A different data directory, or none.
     for data_id in [103, 7_777, 0] {
-        let impostor = MemberJoinRequest { data_id, ..moved(second) };
+        let impostor = MemberJoinRequest { data_id, ..move_request(second) };
         let refused = decide(&group, &impostor);
         assert_eq!(refused, Err(MemberRefusal::Unknown(second)), "data id {data_id}");
     }
     // A live member has the address.
-    let to = MemberJoinRequest { address: "10.0.1.1:2379".to_owned(), ..moved(second) };
+    let to = MemberJoinRequest { address: "10.0.1.1:2379".to_owned(), ..move_request(second) };
     let refused = decide(&group, &to);
     assert!(matches!(refused, Err(MemberRefusal::AddressInUse { .. })), "{refused:?}");
     // The group has no data directory id for an initial member.
@@ -115,25 +122,25 @@ fn only_the_member_itself_can_change_its_address() {
         let response = group.machine.apply(Command::ChangeMembers { version, members });
         assert_eq!(response, CommandOutcome::MembersChanged);
     }
-    assert_eq!(decide(&group, &moved(second)), Err(MemberRefusal::Left(second)));
+    assert_eq!(decide(&group, &move_request(second)), Err(MemberRefusal::Left(second)));
     let refused = CommandOutcome::MemberRefused(MemberRefusal::Left(second));
     assert_eq!(group.machine.apply(command(second)), refused);
 }
 
 #[test]
 fn address_changes_need_a_newer_cluster_version() {
-    let mut group = Group::bootstrapped_at(1, MOVES_SINCE - 1);
+    let mut group = Group::bootstrapped_at(1, ADDRESS_CHANGES_SINCE - 1);
     let second = group.request_join(2);
-    group.until("the member has joined", |group| {
+    group.run_until("the member has joined", |group| {
         group.machine.state.members().contains_key(&second)
     });
-    let refused = group.machine.state.may_join_group(&moved(second)).unwrap_err();
+    let refused = group.machine.state.may_join_group(&move_request(second)).unwrap_err();
     let address_now = "10.0.0.2:2379".to_owned();
     assert_eq!(refused, MemberRefusal::Moved { member: second, address: address_now.clone() });
     let response = group.machine.apply(command(second));
     assert_eq!(response, CommandOutcome::MemberRefused(refused));
     assert_eq!(address(&group, second), address_now);
-    let change = vec![("cluster_version".to_owned(), MOVES_SINCE.to_string())];
+    let change = vec![("cluster_version".to_owned(), ADDRESS_CHANGES_SINCE.to_string())];
     assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
-    assert_eq!(group.machine.state.may_join_group(&moved(second)), Ok(None));
+    assert_eq!(group.machine.state.may_join_group(&move_request(second)), Ok(None));
 }

@@ -31,7 +31,7 @@ fn a_manually_cancelled_join_is_not_retried() {
     assert_eq!(group.machine.state.members().len(), 1);
     group.change(second, MemberAction::Release, false).unwrap();
     retry_join_and_tick(&mut group);
-    group.until("the learner is on standby", |group| {
+    group.run_until("the learner is on standby", |group| {
         group.state_of(second) == Some("StandbyLearner")
     });
 }
@@ -39,12 +39,12 @@ fn a_manually_cancelled_join_is_not_retried() {
 #[test]
 fn a_silent_member_and_its_return_raise_events() {
     let mut group = Group::bootstrapped(3);
-    group.until("time passes", |group| group.now >= seconds(2));
+    group.run_until("time passes", |group| group.now >= seconds(2));
     group.dead.insert(NodeId(3), group.now);
-    group.until("the member has been silent for ten seconds", |group| group.now >= seconds(12));
+    group.run_until("the member has been silent for ten seconds", |group| group.now >= seconds(12));
     let silent = "placement-3 is silent";
     assert_eq!(group.events(), [silent]);
     group.dead.clear();
-    group.until("the member responds again", |group| group.events().len() > 1);
+    group.run_until("the member responds again", |group| group.events().len() > 1);
     assert_eq!(group.events(), [silent, "placement-3 is responding again"]);
 }

@@ -4,7 +4,7 @@ use quorate_placement::core::leader::{MemberAction, PLACEMENT_GROUP};
 use quorate_placement::core::replicated::command::MemberRefusal;
 use quorate_proto::NodeId;
 
-use super::{Group, joining};
+use super::{Group, member_join_request};
 use crate::support::{demotes, removes};
 
 const FIRST: NodeId = NodeId(1);
@@ -13,8 +13,8 @@ const FIRST: NodeId = NodeId(1);
 fn group() -> (Group, NodeId) {
     let mut group = Group::bootstrapped(1);
     let new = group.request_join(2);
-    group.until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
-    group.done.clear();
+    group.run_until("the learner has caught up", |group| group.state_of(new) == Some("Pairing"));
+    group.executed.clear();
     (group, new)
 }
 
@@ -22,12 +22,12 @@ fn group() -> (Group, NodeId) {
 fn a_lone_member_is_replaced_by_the_one_that_joined() {
     let (mut group, new) = group();
     group.replace(FIRST, new.0).unwrap();
-    group.until("the first member is removed", |group| {
+    group.run_until("the first member is removed", |group| {
         !group.machine.state.members().contains_key(&FIRST)
     });
     let name = format!("placement-{}", new.0);
     assert_eq!(
-        group.done,
+        group.executed,
         [
             format!("promote {name} in place of placement-1"),
             format!("lead {}", new.0),
@@ -36,7 +36,7 @@ fn a_lone_member_is_replaced_by_the_one_that_joined() {
         ]
     );
     assert_eq!((group.voters(), group.me), ([new].into(), new));
-    assert_eq!(group.machine.state.may_join_group(&joining(2)), Ok(Some(new)));
+    assert_eq!(group.machine.state.may_join_group(&member_join_request(2)), Ok(Some(new)));
     let rejoin = super::MemberJoinRequest {
         id: Some(FIRST),
         address: "10.0.1.1:2379".to_owned(),
@@ -52,16 +52,16 @@ fn the_lone_member_is_replaced_despite_a_crash_at_any_tick() {
         group.replace(FIRST, new.0).unwrap();
         // Replicate the requested change first, or the crash would lose it.
         group.tick();
-        for crash_tick in 0..40 {
-            if crash_tick == crash_at {
+        for tick in 0..40 {
+            if tick == crash_at {
                 group.crash();
             }
             group.tick();
         }
-        group.until("the first member is removed", |group| {
+        group.run_until("the first member is removed", |group| {
             !group.machine.state.members().contains_key(&FIRST)
         });
-        assert_eq!(group.voters(), [new].into(), "{:?}", group.done);
+        assert_eq!(group.voters(), [new].into(), "{:?}", group.executed);
     }
 }
 
@@ -76,5 +76,5 @@ fn a_lone_member_cannot_be_removed() {
         );
     }
     assert_eq!(group.voters(), [FIRST].into());
-    assert!(group.leader.members().of(PLACEMENT_GROUP).iter().all(|record| record.node == new));
+    assert!(group.leader.lifecycles().of(PLACEMENT_GROUP).iter().all(|record| record.node == new));
 }

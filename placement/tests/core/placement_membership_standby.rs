@@ -11,15 +11,17 @@ fn a_standby_replaces_a_lost_voter() {
     let change = vec![("store.down_ms".to_owned(), "60000".to_owned())];
     assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
     let new = group.request_join(4);
-    group.until("the learner is on standby", |group| group.state_of(new) == Some("StandbyLearner"));
+    group.run_until("the learner is on standby", |group| {
+        group.state_of(new) == Some("StandbyLearner")
+    });
     group.dead.insert(NodeId(3), group.now);
-    group.until("the standby is promoted", |group| group.voters().contains(&new));
-    group.until("the lost member is removed", |group| {
+    group.run_until("the standby is promoted", |group| group.voters().contains(&new));
+    group.run_until("the lost member is removed", |group| {
         !group.machine.state.members().contains_key(&NodeId(3))
     });
     // The next replacement does not wait ten minutes for the removed member's record to expire.
     let next = group.request_join(5);
-    group.until("the learner has caught up", |group| group.state_of(next) == Some("Pairing"));
+    group.run_until("the learner has caught up", |group| group.state_of(next) == Some("Pairing"));
     group.dead.insert(NodeId(2), group.now);
     for _ in 0..500 {
         group.tick();
@@ -33,16 +35,16 @@ fn a_stale_standby_is_not_chosen_again() {
     let change = vec![("store.down_ms".to_owned(), "60000".to_owned())];
     assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
     let stuck = group.request_join(4);
-    group.until("the learner is on standby", |group| {
+    group.run_until("the learner is on standby", |group| {
         group.state_of(stuck) == Some("StandbyLearner")
     });
-    group.stuck.insert(stuck, group.last);
-    group.last += 100_000;
+    group.stuck.insert(stuck, group.last_index);
+    group.last_index += 100_000;
     group.dead.insert(NodeId(3), group.now);
-    group.until("the standby is stale", |group| {
-        group.events().iter().any(|reported| reported.contains("is stale"))
+    group.run_until("the standby is stale", |group| {
+        group.events().iter().any(|event| event.contains("is stale"))
     });
     let healthy = group.request_join(5);
-    group.until("the healthy learner is promoted", |group| group.voters().contains(&healthy));
+    group.run_until("the healthy learner is promoted", |group| group.voters().contains(&healthy));
     assert_eq!(group.voters(), [NodeId(1), NodeId(2), healthy].into());
 }

@@ -212,22 +212,22 @@ fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
         for key in (b'a'..=b'z').map(|letter| [letter]) {
             let (newest_before, mut holders_after) =
                 (holders(&before, &key).pop(), holders(&after, &key));
-            let (now, _) = holders_after
+            let (current, _) = holders_after
                 .pop()
                 .unwrap_or_else(|| panic!("seed {seed}: no replica has {key:?}"));
             let Some(range) = planned.ranges.iter().find(|range| range.keys().contains(&key))
             else {
                 kept += 1;
-                assert_eq!(Some(now), newest_before.map(|(region, _)| region), "seed {seed}");
+                assert_eq!(Some(current), newest_before.map(|(region, _)| region), "seed {seed}");
                 continue;
             };
             assert_eq!(
-                (now.id, now.voters(), holders_after.len()),
+                (current.id, current.voters(), holders_after.len()),
                 (range.region_id(), (1, 1), 0),
                 "seed {seed}"
             );
             assert!(
-                newest_before.iter().all(|(old, _)| old.epoch.version < now.epoch.version),
+                newest_before.iter().all(|(old, _)| old.epoch.version < current.epoch.version),
                 "seed {seed}"
             );
             let region_and_log_end = |it: &ReplicaSurvey| (it.region_id(), it.log_end());

@@ -63,19 +63,19 @@ fn syntax_errors_explain_the_syntax() {
 
 #[test]
 fn invalid_rule_sets_are_refused() {
-    let refused = |text: &str| RuleSet::parse(text, 3).unwrap_err();
-    assert!(matches!(refused("2 voters"), BadRules::Voters(_, 2)));
-    assert!(matches!(refused("9 voters"), BadRules::Voters(_, 9)));
-    assert!(matches!(refused("9 learners"), BadRules::Learners(_, 9)));
+    let parse_error = |text: &str| RuleSet::parse(text, 3).unwrap_err();
+    assert!(matches!(parse_error("2 voters"), BadRules::Voters(_, 2)));
+    assert!(matches!(parse_error("9 voters"), BadRules::Voters(_, 9)));
+    assert!(matches!(parse_error("9 learners"), BadRules::Learners(_, 9)));
     assert!(matches!(
-        refused("3 voters from \"a\" to \"c\"; 3 voters from \"b\" to \"d\""),
+        parse_error("3 voters from \"a\" to \"c\"; 3 voters from \"b\" to \"d\""),
         BadRules::Crossing(..)
     ));
     let many = "3 voters\n".repeat(65);
-    assert_eq!(refused(&many), BadRules::TooMany(65));
+    assert_eq!(parse_error(&many), BadRules::TooMany(65));
     assert!(matches!(RuleSet::of_replicas(4), Err(BadRules::Voters(_, 4))));
     assert_eq!(
-        refused("1 voter from \"m\" to \"n\"; 1 voter from \"m\" to \"n\"").to_string(),
+        parse_error("1 voter from \"m\" to \"n\"; 1 voter from \"m\" to \"n\"").to_string(),
         "the region that begins at m would have 2 voters: a region has 1, 3, 5 or 7, as even \
          counts add no fault tolerance"
     );
@@ -94,7 +94,7 @@ fn the_narrowest_rule_applies_separately_for_each_role() {
     assert_eq!(at("b"), ["5 voters from \"b\" to \"y\""]);
     assert_eq!(at("c")[0], "1 voter from \"c\" to \"d\"");
     assert_eq!(at("d")[0], "5 voters from \"b\" to \"y\"");
-    assert_eq!(at("d").len(), 2, "the learners stay");
+    assert_eq!(at("d").len(), 2, "the learner rule still applies");
     assert_eq!(at("y"), ["3 voters"]);
     assert_eq!((set.voters_at(b"x"), set.voters_at(b"z")), (5, 3));
     let keys = set.split_keys(&KeyRange::new("bb", "d"));
@@ -108,14 +108,17 @@ fn missing_and_surplus_replicas_are_found() {
     let stores = stores(&[&[], &[], &[], &[], &[]]);
     let set = RuleSet::of_replicas(3).unwrap();
     let rules = set.at(b"");
-    let whole = peers(&[1, 2, 3], &[]);
-    let exact = fit(rules, &whole, &stores);
+    let three_voters = peers(&[1, 2, 3], &[]);
+    let exact = fit(rules, &three_voters, &stores);
     assert_eq!(exact.lacking().count(), 0);
-    assert!(exact.surplus.is_empty() && exact.misplaced.is_empty());
+    assert!(exact.surplus_voters.is_empty() && exact.misplaced.is_empty());
     assert_eq!(fit(rules, &peers(&[1, 2], &[]), &stores).lacking_voters(), 1);
     let oversized = peers(&[1, 2, 3, 4], &[5]);
     let oversized = fit(rules, &oversized, &stores);
-    assert_eq!((store_ids(&oversized.surplus), store_ids(&oversized.spare)), (vec![4], vec![5]));
+    assert_eq!(
+        (store_ids(&oversized.surplus_voters), store_ids(&oversized.surplus_learners)),
+        (vec![4], vec![5])
+    );
     assert!(oversized.misplaced.is_empty());
 }
 
@@ -130,11 +133,14 @@ fn a_voter_that_matches_no_rule_is_misplaced() {
     ]);
     let set = RuleSet::parse("3 voters where disk=ssd; 1 learner where tier=analytics", 3).unwrap();
     let rules = set.at(b"");
-    let now = peers(&[1, 2, 3], &[4]);
-    let now = fit(rules, &now, &stores);
-    assert_eq!((store_ids(&now.misplaced), store_ids(&now.spare)), (vec![3], vec![4]));
+    let current = peers(&[1, 2, 3], &[4]);
+    let current = fit(rules, &current, &stores);
+    assert_eq!(
+        (store_ids(&current.misplaced), store_ids(&current.surplus_learners)),
+        (vec![3], vec![4])
+    );
     let lacking: Vec<(RuleRole, u32)> =
-        now.lacking().map(|(rule, missing)| (rule.role, missing)).collect();
+        current.lacking().map(|(rule, missing)| (rule.role, missing)).collect();
     assert_eq!(lacking, [(RuleRole::Voters, 1), (RuleRole::Learners, 1)]);
     let two_voters = peers(&[1, 2], &[]);
     let wanted = |role, store| fills_slot(rules, role, two_voters.iter(), StoreId(store), &stores);
@@ -150,7 +156,7 @@ fn a_replica_that_fits_two_rules_is_matched_to_the_free_one() {
     // Greedy matching would give the first replica the only slot that the second can fill.
     let both = peers(&[1, 2], &[]);
     let both = fit(set.at(b""), &both, &stores);
-    assert!(both.misplaced.is_empty() && both.surplus.is_empty());
+    assert!(both.misplaced.is_empty() && both.surplus_voters.is_empty());
     assert_eq!(both.lacking_voters(), 1);
     let assigned: Vec<Vec<u64>> = both.matched.iter().map(|(_, peers)| store_ids(peers)).collect();
     assert_eq!(assigned, [vec![2], vec![1]]);
@@ -168,16 +174,16 @@ fn max_matching_size(
     rules: &[Rule],
     peers: &[Peer],
     stores: &Stores,
-    left: &mut Vec<u32>,
+    free_slots: &mut Vec<u32>,
 ) -> usize {
     let Some((peer, rest)) = peers.split_first() else { return 0 };
-    let mut best = max_matching_size(rules, rest, stores, left);
+    let mut best = max_matching_size(rules, rest, stores, free_slots);
     for at in 0..rules.len() {
         let rule = &rules[at];
-        if left[at] > 0 && rule.role == role_of(peer) && rule.allows(&stores[&peer.store]) {
-            left[at] -= 1;
-            best = best.max(1 + max_matching_size(rules, rest, stores, left));
-            left[at] += 1;
+        if free_slots[at] > 0 && rule.role == role_of(peer) && rule.allows(&stores[&peer.store]) {
+            free_slots[at] -= 1;
+            best = best.max(1 + max_matching_size(rules, rest, stores, free_slots));
+            free_slots[at] += 1;
         }
     }
     best
@@ -206,14 +212,14 @@ proptest! {
             let mut conditions = Vec::new();
             if *zone < 3 { conditions.push(format!("zone={zone}")) }
             if *disk < 2 { conditions.push(format!("disk={disk}")) }
-            let place = if conditions.is_empty() { "" } else { " where " };
-            Rule::parse(&format!("{count} {role}{place}{}", conditions.join(", "))).unwrap()
+            let where_keyword = if conditions.is_empty() { "" } else { " where " };
+            Rule::parse(&format!("{count} {role}{where_keyword}{}", conditions.join(", "))).unwrap()
         }).collect();
         let found = fit(&rules, &peers, &stores);
         let assigned: usize = found.matched.iter().map(|(_, peers)| peers.len()).sum();
-        let mut left = rules.iter().map(|rule| rule.count).collect();
-        prop_assert_eq!(assigned, max_matching_size(&rules, &peers, &stores, &mut left));
-        let unmatched = found.surplus.len() + found.misplaced.len() + found.spare.len();
+        let mut free_slots = rules.iter().map(|rule| rule.count).collect();
+        prop_assert_eq!(assigned, max_matching_size(&rules, &peers, &stores, &mut free_slots));
+        let unmatched = found.surplus_voters.len() + found.misplaced.len() + found.surplus_learners.len();
         prop_assert_eq!(assigned + unmatched, peers.len());
     }
 

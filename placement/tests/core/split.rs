@@ -9,17 +9,17 @@ use quorate_placement::core::scheduling::split::{
 use quorate_proto::RegionId;
 use quorate_proto::limits::{OutOfBounds, SENTINEL_START};
 
-use crate::support::{led, region};
+use crate::support::{region, status_led_by};
 
 fn tree() -> RegionTree {
     let mut tree = RegionTree::default();
-    tree.insert(led(&region(1, "", "m", 1), 1, 6)).unwrap();
+    tree.insert(status_led_by(&region(1, "", "m", 1), 1, 6)).unwrap();
     let mut second = region(2, "m", "", 1);
     second.range.end = SENTINEL_START.into();
-    tree.insert(led(&second, 2, 6)).unwrap();
+    tree.insert(status_led_by(&second, 2, 6)).unwrap();
     let mut sentinel = region(3, "", "", 1);
     sentinel.range.start = SENTINEL_START.into();
-    tree.insert(led(&sentinel, 3, 6)).unwrap();
+    tree.insert(status_led_by(&sentinel, 3, 6)).unwrap();
     tree
 }
 
@@ -41,8 +41,8 @@ fn keys_are_grouped_by_region_and_existing_boundaries_are_skipped() {
 
 #[test]
 fn the_last_region_is_split_like_any_other() {
-    let beyond = check_keys(&[Bytes::from_static(&[0xff, 0xff])]).unwrap();
-    let candidates = plan(&tree(), &beyond).unwrap();
+    let in_last_region = check_keys(&[Bytes::from_static(&[0xff, 0xff])]).unwrap();
+    let candidates = plan(&tree(), &in_last_region).unwrap();
     assert_eq!((candidates.len(), candidates[0].region), (1, RegionId(3)));
     assert_eq!(halve(&tree(), RegionId(3)).unwrap().region, RegionId(3));
 }
@@ -63,8 +63,8 @@ fn invalid_requests_are_refused() {
     assert_eq!(check_keys(&[long]), Err(SplitRefusal::LongKey(OutOfBounds::LongKey(9_000))));
     let many = vec![Bytes::from_static(b"a"); MAX_SPLIT_KEYS + 1];
     assert_eq!(check_keys(&many), Err(SplitRefusal::TooManyKeys(MAX_SPLIT_KEYS + 1)));
-    let early = check_keys(&keys(&["a"])).unwrap();
-    assert!(matches!(plan(&RegionTree::default(), &early), Err(SplitRefusal::NoRegion(_))));
+    let valid_keys = check_keys(&keys(&["a"])).unwrap();
+    assert!(matches!(plan(&RegionTree::default(), &valid_keys), Err(SplitRefusal::NoRegion(_))));
     assert_eq!(halve(&tree(), RegionId(9)), Err(SplitRefusal::UnknownRegion(RegionId(9))));
     assert_eq!(halve(&tree(), RegionId(2)).unwrap().region, RegionId(2));
 }

@@ -13,7 +13,7 @@ use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, RegionId, StoreId, Term, Tso};
 
-use crate::support::{TestState, initialize, joining, led, region};
+use crate::support::{TestState, initialize, region, status_led_by, store_join_request};
 
 /// Compares the replicated state, ignoring the process-local generation counters.
 fn assert_same(left: &ClusterState, right: &ClusterState) {
@@ -23,7 +23,10 @@ fn assert_same(left: &ClusterState, right: &ClusterState) {
     assert_eq!(left.counters(), right.counters());
     assert_eq!(left.initial_regions(), right.initial_regions());
     assert_eq!(left.saved_regions(), right.saved_regions());
-    assert_eq!((left.safe_points(), left.services()), (right.safe_points(), right.services()));
+    assert_eq!(
+        (left.safe_points(), left.service_safe_points()),
+        (right.safe_points(), right.service_safe_points())
+    );
 }
 
 #[test]
@@ -41,7 +44,7 @@ fn bootstrap_waits_for_the_initial_stores_and_happens_once() {
     let mut machine = TestState::cluster(3, 2);
     assert_eq!(machine.state.missing_stores(), 1);
     assert_eq!(machine.apply(Command::Bootstrap), CommandOutcome::Bootstrapped(false));
-    machine.apply(Command::JoinStore(joining(3)));
+    machine.apply(Command::JoinStore(store_join_request(3)));
     assert_eq!(machine.apply(Command::Bootstrap), CommandOutcome::Bootstrapped(true));
 
     let first = machine.state.initial_regions().unwrap().to_vec();
@@ -62,7 +65,7 @@ fn bootstrap_waits_for_the_initial_stores_and_happens_once() {
     ids.sort_unstable();
     assert_eq!(ids, (4..=11).collect::<Vec<_>>(), "one allocator for stores, regions and peers");
 
-    machine.apply(Command::JoinStore(joining(4)));
+    machine.apply(Command::JoinStore(store_join_request(4)));
     assert_eq!(machine.apply(Command::Bootstrap), CommandOutcome::Bootstrapped(true));
     assert_eq!(machine.state.initial_regions().unwrap(), first);
     assert_eq!(machine.state.saved_regions().len(), 2);
@@ -82,14 +85,17 @@ fn first_regions_have_an_odd_number_of_voters() {
 fn rejoining_returns_the_same_store_id() {
     let mut machine = TestState::cluster(1, 1);
     // The response was lost, so the store has no id yet.
-    assert_eq!(machine.apply(Command::JoinStore(joining(1))), CommandOutcome::Joined(StoreId(1)));
+    assert_eq!(
+        machine.apply(Command::JoinStore(store_join_request(1))),
+        CommandOutcome::Joined(StoreId(1))
+    );
     // The store restarts with its id, at another address.
     let restarted = StoreJoinRequest {
         cluster_id: 77,
         store: Some(StoreId(1)),
         address: "127.0.0.1:30000".to_owned(),
         incarnation: 2,
-        ..joining(1)
+        ..store_join_request(1)
     };
     assert_eq!(machine.apply(Command::JoinStore(restarted)), CommandOutcome::Joined(StoreId(1)));
     assert_eq!(machine.state.stores().len(), 1);
@@ -105,16 +111,16 @@ fn joins_that_would_mix_up_stores_are_refused() {
         CommandOutcome::JoinRefused(refusal) => refusal,
         other => panic!("joined: {other:?}"),
     };
-    let copied = StoreJoinRequest { store: Some(StoreId(1)), data_id: 5, ..joining(3) };
+    let copied = StoreJoinRequest { store: Some(StoreId(1)), data_id: 5, ..store_join_request(3) };
     let address = "127.0.0.1:20001".to_owned();
     assert_eq!(refused(copied), JoinRefusal::IdInUse { store: StoreId(1), address });
-    let foreign = StoreJoinRequest { cluster_id: 78, ..joining(3) };
+    let foreign = StoreJoinRequest { cluster_id: 78, ..store_join_request(3) };
     assert_eq!(refused(foreign), JoinRefusal::WrongCluster { theirs: 78, ours: 77 });
-    let unknown = StoreJoinRequest { store: Some(StoreId(9)), ..joining(3) };
+    let unknown = StoreJoinRequest { store: Some(StoreId(9)), ..store_join_request(3) };
     assert_eq!(refused(unknown), JoinRefusal::UnknownStore { store: StoreId(9) });
-    let without_address = StoreJoinRequest { address: String::new(), ..joining(3) };
+    let without_address = StoreJoinRequest { address: String::new(), ..store_join_request(3) };
     assert!(matches!(refused(without_address), JoinRefusal::Incomplete(_)));
-    let without_data_id = StoreJoinRequest { data_id: 0, ..joining(3) };
+    let without_data_id = StoreJoinRequest { data_id: 0, ..store_join_request(3) };
     assert!(matches!(refused(without_data_id), JoinRefusal::Incomplete(_)));
     assert_same(&machine.state, &before);
 }
@@ -122,12 +128,13 @@ fn joins_that_would_mix_up_stores_are_refused() {
 #[test]
 fn an_address_belongs_to_the_last_store_that_joined_with_it() {
     let mut machine = TestState::cluster(2, 2);
-    let replacement = StoreJoinRequest { address: joining(1).address, ..joining(3) };
+    let replacement =
+        StoreJoinRequest { address: store_join_request(1).address, ..store_join_request(3) };
     let CommandOutcome::Joined(newcomer) = machine.apply(Command::JoinStore(replacement)) else {
         panic!("not joined")
     };
     assert_eq!(machine.state.stores()[&StoreId(1)].address, "");
-    assert_eq!(machine.state.stores()[&newcomer].address, joining(1).address);
+    assert_eq!(machine.state.stores()[&newcomer].address, store_join_request(1).address);
 }
 
 #[test]
@@ -137,7 +144,7 @@ fn a_store_is_active_once_it_reported() {
     machine.apply(Command::ActivateStore(StoreId(1)));
     machine.apply(Command::ActivateStore(StoreId(9)));
     assert_eq!(machine.state.stores()[&StoreId(1)].persisted_state, PersistedStoreState::Active);
-    machine.apply(Command::JoinStore(joining(1)));
+    machine.apply(Command::JoinStore(store_join_request(1)));
     assert_eq!(machine.state.stores()[&StoreId(1)].persisted_state, PersistedStoreState::Active);
     assert_eq!(machine.state.stores().len(), 1);
 }
@@ -162,7 +169,8 @@ fn ids_are_never_handed_out_twice_across_leaders() {
         }
         assert_eq!(range.take(5), None);
         machine.state = machine.reloaded();
-        let CommandOutcome::Joined(store) = machine.apply(Command::JoinStore(joining(50 + first)))
+        let CommandOutcome::Joined(store) =
+            machine.apply(Command::JoinStore(store_join_request(50 + first)))
         else {
             panic!("not joined")
         };
@@ -192,11 +200,11 @@ fn saved_routes_follow_epoch_rules_and_round_trip() {
     let mut right = region(500, "m", "", 2);
     right.range.end = parent.range.end.clone();
     let saved = |info: quorate_placement::core::cluster::tree::RegionStatus| info.to_saved();
-    let routes = vec![saved(led(&right, 2, 7)), saved(led(&left, 1, 6))];
+    let routes = vec![saved(status_led_by(&right, 2, 7)), saved(status_led_by(&left, 1, 6))];
     machine.apply(Command::SaveRegions(routes));
     assert_eq!(machine.state.saved_regions().len(), 3);
     // A late report of the parent changes nothing.
-    machine.apply(Command::SaveRegions(vec![saved(led(&parent, 3, 9))]));
+    machine.apply(Command::SaveRegions(vec![saved(status_led_by(&parent, 3, 9))]));
     let tree = machine.state.saved_regions();
     assert_eq!(tree.find(b"a").unwrap().leader.unwrap().store, StoreId(1));
     assert_eq!(tree.find(b"x").unwrap().region.id, RegionId(500));
@@ -231,14 +239,18 @@ mod random {
             |(id, start, length, version, store, term)| -> SavedRegion {
                 let key = |number: u64| format!("{number:02}");
                 let region = region(id + 100, &key(start), &key(start + length), version);
-                led(&region, store, term).to_saved()
+                status_led_by(&region, store, term).to_saved()
             },
         );
         prop_oneof![
             (1u64..6, proptest::bool::ANY, 0u64..8).prop_map(|(number, known, address)| {
                 let store = known.then_some(StoreId(number));
                 let address = format!("127.0.0.1:{address}");
-                Command::JoinStore(StoreJoinRequest { store, address, ..joining(number) })
+                Command::JoinStore(StoreJoinRequest {
+                    store,
+                    address,
+                    ..store_join_request(number)
+                })
             }),
             (1u64..6).prop_map(|store| Command::ActivateStore(StoreId(store))),
             Just(Command::Bootstrap),

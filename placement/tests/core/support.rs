@@ -22,15 +22,15 @@ pub struct TestState {
 
 impl TestState {
     /// Creates a cluster at the given version, with `stores` active stores.
-    pub fn older(version: u32, stores: u64) -> Self {
-        let mut founded = initialize(77, 3);
-        if let Command::Initialize { version: now, .. } = &mut founded {
-            *now = version;
+    pub fn at_version(version: u32, stores: u64) -> Self {
+        let mut command = initialize(77, 3);
+        if let Command::Initialize { version: initial_version, .. } = &mut command {
+            *initial_version = version;
         }
         let mut machine = TestState::default();
-        machine.apply(founded);
+        machine.apply(command);
         for store in 1..=stores {
-            machine.apply(Command::JoinStore(joining(store)));
+            machine.apply(Command::JoinStore(store_join_request(store)));
             machine.apply(Command::ActivateStore(StoreId(store)));
         }
         machine
@@ -52,12 +52,12 @@ impl TestState {
         ClusterState::load(&self.engine).unwrap()
     }
 
-    /// Creates a cluster with `stores` stores. It is bootstrapped if that reaches `initial_stores`.
+    /// Creates a cluster with `stores` stores. It is bootstrapped if `stores >= initial_stores`.
     pub fn cluster(initial_stores: u32, stores: u64) -> Self {
         let mut machine = TestState::default();
         machine.apply(initialize(77, initial_stores));
         for number in 1..=stores {
-            let response = machine.apply(Command::JoinStore(joining(number)));
+            let response = machine.apply(Command::JoinStore(store_join_request(number)));
             assert_eq!(response, CommandOutcome::Joined(StoreId(number)));
         }
         machine.apply(Command::Bootstrap);
@@ -116,7 +116,7 @@ pub fn demotes(nodes: impl IntoIterator<Item = u64>) -> MemberChange {
 }
 
 /// Returns the join request of a store with an empty data directory.
-pub fn joining(number: u64) -> StoreJoinRequest {
+pub fn store_join_request(number: u64) -> StoreJoinRequest {
     StoreJoinRequest {
         address: format!("127.0.0.1:{}", 20_000 + number),
         status_address: format!("127.0.0.1:{}", 21_000 + number),
@@ -140,7 +140,7 @@ pub fn region(id: u64, start: &str, end: &str, version: u64) -> Region {
 }
 
 /// Returns a region's status as reported by its leader on `store`.
-pub fn led(region: &Region, store: u64, term: u64) -> RegionStatus {
+pub fn status_led_by(region: &Region, store: u64, term: u64) -> RegionStatus {
     RegionStatus {
         leader: region.peer_on(StoreId(store)).copied(),
         region: region.clone(),

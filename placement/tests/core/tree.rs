@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use quorate_placement::core::cluster::tree::{MAX_FORMER, RegionStatus, RegionTree, Stale};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term};
 
-use crate::support::{led, region};
+use crate::support::{region, status_led_by};
 
 fn tree_of(infos: impl IntoIterator<Item = RegionStatus>) -> RegionTree {
     let mut tree = RegionTree::default();
@@ -16,13 +16,13 @@ fn tree_of(infos: impl IntoIterator<Item = RegionStatus>) -> RegionTree {
 
 #[test]
 fn a_split_replaces_the_parent_in_either_order() {
-    let parent = led(&region(1, "", "", 1), 1, 6);
-    let left = led(&region(1, "", "m", 2), 1, 6);
-    let right = led(&region(2, "m", "", 2), 1, 6);
+    let parent = status_led_by(&region(1, "", "", 1), 1, 6);
+    let left = status_led_by(&region(1, "", "m", 2), 1, 6);
+    let right = status_led_by(&region(2, "m", "", 2), 1, 6);
     for order in [[&left, &right], [&right, &left]] {
         let mut tree = tree_of([parent.clone()]);
         for child in order {
-            assert!(tree.insert(child.clone()).unwrap().routes);
+            assert!(tree.insert(child.clone()).unwrap().route_changed);
         }
         assert_eq!(tree.len(), 2);
         assert_eq!(tree.find(b"").unwrap().region.id, RegionId(1));
@@ -41,13 +41,13 @@ fn a_split_replaces_the_parent_in_either_order() {
 
 #[test]
 fn a_report_from_an_older_term_is_ignored() {
-    let mut tree = tree_of([led(&region(1, "", "", 1), 2, 7)]);
-    let late = led(&region(1, "", "", 1), 1, 6);
+    let mut tree = tree_of([status_led_by(&region(1, "", "", 1), 2, 7)]);
+    let late = status_led_by(&region(1, "", "", 1), 1, 6);
     assert_eq!(tree.insert(late.clone()), Err(Stale::Term(RegionId(1))));
     // With a newer epoch, the epoch is accepted but the leader is not.
     let mut newer = late;
     newer.region.epoch.conf_ver = 2;
-    assert!(tree.insert(newer).unwrap().routes);
+    assert!(tree.insert(newer).unwrap().route_changed);
     let info = tree.get(RegionId(1)).unwrap();
     assert_eq!((info.region.epoch.conf_ver, info.term), (2, Term(7)));
     assert_eq!(info.leader.unwrap().store, StoreId(2));
@@ -55,13 +55,13 @@ fn a_report_from_an_older_term_is_ignored() {
 
 #[test]
 fn an_insertion_reports_whether_a_route_changed() {
-    let mut tree = tree_of([led(&region(1, "", "", 1), 1, 6)]);
-    let mut again = led(&region(1, "", "", 1), 1, 6);
+    let mut tree = tree_of([status_led_by(&region(1, "", "", 1), 1, 6)]);
+    let mut again = status_led_by(&region(1, "", "", 1), 1, 6);
     again.stats.keys = 5;
     let inserted = tree.insert(again).unwrap();
-    assert!(!inserted.routes);
+    assert!(!inserted.route_changed);
     assert_eq!(tree.get(RegionId(1)).unwrap().stats.keys, 5);
-    assert!(tree.insert(led(&region(1, "", "", 1), 3, 7)).unwrap().routes);
+    assert!(tree.insert(status_led_by(&region(1, "", "", 1), 3, 7)).unwrap().route_changed);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn the_number_of_remembered_replaced_regions_is_bounded() {
     let mut tree = tree_of([]);
     for version in 1..MAX_FORMER as u64 + 4 {
         // Each region replaces the previous one.
-        tree.insert(led(&region(version, "", "", version), 1, 6)).unwrap();
+        tree.insert(status_led_by(&region(version, "", "", version), 1, 6)).unwrap();
     }
     let (first, second) = (RegionId(1), RegionId(2));
     assert!(tree.former(first).is_some());
@@ -82,9 +82,9 @@ fn the_number_of_remembered_replaced_regions_is_bounded() {
 #[test]
 fn lookups_at_the_edges() {
     let tree = tree_of([
-        led(&region(1, "", "b", 1), 1, 6),
-        led(&region(2, "b", "d", 1), 1, 6),
-        led(&region(3, "f", "", 1), 1, 6),
+        status_led_by(&region(1, "", "b", 1), 1, 6),
+        status_led_by(&region(2, "b", "d", 1), 1, 6),
+        status_led_by(&region(3, "f", "", 1), 1, 6),
     ]);
     let id = |info: Option<&std::sync::Arc<RegionStatus>>| info.map(|info| info.region.id.0);
     assert_eq!(id(tree.find(b"")), Some(1));
@@ -92,9 +92,9 @@ fn lookups_at_the_edges() {
     assert_eq!(id(tree.find(b"b")), Some(2));
     assert_eq!(id(tree.find(b"d")), None);
     assert_eq!(id(tree.find(b"z")), Some(3));
-    assert_eq!(id(tree.before(b"b")), Some(1));
-    assert_eq!(id(tree.before(b"")), None);
-    assert_eq!(id(tree.before(b"f")), None, "there is a hole before it");
+    assert_eq!(id(tree.left_neighbour(b"b")), Some(1));
+    assert_eq!(id(tree.left_neighbour(b"")), None);
+    assert_eq!(id(tree.left_neighbour(b"f")), None, "there is a hole before it");
     let range = KeyRange::new("c", "g");
     let ids: Vec<u64> = tree.overlapping(&range).map(|info| info.region.id.0).collect();
     assert_eq!(ids, [2, 3]);
@@ -107,10 +107,9 @@ fn ten_thousand_regions_are_looked_up_and_updated() {
     let key = |number: u64| if number == 0 { String::new() } else { format!("{number:08}") };
     let regions = 10_000u64;
     let end = |number| if number + 1 == regions { String::new() } else { key(number + 1) };
-    let mut tree =
-        tree_of((0..regions).map(|number| {
-            led(&region(number + 1, &key(number), &end(number), 1), number % 3 + 1, 6)
-        }));
+    let mut tree = tree_of((0..regions).map(|number| {
+        status_led_by(&region(number + 1, &key(number), &end(number), 1), number % 3 + 1, 6)
+    }));
     assert_eq!(tree.len(), 10_000);
     for number in 0..regions {
         let looked_up = tree.find(format!("{number:08}x").as_bytes()).unwrap();
@@ -125,7 +124,7 @@ fn ten_thousand_regions_are_looked_up_and_updated() {
 struct Naive(Vec<RegionStatus>);
 
 impl Naive {
-    fn offer(&mut self, info: RegionStatus) {
+    fn insert(&mut self, info: RegionStatus) {
         let mut info = info;
         if let Some(known) = self.0.iter().find(|known| known.region.id == info.region.id) {
             let older = info.region.epoch.is_stale_against(known.region.epoch);
@@ -169,7 +168,7 @@ fn infos() -> impl Strategy<Value = RegionStatus> {
             let end = if end > 14 { String::new() } else { key(end) };
             // An epoch determines the region's range.
             let version = version * 1_000 + u64::from(start) * 30 + u64::from(length);
-            let mut info = led(&region(id, &key(start), &end, version), store, term);
+            let mut info = status_led_by(&region(id, &key(start), &end, version), store, term);
             info.stats.bytes = id * 100 + term;
             info.last_index.0 = term % 2;
             info
@@ -180,13 +179,13 @@ fn infos() -> impl Strategy<Value = RegionStatus> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
     #[test]
-    fn tree_matches_a_reference_model(offers in proptest::collection::vec(infos(), 1..60)) {
+    fn tree_matches_a_reference_model(reports in proptest::collection::vec(infos(), 1..60)) {
         let (mut tree, mut naive) = (RegionTree::default(), Naive::default());
-        for info in offers {
+        for info in reports {
             let known = tree.get(info.region.id).map(|known| known.region.epoch);
             let id = info.region.id;
             let _ = tree.insert(info.clone());
-            naive.offer(info);
+            naive.insert(info);
             if let (Some(before), Some(after)) = (known, tree.get(id)) {
                 prop_assert!(!after.region.epoch.is_stale_against(before));
             }
@@ -228,10 +227,10 @@ proptest! {
 fn garbage_collection_has_reached_the_minimum_of_all_regions() {
     let mut tree = RegionTree::default();
     let mut report = |id, start, end, version, collected| {
-        let mut info = led(&region(id, start, end, version), 1, 6);
-        info.stats.collected.0 = collected;
+        let mut info = status_led_by(&region(id, start, end, version), 1, 6);
+        info.stats.collected_ts.0 = collected;
         tree.insert(info).unwrap();
-        tree.collected().0
+        tree.min_collected_ts().0
     };
     assert_eq!(report(1, "", "m", 1, 5), 5);
     assert_eq!(report(2, "m", "t", 1, 7), 5);

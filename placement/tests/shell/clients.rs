@@ -17,7 +17,7 @@ use crate::support::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
-    let (_dir, member) = Member::lone().await;
+    let (_dir, member) = Member::start_single().await;
     let mut pd = member.pd();
 
     let members = member.members().await.unwrap();
@@ -74,9 +74,9 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
     assert_eq!(pd.get_all_stores(all).await.unwrap().into_inner().stores.len(), 1);
 
     let raise = |safe_point| pdpb::UpdateGcSafePointRequest { header: header(id), safe_point };
-    for (requested, now) in [(100, 100), (50, 100), (200, 200)] {
+    for (requested, expected) in [(100, 100), (50, 100), (200, 200)] {
         let response = pd.update_gc_safe_point(raise(requested)).await.unwrap().into_inner();
-        assert_eq!(response.new_safe_point, now);
+        assert_eq!(response.new_safe_point, expected);
     }
     let state = pdpb::GetGcStateRequest { header: header(id), keyspace_scope: None };
     let state = pd.get_gc_state(state).await.unwrap().into_inner().gc_state.unwrap();
@@ -93,7 +93,7 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
 /// Covers the requests that a transactional client makes in addition to region lookups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transactional_client_gets_its_routes() {
-    let (_dir, member) = Member::lone().await;
+    let (_dir, member) = Member::start_single().await;
     let _store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut pd = member.pd();
     let id = cluster_id(&mut pd).await;
@@ -118,8 +118,8 @@ async fn a_transactional_client_gets_its_routes() {
         ttl: 600,
         safe_point: target - 1,
     };
-    let kept = pd.update_service_gc_safe_point(service).await.unwrap().into_inner();
-    assert!(kept.min_safe_point < target);
+    let response = pd.update_service_gc_safe_point(service).await.unwrap().into_inner();
+    assert!(response.min_safe_point < target);
     let (header, keyspace_scope) = (header(id), None);
     let advance = pdpb::AdvanceTxnSafePointRequest { header, keyspace_scope, target };
     let advanced = pd.advance_txn_safe_point(advance).await.unwrap().into_inner();
@@ -138,21 +138,22 @@ async fn a_transactional_client_gets_its_routes() {
 /// A transactional client and a raw client that scans all regions look up the same key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_with_plain_keys_gets_exact_boundaries() {
-    let (_dir, member) = Member::lone().await;
+    let (_dir, member) = Member::start_single().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     store.split_at("m").await;
     let (mut transactional, mut raw) = (member.pd(), member.pd());
     let id = cluster_id(&mut raw).await;
     let at =
         |key: &[u8]| pdpb::GetRegionRequest { header: header(id), region_key: key.to_vec().into() };
-    let shared = memcomparable::encode(b"a");
+    let encoded_key = memcomparable::encode(b"a");
     raw.get_region(at(b"")).await.unwrap();
-    let exact = raw.get_region(at(&shared)).await.unwrap().into_inner().region.unwrap();
+    let exact = raw.get_region(at(&encoded_key)).await.unwrap().into_inner().region.unwrap();
     assert_eq!(exact.end_key, "m");
-    let seen = transactional.get_region(at(&shared)).await.unwrap().into_inner().region.unwrap();
-    assert_eq!(seen.end_key, memcomparable::encode(b"m"));
-    let (region, Some(RouteTag::Rounded { connection })) = RouteTag::detach(seen.id) else {
-        panic!("{seen:?} has no tag")
+    let rounded =
+        transactional.get_region(at(&encoded_key)).await.unwrap().into_inner().region.unwrap();
+    assert_eq!(rounded.end_key, memcomparable::encode(b"m"));
+    let (region, Some(RouteTag::Rounded { connection })) = RouteTag::detach(rounded.id) else {
+        panic!("{rounded:?} has no tag")
     };
     assert_eq!(region.0, exact.id);
 
@@ -160,18 +161,18 @@ async fn a_connection_with_plain_keys_gets_exact_boundaries() {
     // client on the connection uses timestamps.
     let mut routes = RoutesClient::new(channel(&member.address));
     routes.report_raw_client(RawClientReport { connection }).await.unwrap();
-    let corrected = transactional.get_region(at(&shared)).await.unwrap().into_inner().region;
+    let corrected = transactional.get_region(at(&encoded_key)).await.unwrap().into_inner().region;
     assert_eq!(corrected, Some(exact));
     let request = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count: 1 }]);
     transactional.tso(request).await.unwrap().into_inner().message().await.unwrap();
-    let mixed = transactional.get_region(at(&shared)).await.unwrap().into_inner().region;
-    assert_eq!(mixed, Some(seen));
+    let mixed = transactional.get_region(at(&encoded_key)).await.unwrap().into_inner().region;
+    assert_eq!(mixed, Some(rounded));
     member.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_come_in_order_with_their_counts() {
-    let (_dir, member) = Member::lone().await;
+    let (_dir, member) = Member::start_single().await;
     let mut pd = member.pd();
     let id = cluster_id(&mut pd).await;
     let counts = [1u32, 10, 3, 200_000, 200_000, 1, 262_143];
@@ -187,7 +188,7 @@ async fn timestamps_come_in_order_with_their_counts() {
         let timestamp = response.timestamp.unwrap();
         let highest = (timestamp.physical << 18) | timestamp.logical;
         assert!(timestamp.logical >= i64::from(count) - 1);
-        assert!(highest - i64::from(count) >= last, "overlap");
+        assert!(highest - i64::from(count) >= last, "the timestamps of two responses overlap");
         last = highest;
     }
     for count in [0, 1 << 18] {
@@ -204,7 +205,7 @@ async fn timestamps_come_in_order_with_their_counts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_and_pages_report_the_status() {
-    let (_dir, member) = Member::lone().await;
+    let (_dir, member) = Member::start_single().await;
     let mut health = HealthClient::new(channel(&member.address));
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
     let response = health.check(ask("")).await.unwrap().into_inner();

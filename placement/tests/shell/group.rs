@@ -8,7 +8,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::support::{
-    FakeStore, Member, alone, cluster_id, eventually, group, header, join_request,
+    FakeStore, Member, cluster_id, eventually, group, header, join_request, single_member_config,
 };
 
 pub async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
@@ -21,8 +21,8 @@ pub async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let config = alone(dir.path());
-    let member = Member::serving(config.clone()).await;
+    let config = single_member_config(dir.path());
+    let member = Member::start_ready(config.clone()).await;
     let id = cluster_id(&mut member.pd()).await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     store.split_at("m").await;
@@ -42,7 +42,7 @@ async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
     eventually("two more entries are applied", async || applied(&member).await > seen + 1).await;
     member.stop().await;
 
-    let member = Member::serving(config).await;
+    let member = Member::start_ready(config).await;
     let mut pd = member.pd();
     assert_eq!(cluster_id(&mut pd).await, id);
     assert!(timestamp(&mut pd).await.unwrap() > before);
@@ -51,8 +51,8 @@ async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
     assert_eq!(found.region.unwrap().start_key, "m", "the saved route is served before any report");
     assert_eq!(found.leader.unwrap().store_id, 1);
     let mut client = member.placement();
-    let again = wire::JoinRequest { store_id: 1, cluster_id: id, ..join_request(1) };
-    let joined = client.join(again).await.unwrap().into_inner();
+    let rejoin = wire::JoinRequest { store_id: 1, cluster_id: id, ..join_request(1) };
+    let joined = client.join(rejoin).await.unwrap().into_inner();
     assert_eq!((joined.store_id, joined.bootstrapped), (1, true));
     let region = store.regions.values().next().unwrap().0.clone();
     let request = wire::AskSplitRequest { cluster_id: id, region: Some(region), count: 5 };
@@ -69,7 +69,7 @@ async fn timestamps_continue_across_leader_transfers() {
     let mut members: Vec<Option<Member>> =
         configs.iter().map(|config| Some(Member::start(config.clone()))).collect();
     for member in members.iter().flatten() {
-        member.ready().await;
+        member.wait_until_ready().await;
     }
     let leader_of = async |member: &Member| Some(member.members().await.ok()?.leader?.member_id);
     let leader = leader_of(members[0].as_ref().unwrap()).await.unwrap();
@@ -92,19 +92,19 @@ async fn timestamps_continue_across_leader_transfers() {
     let hint = refused.metadata().get("quorate-leader").unwrap().to_str().unwrap();
     assert_eq!(hint, configs[leader as usize - 1].listen);
 
-    let leading = members[leader as usize - 1].as_ref().unwrap();
-    let store = FakeStore::start(leading.placement(), join_request(1), true).await;
-    let mut last = timestamp(&mut leading.pd()).await.unwrap();
+    let leader_member = members[leader as usize - 1].as_ref().unwrap();
+    let store = FakeStore::start(leader_member.placement(), join_request(1), true).await;
+    let mut last = timestamp(&mut leader_member.pd()).await.unwrap();
 
     // Transfer leadership on request, then by a shutdown. Timestamps must keep increasing.
     let to = leader % 3 + 1;
     let request = wire::TransferPlacementLeaderRequest { to_member: to };
-    let moved = leading.placement().transfer_placement_leader(request).await.unwrap();
+    let moved = leader_member.placement().transfer_placement_leader(request).await.unwrap();
     assert_eq!(moved.into_inner().leader, to);
     let mut leader = to;
     for round in 0..2 {
-        let leading = members[leader as usize - 1].as_ref().unwrap();
-        let mut pd = leading.pd();
+        let leader_member = members[leader as usize - 1].as_ref().unwrap();
+        let mut pd = leader_member.pd();
         let mut next = None;
         eventually("the new leader gives timestamps", async || {
             next = timestamp(&mut pd).await;
@@ -122,8 +122,8 @@ async fn timestamps_continue_across_leader_transfers() {
         let survivor = members.iter().flatten().next().unwrap();
         let stopped = leader;
         eventually("another member leads", async || match leader_of(survivor).await {
-            Some(now) if now != stopped => {
-                leader = now;
+            Some(new_leader) if new_leader != stopped => {
+                leader = new_leader;
                 true
             }
             Some(_) | None => false,

@@ -14,14 +14,15 @@ use tonic::{Code, Status};
 
 use crate::group::timestamp;
 use crate::support::{
-    Member, alone, channel, cluster_id, eventually, free_address, run_once_unlocked, within,
+    Member, channel, cluster_id, eventually, free_address, run_once_unlocked, single_member_config,
+    within,
 };
 
 /// Timeout for a membership change, allowing for a busy machine.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the configuration of a member that joins.
-pub fn newcomer(dir: &Path, name: &str, seeds: &[&Member]) -> PlacementConfig {
+pub fn joining_config(dir: &Path, name: &str, seeds: &[&Member]) -> PlacementConfig {
     PlacementConfig {
         listen: free_address(),
         status_address: free_address(),
@@ -40,7 +41,7 @@ pub async fn at_leader<T>(
     for address in addresses {
         match call(AdminClient::new(channel(address))).await {
             Err(status) if status.code() == Code::Unavailable => last = status,
-            ended => return ended,
+            result => return result,
         }
     }
     Err(last)
@@ -56,7 +57,7 @@ pub async fn members(addresses: &[String]) -> Vec<(u64, String)> {
 }
 
 /// Returns the voters' ids once all members are active. Recently removed members are ignored.
-pub async fn active(addresses: &[String]) -> Vec<u64> {
+pub async fn active_voters(addresses: &[String]) -> Vec<u64> {
     let mut members = members(addresses).await;
     members.retain(|(_, state)| state != "Removed");
     match members.iter().all(|(_, state)| state == "Active") {
@@ -69,13 +70,13 @@ pub async fn change(
     addresses: &[String],
     node: u64,
     action: Action,
-    with: u64,
+    replacement: u64,
 ) -> Result<(), Status> {
     let request = wire::ChangeMemberRequest {
         region_id: 0,
         node_id: node,
         action: action.into(),
-        with_node_id: with,
+        with_node_id: replacement,
         force: false,
         preview: false,
     };
@@ -101,10 +102,10 @@ async fn request_timestamps(addresses: Vec<String>, stop: Arc<AtomicBool>) -> us
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
-    let (dir, first) = Member::lone().await;
+    let (dir, first) = Member::start_single().await;
     let id = cluster_id(&mut first.pd()).await;
     let configs: Vec<PlacementConfig> =
-        ["b", "c", "d"].map(|name| newcomer(dir.path(), name, &[&first])).into();
+        ["b", "c", "d"].map(|name| joining_config(dir.path(), name, &[&first])).into();
     let stop = Arc::new(AtomicBool::new(false));
     let addresses = [first.address.clone()].into_iter();
     let addresses = addresses.chain(configs.iter().map(|config| config.listen.clone()));
@@ -118,9 +119,11 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     })
     .await;
     let third = Member::start(configs[1].clone());
-    within(CHANGE_TIMEOUT, "the group has three voters", async || active(&all).await.len() == 3)
-        .await;
-    let voter_ids = active(&all).await;
+    within(CHANGE_TIMEOUT, "the group has three voters", async || {
+        active_voters(&all).await.len() == 3
+    })
+    .await;
+    let voter_ids = active_voters(&all).await;
     assert_eq!(cluster_id(&mut third.pd()).await, id, "the new member knows the cluster id");
     assert_eq!(
         second.members().await.unwrap().members.len(),
@@ -136,7 +139,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     second.stop().await;
     let fourth = Member::start(configs[2].clone());
     let mut replacement_id = 0;
-    within(CHANGE_TIMEOUT, "the fourth one is ready", async || {
+    within(CHANGE_TIMEOUT, "the fourth member is ready", async || {
         let listed = members(&all).await;
         let ready = listed.iter().find(|(id, state)| {
             !voter_ids.contains(id) && (state == "Pairing" || state == "Ready")
@@ -147,8 +150,8 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     .await;
     change(&all, dead, Action::Replace, replacement_id).await.unwrap();
     within(CHANGE_TIMEOUT, "the new member has replaced the dead one", async || {
-        let now = active(&all).await;
-        now.len() == 3 && now.contains(&replacement_id) && !now.contains(&dead)
+        let voters = active_voters(&all).await;
+        voters.len() == 3 && voters.contains(&replacement_id) && !voters.contains(&dead)
     })
     .await;
 
@@ -176,26 +179,26 @@ async fn eventually_listed(member: &Member, address: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_join_reports_the_reason() {
-    let (dir, first) = Member::lone().await;
+    let (dir, first) = Member::start_single().await;
     let refused = async |config: PlacementConfig| {
-        let ended = run_once_unlocked(config, std::future::pending());
-        tokio::time::timeout(crate::support::TIMEOUT, ended).await.unwrap().unwrap_err().to_string()
+        let run = run_once_unlocked(config, std::future::pending());
+        tokio::time::timeout(crate::support::TIMEOUT, run).await.unwrap().unwrap_err().to_string()
     };
     // The data directory of another group's initial member.
-    let other_group = alone(&dir.path().join("founded"));
-    let other = Member::serving(other_group.clone()).await;
+    let other_group = single_member_config(&dir.path().join("founded"));
+    let other = Member::start_ready(other_group.clone()).await;
     other.stop().await;
     let mut config = other_group;
     config.join = vec![first.address.clone()];
     let message = refused(config).await;
     assert!(message.contains("remove --join, or use an empty data directory"), "{message}");
     // A live member has that address.
-    let mut config = newcomer(dir.path(), "taken", &[&first]);
+    let mut config = joining_config(dir.path(), "taken", &[&first]);
     config.advertise = first.address.clone();
     let message = refused(config).await;
     assert!(message.contains("is the address of placement-1, which is alive"), "{message}");
     // Both `members` and `join` are set.
-    let mut config = newcomer(dir.path(), "both", &[&first]);
+    let mut config = joining_config(dir.path(), "both", &[&first]);
     config.members = vec![format!("1={}", config.listen)];
     let message = refused(config).await;
     assert!(message.contains("remove one of them"), "{message}");

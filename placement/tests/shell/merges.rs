@@ -5,14 +5,18 @@ use quorate_proto::wire::placement::{self as wire, admin_client::AdminClient};
 use quorate_wire::pdpb;
 use tonic::Code;
 
-use crate::support::{FakeStore, Member, alone, channel, eventually, header, join_request, page};
+use crate::support::{
+    FakeStore, Member, channel, eventually, header, join_request, page, single_member_config,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_requested_merge_runs_to_completion() {
     let dir = tempfile::tempdir().unwrap();
-    let member = Member::serving(PlacementConfig { replicas: 1, ..alone(dir.path()) }).await;
+    let member =
+        Member::start_ready(PlacementConfig { replicas: 1, ..single_member_config(dir.path()) })
+            .await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
-    let cluster = store.joined.cluster_id;
+    let cluster_id = store.joined.cluster_id;
     let right = store.split_at("m").await.regions[0].id;
     let regions: Vec<u64> = store.regions.keys().copied().collect();
     let [left, sentinel] = [regions[0], regions[1]];
@@ -57,7 +61,7 @@ async fn a_requested_merge_runs_to_completion() {
         operators[0].ended == "done" && operators[0].done == 3
     })
     .await;
-    let find = pdpb::GetRegionRequest { header: header(cluster), region_key: "z".into() };
+    let find = pdpb::GetRegionRequest { header: header(cluster_id), region_key: "z".into() };
     let found = member.pd().get_region(find).await.unwrap().into_inner().region.unwrap();
     assert_eq!(found.id, left);
     let (_, metrics) = page(&member.status_address, "/metrics").await.unwrap();

@@ -4,7 +4,7 @@
 use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement::change_member_request::Action;
 
-use crate::grow::{CHANGE_TIMEOUT, active, change, members, newcomer};
+use crate::grow::{CHANGE_TIMEOUT, active_voters, change, joining_config, members};
 use crate::support::{Member, cluster_id, free_address, within};
 
 /// Returns the addresses of all members, as `member` knows them.
@@ -20,13 +20,13 @@ fn at_new_address(config: &PlacementConfig) -> PlacementConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_lone_member_is_replaced_and_its_replacement_changes_address() {
-    let (dir, first) = Member::lone().await;
+    let (dir, first) = Member::start_single().await;
     let id = cluster_id(&mut first.pd()).await;
-    let config = newcomer(dir.path(), "b", &[&first]);
+    let config = joining_config(dir.path(), "b", &[&first]);
     let all = [first.address.clone(), config.listen.clone()];
     let second = Member::start(config.clone());
     let mut replacement_id = 0;
-    within(CHANGE_TIMEOUT, "the second one is ready", async || {
+    within(CHANGE_TIMEOUT, "the second member is ready", async || {
         let listed = members(&all).await;
         let ready = listed.iter().find(|(_, state)| state == "Pairing" || state == "Ready");
         replacement_id = ready.map_or(0, |(id, _)| *id);
@@ -35,11 +35,11 @@ async fn a_lone_member_is_replaced_and_its_replacement_changes_address() {
     .await;
     change(&all, 1, Action::Replace, replacement_id).await.unwrap();
     within(CHANGE_TIMEOUT, "the replacement is the only member", async || {
-        active(&all[1..]).await == [replacement_id]
+        active_voters(&all[1..]).await == [replacement_id]
     })
     .await;
-    let ended = first.ended().await.unwrap_err().to_string();
-    assert!(ended.contains("was removed from its placement group"), "{ended}");
+    let exit_error = first.wait_for_exit().await.unwrap_err().to_string();
+    assert!(exit_error.contains("was removed from its placement group"), "{exit_error}");
     assert_eq!(cluster_id(&mut second.pd()).await, id);
     second.stop().await;
 
@@ -47,9 +47,9 @@ async fn a_lone_member_is_replaced_and_its_replacement_changes_address() {
     let config = at_new_address(&config);
     let to = config.listen.clone();
     let moved = Member::start(config);
-    within(CHANGE_TIMEOUT, "it leads at its new address", async || {
+    within(CHANGE_TIMEOUT, "the replacement leads at its new address", async || {
         addresses_known_to(&moved).await == [to.clone()]
-            && active(std::slice::from_ref(&to)).await == [replacement_id]
+            && active_voters(std::slice::from_ref(&to)).await == [replacement_id]
     })
     .await;
     assert_eq!(cluster_id(&mut moved.pd()).await, id);

@@ -5,19 +5,19 @@ use std::future::{pending, ready};
 use quorate_engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
 use quorate_placement::{PlacementConfig, run};
 
-use crate::support::{Member, alone, free_address, group, run_once_unlocked};
+use crate::support::{Member, free_address, group, run_once_unlocked, single_member_config};
 
-async fn refused(config: PlacementConfig) -> String {
+async fn startup_error(config: PlacementConfig) -> String {
     run_once_unlocked(config, pending()).await.unwrap_err().to_string()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_settings_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let lone = alone(dir.path());
+    let single_member = single_member_config(dir.path());
     let list = |members: &[&str]| PlacementConfig {
         members: members.iter().map(|member| (*member).to_owned()).collect(),
-        ..lone.clone()
+        ..single_member.clone()
     };
     for (config, message) in [
         (list(&["1=a:1", "2=b:1"]), "list 1, 3 or 5: an even number"),
@@ -31,18 +31,24 @@ async fn invalid_settings_are_refused() {
             PlacementConfig { advertise: "b:1".to_owned(), ..list(&["1=a:1"]) },
             "advertise is b:1, but members lists a:1",
         ),
-        (PlacementConfig { advertise: "http://a:1".to_owned(), ..lone.clone() }, "scheme"),
-        (PlacementConfig { listen: "0.0.0.0:0".to_owned(), ..lone.clone() }, "set advertise"),
-        (PlacementConfig { replicas: 2, ..lone.clone() }, "set it to 1, 3 or 5"),
-        (PlacementConfig { save_interval_ms: 0, ..lone.clone() }, "save_interval_ms is 0"),
-        (PlacementConfig { listen: "nonsense".to_owned(), ..lone.clone() }, "write HOST:PORT"),
+        (PlacementConfig { advertise: "http://a:1".to_owned(), ..single_member.clone() }, "scheme"),
+        (
+            PlacementConfig { listen: "0.0.0.0:0".to_owned(), ..single_member.clone() },
+            "set advertise",
+        ),
+        (PlacementConfig { replicas: 2, ..single_member.clone() }, "set it to 1, 3 or 5"),
+        (PlacementConfig { save_interval_ms: 0, ..single_member.clone() }, "save_interval_ms is 0"),
+        (
+            PlacementConfig { listen: "nonsense".to_owned(), ..single_member.clone() },
+            "write HOST:PORT",
+        ),
     ] {
-        let error = refused(config).await;
+        let error = startup_error(config).await;
         assert!(error.contains(message), "{error}");
     }
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let listen = taken.local_addr().unwrap().to_string();
-    let error = refused(PlacementConfig { listen, ..lone }).await;
+    let error = startup_error(PlacementConfig { listen, ..single_member }).await;
     assert!(error.contains("is taken by another process"), "{error}");
 }
 
@@ -50,7 +56,7 @@ async fn invalid_settings_are_refused() {
 async fn foreign_data_directories_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let first = group(dir.path(), 1)[0].clone();
-    let member = Member::serving(first.clone()).await;
+    let member = Member::start_ready(first.clone()).await;
     let (listen, status_address) = (free_address(), String::new());
     let second = PlacementConfig { listen, status_address, ..first.clone() };
     let error = run(second, pending()).await.unwrap_err().to_string();
@@ -58,12 +64,12 @@ async fn foreign_data_directories_are_refused() {
     member.stop().await;
 
     let other = PlacementConfig { members: vec!["1=127.0.0.1:9".to_owned()], ..first.clone() };
-    let error = refused(other).await;
+    let error = startup_error(other).await;
     assert!(error.contains("was first started with members 1="), "{error}");
-    let error = refused(PlacementConfig { initial_stores: 3, ..first.clone() }).await;
+    let error = startup_error(PlacementConfig { initial_stores: 3, ..first.clone() }).await;
     assert!(error.contains("set up to start with 1 store,"), "{error}");
     let other = PlacementConfig { id: 2, members: Vec::new(), ..first.clone() };
-    let error = refused(other).await;
+    let error = startup_error(other).await;
     assert!(error.contains("belongs to placement member 1"), "{error}");
     // `members` and `initial_stores` may be omitted on a restart.
     let bare = PlacementConfig { members: Vec::new(), initial_stores: 0, ..first };
@@ -76,6 +82,7 @@ async fn foreign_data_directories_are_refused() {
         batch.put(Cf::Meta, "store's identity", "7");
         engine.write_synced(batch).unwrap();
     }
-    let error = refused(PlacementConfig { data: store, ..alone(dir.path()) }).await;
+    let error =
+        startup_error(PlacementConfig { data: store, ..single_member_config(dir.path()) }).await;
     assert!(error.contains("perhaps a store's"), "{error}");
 }

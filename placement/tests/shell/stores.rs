@@ -5,13 +5,15 @@ use quorate_proto::wire::placement as wire;
 use quorate_wire::pdpb;
 use tonic::Code;
 
-use crate::support::{FakeStore, Member, alone, cluster_id, eventually, header, join_request};
+use crate::support::{
+    FakeStore, Member, cluster_id, eventually, header, join_request, single_member_config,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_bootstraps_once_enough_stores_have_joined() {
     let dir = tempfile::tempdir().unwrap();
-    let config = PlacementConfig { initial_stores: 3, ..alone(dir.path()) };
-    let member = Member::serving(config).await;
+    let config = PlacementConfig { initial_stores: 3, ..single_member_config(dir.path()) };
+    let member = Member::start_ready(config).await;
     let mut client = member.placement();
     for number in 1..=2 {
         let joined = client.join(join_request(number)).await.unwrap().into_inner();
@@ -48,8 +50,8 @@ async fn cluster_bootstraps_once_enough_stores_have_joined() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_of_a_live_store_is_refused_until_it_is_gone() {
-    let (_dir, member) = Member::lone().await;
+async fn a_join_with_the_address_of_a_live_store_is_refused_until_that_store_disconnects() {
+    let (_dir, member) = Member::start_single().await;
     let store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut client = member.placement();
     let same_address = wire::JoinRequest { data_id: 99, ..join_request(1) };
@@ -64,7 +66,7 @@ async fn an_address_of_a_live_store_is_refused_until_it_is_gone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manual_split_is_sent_to_the_region_leader_and_updates_routes_at_once() {
-    let (_dir, member) = Member::lone().await;
+    let (_dir, member) = Member::start_single().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     let cluster = store.joined.cluster_id;
     let executor = tokio::spawn(async move {
@@ -116,8 +118,8 @@ async fn a_manual_split_is_sent_to_the_region_leader_and_updates_routes_at_once(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requested_leader_transfer_shows_in_the_status() {
     let dir = tempfile::tempdir().unwrap();
-    let config = PlacementConfig { initial_stores: 3, ..alone(dir.path()) };
-    let member = Member::serving(config).await;
+    let config = PlacementConfig { initial_stores: 3, ..single_member_config(dir.path()) };
+    let member = Member::start_ready(config).await;
     let mut client = member.placement();
     for number in 1..=3 {
         client.join(join_request(number)).await.unwrap();
@@ -164,7 +166,7 @@ async fn requested_leader_transfer_shows_in_the_status() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_reports_are_refused() {
-    let (_dir, member) = Member::lone().await;
+    let (_dir, member) = Member::start_single().await;
     let mut client = member.placement();
     let id = cluster_id(&mut member.pd()).await;
     let report = wire::StoreReport { cluster_id: id, store_id: 1, ..Default::default() };

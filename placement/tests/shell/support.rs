@@ -34,7 +34,7 @@ pub struct Member {
 }
 
 /// Returns the configuration of a single-member group in `dir`.
-pub fn alone(dir: &Path) -> PlacementConfig {
+pub fn single_member_config(dir: &Path) -> PlacementConfig {
     PlacementConfig {
         listen: free_address(),
         status_address: free_address(),
@@ -51,7 +51,7 @@ pub fn group(dir: &Path, count: u64) -> Vec<PlacementConfig> {
     let list = addresses.iter().enumerate();
     let members: Vec<String> =
         list.map(|(number, address)| format!("{}={address}", number + 1)).collect();
-    let one = |(number, listen): (usize, &String)| PlacementConfig {
+    let member_config = |(number, listen): (usize, &String)| PlacementConfig {
         id: number as u64 + 1,
         listen: listen.clone(),
         status_address: free_address(),
@@ -61,7 +61,7 @@ pub fn group(dir: &Path, count: u64) -> Vec<PlacementConfig> {
         save_interval_ms: 50,
         ..PlacementConfig::default()
     };
-    addresses.iter().enumerate().map(one).collect()
+    addresses.iter().enumerate().map(member_config).collect()
 }
 
 /// Runs a member, retrying while its data directory is locked.
@@ -95,16 +95,16 @@ impl Member {
     }
 
     /// Starts a member and waits until it is ready.
-    pub async fn serving(config: PlacementConfig) -> Self {
+    pub async fn start_ready(config: PlacementConfig) -> Self {
         let member = Self::start(config);
-        member.ready().await;
+        member.wait_until_ready().await;
         member
     }
 
     /// Starts a single-member group and returns its directory and the ready member.
-    pub async fn lone() -> (TempDir, Self) {
+    pub async fn start_single() -> (TempDir, Self) {
         let dir = tempfile::tempdir().unwrap();
-        let member = Self::serving(alone(dir.path())).await;
+        let member = Self::start_ready(single_member_config(dir.path())).await;
         (dir, member)
     }
 
@@ -115,7 +115,7 @@ impl Member {
     }
 
     /// Waits for the member to exit by itself.
-    pub async fn ended(self) -> Result<(), PlacementError> {
+    pub async fn wait_for_exit(self) -> Result<(), PlacementError> {
         self.running.await.unwrap()
     }
 
@@ -133,7 +133,7 @@ impl Member {
     }
 
     /// Waits until `/ready` returns 200.
-    pub async fn ready(&self) {
+    pub async fn wait_until_ready(&self) {
         eventually("the member is ready", async || {
             assert!(!self.running.is_finished(), "{} ended before it was ready", self.address);
             page(&self.status_address, "/ready").await.is_some_and(|(status, _)| status == 200)
@@ -208,7 +208,7 @@ pub struct FakeStore {
 }
 
 impl FakeStore {
-    /// Joins, and reports its initial regions as led if `leads` is set.
+    /// Joins the cluster. If `leads` is set, the store reports that it leads its initial regions.
     pub async fn start(
         mut client: PlacementClient<Channel>,
         request: wire::JoinRequest,
@@ -220,7 +220,7 @@ impl FakeStore {
         Self::connect(client, joined, regions).await
     }
 
-    /// Opens a stream and reports everything.
+    /// Opens a heartbeat stream and sends a full report.
     pub async fn connect(
         mut client: PlacementClient<Channel>,
         joined: wire::JoinResponse,

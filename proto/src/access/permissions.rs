@@ -80,7 +80,7 @@ impl Permissions {
             (Principal::Client(_), None) => PermissionScope::Nothing(AccessDenial::Pending),
             (Principal::Client(names), Some(rules)) => {
                 let grants: Vec<&RoleGrant> =
-                    names.iter().flat_map(|name| rules.of(name)).collect();
+                    names.iter().flat_map(|name| rules.grants_of(name)).collect();
                 let has_role = |role| grants.iter().any(|grant| grant.role == role);
                 match rules.is_empty() || has_role(AccessRole::Admin) {
                     true => PermissionScope::Admin,

@@ -129,7 +129,7 @@ impl AccessRules {
         self.grants.is_empty()
     }
 
-    pub(super) fn of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a RoleGrant> {
+    pub(super) fn grants_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a RoleGrant> {
         let first =
             RoleGrant { name: name.to_owned(), role: AccessRole::Read, prefix: Bytes::new() };
         self.grants.range(first..).take_while(move |grant| grant.name == name)

@@ -13,7 +13,7 @@ fn bindings(texts: &str) -> Vec<RoleBinding> {
     texts.split_whitespace().map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).collect()
 }
 
-fn granted(grant: Vec<RoleBinding>) -> Result<AccessRules, String> {
+fn rules_with(grant: Vec<RoleBinding>) -> Result<AccessRules, String> {
     AccessRules::default().changed(&RoleChange { grant, ..RoleChange::default() })
 }
 
@@ -49,7 +49,7 @@ fn every_call_of_the_proto_files_is_classified() {
 fn requirements_by_principal() {
     use Requirement::*;
     let all = [Connected, Authenticated, AnyRole, Reader, WriteAll, Monitor, Admin, Node];
-    let roles = granted(bindings("a=admin m=monitor r=read w=write p=write:p")).unwrap();
+    let roles = rules_with(bindings("a=admin m=monitor r=read w=write p=write:p")).unwrap();
     let none = AccessRules::default();
     // `expected` has one character per requirement in `all`: `x` if it is met.
     for (principal, rules, expected) in [
@@ -75,7 +75,7 @@ fn requirements_by_principal() {
 
 #[test]
 fn a_reader_of_all_keys_holds_the_safe_point_only_for_its_own_backup() {
-    let rules = granted(bindings("a=admin w=write r=read p=write:p m=monitor")).unwrap();
+    let rules = rules_with(bindings("a=admin w=write r=read p=write:p m=monitor")).unwrap();
     let hold = |principal, service: &str, ttl| {
         let service_id = service.to_owned().into();
         let mut request = crate::wire::pdpb::UpdateServiceGcSafePointRequest {
@@ -104,8 +104,8 @@ fn a_reader_of_all_keys_holds_the_safe_point_only_for_its_own_backup() {
 
 #[test]
 fn rules_have_an_administrator_or_are_cleared() {
-    assert!(granted(bindings("r=read")).unwrap_err().contains("NAME=admin"));
-    let rules = granted(bindings("a=admin")).unwrap();
+    assert!(rules_with(bindings("r=read")).unwrap_err().contains("NAME=admin"));
+    let rules = rules_with(bindings("a=admin")).unwrap();
     let revoke = RoleChange { revoke: bindings("a=admin"), ..RoleChange::default() };
     assert!(rules.changed(&revoke).unwrap_err().contains("last administrator"));
     let rules =
@@ -117,7 +117,7 @@ fn rules_have_an_administrator_or_are_cleared() {
 #[test]
 fn only_a_smaller_readable_range_is_a_loss_of_read_access() {
     let permissions_with = |grants: &str| {
-        let rules = granted(bindings(&format!("root=admin {grants}"))).unwrap();
+        let rules = rules_with(bindings(&format!("root=admin {grants}"))).unwrap();
         Permissions::new(client("a"), Some(&rules))
     };
     for (before, after, is_kept) in [
@@ -159,7 +159,7 @@ proptest! {
         let mut grant = bindings("a=admin");
         let read = bindings("r=read").remove(0);
         grant.extend(prefixes.iter().map(|it| RoleBinding { prefix: it.clone().into(), ..read.clone() }));
-        let permissions = Permissions::new(client("r"), Some(&granted(grant).unwrap()));
+        let permissions = Permissions::new(client("r"), Some(&rules_with(grant).unwrap()));
         let is_granted = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
         prop_assert_eq!(
             permissions.check_key(AccessRole::Read, &start).is_ok(),

@@ -115,5 +115,8 @@ async fn silence_is_tolerated_only_during_an_upload_to_a_live_peer() {
     assert_eq!(probes_until_timeout(100, u8::MAX).await, 0, "nothing is in transit");
     assert_eq!(probes_until_timeout(4 << 20, 3).await, 4, "the peer dies during the upload");
     let probes = probes_until_timeout(64 << 10, u8::MAX).await;
-    assert!((1..10).contains(&probes), "the slowest link would have finished: {probes}");
+    assert!(
+        (1..10).contains(&probes),
+        "probes stop once even a slow upload would be done: {probes}"
+    );
 }

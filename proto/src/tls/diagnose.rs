@@ -4,7 +4,7 @@
 //! functions here inspect the files again to report the cause and the remedy. They only explain a
 //! rejection, and never override it.
 
-use rustls::CertificateError as Rejected;
+use rustls::CertificateError;
 use rustls::pki_types::UnixTime;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate, X509Version};
@@ -93,7 +93,7 @@ pub(super) fn node_fault(
 ) -> String {
     let specific = match error {
         rustls::Error::InvalidCertificate(
-            Rejected::NotValidForName | Rejected::NotValidForNameContext { .. },
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         ) => Some(missing_host(&chain[0].1.hosts, address)),
         rustls::Error::InvalidCertificate(_) => path_fault(chain, authorities),
         _ => None,
@@ -189,32 +189,32 @@ pub fn rejection(error: &rustls::Error) -> String {
         return format!("cannot be used: {error}");
     };
     match error {
-        Rejected::UnknownIssuer | Rejected::BadSignature => {
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "is signed by an unknown authority".to_owned()
         }
-        Rejected::ExpiredContext { not_after, .. } => {
+        CertificateError::ExpiredContext { not_after, .. } => {
             format!("expired on {} (or an intermediate did); renew it", date(*not_after))
         }
-        Rejected::NotValidYetContext { not_before, .. } => {
+        CertificateError::NotValidYetContext { not_before, .. } => {
             format!("is not valid before {}; check the clocks", date(*not_before))
         }
-        Rejected::Expired => "has expired; renew it".to_owned(),
-        Rejected::NotValidForNameContext { expected, presented } => format!(
+        CertificateError::Expired => "has expired; renew it".to_owned(),
+        CertificateError::NotValidForNameContext { expected, presented } => format!(
             "is not valid for the host {}: its subject alternative names are [{}]",
             expected.to_str(),
             presented.join(", ")
         ),
-        Rejected::InvalidPurposeContext { required, .. } => {
+        CertificateError::InvalidPurposeContext { required, .. } => {
             let is_server = *required == rustls::ExtendedKeyPurpose::ServerAuth;
             missing_usage(if is_server { "server" } else { "client" })
         }
-        Rejected::UnsupportedSignatureAlgorithmContext { .. }
-        | Rejected::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => format!(
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => format!(
             "is signed with an unsupported algorithm, such as SHA-1, P-521 or ECDSA with SHA-512; {DIGEST_ADVICE}"
         ),
-        Rejected::BadEncoding => "is malformed".to_owned(),
+        CertificateError::BadEncoding => "is malformed".to_owned(),
         // rustls exports no type for these errors of webpki.
-        Rejected::Other(other) => match other.to_string().as_str() {
+        CertificateError::Other(other) => match other.to_string().as_str() {
             "CaUsedAsEndEntity" => {
                 "is an authority's certificate (CA:TRUE); issue one with CA:FALSE".to_owned()
             }
@@ -237,7 +237,7 @@ pub fn rejection(error: &rustls::Error) -> String {
 }
 
 /// Explains the TLS alert in an error text, if it concerns the certificate that we presented.
-pub(super) fn alert(text: &str) -> Option<&'static str> {
+pub(super) fn explain_alert(text: &str) -> Option<&'static str> {
     let (_, rest) = text.split_once("received fatal alert: ")?;
     Some(match rest.split(|c: char| !c.is_ascii_alphabetic()).next()? {
         "UnknownCA" => {

@@ -22,7 +22,8 @@ use super::{
 
 /// Read buffer size of each TLS connection. Unbuffered, rustls reads only 4 KiB per system call.
 pub const READ_BUFFER_BYTES: usize = 32 << 10;
-/// A ping timeout that never expires in practice, because hyper's cannot be switched off.
+/// A ping timeout that never expires in practice, because hyper's ping timeout cannot be switched
+/// off.
 const NO_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Minimum `TCP_USER_TIMEOUT`: the time for which a peer may accept no data before a monitored
 /// connection is closed.
@@ -248,7 +249,7 @@ pub fn with_causes(mut message: String, error: &dyn Error) -> String {
         }
         source = cause.source();
     }
-    match diagnose::alert(&message) {
+    match diagnose::explain_alert(&message) {
         Some(explanation) if !message.contains(explanation) => format!("{message} ({explanation})"),
         Some(_) | None => message,
     }

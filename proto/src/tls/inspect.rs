@@ -56,8 +56,8 @@ impl CertificateInfo {
     }
 
     /// Returns true if the certificate has any of these names.
-    pub fn is_named(&self, any: &[String]) -> bool {
-        self.names.iter().any(|name| any.contains(name))
+    pub fn is_named(&self, names: &[String]) -> bool {
+        self.names.iter().any(|name| names.contains(name))
     }
 }
 

@@ -3,7 +3,8 @@
 //! An HTTP/2 ping is queued behind the data that was sent before it, so hyper's ping timeout closes
 //! a healthy connection in the middle of a large upload. Here hyper still sends the pings, but this
 //! module enforces the timeout, and any received byte resets it. If it expires while sent data may
-//! still be in transit, the connection stays open as long as the peer responds on a second one.
+//! still be in transit, the connection stays open as long as the peer responds on a second
+//! connection.
 
 use std::io;
 use std::pin::Pin;

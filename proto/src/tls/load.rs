@@ -64,7 +64,10 @@ impl PemTexts {
         node_names: &[String],
         address: Option<&str>,
     ) -> Result<TlsConfigs, CertificateError> {
-        #[allow(deprecated, reason = "it lacks post-quantum key exchange, as the manual documents")]
+        #[allow(
+            deprecated,
+            reason = "ring lacks post-quantum key exchange, as the manual documents"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let authorities = certificates(&files.ca, &self.ca)?;
         let mut roots = RootCertStore::empty();
@@ -80,7 +83,7 @@ impl PemTexts {
         let (mut server, mut expires_ms) = (None, 0);
         if let Some((cert, key)) = &files.identity {
             let mut chain = certificates(cert, &self.cert)?;
-            let certified_key = Arc::new(self.certified(&mut chain, cert, key, &provider)?);
+            let certified_key = Arc::new(self.certified_key(&mut chain, cert, key, &provider)?);
             expires_ms = chain_expiry(&chain, &authorities);
             if chain[0].1.expires_ms / 1_000 < UnixTime::now().as_secs() {
                 return Err(CertificateError::new(
@@ -116,7 +119,7 @@ impl PemTexts {
     }
 
     /// Pairs the key with its certificate, and moves that certificate to the front of `chain`.
-    fn certified(
+    fn certified_key(
         &self,
         chain: &mut [ParsedCertificate],
         cert: &Path,
@@ -192,20 +195,22 @@ impl NodeCertificate<'_> {
         let (leaf, rest, now) = (&certified_key.cert[0], &certified_key.cert[1..], UnixTime::now());
         // Clients without a certificate are rejected after the handshake, when an error message can
         // be sent.
-        let clients =
+        let client_verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let clients = clients.allow_unauthenticated().build().map_err(unusable(path))?;
-        clients.verify_client_cert(leaf, rest, now).map_err(refused)?;
+        let client_verifier =
+            client_verifier.allow_unauthenticated().build().map_err(unusable(path))?;
+        client_verifier.verify_client_cert(leaf, rest, now).map_err(refused)?;
         if let Some(address) = address {
-            let servers = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            let servers = servers.build().map_err(unusable(path))?;
+            let server_verifier =
+                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
+            let server_verifier = server_verifier.build().map_err(unusable(path))?;
             let name = server_name(address).map_err(unusable(path))?;
-            servers.verify_server_cert(leaf, rest, &name, &[], now).map_err(refused)?;
+            server_verifier.verify_server_cert(leaf, rest, &name, &[], now).map_err(refused)?;
         }
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(unusable(path))?
-            .with_client_cert_verifier(clients)
+            .with_client_cert_verifier(client_verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;

@@ -62,7 +62,7 @@ impl NameResolver {
         }
     }
 
-    /// Starts a lookup unless one is running. The receiver is notified when it ends.
+    /// Starts a lookup unless one is running. The receiver is notified when the lookup ends.
     fn start_lookup(&self, host: &str) -> io::Result<watch::Receiver<LookupState>> {
         let mut names = self.names.lock();
         if names.len() >= MAX_NAMES {

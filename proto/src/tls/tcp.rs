@@ -22,9 +22,9 @@ pub(super) async fn connect(addresses: &[SocketAddr], timeout: Duration) -> io::
             attempts.spawn(TcpStream::connect(address));
         }
         tokio::select! {
-            ended = attempts.join_next() => match ended {
+            result = attempts.join_next() => match result {
                 None => return Err(last_error),
-                Some(ended) => match ended? {
+                Some(result) => match result? {
                     Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
                     Err(error) => last_error = error,
                 },

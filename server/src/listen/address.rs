@@ -52,7 +52,7 @@ pub fn bind(
         address: address.to_owned(),
         reason: reason.to_owned(),
     })?;
-    let resolved = resolved(address).map_err(|error| bad(error.to_string()))?;
+    let resolved = resolve_all(address).map_err(|error| bad(error.to_string()))?;
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::AddrInUse => ListenError::PortInUse { setting, address: address.to_owned() },
         io::ErrorKind::PermissionDenied => ListenError::BadAddress {
@@ -62,20 +62,22 @@ pub fn bind(
         },
         _ => bad(error.to_string()),
     };
-    let mut last = bad("the name has no address".to_owned());
-    for one in resolved {
-        match TcpListener::bind(one) {
+    let mut last_error = bad("the name has no address".to_owned());
+    for candidate in resolved {
+        match TcpListener::bind(candidate) {
             Ok(listener) => {
                 listener.set_nonblocking(true).map_err(failed)?;
                 let bound = listener.local_addr().map_err(failed)?;
                 return Ok((listener, bound));
             }
             // `localhost` also resolves to `::1` on machines without IPv6.
-            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => last = failed(error),
+            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+                last_error = failed(error)
+            }
             Err(error) => return Err(failed(error)),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Resolves an address to all its socket addresses. IPv4 comes first, because for a name with both
@@ -83,7 +85,7 @@ pub fn bind(
 ///
 /// # Errors
 /// The name cannot be resolved.
-pub fn resolved(address: &str) -> io::Result<Vec<SocketAddr>> {
+pub fn resolve_all(address: &str) -> io::Result<Vec<SocketAddr>> {
     let mut all: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
     all.sort_by_key(SocketAddr::is_ipv6);
     Ok(all)
@@ -100,7 +102,7 @@ pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenEr
         reason: reason.to_owned(),
     };
     if !advertise.is_empty() {
-        dialable(advertise).map_err(|reason| bad("advertise", advertise, reason))?;
+        check_dialable(advertise).map_err(|reason| bad("advertise", advertise, reason))?;
         return Ok(advertise.to_owned());
     }
     if bound.ip().is_unspecified() {
@@ -115,7 +117,7 @@ pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenEr
 ///
 /// # Errors
 /// Fails if the address is malformed, is a wildcard or has port 0. The message includes the remedy.
-pub fn dialable(address: &str) -> Result<(), &'static str> {
+pub fn check_dialable(address: &str) -> Result<(), &'static str> {
     let (host, port) = host_and_port(address)?;
     if port == 0 {
         return Err("port 0 cannot be dialled; name the real port");

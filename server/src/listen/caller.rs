@@ -171,7 +171,7 @@ impl Caller {
         *self.shared.class.lock() == ConnectionClass::Peer
     }
 
-    pub(super) fn closed(&self) {
+    pub(super) fn on_closed(&self) {
         let before = std::mem::replace(&mut *self.shared.class.lock(), ConnectionClass::Closed);
         if before == ConnectionClass::Peer {
             self.shared.counts.peers.fetch_sub(1, Ordering::Relaxed);

@@ -51,12 +51,12 @@ pub struct ListenerLimits {
 
 impl ListenerLimits {
     /// Returns the limits of the gRPC listener, which allows `connections` client connections.
-    pub fn serving(connections: usize) -> Self {
+    pub fn for_grpc(connections: usize) -> Self {
         Self { connections, reserved: RESERVED_FOR_PEERS, idle_timeout: None, is_grpc: true }
     }
 
     /// Returns the limits of the status listener: 64 connections, closed after 30 s of idleness.
-    pub fn pages() -> Self {
+    pub fn for_status_pages() -> Self {
         Self {
             connections: 64,
             reserved: 0,
@@ -121,7 +121,7 @@ impl Incoming {
             tracing::debug!(%error, "cannot set TCP_NODELAY");
         }
         self.counts.open.fetch_add(1, Ordering::Relaxed);
-        let (awaited, timeout) = match is_over_limit {
+        let (expected_input, timeout) = match is_over_limit {
             true => (ExpectedInput::PeerHandshake, PEER_HANDSHAKE_TIMEOUT),
             false => (ExpectedInput::Bytes(PREFACE_BYTES), PREFACE_TIMEOUT),
         };
@@ -130,7 +130,7 @@ impl Incoming {
         let tls = tls.and_then(|tls| if is_grpc { tls.grpc.clone() } else { tls.pages.clone() });
         let transport = Transport::new(stream, tls, &caller);
         let deadline = Some(Box::pin(sleep(timeout)));
-        Some(Connection { transport, caller, awaited, deadline, idle_timeout })
+        Some(Connection { transport, caller, expected_input, deadline, idle_timeout })
     }
 }
 
@@ -215,7 +215,7 @@ enum ExpectedInput {
 pub struct Connection {
     transport: Transport,
     caller: Caller,
-    awaited: ExpectedInput,
+    expected_input: ExpectedInput,
     deadline: Option<Pin<Box<Sleep>>>,
     idle_timeout: Option<Duration>,
 }
@@ -223,15 +223,15 @@ pub struct Connection {
 impl Connection {
     /// Updates the deadline after `bytes` were read.
     fn on_read(&mut self, bytes: usize) {
-        match self.awaited {
+        match self.expected_input {
             // An unauthenticated caller's requests will be rejected, so its deadline is never
             // extended.
             ExpectedInput::Bytes(_) if self.caller.is_unauthenticated() => return,
             ExpectedInput::Bytes(missing) if missing > bytes => {
-                self.awaited = ExpectedInput::Bytes(missing - bytes);
+                self.expected_input = ExpectedInput::Bytes(missing - bytes);
                 return;
             }
-            ExpectedInput::Bytes(_) => self.awaited = ExpectedInput::Nothing,
+            ExpectedInput::Bytes(_) => self.expected_input = ExpectedInput::Nothing,
             ExpectedInput::PeerHandshake => return,
             ExpectedInput::Nothing => {}
         }
@@ -255,8 +255,8 @@ impl Connection {
 
     /// Returns true if the connection's deadline has passed.
     fn is_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.awaited == ExpectedInput::PeerHandshake && self.caller.is_peer_confirmed() {
-            self.awaited = ExpectedInput::Nothing;
+        if self.expected_input == ExpectedInput::PeerHandshake && self.caller.is_peer_confirmed() {
+            self.expected_input = ExpectedInput::Nothing;
             self.deadline = None;
         }
         self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready())
@@ -265,7 +265,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.caller.closed();
+        self.caller.on_closed();
     }
 }
 

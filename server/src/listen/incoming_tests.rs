@@ -1,4 +1,4 @@
-//! Tests connection limits, timeouts, and the reserve for peers.
+//! Tests connection limits, timeouts, and the connection slots that are reserved for peers.
 
 #![allow(clippy::unwrap_used)]
 
@@ -16,7 +16,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn listen(connections: usize, reserved: usize) -> (Incoming, SocketAddr) {
     let (listener, address) = bind("listen", "127.0.0.1:0").unwrap();
-    let limits = ListenerLimits { connections, reserved, ..ListenerLimits::serving(0) };
+    let limits = ListenerLimits { connections, reserved, ..ListenerLimits::for_grpc(0) };
     (Incoming::new(listener, limits, &Arc::default()).unwrap(), address)
 }
 
@@ -28,15 +28,15 @@ async fn pair(incoming: &mut Incoming, address: SocketAddr) -> (TcpStream, Conne
 
 #[tokio::test(start_paused = true)]
 async fn accepting_pauses_when_the_system_has_no_descriptors_left() {
-    let (mut accepting, mut tried) = (Acceptor::default(), 0);
+    let (mut acceptor, mut attempts) = (Acceptor::default(), 0);
     let failing_accept = std::future::poll_fn(|cx| {
-        accepting.poll(cx, |_| {
-            tried += 1;
+        acceptor.poll(cx, |_| {
+            attempts += 1;
             Poll::Ready(Err::<(), _>(io::Error::from_raw_os_error(libc::EMFILE)))
         })
     });
     assert!(timeout(Duration::from_secs(1), failing_accept).await.is_err());
-    assert!((5..=11).contains(&tried), "tried {tried} times in a second");
+    assert!((5..=11).contains(&attempts), "tried {attempts} times in a second");
 }
 
 #[tokio::test]
@@ -67,7 +67,8 @@ async fn clients_cannot_lock_peers_out() {
     let open = incoming.open();
     let (_client, _first) = pair(&mut incoming, address).await;
 
-    // One connection beyond the limit may identify itself as a peer, and then is not a client.
+    // One connection beyond the limit may identify itself as a peer, and then no longer counts as a
+    // client.
     let (_peer, mut peer) = pair(&mut incoming, address).await;
     let mut third = TcpStream::connect(address).await.unwrap();
     let closed = async {

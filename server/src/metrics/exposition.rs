@@ -62,7 +62,7 @@ impl Exposition {
     }
 
     /// Adds the standard Prometheus metrics for the process's CPU and memory.
-    pub(crate) fn process(&mut self) {
+    pub(crate) fn add_process_metrics(&mut self) {
         let cpu = usage::processor_time().as_secs_f64();
         self.counter("process_cpu_seconds_total", "CPU time used.", cpu);
         if let Some(resident) = usage::resident_bytes() {
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn process_metrics_report_memory_and_cpu_time() {
         let mut page = Exposition::default();
-        page.process();
+        page.add_process_metrics();
         let page = page.finish();
         for name in ["process_cpu_seconds_total ", "process_resident_memory_bytes "] {
             let value = page.lines().find_map(|line| line.strip_prefix(name));

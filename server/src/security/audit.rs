@@ -42,7 +42,7 @@ impl RecentlyLogged {
 
 impl Security {
     /// Counts and logs a denied request.
-    pub fn denied(&self, caller: &Caller, denial: &AccessDenial) {
+    pub fn record_denial(&self, caller: &Caller, denial: &AccessDenial) {
         if *denial == AccessDenial::Pending {
             return;
         }

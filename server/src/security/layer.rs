@@ -91,5 +91,5 @@ fn check(caller: &Caller, requirement: Requirement) -> Result<(), AccessDenial> 
     caller
         .permissions()
         .check(requirement)
-        .inspect_err(|denial| caller.security().denied(caller, denial))
+        .inspect_err(|denial| caller.security().record_denial(caller, denial))
 }

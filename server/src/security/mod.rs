@@ -27,7 +27,7 @@ pub struct Security {
     config: TlsConfig,
     certificates: Option<Arc<Certificates>>,
     /// The non-loopback listen addresses that accept plaintext.
-    exposed: Vec<String>,
+    exposed_addresses: Vec<String>,
     rules: RwLock<Option<Arc<AccessRules>>>,
     generation: AtomicU64,
     reload_error: Mutex<String>,
@@ -64,7 +64,7 @@ impl Security {
             if !security.requires_tls() && !address.ip().to_canonical().is_loopback() {
                 tracing::warn!(%address, "listens beyond loopback without requiring TLS: any host that can connect has access; \
                      see `quorate cert --help`");
-                security.exposed.push(address.to_string());
+                security.exposed_addresses.push(address.to_string());
             }
         }
         Ok(Arc::new(security))
@@ -110,7 +110,7 @@ impl Security {
         TransportStatus {
             process: String::new(),
             tls_mode: self.certificates().map_or("off", |_| self.config.mode.name()).to_owned(),
-            exposed: self.exposed.clone(),
+            exposed: self.exposed_addresses.clone(),
             expires_ms: self
                 .certificates()
                 .map_or(0, |certificates| certificates.current().expires_ms),
@@ -155,7 +155,7 @@ impl Security {
         }
     }
 
-    pub(super) fn metrics(&self, page: &mut Exposition) {
+    pub(super) fn write_metrics(&self, page: &mut Exposition) {
         let status = self.status();
         page.gauge(
             "quorate_tls_certificate_expiry_timestamp_seconds",

@@ -57,7 +57,8 @@ pub async fn serve_pages(
     security: &Arc<Security>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let listener = StatusListener(Incoming::new(listener, ListenerLimits::pages(), security)?);
+    let listener =
+        StatusListener(Incoming::new(listener, ListenerLimits::for_status_pages(), security)?);
     let router = Router::new()
         .route("/health", get(health))
         .route("/ready", get(ready))
@@ -115,8 +116,8 @@ async fn metrics(caller: ConnectInfo<Caller>, State(pages): State<SharedPages>) 
     render(pages.may_block(), move || {
         let mut page = Exposition::default();
         pages.metrics(&mut page);
-        caller.security().metrics(&mut page);
-        page.process();
+        caller.security().write_metrics(&mut page);
+        page.add_process_metrics();
         ([("content-type", prometheus::TEXT_FORMAT)], page.finish()).into_response()
     })
     .await

@@ -41,7 +41,7 @@ pub async fn report(ready: impl Fn() -> Result<(), String>) -> Infallible {
 }
 
 /// Notifies systemd that shutdown has begun.
-pub fn stopping() {
+pub fn notify_stopping() {
     STOPPING.store(true, Ordering::Relaxed);
     notify(&[NotifyState::Stopping, NotifyState::Status("handing leadership over")]);
 }

@@ -6,7 +6,7 @@ use quorate_server::setting_ranges;
 use super::StoreConfig;
 use crate::budget::MIN_RESPONSE_BYTES;
 
-/// Maximum of a setting in ticks. With the longest tick, elections still fit into `u64`
+/// Maximum of a setting in ticks. With the longest tick, an election timeout still fits into `u64`
 /// nanoseconds.
 const MAX_TICKS: u64 = 100_000;
 

@@ -84,7 +84,7 @@ impl WriteAdmission {
         pressures: &NodePressures,
         now: Instant,
     ) -> Result<Duration, RegionError> {
-        // Other replicas redirect the client, and must do so at once.
+        // Only the leader delays a write. Any other replica must redirect the client at once.
         let led = directory.get(write.region).filter(|local| local.view().is_leader());
         let Some(region) = led.and_then(|local| local.region()) else { return Ok(Duration::ZERO) };
         self.limiters.retain(|(store, _), _| pressures.last((*store).into()) != Pressure::NONE);

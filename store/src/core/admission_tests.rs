@@ -10,7 +10,7 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 const START: Instant = Instant::from_millis(1_000);
-/// One store at 2 MiB/s.
+/// One store at its stall threshold, which limits writes to 2 MiB/s.
 const STALLED: [(StoreId, Pressure); 1] = [(StoreId(1), Pressure::STALL)];
 
 fn demand(bytes: usize) -> WriteDemand {
@@ -126,7 +126,7 @@ fn three_leaders_keep_a_slow_engine_busy_and_below_its_stall_threshold() {
             let current = (written / FILE - compacted) as u64;
             max_files = max_files.max(current);
             if (step * tick).as_millis().is_multiple_of(SAMPLE_INTERVAL.as_millis()) {
-                let files = Backlog { current, normal: 8, stall: 20 };
+                let files = Backlog { current, normal: 8, stall_threshold: 20 };
                 pressure = Pressure::from_percent(files.percent());
             }
             let stores =

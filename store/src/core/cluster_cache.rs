@@ -23,9 +23,10 @@ const STORES: &[u8] = b"s";
 const PLACEMENT: &[u8] = b"p";
 /// Key of the cluster version: four bytes, big-endian.
 const VERSION: &[u8] = b"v";
-/// Keys of the first id that placement allocates after unsafe recovery has rebuilt it, and of an
-/// upper bound of placement's clock: eight bytes each, big-endian.
+/// Key of the first id that a placement group rebuilt by unsafe recovery allocates: eight bytes,
+/// big-endian.
 const ID_FLOOR: &[u8] = b"floor";
+/// Key of an upper bound of placement's clock: eight bytes, big-endian.
 const TIME_CEILING: &[u8] = b"time";
 /// Placement's clock is persisted only if it is more than this far ahead of the local clock, and
 /// then at most once per this interval. A rebuilt placement skips ahead by more than this.
@@ -40,7 +41,7 @@ pub struct ClusterCache {
     id_floor: AtomicU64,
     time_ceiling_ms: AtomicU64,
     /// Serializes changes of the store list, so that a stale list cannot undo [`Self::fence`].
-    changing: Mutex<()>,
+    store_list_lock: Mutex<()>,
 }
 
 /// Metadata from placement that has not been persisted yet.
@@ -83,7 +84,7 @@ impl ClusterCache {
         Ok(Self {
             id_floor: number(ID_FLOOR)?,
             time_ceiling_ms: number(TIME_CEILING)?,
-            changing: Mutex::default(),
+            store_list_lock: Mutex::default(),
             engine,
             stores: RwLock::new(by_id(stored.stores)),
             placement: RwLock::new(placement.collect()),
@@ -160,7 +161,7 @@ impl ClusterCache {
         let mut batch = WriteBatch::default();
         batch.put(Cf::Meta, VERSION, version.to_be_bytes().to_vec());
         keys::require_version(self.engine.as_ref(), &mut batch, version)?;
-        // Fsync, because the stores are the only source when placement is rebuilt.
+        // Fsync, because a rebuild of placement can recover this data only from the stores.
         self.engine.write_synced(batch)
     }
 
@@ -197,7 +198,7 @@ impl ClusterCache {
         if stores.is_empty() {
             return Ok(());
         }
-        let _changing = self.changing.lock();
+        let _guard = self.store_list_lock.lock();
         let mut stores = by_id(stores);
         stores.extend(by_id(
             self.stores.read().values().filter(|it| is_tombstone(it)).cloned().collect(),
@@ -211,7 +212,7 @@ impl ClusterCache {
     /// # Errors
     /// The engine cannot be written: the process must stop.
     pub fn fence(&self, lost: &[u64], id_floor: u64) -> Result<(), EngineError> {
-        let _changing = self.changing.lock();
+        let _guard = self.store_list_lock.lock();
         let mut stores = self.stores.read().clone();
         for &id in lost {
             let store =
@@ -231,8 +232,9 @@ impl ClusterCache {
     pub fn address(&self, node: NodeId) -> Option<String> {
         let stores = self.stores.read();
         let store = stores.get(&node).filter(|store| !is_tombstone(store))?;
-        let own = if store.peer_address.is_empty() { &store.address } else { &store.peer_address };
-        (!own.is_empty()).then(|| own.clone())
+        let address =
+            if store.peer_address.is_empty() { &store.address } else { &store.peer_address };
+        (!address.is_empty()).then(|| address.clone())
     }
 
     /// Returns a store's address for client requests.
@@ -277,7 +279,7 @@ impl ClusterCache {
         *self.stores.write() = stores;
         let mut batch = WriteBatch::default();
         batch.put(Cf::Meta, STORES, list.encode_to_vec());
-        // Fsync, because the stores are the only source when placement is rebuilt.
+        // Fsync, because a rebuild of placement can recover this data only from the stores.
         self.engine.write_synced(batch)
     }
 }

@@ -20,8 +20,8 @@ pub trait ApplyListener<T>: Clone + Send + 'static {
 pub struct StoreMachine<T, A> {
     applier: Arc<SharedApplier>,
     listener: A,
-    /// Whether other workers use the applier too. A single worker keeps it locked while it applies,
-    /// instead of taking its regions out of it.
+    /// Whether other workers use the applier too. If so, each worker takes its regions' state out
+    /// of the applier while it applies entries. A single worker just holds the applier's lock.
     is_forked: bool,
     /// Empty between calls.
     buffer: Vec<AppliedRequest<T>>,
@@ -75,7 +75,7 @@ impl<T: Send + 'static, A: ApplyListener<T>> StateMachine for StoreMachine<T, A>
         self.applier.lock().remove_replica(group, peer).map(drop)
     }
 
-    fn merged(
+    fn on_merge_notice(
         &mut self,
         notification: MergeNotice,
     ) -> Result<Vec<(RegionId, PeerId)>, EngineError> {

@@ -13,8 +13,9 @@
 //! greater of the two regions' versions. Committing raises the target's version above the source's,
 //! and versions never decrease. So if the target's epoch is newer than the merge expects, but its
 //! version is below the frozen source's, it has not committed the merge and never will. Only
-//! another merge could raise its version that far, and none is started with it meanwhile. The
-//! target's range would prove nothing: it may have committed the merge and split those keys off.
+//! another merge could also raise the target's version above the source's, and the target joins no
+//! other merge meanwhile. The target's range would prove nothing: it may have committed the merge
+//! and split those keys off.
 
 use std::sync::Arc;
 
@@ -78,7 +79,7 @@ pub(super) fn merged_region(target: &Region, source: &Region) -> Result<Region, 
 }
 
 /// Returns true for the region that starts at `SENTINEL_START`, where a new cluster's last region
-/// begins. Early versions refuse to merge it, and all replicas must apply a command identically, so
+/// begins. Early releases refuse to merge it, and all replicas must apply a command identically, so
 /// that boundary is permanent.
 pub(super) fn starts_at_initial_sentinel(region: &Region) -> bool {
     region.range.start == SENTINEL_START
@@ -156,7 +157,7 @@ fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), &'static str> {
         return Err("a replica lags behind, or its progress is unknown");
     }
     let peers = view.replication().map(|replication| replication.peers).unwrap_or_default();
-    match peers.iter().any(|peer| peer.snapshot || peer.unresponsive_since.is_some()) {
+    match peers.iter().any(|peer| peer.needs_snapshot || peer.unresponsive_since.is_some()) {
         true => Err("a replica is unreachable or is receiving a snapshot"),
         false => Ok(()),
     }
@@ -164,10 +165,10 @@ fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), &'static str> {
 
 /// Returns a local region that is frozen for a merge into `target` at its current epoch, if any.
 fn pending_source(directory: &RegionDirectory, target: RegionId) -> Option<RegionId> {
-    let at = directory.get(target)?.replicated()?.epoch;
+    let epoch = directory.get(target)?.replicated_region()?.epoch;
     let all = directory.all();
     let is_frozen_for_target = |local: &LocalRegion| {
-        local.merging().is_some_and(|(_, it)| it.target == target && it.target_epoch == at)
+        local.merging().is_some_and(|(_, it)| it.target == target && it.target_epoch == epoch)
     };
     all.iter().find(|local| is_frozen_for_target(local)).map(|local| local.id())
 }
@@ -191,7 +192,7 @@ pub fn commit(
     let requested = Region::try_from(step.source.clone().unwrap_or_default());
     let requested = requested.map_err(|error| rule(&error.to_string()))?;
     let frozen = LogIndex(step.frozen_index);
-    let expected = PendingMerge { target: id, target_epoch: region.epoch, frozen };
+    let expected = PendingMerge { target: id, target_epoch: region.epoch, frozen_index: frozen };
     let local_source = directory.get(requested.id).and_then(|source| source.merging());
     let Some((source, merging)) = local_source else {
         let reason = "the source is not frozen on this store";
@@ -222,7 +223,7 @@ pub fn rollback(
     let (region, merging) = source.merging().ok_or_else(|| rule("it is not frozen"))?;
     check_leader(source)?;
     check_epoch(&region, step.epoch)?;
-    if merging.frozen.0 != step.frozen_index {
+    if merging.frozen_index.0 != step.frozen_index {
         return Err(rule("it is frozen at another log index"));
     }
     let target = Region::try_from(step.target.clone().unwrap_or_default());
@@ -231,7 +232,7 @@ pub fn rollback(
         return Err(rule("the rollback proof must be the epoch of the merge's target"));
     }
     check_rollback_proof(&region, &merging, target.epoch).map_err(rule)?;
-    Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen, target.epoch)?)
+    Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen_index, target.epoch)?)
 }
 
 /// Checks that the target's observed epoch proves that it has not committed the merge and never

@@ -106,7 +106,7 @@ pub fn plan(
     if admitted.local.merging().is_some() {
         return Err(RegionError::Merging(region.id).into());
     }
-    if !admitted.unchanged() {
+    if !admitted.is_unchanged() {
         let current = admitted.local.region().unwrap_or_else(|| region.clone());
         return Err(RegionError::EpochNotMatch { current: vec![current] }.into());
     }
@@ -143,14 +143,14 @@ pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result
         }
     }
     let Some(replication) = view.replication() else { return Ok(()) };
-    let Some(known) = replication.peers.iter().find(|known| known.peer == peer.id) else {
+    let Some(progress) = replication.peers.iter().find(|it| it.peer == peer.id) else {
         return Ok(());
     };
-    let behind = replication.last.0.saturating_sub(known.matched.0);
-    let unapplied = replication.unapplied(known);
-    let reason = if known.unresponsive_since.is_some() {
+    let behind = replication.last_index.0.saturating_sub(progress.matched.0);
+    let unapplied = replication.unapplied(progress);
+    let reason = if progress.unresponsive_since.is_some() {
         "it is unreachable".to_owned()
-    } else if known.snapshot || behind > MAX_BEHIND {
+    } else if progress.needs_snapshot || behind > MAX_BEHIND {
         format!("it is {behind} entries behind")
     } else if unapplied > MAX_BEHIND {
         format!("it has the log but is {unapplied} entries behind in applying")
@@ -164,8 +164,8 @@ pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result
 fn successor(region: &Region, after: &Region, view: &GroupView) -> Option<StoreId> {
     let replication = view.replication();
     let matched = |peer: &Peer| {
-        let known = replication.as_ref()?.peers.iter().find(|known| known.peer == peer.id)?;
-        Some(known.matched)
+        let progress = replication.as_ref()?.peers.iter().find(|it| it.peer == peer.id)?;
+        Some(progress.matched)
     };
     let keeps_vote = |peer: &Peer| after.peer(peer.id).is_some_and(remains_voter);
     let is_eligible = |peer: &&Peer| {
@@ -237,10 +237,10 @@ fn change_role(
 pub fn known_conf_ver(local: &LocalRegion) -> Option<u64> {
     match &*local.state() {
         ReplicaState::Uninitialized { since, .. } => Some(since.conf_ver),
-        ReplicaState::Serving(known)
-        | ReplicaState::Merging(known, _)
-        | ReplicaState::Installing(known)
-        | ReplicaState::Removing(known) => Some(known.epoch.conf_ver),
+        ReplicaState::Serving(region)
+        | ReplicaState::Merging(region, _)
+        | ReplicaState::Installing(region)
+        | ReplicaState::Removing(region) => Some(region.epoch.conf_ver),
         ReplicaState::Tombstone => None,
     }
 }
@@ -248,12 +248,13 @@ pub fn known_conf_ver(local: &LocalRegion) -> Option<u64> {
 /// Returns true if a configuration at `epoch` that excludes the local replica proves its removal.
 /// That is the case if the replica's own `conf_ver` is older. Otherwise the configuration may be
 /// from before the replica was added.
-pub fn was_removed(local: &LocalRegion, epoch: Epoch) -> bool {
-    // A frozen region changes no peers, so a newer configuration implies that it has resumed.
+pub fn epoch_proves_removal(local: &LocalRegion, epoch: Epoch) -> bool {
+    // This also holds for a replica that is frozen for a merge: a frozen region cannot change its
+    // peers, so a newer configuration implies that the merge was rolled back.
     known_conf_ver(local).is_none_or(|known| known < epoch.conf_ver)
 }
 
 /// Returns true if placement's `region` has a newer configuration that excludes the local replica.
 pub fn is_removed(local: &LocalRegion, region: &Region) -> bool {
-    region.peer(local.peer()).is_none() && was_removed(local, region.epoch)
+    region.peer(local.peer()).is_none() && epoch_proves_removal(local, region.epoch)
 }

@@ -35,7 +35,7 @@ pub struct Containment {
     /// The replicas that are quarantined. Their groups must be woken.
     pub quarantined: Vec<RegionId>,
     /// The ranges to excise. Call [`Applier::excised`] after each.
-    pub excise: Vec<Damage>,
+    pub to_excise: Vec<Damage>,
     /// An affected region that has no other voter. It keeps its data, so that its intact keys stay
     /// readable.
     pub only_replica: Option<RegionId>,
@@ -73,14 +73,15 @@ pub fn repair<G: DerefMut<Target = Applier>>(
 ) -> Result<RepairOutcome, EngineError> {
     let mut outcome = RepairOutcome::default();
     for damage in engine.damage() {
-        let Containment { excise, only_replica, .. } = lock().contain(&damage, installing)?;
+        let Containment { to_excise: excise, only_replica, .. } =
+            lock().contain(&damage, installing)?;
         if let Some(region) = only_replica {
             outcome.unrepairable = Some((region, damage.reason));
         }
         for part in excise {
             on_quarantine();
             let result = engine.excise(&part);
-            lock().excised(&part);
+            lock().finish_excision(&part);
             match result {
                 Ok(()) => outcome.has_excised = true,
                 Err(error) if error.is_fatal() => return Err(error),
@@ -168,7 +169,7 @@ impl Applier {
             tracing::warn!(?finding, "found a damaged file");
         }
         self.excising.extend(excise.iter().cloned());
-        Ok(Containment { quarantined, excise, only_replica })
+        Ok(Containment { quarantined, to_excise: excise, only_replica })
     }
 
     /// Returns the damage that was contained since the last call.
@@ -177,7 +178,7 @@ impl Applier {
     }
 
     /// Records that the engine has finished excising a range, so that snapshots can repair it.
-    pub fn excised(&mut self, damage: &Damage) {
+    pub fn finish_excision(&mut self, damage: &Damage) {
         if let Some(at) = self.excising.iter().position(|other| other == damage) {
             self.excising.swap_remove(at);
         }
@@ -223,7 +224,7 @@ impl Applier {
 }
 
 /// Returns the local replicas that wait for a rebuild, in key order.
-pub fn rebuilding(directory: &RegionDirectory) -> Vec<RegionId> {
+pub fn rebuilding_regions(directory: &RegionDirectory) -> Vec<RegionId> {
     let locals = directory.all().into_iter();
     locals.filter(|local| local.view().needs_rebuild()).map(|local| local.id()).collect()
 }
@@ -257,5 +258,5 @@ pub(super) fn put_marker(batch: &mut WriteBatch, region: RegionId) {
 /// Returns the part of the damage that lies in a region.
 fn part_in(damage: &Damage, region: &Region) -> Option<Damage> {
     let mut parts = Cf::region(&region.range.start, &region.range.end).into_iter();
-    parts.find_map(|(cf, range)| damage.inside(cf, &range))
+    parts.find_map(|(cf, range)| damage.intersection(cf, &range))
 }

@@ -59,7 +59,7 @@ impl BackgroundQuota {
     }
 
     /// Returns how long to wait before accepting more requests.
-    pub(crate) fn pause(&self, now: Instant) -> Duration {
+    pub(crate) fn required_pause(&self, now: Instant) -> Duration {
         self.paused_until.since(now)
     }
 }
@@ -72,7 +72,7 @@ mod tests {
     fn serve(quota: &mut BackgroundQuota, (from, to): (u64, u64), foreground_work: u64) -> u128 {
         quota.on_request(Instant::from_millis(from));
         quota.on_response(Instant::from_millis(to), foreground_work, false);
-        quota.pause(Instant::from_millis(to)).as_millis()
+        quota.required_pause(Instant::from_millis(to)).as_millis()
     }
 
     #[test]
@@ -97,6 +97,6 @@ mod tests {
         let quota = &mut BackgroundQuota::new(10, 1, 0);
         quota.on_request(Instant::from_millis(10));
         quota.on_response(Instant::from_millis(11), 1, true);
-        assert_eq!(serve(quota, (12, 13), 1), 25, "3 ms cost a 27 ms pause, 2 already past");
+        assert_eq!(serve(quota, (12, 13), 1), 25, "2 ms of the 27 ms pause have passed");
     }
 }

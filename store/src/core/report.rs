@@ -42,7 +42,7 @@ const READ_KEYS: u64 = 65_536;
 /// A replica that lags by more entries than this, in its log or in applying, is reported as
 /// pending. So is a stalled one.
 const PENDING_LAG: u64 = MAX_BEHIND;
-/// A replica that is unreachable for this long is reported as down. A restart takes less.
+/// A replica that is unreachable for this long is reported as down. A restart takes less time.
 const DOWN_AFTER: Duration = Duration::from_secs(10);
 
 /// Tracks what was reported on the current stream, in order to send only changes.
@@ -65,9 +65,9 @@ struct ReportedRegion {
     /// Whether the region was frozen for a merge.
     frozen: bool,
     /// The timestamp up to which locks were resolved.
-    resolved: Tso,
+    resolved_ts: Tso,
     /// The timestamp up to which GC has removed old versions.
-    collected: Tso,
+    collected_ts: Tso,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -111,7 +111,7 @@ impl Reporter {
             Arc::ptr_eq(&sent.region, region) && sent.term == local.view().term()
         };
         sent.is_some_and(|sent| {
-            local.replicated().is_some_and(|region| is_unchanged(sent, &region))
+            local.replicated_region().is_some_and(|region| is_unchanged(sent, &region))
         })
     }
 
@@ -183,8 +183,8 @@ fn build_report(
     let merging = merging.map(|(_, merging)| wire::MergingReport {
         target_id: merging.target.0,
         target_epoch: Some(merging.target_epoch.into()),
-        frozen_index: merging.frozen.0,
-        everywhere: view.lowest_match() >= merging.frozen,
+        frozen_index: merging.frozen_index.0,
+        everywhere: view.lowest_match() >= merging.frozen_index,
     });
     let leader = *region.peer(local.peer())?;
     let stats = local.stats();
@@ -195,61 +195,61 @@ fn build_report(
     };
     let replication = view.replication();
     let frozen = merging.is_some();
-    let (bytes, resolved) = (stats.bytes(), local.resolved(region.epoch.version));
-    let now = ReportedRegion {
+    let (bytes, resolved) = (stats.bytes(), local.resolved_ts(region.epoch.version));
+    let current = ReportedRegion {
         region,
         term,
         bytes,
         counters,
         replication,
         frozen,
-        resolved,
-        collected: local.collected(),
+        resolved_ts: resolved,
+        collected_ts: local.collected_ts(),
     };
     // Traffic from before this store led the region is not leader load.
     let last = before.as_ref().map_or(counters, |before| before.counters);
-    let since = RegionCounters {
+    let delta = RegionCounters {
         // Saturate, because a recreated replica of the region counts from zero.
         written_bytes: counters.written_bytes.saturating_sub(last.written_bytes),
         written_keys: counters.written_keys.saturating_sub(last.written_keys),
         read_keys: counters.read_keys.saturating_sub(last.read_keys),
     };
     match before {
-        Some(before) if !full && !differs(&before, &now, since) => return Some((before, None)),
+        Some(before) if !full && !differs(&before, &current, delta) => return Some((before, None)),
         Some(_) | None => {}
     }
     let commit_index = view.committed().0;
     let mut report = RegionReport {
-        region: Some(now.region.as_ref().into()),
+        region: Some(current.region.as_ref().into()),
         leader: Some(leader.into()),
         term: term.0,
-        approximate_bytes: now.bytes,
+        approximate_bytes: current.bytes,
         approximate_keys: stats.keys(),
-        written_bytes: since.written_bytes,
-        written_keys: since.written_keys,
-        read_keys: since.read_keys,
+        written_bytes: delta.written_bytes,
+        written_keys: delta.written_keys,
+        read_keys: delta.read_keys,
         commit_index,
         last_index: commit_index,
         merging,
         resolved_safe_point: resolved.0,
-        collected_safe_point: now.collected.0,
+        collected_safe_point: current.collected_ts.0,
         ..RegionReport::default()
     };
-    if let Some(replication) = &now.replication {
+    if let Some(replication) = &current.replication {
         add_replication(&mut report, replication, at);
     }
-    Some((now, Some(report)))
+    Some((current, Some(report)))
 }
 
 fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, now: Instant) {
     let silence =
         |peer: &PeerProgress| peer.unresponsive_since.map_or(Duration::ZERO, |at| now.since(at));
-    let last = replication.last.0;
+    let last = replication.last_index.0;
     report.last_index = last;
     // Use the commit index sampled with the applied indexes, which are compared with it.
     report.commit_index = replication.committed.0;
     for peer in &replication.peers {
-        if peer.snapshot
+        if peer.needs_snapshot
             || peer.stalled
             || peer.matched.0 + PENDING_LAG < last
             || replication.unapplied(peer) > PENDING_LAG
@@ -269,50 +269,53 @@ fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, n
     }
 }
 
-fn differs(before: &ReportedRegion, now: &ReportedRegion, since: RegionCounters) -> bool {
-    !Arc::ptr_eq(&before.region, &now.region)
-        || replication_changed(before.replication.as_ref(), now.replication.as_ref())
-        || before.term != now.term
+fn differs(before: &ReportedRegion, current: &ReportedRegion, delta: RegionCounters) -> bool {
+    !Arc::ptr_eq(&before.region, &current.region)
+        || replication_changed(before.replication.as_ref(), current.replication.as_ref())
+        || before.term != current.term
         || before.frozen
-        || now.frozen
-        || (before.resolved, before.collected) != (now.resolved, now.collected)
-        || before.bytes.abs_diff(now.bytes) >= SIZE_STEP.max(before.bytes / 8)
-        || since.written_bytes >= WRITTEN_BYTES
-        || since.written_keys >= WRITTEN_KEYS
-        || since.read_keys >= READ_KEYS
+        || current.frozen
+        || (before.resolved_ts, before.collected_ts) != (current.resolved_ts, current.collected_ts)
+        || before.bytes.abs_diff(current.bytes) >= SIZE_STEP.max(before.bytes / 8)
+        || delta.written_bytes >= WRITTEN_BYTES
+        || delta.written_keys >= WRITTEN_KEYS
+        || delta.read_keys >= READ_KEYS
 }
 
 /// Returns true if replication progress has changed, or a peer is unreachable or gets a snapshot.
 fn replication_changed(
     before: Option<&ReplicationStatus>,
-    now: Option<&ReplicationStatus>,
+    current: Option<&ReplicationStatus>,
 ) -> bool {
-    let needs_report = |peer: &PeerProgress| peer.snapshot || peer.unresponsive_since.is_some();
-    before != now || now.is_some_and(|now| now.peers.iter().any(needs_report))
+    let needs_report =
+        |peer: &PeerProgress| peer.needs_snapshot || peer.unresponsive_since.is_some();
+    before != current || current.is_some_and(|status| status.peers.iter().any(needs_report))
 }
 
 /// Adds the number of snapshot transfers and the progress of outgoing ones. A queued snapshot is
 /// reported with zero bytes sent and the region's approximate size.
 pub fn add_snapshots(report: &mut StoreReport, snapshots: &[SnapshotProgress]) {
     let running = |sending| {
-        snapshots.iter().filter(|one| one.running && one.sending == sending).count() as u32
+        snapshots.iter().filter(|snapshot| snapshot.running && snapshot.sending == sending).count()
+            as u32
     };
     (report.snapshots_sending, report.snapshots_receiving) = (running(true), running(false));
     for report in &mut report.regions {
         let region = report.region.as_ref().map_or(0, |region| region.id);
         for progress in &mut report.progress {
-            let is_sent_to_peer = |one: &&SnapshotProgress| {
-                one.sending && (one.group.0, one.peer.0) == (region, progress.peer_id)
+            let is_sent_to_peer = |snapshot: &&SnapshotProgress| {
+                snapshot.sending
+                    && (snapshot.group.0, snapshot.peer.0) == (region, progress.peer_id)
             };
-            let Some(one) = snapshots.iter().find(is_sent_to_peer) else { continue };
-            let estimated_bytes = match one.total_bytes {
+            let Some(snapshot) = snapshots.iter().find(is_sent_to_peer) else { continue };
+            let estimated_bytes = match snapshot.total_bytes {
                 0 => report.approximate_bytes,
                 known => known,
             };
-            progress.snapshot_sent_bytes = one.bytes;
+            progress.snapshot_sent_bytes = snapshot.bytes;
             // Report at least 1, because 0 means that there is no snapshot.
-            progress.snapshot_total_bytes = estimated_bytes.max(one.bytes).max(1);
-            progress.snapshot_queue = one.queue;
+            progress.snapshot_total_bytes = estimated_bytes.max(snapshot.bytes).max(1);
+            progress.snapshot_queue = snapshot.queue_progress;
         }
     }
 }

@@ -115,7 +115,8 @@ fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
 }
 
 impl Applier {
-    /// Takes a snapshot of a region at its applied index. Returns `None` without intact local data.
+    /// Takes a snapshot of a region at its applied index. Returns `None` if this store has no
+    /// intact data for the region.
     ///
     /// # Errors
     /// Currently never fails.
@@ -153,14 +154,14 @@ impl Applier {
     /// either keeps the old state or finishes the installation, depending on what reached the disk.
     pub fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
         let SnapshotInstall { group, id, index, term, state, mut batch } = install;
-        let here = |local: &Arc<LocalRegion>| match &*local.state() {
+        let is_hosted = |local: &Arc<LocalRegion>| match &*local.state() {
             ReplicaState::Uninitialized { .. }
             | ReplicaState::Serving(_)
             | ReplicaState::Merging(..)
             | ReplicaState::Installing(_) => true,
             ReplicaState::Removing(_) | ReplicaState::Tombstone => false,
         };
-        let Some(local) = self.directory.get(group).filter(here) else {
+        let Some(local) = self.directory.get(group).filter(is_hosted) else {
             tracing::warn!(region = %group, "dropped a snapshot of a region that was removed");
             return Ok(InstallOutcome::default());
         };

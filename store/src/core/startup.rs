@@ -55,7 +55,7 @@ impl Applier {
             groups.extend(applier.recover_region(id, state, applied.get(&id))?);
         }
         groups.sort_by_key(|new| new.group);
-        let mut staged = applier.engine.staged()?;
+        let mut staged = applier.engine.staged_files()?;
         // Keep files staged for ingestion, because a log entry may still refer to them.
         staged.retain(|name| ingest::parse_staged_name(name).is_none());
         staged.iter().try_for_each(|name| applier.engine.discard_staged(name))?;

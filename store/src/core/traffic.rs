@@ -24,19 +24,19 @@ impl TrafficMeter {
         let mut traffic = Vec::new();
         for local in replicas {
             let stats = local.stats();
-            let now = TrafficCounts {
+            let current = TrafficCounts {
                 read_keys: stats.read_keys(),
                 written_keys: stats.written_keys(),
                 written_bytes: stats.written_bytes(),
             };
-            self.last.insert(local.id(), now);
+            self.last.insert(local.id(), current);
             let before = last.get(&local.id()).copied().unwrap_or_default();
-            let read_keys = now.read_keys.saturating_sub(before.read_keys);
+            let read_keys = current.read_keys.saturating_sub(before.read_keys);
             let mut counts = TrafficCounts { read_keys, ..TrafficCounts::default() };
             // Every replica applies a write, so count it only on the leader.
             if local.view().is_leader() {
-                counts.written_keys = now.written_keys.saturating_sub(before.written_keys);
-                counts.written_bytes = now.written_bytes.saturating_sub(before.written_bytes);
+                counts.written_keys = current.written_keys.saturating_sub(before.written_keys);
+                counts.written_bytes = current.written_bytes.saturating_sub(before.written_bytes);
             }
             if counts != TrafficCounts::default() {
                 traffic.push(RegionTraffic { region_id: local.id().0, counts: Some(counts) });

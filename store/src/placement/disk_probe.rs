@@ -131,7 +131,7 @@ fn probe(path: &Path, file: &mut Option<File>) -> io::Result<Duration> {
 }
 
 /// Returns the total time that this thread has waited for a CPU, if the OS reports it (Linux does).
-/// That time is no fault of the disk.
+/// The probe subtracts this time, because it is not disk latency.
 fn cpu_wait() -> Option<Duration> {
     let statistics = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     statistics.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)

@@ -1,7 +1,7 @@
 //! Periodically samples disk and engine usage on a blocking thread.
 //!
-//! Both queries access files. Reports are built on the network thread, so they use the latest
-//! sample.
+//! Both queries access files. Reports are built on the network thread, which must not block, so
+//! they use the latest sample.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +26,12 @@ pub(super) struct DiskUsage {
 /// Takes a sample and publishes it in `last`.
 pub(super) async fn take(joiner: &Joiner, last: &watch::Sender<DiskUsage>) {
     let (engine, dir) = (Arc::clone(&joiner.engine), joiner.dir.clone());
-    let taken = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         let stats = engine.stats();
         let disk = space(&dir).unwrap_or_default();
         DiskUsage { disk, used: stats.sst_bytes + stats.blob_bytes + stats.wal_bytes }
     });
-    match taken.await {
+    match task.await {
         Ok(sample) => drop(last.send_replace(sample)),
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The process is exiting.

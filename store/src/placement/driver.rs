@@ -61,7 +61,7 @@ pub(crate) struct AgentDriver {
 
 /// The driver's running tasks and open streams.
 struct DriverTasks {
-    sample: watch::Receiver<DiskUsage>,
+    disk_usage: watch::Receiver<DiskUsage>,
     tasks: JoinSet<AgentEvent>,
     reports: Option<mpsc::Sender<StoreReport>>,
     orders: BoxStream<'static, AgentEvent>,
@@ -71,10 +71,10 @@ struct DriverTasks {
 impl AgentDriver {
     /// Runs until the process exits.
     pub(crate) async fn run(self, agent: Agent, inputs: DriverInputs) {
-        let last = watch::Sender::new(DiskUsage::default());
-        disk_usage::take(&self.joiner, &last).await;
+        let latest_usage = watch::Sender::new(DiskUsage::default());
+        disk_usage::take(&self.joiner, &latest_usage).await;
         let work = DriverTasks {
-            sample: last.subscribe(),
+            disk_usage: latest_usage.subscribe(),
             tasks: JoinSet::new(),
             reports: None,
             orders: futures::stream::pending().boxed(),
@@ -82,7 +82,7 @@ impl AgentDriver {
         };
         tokio::select! {
             () = self.drive(agent, inputs, work) => {}
-            () = disk_usage::sample_loop(&self.joiner, &last) => {}
+            () = disk_usage::sample_loop(&self.joiner, &latest_usage) => {}
         }
     }
 
@@ -92,16 +92,16 @@ impl AgentDriver {
             let event = tokio::select! {
                 region = inputs.changed_regions.next() => AgentEvent::Changed(region),
                 Some(unknown_peer) = inputs.unknown_peers.recv() => AgentEvent::UnknownPeer(unknown_peer),
-                Some(ended) = work.tasks.join_next() => match ended {
+                Some(result) = work.tasks.join_next() => match result {
                     Ok(event) => event,
                     Err(error) => {
-                        self.fatal.task(&error);
+                        self.fatal.report_panic(&error);
                         continue;
                     }
                 },
                 Some(event) = work.orders.next() => event,
-                Some((deadline, done)) = inputs.drain_requests.recv() => {
-                    work.drain_response = Some(done);
+                Some((deadline, reply)) = inputs.drain_requests.recv() => {
+                    work.drain_response = Some(reply);
                     AgentEvent::Stop(deadline)
                 }
                 Ok(()) = inputs.split.changed() => {
@@ -160,9 +160,10 @@ impl AgentDriver {
             .map_ok(|orders| orders.map_err(|status| status.message().to_owned()))
             .try_flatten()
             .chain(futures::stream::iter([Err("closed by placement".to_owned())]));
-        let ended =
+        let to_disconnect =
             |reason| AgentEvent::Disconnected(format!("the stream to placement ended: {reason}"));
-        work.orders = orders.map(move |it| it.map_or_else(ended, AgentEvent::Orders)).boxed();
+        work.orders =
+            orders.map(move |it| it.map_or_else(to_disconnect, AgentEvent::Orders)).boxed();
         work.reports = Some(reports);
     }
 
@@ -186,7 +187,7 @@ impl AgentDriver {
     async fn run_blocking(&self, write: impl FnOnce() -> Result<(), EngineError> + Send + 'static) {
         match tokio::task::spawn_blocking(write).await {
             Ok(result) => drop(result.inspect_err(|error| self.fatal.report_engine_error(error))),
-            Err(error) => self.fatal.task(&error),
+            Err(error) => self.fatal.report_panic(&error),
         }
     }
 
@@ -205,7 +206,7 @@ impl AgentDriver {
                 (work.reports, work.orders) = (None, futures::stream::pending().boxed());
             }
             AgentEffect::Report(mut report) => {
-                self.fill_report(&mut report, *work.sample.borrow());
+                self.fill_report(&mut report, *work.disk_usage.borrow());
                 report.transport = Some(Box::new(self.joiner.security.status()));
                 self.metrics.reports.add(1);
                 if work.reports.as_ref().is_some_and(|reports| reports.try_send(*report).is_err()) {
@@ -259,7 +260,7 @@ impl AgentDriver {
             AgentEffect::Destroy(region, peer) => self.node.destroy(region, peer),
             AgentEffect::LeadersDrained(left) => {
                 // The requester may have timed out.
-                let _ = work.drain_response.take().map(|done| done.send(left));
+                let _ = work.drain_response.take().map(|reply| reply.send(left));
             }
         }
         None

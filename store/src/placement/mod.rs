@@ -67,7 +67,8 @@ pub(crate) fn is_permanent(error: &Error) -> bool {
 pub(crate) struct PlacementHandle {
     /// The placement members from the configuration.
     configured_members: Vec<String>,
-    /// Also holds the placement members that were persisted in earlier runs.
+    /// The known addresses, including those of the placement members that were persisted in earlier
+    /// runs.
     addresses: Arc<AddressBook>,
     /// The expected cluster id; 0 accepts any.
     cluster_id: u64,
@@ -119,11 +120,13 @@ impl PlacementHandle {
     /// Connects, retrying until it succeeds. A wrong cluster id is fatal only on the first attempt:
     /// later, it may just mean that another cluster has taken over a member's address.
     async fn connect(&self) -> PlacementClient {
-        let to = |members| {
+        let connect_to = |members| {
             let (dialer, options) = (self.addresses.dialer(), PlacementOptions::default());
             PlacementClient::connect_with(dialer, self.cluster_id, members, options)
         };
-        match tokio::time::timeout(FIRST_CONNECT_TIMEOUT, to(&self.configured_members)).await {
+        match tokio::time::timeout(FIRST_CONNECT_TIMEOUT, connect_to(&self.configured_members))
+            .await
+        {
             Ok(Ok(client)) => return client,
             Ok(Err(error @ Error::WrongCluster { .. })) => {
                 self.fatal.report(self.refused(error));
@@ -135,7 +138,7 @@ impl PlacementHandle {
         all.extend(self.addresses.cluster.placement());
         let mut backoff = RetryState::default();
         loop {
-            match to(&all).await {
+            match connect_to(&all).await {
                 Ok(client) => return client,
                 Err(error) => {
                     wait(&mut backoff, &format!("placement cannot be reached: {error}")).await;
@@ -156,7 +159,7 @@ impl PlacementHandle {
 }
 
 impl ClusterServices for PlacementHandle {
-    fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
+    fn fetch_timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
         Box::pin(async {
             // The future that connects is large; box it so that commits do not have to copy it.
             let client = match self.client.get() {

@@ -125,7 +125,7 @@ async fn report_to(
         // original look stale.
         has_joined |= addresses.placement_connected.load(Ordering::Relaxed);
         if has_joined {
-            request.point = witness.point();
+            request.point = witness.run_point();
         }
         match member.observe(addresses, request.clone()).await {
             Ok(()) => {
@@ -136,7 +136,7 @@ async fn report_to(
                 }
             }
             Err(status) if status.code() == Code::DataLoss => {
-                return witness.refused(member.name(), &status).await;
+                return witness.stop_if_rejected(member.name(), &status).await;
             }
             Err(status) => {
                 tracing::debug!(member = member.address, %status, "failed to report progress to a placement member")
@@ -155,7 +155,7 @@ async fn report_refusal(
     error: &EngineError,
 ) {
     let mut detector = FaultDetector::default();
-    detector.failed(&error.to_string());
+    detector.record_failure(&error.to_string());
     detector.refused_as_older_copy(false);
     let report = ConditionReport {
         cluster_id: identity.cluster_id,

@@ -8,7 +8,7 @@ use quorate_proto::{NodeId, StoreId};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::tests::{Client, written};
+use super::tests::{Client, put_response};
 use super::transactions_tests::{commit, prewrite, put as mutation};
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, get, put};
@@ -38,7 +38,7 @@ async fn reads_and_small_writes_overtake_a_delayed_write() {
 
     let delayed = client.next().await;
     assert_eq!(delayed.request_ids, [2]);
-    assert_eq!(written(&delayed, 0).region_error, None);
+    assert_eq!(put_response(&delayed, 0).region_error, None);
     assert_eq!(store.metrics.writes_delayed.get(), 1);
 }
 

@@ -31,7 +31,7 @@ impl RequestHandler {
         if !self.is_large(&read) {
             self.metrics.disk_reads.add(1);
         }
-        let is_single_key = !read.is_scan() && read.items() <= 1;
+        let is_single_key = !read.is_scan() && read.max_keys() <= 1;
         let bytes = if is_single_key { VALUE_BYTES } else { MAX_ANSWER_BYTES };
         let quota = quota.cloned().unwrap_or_else(|| self.budget.quota(None));
         self.reserve_and_read(bytes, quota, read, token);
@@ -46,7 +46,8 @@ impl RequestHandler {
         token: RequestToken,
     ) {
         // Scans and point reads have separate queues, so neither kind delays the other.
-        let readers = Arc::clone(if read.is_scan() { &self.scans } else { &self.disk_reads });
+        let readers =
+            Arc::clone(if read.is_scan() { &self.scan_permits } else { &self.disk_reads });
         let reservation = self.budget.reserve(bytes, &quota, &readers).now_or_never();
         if let Some((reservation, reader)) = reservation.flatten() {
             return self.spawn_read(reservation, reader, quota, read, token);

@@ -12,7 +12,7 @@ use crate::core::mvcc::WaitFor;
 pub(crate) trait ClusterServices: Send + Sync + 'static {
     /// Returns a timestamp greater than all issued before this call, or `None` if none is
     /// available.
-    fn timestamp(&self) -> BoxFuture<'_, Option<Tso>>;
+    fn fetch_timestamp(&self) -> BoxFuture<'_, Option<Tso>>;
     /// Commits or rolls back the transactions that own `locks`, and releases the locks. A lock that
     /// cannot be resolved is left for the next request that encounters it.
     fn end_transactions(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()>;

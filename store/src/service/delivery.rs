@@ -1,8 +1,9 @@
-//! The response body of every client call: tonic's messages, with streamed responses between them.
+//! The response body of every client call: tonic's messages, with *streamed responses* (large
+//! responses that are read while they are sent) between them.
 //!
-//! It passes data to the transport in chunks, so that a client's progress is visible, and ties each
-//! response's memory reservation to its encoded bytes, so that it is released only once they are
-//! sent.
+//! The body passes data to the transport in chunks, so that a client's progress is visible, and
+//! ties each response's memory reservation to its encoded bytes, so that the reservation is
+//! released only once those bytes are sent.
 //!
 //! gRPC cannot interleave the messages of one stream. Small responses therefore wait for the
 //! streamed response that is being transferred, but not for one that is still queued or whose size

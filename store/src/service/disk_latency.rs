@@ -33,7 +33,7 @@ impl DiskLatency {
         self.mean.load(Ordering::Relaxed) <= HANDOFF_COST.as_nanos() as u64
     }
 
-    /// Records that reading `keys` keys took `total` in total.
+    /// Records a read of `keys` keys that took `total` altogether.
     pub(super) fn record(&self, total: Duration, keys: u64) {
         let per_key = (total.min(MAX_LATENCY).as_nanos() as u64) / keys.max(1);
         let mean = self.mean.load(Ordering::Relaxed);
@@ -60,7 +60,7 @@ mod tests {
         assert_eq!(reads_until(&disk, false, memory), 10_000, "fast reads stay inline");
         assert_eq!(reads_until(&disk, false, Duration::from_secs(3_600)), 1);
         assert!(reads_until(&disk, true, memory) < 2_000, "even a long stall is forgotten");
-        // One slow read in a hundred blocks the others for longer than they take in total.
+        // A single slow read takes longer than 99 fast ones together, so it dominates the average.
         for _ in 0..10 {
             disk.record(disk_read, 1);
             (0..99).for_each(|_| disk.record(memory, 1));

@@ -36,7 +36,8 @@ async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile
     }
     engine.write(batch).unwrap();
     engine.flush().unwrap();
-    // Compact the file now. Otherwise releasing a snapshot would, and the new file is not cached.
+    // Compact the file now. Otherwise releasing a snapshot would trigger the compaction during the
+    // test, and its output would not be cached.
     let mut batch = WriteBatch::new();
     batch.delete(Cf::Data, "a000-absent");
     engine.write(batch).unwrap();
@@ -45,8 +46,8 @@ async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile
     drop(engine);
     let engine = open();
     let store = TestStore::on(Arc::new(engine.clone()), StoreLimitsConfig::default());
-    // Simulate a slow disk. About a thousand fast reads would reset the estimate.
-    store.handler.disk.record(Duration::from_secs(1), 1);
+    // Simulate a slow disk. About a thousand fast reads would reset the latency estimate.
+    store.handler.disk_latency.record(Duration::from_secs(1), 1);
     (store, engine, dir)
 }
 
@@ -96,7 +97,7 @@ async fn disk_read_does_not_block_other_reads() {
 async fn cache_miss_is_read_inline_if_the_disk_is_fast() {
     let (store, _engine, _dir) = store(2, 5_000).await;
     for _ in 0..3_000 {
-        store.handler.disk.record(Duration::from_micros(5), 1);
+        store.handler.disk_latency.record(Duration::from_micros(5), 1);
     }
     let all = store.stream(vec![get(0)]).next().now_or_never().unwrap().unwrap().unwrap();
     assert_eq!(all.request_ids, [1]);
@@ -107,11 +108,11 @@ async fn cache_miss_is_read_inline_if_the_disk_is_fast() {
 async fn large_value_is_read_on_a_blocking_thread_and_does_not_count_as_disk_latency() {
     const VALUE: usize = 4 << 20;
     let (store, _engine, _dir) = store(0, 0).await;
-    while !store.handler.disk.is_fast() {
-        store.handler.disk.record(Duration::from_micros(5), 1);
+    while !store.handler.disk_latency.is_fast() {
+        store.handler.disk_latency.record(Duration::from_micros(5), 1);
     }
     store.handler.call(put(key(0), vec![7; VALUE])).await;
-    let before = format!("{:?}", store.handler.disk);
+    let before = format!("{:?}", store.handler.disk_latency);
     let mut responses = store.stream(vec![get(0)]);
     assert!(responses.next().now_or_never().is_none(), "a large cached value is not copied inline");
     let message = tokio::time::timeout(TIMEOUT, responses.next()).await.unwrap();
@@ -119,7 +120,7 @@ async fn large_value_is_read_on_a_blocking_thread_and_does_not_count_as_disk_lat
         panic!()
     };
     assert_eq!((&found.region_error, found.value.len()), (&None, VALUE));
-    assert_eq!(format!("{:?}", store.handler.disk), before);
+    assert_eq!(format!("{:?}", store.handler.disk_latency), before);
 }
 
 #[tokio::test]
@@ -127,7 +128,7 @@ async fn unary_call_reads_from_disk_with_and_without_a_lease() {
     let (store, _engine, _dir) = store(2, 5_000).await;
     let found = ask!(store, RawGet = get(0));
     assert_eq!((found.region_error, found.value.len()), (None, 5_000));
-    store.revoke(LEFT);
+    store.revoke_lease(LEFT);
     let found = ask!(store, RawGet = get(1));
     assert_eq!((found.region_error, found.value.len()), (None, 5_000));
     assert_eq!(store.metrics.disk_reads.get(), 2);

@@ -49,7 +49,7 @@ impl RequestHandler {
                 let parsed =
                     ClientRequest::parse_for(cmd, permissions.current(), |why| denied = Some(why));
                 if let Some(denial) = denied {
-                    permissions.caller.security().denied(&permissions.caller, &denial);
+                    permissions.caller.security().record_denial(&permissions.caller, &denial);
                 }
                 parsed?
             }
@@ -124,7 +124,7 @@ impl RequestHandler {
             WaitOutcome::Streamed(response) => return RequestProgress::Streamed(response),
             WaitOutcome::Done => Ok(RequestOutput::Done),
             WaitOutcome::Refused(refusal) => {
-                Err(request::refused(&self.directory, kind, region, refusal))
+                Err(request::refusal_to_failure(&self.directory, kind, region, refusal))
             }
             WaitOutcome::RegionError(error) => Err(RequestFailure::Region(*error)),
             WaitOutcome::Lost => Err(request::no_response_failure(kind, region)),

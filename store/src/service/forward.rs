@@ -3,8 +3,8 @@
 //!
 //! The relay copies HTTP/2 bodies without decoding them, so unary calls and `BatchCommands` work
 //! alike and flow control reaches from end to end. It dials only stores that placement has named.
-//! It replaces the metadata by the client's identity, which the target trusts only from a node and
-//! authorizes like a direct call. A call that carries an identity is never relayed again.
+//! It replaces that metadata with the client's identity, which the target trusts only from a node
+//! and authorizes like a direct call. A call that carries an identity is never relayed again.
 //!
 //! Each client connection has its own connection to a target. A shared one would let a client that
 //! does not read use up the flow control window and the target's response quota for all other
@@ -60,7 +60,7 @@ pub(crate) struct Forwarding<S> {
 struct CallRelay {
     own_address: String,
     addresses: Arc<AddressBook>,
-    connections: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
 }
 
 /// The relay connections that are open for one client connection. They close with it.
@@ -93,7 +93,10 @@ impl<S> Forwarding<S> {
     ) -> Self {
         let max = connections.div_ceil(RELAY_LIMIT_DIVISOR).min(Semaphore::MAX_PERMITS);
         let connections = Arc::new(Semaphore::new(max));
-        Self { local, relay: Arc::new(CallRelay { own_address, addresses, connections }) }
+        Self {
+            local,
+            relay: Arc::new(CallRelay { own_address, addresses, connection_permits: connections }),
+        }
     }
 }
 
@@ -149,7 +152,9 @@ impl CallRelay {
                 let target = String::from_utf8_lossy(target.as_bytes()).into_owned();
                 let extensions = std::mem::take(request.extensions_mut());
                 let caller = Caller::of(&extensions)?;
-                request.headers_mut().insert(FORWARDED_FOR, identity(caller.principal())?);
+                request
+                    .headers_mut()
+                    .insert(FORWARDED_FOR, forwarded_for_header(caller.principal())?);
                 let channel = self.channel(caller, &target)?;
                 Ok(Some((target, channel)))
             }
@@ -158,14 +163,14 @@ impl CallRelay {
     }
 
     fn channel(&self, caller: &Caller, target: &str) -> Result<Channel, Status> {
-        let known = &self.addresses.cluster;
-        if known.version() < FORWARDING_SINCE {
+        let cluster = &self.addresses.cluster;
+        if cluster.version() < FORWARDING_SINCE {
             return Err(Status::failed_precondition(format!(
                 "forwarding needs the whole cluster to run this version; upgrade all servers, then run \
                  `quorate settings set cluster_version={FORWARDING_SINCE}`"
             )));
         }
-        let store = known.store_at(target).and_then(|node| Some((node, known.address(node)?)));
+        let store = cluster.store_at(target).and_then(|node| Some((node, cluster.address(node)?)));
         let Some((node, address)) = store else {
             return Err(Status::failed_precondition(format!(
                 "{FORWARDED_HOST} {target:?} is not the address of a store of this cluster"
@@ -177,7 +182,7 @@ impl CallRelay {
             return Ok(connection.channel.clone());
         }
         open.remove(&node);
-        let permit = Arc::clone(&self.connections).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&self.connection_permits).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(
                 "too many forwarded connections: the limit is a quarter of this store's `limits.connections`",
             )
@@ -196,7 +201,7 @@ impl CallRelay {
 }
 
 /// Returns the value of [`FORWARDED_FOR`] for a client.
-fn identity(client: &Principal) -> Result<HeaderValue, Status> {
+fn forwarded_for_header(client: &Principal) -> Result<HeaderValue, Status> {
     let origin = match client {
         Principal::Plain => OriginalCaller::Plain,
         Principal::Client(names) => OriginalCaller::Client(names.clone()),
@@ -219,13 +224,13 @@ fn original_caller(relay: &Caller, origin: &HeaderValue) -> Result<Caller, Statu
     };
     let Some(caller) = relay.on_behalf_of(origin) else {
         let denial = relay.permissions().check(Requirement::Node).err();
-        denial.iter().for_each(|denial| relay.security().denied(relay, denial));
+        denial.iter().for_each(|denial| relay.security().record_denial(relay, denial));
         return Err(Status::permission_denied(format!("only stores may send {FORWARDED_FOR}")));
     };
     match caller.permissions().check(Requirement::Authenticated) {
         Ok(()) => Ok(caller),
         Err(denial) => {
-            caller.security().denied(&caller, &denial);
+            caller.security().record_denial(&caller, &denial);
             Err(Status::unauthenticated(denial.to_string()))
         }
     }

@@ -15,7 +15,7 @@ use quorate_wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use tonic::Code;
 
 use super::StreamShutdown;
-use super::tests::{Client, value, written};
+use super::tests::{Client, get_response, put_response};
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, get, put, scan};
 
@@ -37,16 +37,16 @@ async fn stream_at_its_in_flight_limit_is_not_read() {
         "{charged_bytes}: decoded requests count before they start"
     );
 
-    let mut held = store.raft.held();
+    let mut held = store.raft.take_held();
     store.raft.finish(held.remove(0));
     assert_eq!(client.next().await.request_ids, [1]);
     assert!(client.poll().is_none());
     assert_eq!(store.raft.count(), 1, "one free slot admits one request");
-    held.extend(store.raft.held());
+    held.extend(store.raft.take_held());
     held.into_iter().for_each(|held| store.raft.finish(held));
     let mut seen = client.next().await.request_ids;
     assert!(client.poll().is_none());
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
+    store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
     seen.extend(client.next().await.request_ids);
     seen.sort_unstable();
     assert_eq!(seen, [2, 3, 4]);
@@ -58,7 +58,7 @@ async fn pending_requests_time_out() {
     let limits = StoreLimitsConfig { request_timeout_ms: 1, ..StoreLimitsConfig::default() };
     let store = TestStore::new(limits);
     store.raft.hold();
-    store.revoke(LEFT);
+    store.revoke_lease(LEFT);
     let mut client = Client::new(&store);
     client.send(vec![(1, put("a", "1")), (2, get("a"))]).await;
     let mut responses = Vec::new();
@@ -76,12 +76,12 @@ async fn pending_requests_time_out() {
     assert!(read.region_error.as_ref().unwrap().read_index_not_ready.is_some());
 
     // Late results are discarded, and the stream keeps working.
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
+    store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
     store.lead(LEFT);
     client.send(vec![(3, get("a"))]).await;
     let message = client.next().await;
     assert_eq!(message.request_ids, [3]);
-    assert_eq!(value(&message, 0).value, "1", "the late write did happen");
+    assert_eq!(get_response(&message, 0).value, "1", "the late write did happen");
 }
 
 #[tokio::test]
@@ -92,9 +92,9 @@ async fn dropped_request_still_gets_a_response() {
     client.send(vec![(1, put("a", "1"))]).await;
     assert!(client.poll().is_none());
     assert_eq!(store.handler.budget().requests(), 1);
-    drop(store.raft.held());
+    drop(store.raft.take_held());
     let message = client.next().await;
-    assert!(written(&message, 0).region_error.as_ref().unwrap().stale_command.is_some());
+    assert!(put_response(&message, 0).region_error.as_ref().unwrap().stale_command.is_some());
     assert_eq!(store.handler.budget().requests(), 0);
 }
 
@@ -108,7 +108,7 @@ async fn no_message_is_larger_than_clients_decode() {
     while seen.len() < 20 {
         let message = client.next().await;
         let bytes: usize =
-            (0..message.responses.len()).map(|at| value(&message, at).value.len()).sum();
+            (0..message.responses.len()).map(|at| get_response(&message, at).value.len()).sum();
         assert!(bytes <= MAX_ANSWER_BYTES, "{bytes}");
         seen.extend(message.request_ids);
     }
@@ -131,7 +131,7 @@ async fn a_large_scan_runs_on_a_blocking_thread() {
     assert_eq!((second.request_ids[0], found.kvs.len()), (1, 2));
 
     // The same without a lease, through ReadIndex.
-    store.revoke(LEFT);
+    store.revoke_lease(LEFT);
     let found = ask!(store, RawScan = scan("", 10));
     assert_eq!(found.kvs.len(), 2);
     client.send(vec![(3, scan("", 10))]).await;
@@ -150,7 +150,7 @@ async fn stopping_store_completes_accepted_requests_and_closes_the_stream() {
     store.handler.close_streams(StreamShutdown::All);
     client.send(vec![(2, put("b", "1"))]).await;
     assert!(client.poll().is_none());
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
+    store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
     assert_eq!(client.next().await.request_ids, [1]);
     assert!(client.responses.next().await.is_none(), "the second request was never read");
 }
@@ -167,7 +167,7 @@ async fn active_client_is_redirected_before_its_stream_closes() {
     tokio::time::advance(Duration::from_millis(90)).await;
     client.send(vec![(2, put("a", "2"))]).await;
     let message = client.next().await;
-    let error = written(&message, 0).region_error.as_ref().unwrap();
+    let error = put_response(&message, 0).region_error.as_ref().unwrap();
     assert!(error.not_leader.is_some(), "the write was definitely not applied");
     tokio::time::advance(Duration::from_millis(90)).await;
     assert!(client.poll().is_none(), "idle time counts from the last request");
@@ -211,7 +211,7 @@ async fn call_beyond_the_budget_gets_server_is_busy() {
     }
     let response = ask!(store, RawPut = put("b", "1"));
     assert!(response.region_error.unwrap().server_is_busy.is_some());
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
+    store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
     let response = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
     assert_eq!(response, ResponseCmd::RawPut(RawPutResponse::default()));
 }

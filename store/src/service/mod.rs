@@ -9,7 +9,7 @@
 //! * [`watchers`]: long polls for changes to raw keys; [`change_feed`]: changes to transactional
 //!   keys.
 //! * [`blocking_read`]: reads on blocking threads; [`disk_latency`]: decides when a cache miss
-//!   needs one.
+//!   needs such a thread.
 //! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
 //!   that sends them.
 //! * [`forward`]: calls that a client addresses to another store.
@@ -110,12 +110,12 @@ pub(crate) struct RequestHandler {
     runtime: Handle,
     watchers: Watchers,
     pub(crate) feeds: ChangeFeeds,
-    disk: DiskLatency,
+    disk_latency: DiskLatency,
     /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
-    scans: Arc<Semaphore>,
+    scan_permits: Arc<Semaphore>,
     /// Permits to compute the size of a streamed response. Separate, so that other scans do not
     /// queue behind that slow pass over the data.
-    measurements: Arc<Semaphore>,
+    measure_permits: Arc<Semaphore>,
     /// Permits for point reads on blocking threads.
     disk_reads: Arc<Semaphore>,
     shutdown_mode: AtomicU8,
@@ -158,9 +158,9 @@ pub(crate) struct HandlerDeps {
 
 impl RequestHandler {
     /// Creates the handler from its dependencies.
-    pub(crate) fn new(parts: HandlerDeps) -> Arc<Self> {
+    pub(crate) fn new(deps: HandlerDeps) -> Arc<Self> {
         let HandlerDeps { directory, engine, raft, metrics, time, fatal, limits, runtime, .. } =
-            parts;
+            deps;
         let reads = ReadPath::new(Arc::clone(&directory), Arc::clone(&engine));
         let concurrency = Arc::clone(reads.concurrency());
         let feed_limits = FeedLimits {
@@ -171,7 +171,7 @@ impl RequestHandler {
             reads,
             feeds: ChangeFeeds::new(Arc::clone(&directory), Arc::clone(&engine), feed_limits),
             transactions: TxnRuntime::new(Arc::clone(&directory), engine, concurrency),
-            cluster: parts.cluster,
+            cluster: deps.cluster,
             placement_calls: PlacementCalls::default(),
             directory,
             raft,
@@ -181,9 +181,9 @@ impl RequestHandler {
             time,
             fatal,
             watchers: Watchers::new(limits.requests),
-            disk: DiskLatency::default(),
-            scans: Arc::new(Semaphore::new(limits.concurrent_scans)),
-            measurements: Arc::new(Semaphore::new(limits.concurrent_scans)),
+            disk_latency: DiskLatency::default(),
+            scan_permits: Arc::new(Semaphore::new(limits.concurrent_scans)),
+            measure_permits: Arc::new(Semaphore::new(limits.concurrent_scans)),
             disk_reads: Arc::new(Semaphore::new(limits.concurrent_disk_reads)),
             limits: RequestLimits::new(&limits),
             slow_log: SlowLog::disabled(),
@@ -293,8 +293,8 @@ impl RequestHandler {
         self.record_completion(&summary, &result, &timeline, at);
         if let Some(response) = streamed.filter(|_| result.is_ok()) {
             response.send(None);
-            // The outbox drops this placeholder. It is an error, so it cannot be mistaken for the
-            // result.
+            // The client gets the streamed response instead of this placeholder. The placeholder is
+            // an error, so it cannot be mistaken for the result.
             result = Err(RegionError::Busy("a large response was lost").into());
         }
         let mut response = to_wire(kind, result);

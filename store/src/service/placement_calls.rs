@@ -18,14 +18,17 @@ const CONCURRENT_SPLITS: usize = 64;
 
 /// Permits for calls to placement.
 pub(super) struct PlacementCalls {
-    reports: Arc<Semaphore>,
-    splits: Arc<Semaphore>,
+    report_permits: Arc<Semaphore>,
+    split_permits: Arc<Semaphore>,
 }
 
 impl Default for PlacementCalls {
     fn default() -> Self {
         let permits = |count| Arc::new(Semaphore::new(count));
-        Self { reports: permits(CONCURRENT_REPORTS), splits: permits(CONCURRENT_SPLITS) }
+        Self {
+            report_permits: permits(CONCURRENT_REPORTS),
+            split_permits: permits(CONCURRENT_SPLITS),
+        }
     }
 }
 
@@ -33,7 +36,7 @@ impl RequestHandler {
     /// Reports to placement, in the background, that one of its connections belongs to a raw API V1
     /// client.
     pub(super) fn report_raw_client(&self, connection: u32) {
-        let reports = Arc::clone(&self.placement_calls.reports);
+        let reports = Arc::clone(&self.placement_calls.report_permits);
         let Ok(permit) = reports.try_acquire_owned() else { return };
         let cluster = Arc::clone(&self.cluster);
         self.runtime.spawn(async move {
@@ -48,7 +51,7 @@ impl RequestHandler {
         caller: &Caller,
         request: SplitRegionRequest,
     ) -> SplitRegionResponse {
-        let denied = |denial: &_| caller.security().denied(caller, denial);
+        let denied = |denial: &_| caller.security().record_denial(caller, denial);
         let split =
             match RequestedSplit::parse(request, &self.directory, &caller.permissions(), denied) {
                 Ok(split) => split,
@@ -57,7 +60,7 @@ impl RequestHandler {
         if split.boundaries.is_empty() {
             return split.response(Ok(vec![split.region.clone()]));
         }
-        let Ok(permit) = Arc::clone(&self.placement_calls.splits).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.placement_calls.split_permits).try_acquire_owned() else {
             return refusal(busy("too many SplitRegion calls are running on this store"));
         };
         // Placement's audit event names this store, not the client.

@@ -42,11 +42,11 @@ impl RequestHandler {
                 PendingOp::BlockingRead(Box::new(read)),
             );
         }
-        let (mut next, mut at) = (read.next(&self.reads, now), None);
+        let (mut next, mut executed_at) = (read.next(&self.reads, now), None);
         loop {
             next = match next {
                 ReadStep::Execute(admitted) => {
-                    if admitted.renew() {
+                    if admitted.should_renew_lease() {
                         self.raft.renew_lease(admitted.region());
                     }
                     let found = read_engine(&read, &admitted);
@@ -63,7 +63,7 @@ impl RequestHandler {
                         );
                     }
                     let now = clock::now();
-                    at = Some(now);
+                    executed_at = Some(now);
                     read.on_executed(&self.reads, &admitted, found, now)
                 }
                 ReadStep::ReadIndex(region) => {
@@ -80,25 +80,25 @@ impl RequestHandler {
                         PendingOp::Tick(command, Box::new(read)),
                     );
                 }
-                ReadStep::Stale => self.stale(&read, at.unwrap_or(now)),
+                ReadStep::Stale => self.advance_stale_read(&read, executed_at.unwrap_or(now)),
                 ReadStep::Respond(result) => {
                     if let Err(RequestFailure::Engine(error)) = &result {
                         self.fatal.report_engine_error(error);
                     }
-                    return RequestProgress::Done(result, at);
+                    return RequestProgress::Done(result, executed_at);
                 }
             }
         }
     }
 
-    fn stale(&self, read: &ReadRequest, now: Instant) -> ReadStep {
+    fn advance_stale_read(&self, read: &ReadRequest, now: Instant) -> ReadStep {
         let quiescence_proof = |quiesced| self.raft.quiescence_proof(quiesced);
         let clock = StaleClock {
             now,
-            latest_ms: self.time.latest(now),
+            latest_ms: self.time.upper_bound_at(now),
             quiescence_proof: &quiescence_proof,
         };
-        let next = read.stale(&self.reads, self.limits.stale_read_ms(), &clock);
+        let next = read.admit_stale(&self.reads, self.limits.stale_read_ms(), &clock);
         let counter = match &next {
             ReadStep::Execute(_) => &self.metrics.stale_reads,
             ReadStep::Respond(Err(RequestFailure::Region(RegionError::DataIsNotReady {
@@ -127,7 +127,7 @@ impl RequestHandler {
         if mode == ReadMode::NonBlocking {
             let found = read.execute(&self.reads, admitted, ReadMode::NonBlocking);
             let not_in_memory = matches!(found, Err(ReadError::Engine(EngineError::Incomplete)));
-            if !not_in_memory || read.is_scan() || !self.disk.is_fast() {
+            if !not_in_memory || read.is_scan() || !self.disk_latency.is_fast() {
                 return found;
             }
         }
@@ -136,14 +136,14 @@ impl RequestHandler {
         // The latency of a read that copies a lot of data says nothing about the disk.
         let copied = found.as_ref().map_or(0, response_accounting::size);
         if !read.is_scan() && !self.is_large(read) && copied <= MAX_NONBLOCKING_BYTES {
-            self.disk.record(clock::now().since(started_at), read.items());
+            self.disk_latency.record(clock::now().since(started_at), read.max_keys());
         }
         found
     }
 
     /// Returns true if a read would occupy the network thread for too long.
     pub(super) fn is_large(&self, read: &ReadRequest) -> bool {
-        read.items() > self.limits.inline_scan_pairs()
+        read.max_keys() > self.limits.inline_scan_pairs()
     }
 
     /// Resumes a read once the in-flight commits that block it are applied.
@@ -179,7 +179,7 @@ impl RequestHandler {
         });
     }
 
-    /// Continues a read on a follower once the leader has responded to its barrier.
+    /// Continues a read on a follower once the leader has responded to the read barrier.
     pub(super) fn read_after_barrier(
         self: &Arc<Self>,
         store: StoreId,
@@ -207,7 +207,7 @@ impl RequestHandler {
     ) {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
-            let fresh = handler.cluster.timestamp().await;
+            let fresh = handler.cluster.fetch_timestamp().await;
             handler.metrics.timestamp_wait.record(clock::now().since(token.timeline.since()));
             match read.check_time(fresh) {
                 Ok(()) => token.complete(WaitOutcome::ReadReady(read)),

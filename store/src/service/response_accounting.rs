@@ -19,14 +19,14 @@ const ENVELOPE_BYTES: usize = 64;
 
 /// Classifies a result for the request metrics.
 pub(super) fn outcome(response: &RequestResult) -> RequestOutcome {
-    let refused = match response {
+    let region_error = match response {
         Ok(_) => return RequestOutcome::Ok,
         Err(RequestFailure::Invalid(_)) => return RequestOutcome::Invalid,
         Err(RequestFailure::Undetermined(_)) => return RequestOutcome::Undetermined,
         Err(RequestFailure::Engine(_)) => return RequestOutcome::Busy,
-        Err(RequestFailure::Region(refused)) => refused,
+        Err(RequestFailure::Region(region_error)) => region_error,
     };
-    match refused {
+    match region_error {
         RegionError::StoreNotMatch { .. }
         | RegionError::RegionNotFound(_)
         | RegionError::MismatchPeer { .. }

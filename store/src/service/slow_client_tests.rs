@@ -17,7 +17,7 @@ use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, context, get, put, scan};
 
 /// Bytes of each value.
-const VALUE: usize = 512 << 10;
+const VALUE_BYTES: usize = 512 << 10;
 /// A timeout that no step of these tests should reach.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,7 +29,7 @@ fn scan_all() -> RequestCmd {
 async fn store(limits: StoreLimitsConfig) -> TestStore {
     let store = TestStore::new(StoreLimitsConfig { inline_scan_pairs: 1, ..limits });
     for key in ["a", "b", "c", "d"] {
-        assert_eq!(ask!(store, RawPut = put(key, vec![7; VALUE])).region_error, None);
+        assert_eq!(ask!(store, RawPut = put(key, vec![7; VALUE_BYTES])).region_error, None);
     }
     store
 }
@@ -129,9 +129,9 @@ async fn failed_cas_reserves_response_memory_and_successful_cas_is_never_rejecte
         unread.push(ask!(store, RawCas = swap(Vec::new())));
     }
     let held: usize = unread.iter().map(|response| response.previous_value.len()).sum();
-    assert!((VALUE..=MIN_RESPONSE_BYTES as usize).contains(&held), "{held}");
+    assert!((VALUE_BYTES..=MIN_RESPONSE_BYTES as usize).contains(&held), "{held}");
     assert!(unread[39].region_error.as_ref().unwrap().server_is_busy.is_some());
-    assert!(ask!(store, RawCas = swap(vec![7; VALUE])).succeed);
+    assert!(ask!(store, RawCas = swap(vec![7; VALUE_BYTES])).succeed);
     drop(unread);
     assert_eq!(store.handler.budget().response_bytes(), 0);
 }

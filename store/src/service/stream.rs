@@ -1,7 +1,7 @@
 //! A `BatchCommands` stream: the hot path for client requests.
 //!
-//! One value handles both directions: when it is polled for the next outgoing message, it also
-//! reads the incoming ones. There is no task or channel in between. A request is decoded and
+//! One [`BatchStream`] handles both directions: when it is polled for the next outgoing message, it
+//! also reads the incoming ones. There is no task or channel in between. A request is decoded and
 //! started on the network thread, and lease reads complete in the same poll. All other requests
 //! wait in a slot table until their result arrives in the stream's [`Inbox`].
 //!
@@ -89,7 +89,7 @@ pub(crate) struct BatchStream {
     /// The ids of `requests`.
     request_ids: std::vec::IntoIter<u64>,
     /// Counts `requests` against the budget.
-    decoded: Option<RequestPermit>,
+    unstarted_permit: Option<RequestPermit>,
     /// The pending requests. A result that arrives after its request has timed out finds no entry,
     /// even if the slot has been reused.
     slots: SlotMap<SlotId, WaitingRequest>,
@@ -103,9 +103,9 @@ pub(crate) struct BatchStream {
     overflow: VecDeque<(u64, Option<ResponseCmd>)>,
     /// The timer of the next check for timed-out requests; `armed` is true while it is set.
     deadline: Pin<Box<tokio::time::Sleep>>,
-    armed: bool,
+    timer_armed: bool,
     /// The idle timer that closes the stream during shutdown.
-    linger: Option<Pin<Box<tokio::time::Sleep>>>,
+    linger_timer: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 impl BatchStream {
@@ -121,7 +121,7 @@ impl BatchStream {
             inbound: Some(Box::pin(inbound)),
             requests: Vec::new().into_iter(),
             request_ids: Vec::new().into_iter(),
-            decoded: None,
+            unstarted_permit: None,
             slots: SlotMap::with_key(),
             inbox,
             outcomes: VecDeque::new(),
@@ -130,8 +130,8 @@ impl BatchStream {
             throttle: None,
             overflow: VecDeque::new(),
             deadline: Box::pin(tokio::time::sleep(Duration::ZERO)),
-            armed: false,
-            linger: None,
+            timer_armed: false,
+            linger_timer: None,
         }
     }
 
@@ -154,7 +154,7 @@ impl BatchStream {
     }
 
     /// Resumes the requests whose results have arrived, and adds their responses to `out`.
-    fn collect(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
+    fn resume_completed(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
         if self.outcomes.is_empty() {
             self.inbox.take(&mut self.outcomes, cx.waker());
         }
@@ -240,7 +240,7 @@ impl BatchStream {
         self.overflow.extend(out.push(request_id, response));
     }
 
-    /// Starts the decoded requests. Returns false if a limit stops it.
+    /// Starts the decoded requests. Returns false if a limit keeps further requests from starting.
     fn begin(&mut self, out: &mut OutgoingBatch) -> bool {
         let mut now = None;
         loop {
@@ -254,7 +254,7 @@ impl BatchStream {
             }
             let next = self.requests.next().zip(self.request_ids.next());
             let Some((request, request_id)) = next else {
-                self.decoded = None;
+                self.unstarted_permit = None;
                 return true;
             };
             // Read the clock once for all requests that arrived together.
@@ -263,13 +263,13 @@ impl BatchStream {
         }
     }
 
-    /// Counts the decoded requests against the budget until all of them have started, because they
-    /// may be much larger than the started part of their message.
+    /// Counts the decoded requests against the budget until all of them have started, because the
+    /// requests that still wait may use much more memory than the started ones.
     fn charge_unstarted(&mut self) {
         let rest = self.requests.as_slice();
-        if self.decoded.is_none() && !rest.is_empty() {
+        if self.unstarted_permit.is_none() && !rest.is_empty() {
             let bytes = rest.iter().map(Request::encoded_len).sum();
-            self.decoded = Some(self.handler.budget.take(bytes));
+            self.unstarted_permit = Some(self.handler.budget.take(bytes));
         }
     }
 
@@ -325,7 +325,7 @@ impl BatchStream {
                 Err(status)
             }
             Poll::Ready(Some(Ok(message))) => {
-                self.linger = None;
+                self.linger_timer = None;
                 self.handler.metrics.batches_in.add(1);
                 if message.requests.len() != message.request_ids.len() {
                     self.inbound = None;
@@ -351,7 +351,7 @@ impl BatchStream {
         if self.handler.shutdown_mode() == StreamShutdown::Never {
             return false;
         }
-        let linger = self.linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+        let linger = self.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
         linger.as_mut().poll(cx).is_ready()
     }
 
@@ -361,15 +361,15 @@ impl BatchStream {
         // The stream is not polled while a large response is sent. Results that have arrived
         // meanwhile must not be reported as lost.
         while !self.slots.is_empty() && self.outcomes.is_empty() {
-            if !self.armed {
+            if !self.timer_armed {
                 let next = tokio::time::Instant::now() + timeout / 8;
                 self.deadline.as_mut().reset(next);
-                self.armed = true;
+                self.timer_armed = true;
             }
             if self.deadline.as_mut().poll(cx).is_pending() {
                 return;
             }
-            self.armed = false;
+            self.timer_armed = false;
             let (now, mut expired) = (clock::now(), Vec::new());
             self.slots.retain(|_, waiting| {
                 let is_expired = now.since(waiting.summary.arrival) >= timeout;
@@ -394,10 +394,10 @@ impl Stream for BatchStream {
             let Some((request_id, response)) = this.overflow.pop_front() else { break };
             this.put(&mut out, request_id, response);
         }
-        this.collect(cx, &mut out);
+        this.resume_completed(cx, &mut out);
         this.expire(cx, &mut out);
         loop {
-            this.collect(cx, &mut out);
+            this.resume_completed(cx, &mut out);
             if !this.begin(&mut out) {
                 break;
             }

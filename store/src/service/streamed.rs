@@ -1,10 +1,10 @@
 //! Runs a [`PagedRead`]: measures the response's size on a blocking thread, and later encodes it on
 //! a thread of its own, one chunk ahead of the transport.
 //!
-//! A response acquires a slot (a semaphore permit) of its connection, one of the store, and memory
-//! for a few chunks, in that order. It never waits while it holds memory, and once it is measured
-//! it depends only on its client, so waiting reads cannot deadlock. A read that cannot acquire
-//! these within half of the request timeout is rejected as busy.
+//! A response first acquires one of its connection's slots (a semaphore permit), then one of the
+//! store's slots, and then memory for a few chunks. It never waits while it holds memory, and once
+//! it is measured it depends only on its client, so waiting reads cannot deadlock. A read that
+//! cannot acquire all three within half of the request timeout is rejected as busy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,8 @@ impl Default for ConnectionSlots {
     }
 }
 
-/// Returns the bytes to reserve for a response. A page exists both decoded and encoded.
+/// Returns the bytes to reserve for a response. The largest page counts twice, because it is in
+/// memory both decoded and encoded.
 fn reservation_bytes(largest_page: usize) -> usize {
     (BUFFER_BYTES + 2 * largest_page).min(MAX_READ_BYTES)
 }
@@ -91,10 +92,14 @@ impl RequestHandler {
     ) -> Option<RequestProgress> {
         let (outbox, deadline) = (quota.outbox()?, Instant::now() + self.limits.timeout() / 2);
         let reserve = async {
-            let own = Arc::clone(&outbox.caller().attachment::<ConnectionSlots>().0);
-            let slots = [own.acquire_owned().await.ok()?, self.budget.streaming_slot().await?];
-            let reservation =
-                self.budget.reserve(reservation_bytes(2 * CHUNK_BYTES), quota, &self.measurements);
+            let connection_slots = Arc::clone(&outbox.caller().attachment::<ConnectionSlots>().0);
+            let slots =
+                [connection_slots.acquire_owned().await.ok()?, self.budget.streaming_slot().await?];
+            let reservation = self.budget.reserve(
+                reservation_bytes(2 * CHUNK_BYTES),
+                quota,
+                &self.measure_permits,
+            );
             Some((slots, reservation.await?))
         };
         let (slots, (mut reservation, permit)) = timeout_at(deadline, reserve).await.ok()??;
@@ -108,7 +113,7 @@ impl RequestHandler {
         let bytes = reservation_bytes(size.largest_page);
         if !reservation.resize(bytes) {
             drop(reservation);
-            let larger = self.budget.reserve(bytes, quota, &self.measurements);
+            let larger = self.budget.reserve(bytes, quota, &self.measure_permits);
             (reservation, _) = timeout_at(deadline, larger).await.ok()??;
         }
         Some(RequestProgress::Streamed(Box::new(StreamedResponse {
@@ -160,7 +165,7 @@ pub(super) fn start_encoding(response: StreamedResponse) -> std::io::Result<mpsc
     let (chunks, receiver) = mpsc::channel(1);
     std::thread::Builder::new().name("large-response".to_owned()).spawn(move || {
         let StreamedResponse { read, fatal, reservation: _reservation, .. } = response;
-        let ended = read.encode(&mut |page| {
+        let result = read.encode(&mut |page| {
             if page.len() <= 2 * CHUNK_BYTES {
                 return page.is_empty() || chunks.blocking_send(page).is_ok();
             }
@@ -168,7 +173,7 @@ pub(super) fn start_encoding(response: StreamedResponse) -> std::io::Result<mpsc
             let mut copies = page.chunks(CHUNK_BYTES).map(Bytes::copy_from_slice);
             copies.all(|chunk| chunks.blocking_send(chunk).is_ok())
         });
-        if let Err(ReadError::Engine(error)) = ended {
+        if let Err(ReadError::Engine(error)) = result {
             fatal.report_engine_error(&error);
         }
     })?;

@@ -47,14 +47,14 @@ impl Client {
     }
 }
 
-pub(super) fn value(message: &BatchCommandsResponse, at: usize) -> &RawGetResponse {
+pub(super) fn get_response(message: &BatchCommandsResponse, at: usize) -> &RawGetResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
         ResponseCmd::RawGet(response) => response,
         other => panic!("expected a get response: {other:?}"),
     }
 }
 
-pub(super) fn written(message: &BatchCommandsResponse, at: usize) -> &RawPutResponse {
+pub(super) fn put_response(message: &BatchCommandsResponse, at: usize) -> &RawPutResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
         ResponseCmd::RawPut(response) => response,
         other => panic!("expected a put response: {other:?}"),
@@ -68,16 +68,16 @@ async fn ready_responses_share_one_message() {
     client.send(vec![(7, put("a", "1")), (8, put("b", "2"))]).await;
     let message = client.next().await;
     assert_eq!(message.request_ids, [7, 8]);
-    assert_eq!(written(&message, 0), &RawPutResponse::default());
+    assert_eq!(put_response(&message, 0), &RawPutResponse::default());
 
     // Two messages in, one message out.
     client.send(vec![(9, get("a"))]).await;
     client.send(vec![(10, get("b")), (11, get("c"))]).await;
     let message = client.next().await;
     assert_eq!(message.request_ids, [9, 10, 11]);
-    assert_eq!(value(&message, 0).value, "1");
-    assert_eq!(value(&message, 1).value, "2");
-    assert!(value(&message, 2).not_found);
+    assert_eq!(get_response(&message, 0).value, "1");
+    assert_eq!(get_response(&message, 1).value, "2");
+    assert!(get_response(&message, 2).not_found);
     assert!(client.poll().is_none(), "nothing else is ready");
 }
 
@@ -87,7 +87,7 @@ async fn read_index_wait_does_not_block_lease_reads() {
     let mut client = Client::new(&store);
     client.send(vec![(1, put("a", "1"))]).await;
     client.next().await;
-    store.revoke(LEFT);
+    store.revoke_lease(LEFT);
     store.raft.hold();
     let mut right = RawGetRequest { context: context(RIGHT), ..Default::default() };
     right.key = "z".into();
@@ -96,18 +96,18 @@ async fn read_index_wait_does_not_block_lease_reads() {
     assert_eq!(message.request_ids, [3], "the region with a lease responds immediately");
     assert!(client.poll().is_none());
 
-    let mut held = store.raft.held();
+    let mut held = store.raft.take_held();
     assert!(matches!(held[..], [HeldRequest::Read(LEFT, _)]));
     store.raft.finish(held.remove(0));
     let message = client.next().await;
     assert_eq!(message.request_ids, [2]);
-    assert_eq!(value(&message, 0).value, "1");
+    assert_eq!(get_response(&message, 0).value, "1");
 }
 
 #[tokio::test]
 async fn every_raft_refusal_maps_to_a_region_error() {
     let store = TestStore::new(StoreLimitsConfig::default());
-    store.revoke(LEFT);
+    store.revoke_lease(LEFT);
     let leader = Some(PeerId(12));
     for refusal in [
         RaftRefusal::NotLeader { leader },

@@ -37,19 +37,29 @@ impl StreamThrottle {
         self.quota.on_request(clock::now());
     }
 
-    /// Records that `responses` responses are sent. `more` is true if requests are still pending.
-    pub(super) fn on_responses(&mut self, handler: &RequestHandler, responses: usize, more: bool) {
+    /// Records that `responses` responses are sent. `has_pending` is true if requests are still
+    /// pending.
+    pub(super) fn on_responses(
+        &mut self,
+        handler: &RequestHandler,
+        responses: usize,
+        has_pending: bool,
+    ) {
         let now = clock::now();
         self.own_responses += responses as u64;
-        self.quota.on_response(now, store_load(handler).saturating_sub(self.own_responses), more);
-        let pause = self.quota.pause(now);
+        self.quota.on_response(
+            now,
+            store_load(handler).saturating_sub(self.own_responses),
+            has_pending,
+        );
+        let pause = self.quota.required_pause(now);
         self.pause = (!pause.is_zero()).then(|| Box::pin(tokio::time::sleep(pause)));
         handler.metrics.background_pauses.add(self.pause.is_some().into());
     }
 }
 
-/// Returns a counter of the store's load. It includes applied entries, because writes also wait for
-/// followers.
+/// Returns a counter of the store's load. It includes applied entries, so that the store's work as
+/// a follower counts too: writes on other stores wait for that work.
 fn store_load(handler: &RequestHandler) -> u64 {
     handler.metrics.operations() + handler.raft.applied_entries()
 }

@@ -42,7 +42,7 @@ impl TikvService {
             &request.start_key,
             &request.end_key,
         ) {
-            caller.security().denied(caller, &denial);
+            caller.security().record_denial(caller, &denial);
             return Err(denial.to_string());
         }
         let context = request.context.unwrap_or_default();
@@ -91,9 +91,9 @@ macro_rules! calls {
                     request: Request<$request>,
                 ) -> Result<Reply<$response>, Status> {
                     let quota = self.handler.response_quota(&request);
-                    let from = &mut permissions(&request)?;
+                    let caller_permissions = &mut permissions(&request)?;
                     let command = RequestCmd::$kind(request.into_inner());
-                    match self.handler.serve_unary(&quota, Some(from), command).await {
+                    match self.handler.serve_unary(&quota, Some(caller_permissions), command).await {
                         ResponseCmd::$kind(response) => Ok(Reply::new(response)),
                         // A response always has the same kind as its request.
                         _ => Err(Status::internal(
@@ -109,9 +109,9 @@ macro_rules! calls {
                     request: Request<$boxed_request>,
                 ) -> Result<Reply<$boxed_response>, Status> {
                     let quota = self.handler.response_quota(&request);
-                    let from = &mut permissions(&request)?;
+                    let caller_permissions = &mut permissions(&request)?;
                     let command = RequestCmd::$boxed_kind(Box::new(request.into_inner()));
-                    match self.handler.serve_unary(&quota, Some(from), command).await {
+                    match self.handler.serve_unary(&quota, Some(caller_permissions), command).await {
                         ResponseCmd::$boxed_kind(response) => Ok(Reply::new(*response)),
                         _ => Err(Status::internal(
                             "response type does not match the request; report this as a bug",
@@ -145,10 +145,11 @@ macro_rules! calls {
                 request: Request<Streaming<BatchCommandsRequest>>,
             ) -> Result<Reply<BatchStream>, Status> {
                 let quota = self.handler.response_quota(&request);
-                let from = permissions(&request)?;
+                let caller_permissions = permissions(&request)?;
                 let percent = background_percent(&request)?;
                 let stream = BatchStream::new(Arc::clone(&self.handler), request.into_inner());
-                Ok(Reply::new(stream.with_quota(quota).with_permissions(from).with_background_share(percent)))
+                let stream = stream.with_quota(quota).with_permissions(caller_permissions);
+                Ok(Reply::new(stream.with_background_share(percent)))
             }
         }
     };

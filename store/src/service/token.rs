@@ -141,7 +141,7 @@ impl RequestToken {
     /// Converts a write's output to an outcome. A failed compare-and-swap returns a value of any
     /// size for a small request. It changed nothing, so it can be rejected if response memory is
     /// short.
-    fn output(&self, output: WriteOutput) -> WaitOutcome {
+    fn write_outcome(&self, output: WriteOutput) -> WaitOutcome {
         let has_failed = matches!(output, WriteOutput::Compared { swapped: false, .. });
         let mut result = output.result();
         if has_failed && let Some(quota) = &self.quota {
@@ -184,7 +184,7 @@ impl RequestToken {
         let target = self.target.take()?;
         let completion = (outcome, self.timeline);
         match target {
-            ReplyTarget::Stream(results, slot) => results.push(slot, completion).then_some(results),
+            ReplyTarget::Stream(inbox, slot) => inbox.push(slot, completion).then_some(inbox),
             ReplyTarget::Call(sender) => {
                 // The caller may have disconnected or timed out.
                 let _ = sender.send(completion);
@@ -208,12 +208,12 @@ pub(crate) struct ApplyNotifier {
     /// A reused buffer of the streams to wake. Empty between calls.
     to_wake: Vec<Arc<Inbox>>,
     /// The runtime in which the tasks of unary calls and transactions wait.
-    network: Option<Handle>,
+    network_runtime: Option<Handle>,
 }
 
 impl ApplyNotifier {
     pub(crate) fn new(network: Handle) -> Self {
-        Self { to_wake: Vec::new(), network: Some(network) }
+        Self { to_wake: Vec::new(), network_runtime: Some(network) }
     }
 }
 
@@ -226,7 +226,7 @@ impl ApplyListener<RequestToken> for ApplyNotifier {
                 ApplyResponse::Done => {
                     token.read.take().map_or(WaitOutcome::Done, WaitOutcome::ReadReady)
                 }
-                ApplyResponse::Output(output) => token.output(*output),
+                ApplyResponse::Output(output) => token.write_outcome(*output),
                 ApplyResponse::Refused(error) => WaitOutcome::RegionError(Box::new(error)),
                 ApplyResponse::Undetermined => WaitOutcome::Lost,
             };
@@ -237,9 +237,9 @@ impl ApplyListener<RequestToken> for ApplyNotifier {
                 }
             }
         }
-        // Waking each task from here would cost a system call each, and prevent batching of
-        // responses.
-        let network = self.network.as_ref().filter(|_| calls.len() > 1);
+        // Complete several calls in one task on the network runtime. Waking their tasks from this
+        // thread would cost a system call each, and prevent batching of responses.
+        let network = self.network_runtime.as_ref().filter(|_| calls.len() > 1);
         let complete =
             move || calls.into_iter().for_each(|(token, outcome)| token.complete(outcome));
         match network {

@@ -205,8 +205,8 @@ async fn region_errors_have_memcomparable_boundaries() {
     let context = TxnContext { region_epoch: None, ..txn_context(RIGHT).unwrap() };
     let old = GetRequest { context: Some(context), ..get("x", 5) };
     let refused = call!(store, Get old).region_error.unwrap();
-    let now = &refused.epoch_not_match.unwrap().current_regions[0];
-    assert_eq!(now.start_key, memcomparable::up(b"m"));
+    let current = &refused.epoch_not_match.unwrap().current_regions[0];
+    assert_eq!(current.start_key, memcomparable::up(b"m"));
 
     store.follow(LEFT, StoreId(2));
     let refused = call!(store, Prewrite prewrite(10, vec![put("a", "1")])).region_error.unwrap();
@@ -242,7 +242,7 @@ async fn a_read_behind_a_commit_in_flight_records_a_lock_wait() {
         }
         let mut read = Box::pin(async { call!(store, Get get("a", u64::MAX)) });
         assert!(futures::FutureExt::now_or_never(&mut read).is_none());
-        store.raft.finish(store.raft.held().remove(0));
+        store.raft.finish(store.raft.take_held().remove(0));
         read.await
     };
     assert_eq!(tokio::join!(write, read).1.value, "1");

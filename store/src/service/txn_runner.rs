@@ -31,7 +31,8 @@ impl RequestHandler {
     ) {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
-            // A long list of locks needs a memory reservation, like any other large response.
+            // A long list of locks needs a memory reservation, like any other large response. So a
+            // lock scan that exceeds this size is repeated as an ordinary read.
             let fallback_read = transaction
                 .limit_lock_scan(super::response_accounting::MIN_CHARGED_BYTES)
                 .map(Box::new);
@@ -81,7 +82,7 @@ impl RequestHandler {
                 }
                 TxnStep::ContinueBlocking => {
                     let (handler, task_waker) = (Arc::clone(self), Arc::clone(&waker));
-                    let reading = self.runtime.spawn_blocking(move || {
+                    let blocking_step = self.runtime.spawn_blocking(move || {
                         let (scheduler, mut to_wake) = (&handler.transactions, Vec::new());
                         let step = transaction.advance(
                             scheduler,
@@ -92,7 +93,7 @@ impl RequestHandler {
                         );
                         (transaction, step, to_wake)
                     });
-                    let Ok((task, step, others)) = reading.await else {
+                    let Ok((task, step, others)) = blocking_step.await else {
                         // The process is exiting.
                         return Err(RequestFailure::Region(RegionError::Busy(
                             "this store is stopping",
@@ -109,11 +110,11 @@ impl RequestHandler {
                     () = waker.notified() => TxnStep::Continue,
                     () = tokio::time::sleep(until.since(now)) => TxnStep::Continue,
                     Some((wait, chain)) = self.find_deadlock(wait) => {
-                        transaction.deadlocked(&self.transactions, wait, chain)
+                        transaction.fail_with_deadlock(&self.transactions, wait, chain)
                     }
                 },
                 TxnStep::FetchTimestamp => {
-                    let timestamp = self.cluster.timestamp().await;
+                    let timestamp = self.cluster.fetch_timestamp().await;
                     let received = clock::now();
                     self.metrics.timestamp_wait.record(received.since(now));
                     let time_ms = self.time.at(received);

@@ -29,14 +29,18 @@ const MAX_CONCURRENT_ROUNDS: usize = 4;
 pub(super) struct Watchers {
     regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<QueuedPoll>>>,
     permits: Arc<Semaphore>,
-    rounds: Semaphore,
+    round_permits: Semaphore,
 }
 
 impl Watchers {
     /// Limits pending polls to half of the store's limit of `requests`.
     pub(super) fn new(requests: usize) -> Self {
         let permits = Arc::new(Semaphore::new(requests.div_ceil(2).min(Semaphore::MAX_PERMITS)));
-        Self { regions: Mutex::default(), permits, rounds: Semaphore::new(MAX_CONCURRENT_ROUNDS) }
+        Self {
+            regions: Mutex::default(),
+            permits,
+            round_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS),
+        }
     }
 }
 
@@ -69,7 +73,7 @@ impl RequestHandler {
     ) {
         let mut polls = FeedPolls::<Poller>::default();
         loop {
-            let round_permit = self.watchers.rounds.acquire().await;
+            let round_permit = self.watchers.round_permits.acquire().await;
             let (handler, now) = (Arc::clone(&self), clock::now());
             while let Ok((poll, poller)) = arrivals.try_recv() {
                 polls.push(poll, poller, now);
@@ -77,7 +81,7 @@ impl RequestHandler {
             let round = self.runtime.spawn_blocking(move || {
                 let (mut streams, now) = (Vec::new(), clock::now());
                 let next =
-                    polls.round(&handler.reads, now, |(token, quota, _permit), mut result| {
+                    polls.run_round(&handler.reads, now, |(token, quota, _permit), mut result| {
                         if let Err(RequestFailure::Engine(error)) = &result {
                             handler.fatal.report_engine_error(error);
                         }
@@ -93,7 +97,7 @@ impl RequestHandler {
             polls = waiting;
             drop(round_permit);
             tokio::time::sleep(next.pause).await;
-            let Some(latest) = next.latest else {
+            let Some(latest) = next.deadline else {
                 // New polls are sent under this lock, so none can arrive while the task is removed.
                 let mut regions = self.watchers.regions.lock();
                 if arrivals.is_empty() {

@@ -38,7 +38,7 @@ impl Script {
         let mut script = Self::new(vec![region(1, "", "m"), region(2, "m", "")]);
         script.step(AgentEvent::Tick);
         script.step(AgentEvent::Connected);
-        script.after(50);
+        script.advance_ms(50);
         script
     }
 
@@ -60,7 +60,7 @@ impl Script {
     }
 
     /// Advances the clock by `millis` and returns the effects.
-    pub(crate) fn after(&mut self, millis: u64) -> Vec<AgentEffect> {
+    pub(crate) fn advance_ms(&mut self, millis: u64) -> Vec<AgentEffect> {
         let (until, mut effects) = (self.now + Duration::from_millis(millis), Vec::new());
         while self.agent.due() <= until {
             self.now = self.agent.due();
@@ -71,9 +71,9 @@ impl Script {
     }
 
     /// Feeds the agent an event, and advances the clock until the result has been reported.
-    pub(crate) fn soon(&mut self, event: AgentEvent) -> Vec<AgentEffect> {
+    pub(crate) fn step_until_reported(&mut self, event: AgentEvent) -> Vec<AgentEffect> {
         let mut effects = self.step(event);
-        effects.extend(self.after(20));
+        effects.extend(self.advance_ms(20));
         effects
     }
 
@@ -98,7 +98,7 @@ impl Script {
         let mut effects = Vec::new();
         for _ in 0..seconds {
             effects.extend(self.step(AgentEvent::Orders(StoreOrders::default())));
-            effects.extend(self.after(1_000));
+            effects.extend(self.advance_ms(1_000));
         }
         effects
     }
@@ -152,7 +152,7 @@ fn every_new_stream_starts_with_a_full_report() {
     let mut script = Script::new(vec![region(1, "", "m"), region(2, "m", "")]);
     assert_eq!(describe(&script.step(AgentEvent::Tick)), ["connect"]);
     assert_eq!(
-        describe(&script.after(20_000)),
+        describe(&script.advance_ms(20_000)),
         [""; 0],
         "only one connection attempt runs at a time"
     );
@@ -171,9 +171,9 @@ fn every_new_stream_starts_with_a_full_report() {
         [""; 0],
         "reports are batched"
     );
-    assert_eq!(describe(&script.after(20)), ["report [2]"]);
+    assert_eq!(describe(&script.advance_ms(20)), ["report [2]"]);
     assert_eq!(describe(&script.run_connected(10)), ["report []"; 10]);
-    assert_eq!(actions(&script.after(6_000)), ["disconnect", "connect"]);
+    assert_eq!(actions(&script.advance_ms(6_000)), ["disconnect", "connect"]);
 
     // The backoff grows with each failed attempt.
     for pause in [200, 400, 800, 1_600, 2_000, 2_000] {
@@ -181,8 +181,8 @@ fn every_new_stream_starts_with_a_full_report() {
             describe(&script.step(AgentEvent::Disconnected("connection refused".to_owned()))),
             [""; 0]
         );
-        assert_eq!(describe(&script.after(pause - 1)), [""; 0]);
-        assert_eq!(describe(&script.after(1)), ["connect"], "after {pause} ms");
+        assert_eq!(describe(&script.advance_ms(pause - 1)), [""; 0]);
+        assert_eq!(describe(&script.advance_ms(1)), ["connect"], "after {pause} ms");
     }
     assert!(reports(&script.step(AgentEvent::Connected))[0].full);
 }
@@ -201,14 +201,14 @@ fn reports_with_long_keys_are_split_to_fit_the_message_limit() {
     let mut script = Script::new((1..=3_000).map(wide).collect());
     script.step(AgentEvent::Tick);
     let size = |report: &&StoreReport| prost::Message::encoded_len(*report);
-    let check = |effects: &[AgentEffect], of: fn(&StoreReport) -> usize| {
+    let check = |effects: &[AgentEffect], count_regions: fn(&StoreReport) -> usize| {
         let all = reports(effects);
         assert!(
             all.iter().map(size).sum::<usize>() > MAX_FRAME_BYTES,
             "a single report would be too large"
         );
         assert!(all.len() < 10 && all.iter().map(size).all(|bytes| bytes <= MAX_FRAME_BYTES));
-        assert_eq!(all.iter().map(|report| of(report)).sum::<usize>(), 3_000);
+        assert_eq!(all.iter().map(|report| count_regions(report)).sum::<usize>(), 3_000);
     };
     check(&script.step(AgentEvent::Connected), |report| report.regions.len());
 
@@ -220,7 +220,7 @@ fn reports_with_long_keys_are_split_to_fit_the_message_limit() {
         script.world.local(id).view().set_unresponsive_since(Some(script.now));
         reported.extend(script.step(AgentEvent::Changed(RegionId(id))));
     }
-    reported.extend(script.after(20));
+    reported.extend(script.advance_ms(20));
     check(&reported, |report| report.unled.len());
 }
 
@@ -247,7 +247,7 @@ fn leaderless_replica_is_destroyed_if_placement_has_a_newer_config_without_it() 
     assert_eq!(actions(&script.run_connected(5)), ["ask for r1"]);
 
     // If placement does not know the region, the follower reports it.
-    let unknown = script.soon(AgentEvent::Region(RegionId(1), Ok(None)));
+    let unknown = script.step_until_reported(AgentEvent::Region(RegionId(1), Ok(None)));
     assert_eq!(describe(&unknown), ["report [1]"]);
     assert_eq!(reports(&unknown)[0].unled.len(), 1);
 
@@ -307,10 +307,10 @@ fn leaders_are_spread_over_the_others_when_a_store_stops() {
     let first = script.step(AgentEvent::Stop(deadline));
     assert_eq!(describe(&first), ["r1 to 2", "r2 to 3", "report []"]);
     assert!(reports(&first)[0].stopping, "no leader should be moved here");
-    assert_eq!(actions(&script.after(999)), [""; 0], "a transfer gets one second");
+    assert_eq!(actions(&script.advance_ms(999)), [""; 0], "a transfer gets one second");
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(23)));
-    assert_eq!(actions(&script.after(1)), ["r1 to 3"], "each round tries another target");
-    assert_eq!(actions(&script.after(2_000)), ["r1 to 2", "1 left"], "no voter takes over");
+    assert_eq!(actions(&script.advance_ms(1)), ["r1 to 3"], "each round tries another target");
+    assert_eq!(actions(&script.advance_ms(2_000)), ["r1 to 2", "1 left"], "no voter takes over");
 
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(13)));
     assert_eq!(actions(&script.step(AgentEvent::Stop(deadline))), ["0 left"]);
@@ -338,7 +338,7 @@ fn oversized_region_is_split() {
     script.world.lead(100);
     assert_eq!(describe(&script.step(AgentEvent::Changed(RegionId(100)))), ["report [1, 100]"]);
     assert_eq!(
-        describe(&script.soon(AgentEvent::ProposalDone(*call, Ok(())))),
+        describe(&script.step_until_reported(AgentEvent::ProposalDone(*call, Ok(())))),
         [""; 0],
         "already reported"
     );

@@ -13,25 +13,25 @@ use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
 use quorate_store::core::agent::{AgentEffect, AgentEvent};
 
 use super::agent::{Script, describe, ids, reports};
-use super::world::matched;
+use super::world::peer_progress;
 
 /// Returns an epoch with this `conf_ver`.
-fn at(conf_ver: u64) -> Option<quorate_proto::wire::metapb::RegionEpoch> {
+fn epoch_at(conf_ver: u64) -> Option<quorate_proto::wire::metapb::RegionEpoch> {
     Some(Epoch { conf_ver, version: 1 }.into())
 }
 
 fn transfer(region_id: u64, conf_ver: u64, to_store: u64) -> Step {
-    Step::TransferLeader(TransferLeaderStep { region_id, epoch: at(conf_ver), to_store })
+    Step::TransferLeader(TransferLeaderStep { region_id, epoch: epoch_at(conf_ver), to_store })
 }
 
 fn split(region_id: u64, keys: &[&'static str]) -> Step {
     let keys = keys.iter().map(|key| key.as_bytes().into()).collect();
-    Step::Split(SplitStep { region_id, epoch: at(1), keys })
+    Step::Split(SplitStep { region_id, epoch: epoch_at(1), keys })
 }
 
 fn change(conf_ver: u64, change: Change) -> Step {
     let change = Some(change);
-    Step::ChangePeers(ChangePeersStep { region_id: 1, epoch: at(conf_ver), change })
+    Step::ChangePeers(ChangePeersStep { region_id: 1, epoch: epoch_at(conf_ver), change })
 }
 
 fn add(store_id: u64, peer_id: u64) -> Change {
@@ -43,13 +43,16 @@ fn joint(promote: &[u64], demote: &[u64]) -> Change {
 }
 
 fn destroy(region_id: u64, peer_id: u64, conf_ver: u64) -> Step {
-    Step::DestroyPeer(DestroyPeerStep { region_id, epoch: at(conf_ver), peer_id })
+    Step::DestroyPeer(DestroyPeerStep { region_id, epoch: epoch_at(conf_ver), peer_id })
 }
 
 impl Script {
     fn order(&mut self, step: impl Into<Option<Step>>) -> Vec<AgentEffect> {
         let order = wire::Order { operator_id: 9, reason: String::new(), step: step.into() };
-        self.soon(AgentEvent::Orders(StoreOrders { orders: vec![order], ..StoreOrders::default() }))
+        self.step_until_reported(AgentEvent::Orders(StoreOrders {
+            orders: vec![order],
+            ..StoreOrders::default()
+        }))
     }
 
     /// Describes the effects of an order or, if it is refused, the reason reported to placement.
@@ -102,7 +105,7 @@ fn any_order_without_an_epoch_is_refused() {
             region_id,
             epoch,
             target_id: 2,
-            target_epoch: at(1),
+            target_epoch: epoch_at(1),
         }),
         Step::CommitMerge(CommitMergeStep {
             region_id,
@@ -121,8 +124,12 @@ fn any_order_without_an_epoch_is_refused() {
 fn a_region_that_waits_for_its_merge_is_not_split() {
     let mut script = Script::connected();
     (1..=2).for_each(|id| script.world.local(id).view().set_lowest_match(LogIndex(5)));
-    let prepare =
-        PrepareMergeStep { region_id: 1, epoch: at(1), target_id: 2, target_epoch: at(1) };
+    let prepare = PrepareMergeStep {
+        region_id: 1,
+        epoch: epoch_at(1),
+        target_id: 2,
+        target_epoch: epoch_at(1),
+    };
     let prepare_effects = script.order(Step::PrepareMerge(prepare));
     assert_eq!(describe(&prepare_effects), ["propose to r1"]);
     script.apply(prepare_effects);
@@ -144,18 +151,22 @@ fn split_in_half_is_refused_if_the_region_has_too_few_keys() {
 
     // A planned split is dropped if the store has lost leadership since.
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
-    assert_eq!(describe(&script.soon(AgentEvent::SplitIds(RegionId(1), Ok(ids(1))))), [""; 0]);
+    assert_eq!(
+        describe(&script.step_until_reported(AgentEvent::SplitIds(RegionId(1), Ok(ids(1))))),
+        [""; 0]
+    );
     assert_eq!(script.agent.split_counts().failed, 2);
 }
 
 #[test]
 fn leadership_goes_only_to_reachable_caught_up_voters() {
     let mut script = Script::connected();
-    let applied = |id, at| PeerProgress { applied: Some(LogIndex(at)), ..matched(id, 10_000) };
-    let silent = PeerProgress { unresponsive_since: Some(script.now), ..matched(13, 10_000) };
+    let applied =
+        |id, at| PeerProgress { applied: Some(LogIndex(at)), ..peer_progress(id, 10_000) };
+    let silent = PeerProgress { unresponsive_since: Some(script.now), ..peer_progress(13, 10_000) };
     for (peers, why) in [
-        ([matched(12, 8_976), matched(13, 8_975)], "it is 1025 entries behind"),
-        ([matched(12, 10_000), silent], "it is unreachable"),
+        ([peer_progress(12, 8_976), peer_progress(13, 8_975)], "it is 1025 entries behind"),
+        ([peer_progress(12, 10_000), silent], "it is unreachable"),
         (
             [applied(12, 8_975), applied(13, 8_974)],
             "it has the log but is 1025 entries behind in applying",
@@ -178,9 +189,9 @@ fn a_replica_is_moved_step_by_step() {
         (3, Change::LeaveJoint(LeaveJoint {})),
         (4, Change::RemoveLearner(RemoveLearner { peer_id: 13 })),
     ] {
-        let ordered = script.order(change(conf_ver, step.clone()));
-        assert_eq!(describe(&ordered), ["change r1"]);
-        assert_eq!(describe(&script.apply(ordered)), ["report [1]"], "reported immediately");
+        let effects = script.order(change(conf_ver, step.clone()));
+        assert_eq!(describe(&effects), ["change r1"]);
+        assert_eq!(describe(&script.apply(effects)), ["report [1]"], "reported immediately");
         assert_eq!(script.order_result(change(conf_ver, step)), "", "a repeated order is ignored");
     }
     let region = script.world.region(1);
@@ -212,11 +223,11 @@ fn membership_rule_violations_are_reported_to_placement() {
     );
 
     // Rejections by Raft and unknown outcomes are reported too.
-    let ordered = script.order(change(1, add(4, 14)));
-    let [AgentEffect::ChangeMembers { call, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    let effects = script.order(change(1, add(4, 14)));
+    let [AgentEffect::ChangeMembers { call, .. }] = &effects[..] else { panic!("{effects:?}") };
     let pending = MembersRefusal::Pending.to_string();
-    let ended = script.soon(AgentEvent::ProposalDone(*call, Err(pending.clone())));
-    assert_eq!(reports(&ended)[0].refusals[0].reason, pending);
+    let effects = script.step_until_reported(AgentEvent::ProposalDone(*call, Err(pending.clone())));
+    assert_eq!(reports(&effects)[0].refusals[0].reason, pending);
     script.order(change(1, add(4, 14)));
     let unknown = script.run_connected(11);
     let unknown = reports(&unknown).into_iter().flat_map(|report| &report.refusals);

@@ -39,10 +39,10 @@ fn one_call_applies_many_regions_in_one_write() {
         .map(|done| (done.group.0, done.index.0, done.term.0))
         .collect();
     assert_eq!(progress, [(1, 7, 6), (2, 7, 6)]);
-    let tokens: Vec<u64> = results.iter().map(|answered| answered.token).collect();
+    let tokens: Vec<u64> = results.iter().map(|result| result.token).collect();
     // A token is 100 times the entry's index, plus the command's position in the entry.
     assert_eq!(tokens, [600, 601, 700, 600]);
-    assert!(results.iter().all(|answered| answered.response == ApplyResponse::Done));
+    assert!(results.iter().all(|result| result.response == ApplyResponse::Done));
     assert_eq!(world.keys(), ["b", "x", "y"]);
     assert_eq!(world.get("y").unwrap(), "");
     assert_eq!(applied(&world.engine, 1), (7, 30));
@@ -63,9 +63,9 @@ fn applied_time_is_monotonic() {
 #[test]
 fn only_the_command_with_a_stale_epoch_is_refused() {
     let mut world = two_regions();
-    let now = stamp(&world.region(1), 0);
-    let stale = command::Stamp { version: 0, ..now };
-    let both = [put(stale, b"a", b"1").unwrap(), put(now, b"b", b"2").unwrap()];
+    let valid = stamp(&world.region(1), 0);
+    let stale = command::Stamp { version: 0, ..valid };
+    let both = [put(stale, b"a", b"1").unwrap(), put(valid, b"b", b"2").unwrap()];
     let task = world.task(1, &[both.concat().into()]);
     let (outcome, results) = world.try_apply(vec![task]);
     outcome.unwrap();
@@ -78,13 +78,13 @@ fn only_the_command_with_a_stale_epoch_is_refused() {
 #[test]
 fn a_command_that_reaches_into_another_region_writes_nothing() {
     let mut world = two_regions();
-    let now = stamp(&world.region(1), 0);
-    let (_, result) = world.apply(1, put_all(now, &[("a", "1"), ("x", "2")]).unwrap());
+    let stamp = stamp(&world.region(1), 0);
+    let (_, result) = world.apply(1, put_all(stamp, &[("a", "1"), ("x", "2")]).unwrap());
     assert!(matches!(
         result,
         ApplyResponse::Refused(RegionError::KeyNotInRegion { key, .. }) if key == "x"
     ));
-    let (_, result) = world.apply(1, delete_range(now, b"a", b"x").unwrap());
+    let (_, result) = world.apply(1, delete_range(stamp, b"a", b"x").unwrap());
     assert!(matches!(result, ApplyResponse::Refused(RegionError::KeyNotInRegion { .. })));
     assert!(world.keys().is_empty());
 }
@@ -92,32 +92,32 @@ fn a_command_that_reaches_into_another_region_writes_nothing() {
 #[test]
 fn few_keys_are_deleted_one_by_one_and_many_by_range() {
     let mut world = two_regions();
-    let now = stamp(&world.region(1), 0);
+    let stamp = stamp(&world.region(1), 0);
     let all: Vec<(String, &str)> = (0..1500).map(|n| (format!("k{n:04}"), "v")).collect();
-    world.apply(1, put_all(now, &all).unwrap());
+    world.apply(1, put_all(stamp, &all).unwrap());
     world.put(2, "x", "other");
     assert_eq!(
-        world.apply(1, delete_range(now, b"k0000", b"k0010").unwrap()).1,
+        world.apply(1, delete_range(stamp, b"k0000", b"k0010").unwrap()).1,
         ApplyResponse::Done
     );
     assert_eq!(world.keys().len(), 1491);
     // 1,490 keys exceed the limit for point deletes. An empty end key means the end of the region.
-    assert_eq!(world.apply(1, delete_range(now, b"", b"").unwrap()).1, ApplyResponse::Done);
+    assert_eq!(world.apply(1, delete_range(stamp, b"", b"").unwrap()).1, ApplyResponse::Done);
     assert_eq!(world.keys(), ["x"]);
     // The last region has no end.
     world.put(2, "\u{10ffff}", "high");
-    assert_eq!(world.apply(2, delete_range(now, b"m", b"").unwrap()).1, ApplyResponse::Done);
+    assert_eq!(world.apply(2, delete_range(stamp, b"m", b"").unwrap()).1, ApplyResponse::Done);
     assert!(world.keys().is_empty());
 }
 
 #[test]
 fn a_range_delete_sees_what_the_same_batch_wrote() {
     let mut world = two_regions();
-    let now = stamp(&world.region(1), 0);
+    let stamp = stamp(&world.region(1), 0);
     let entries = [
-        put_all(now, &[("a", "1"), ("b", "2"), ("c", "3")]).unwrap(),
-        delete_range(now, b"a", b"c").unwrap(),
-        put(now, b"b", b"4").unwrap(),
+        put_all(stamp, &[("a", "1"), ("b", "2"), ("c", "3")]).unwrap(),
+        delete_range(stamp, b"a", b"c").unwrap(),
+        put(stamp, b"b", b"4").unwrap(),
     ];
     let task = world.task(1, &entries);
     world.try_apply(vec![task]).0.unwrap();
@@ -125,7 +125,7 @@ fn a_range_delete_sees_what_the_same_batch_wrote() {
     assert_eq!(world.get("b").unwrap(), "4");
     // Repeat with enough keys to exceed the limit for point deletes.
     let many: Vec<(String, &str)> = (0..1100).map(|n| (format!("b{n:04}"), "v")).collect();
-    let entries = [put_all(now, &many).unwrap(), delete_range(now, b"b", b"c").unwrap()];
+    let entries = [put_all(stamp, &many).unwrap(), delete_range(stamp, b"b", b"c").unwrap()];
     let task = world.task(1, &entries);
     world.try_apply(vec![task]).0.unwrap();
     assert_eq!(world.keys(), ["c"]);
@@ -134,9 +134,9 @@ fn a_range_delete_sees_what_the_same_batch_wrote() {
 #[test]
 fn entries_of_an_unhosted_region_are_undetermined() {
     let mut world = two_regions();
-    let now = stamp(&world.region(1), 0);
-    let unknown = world.task(9, &[put(now, b"a", b"1").unwrap()]);
-    let known = world.task(1, &[put(now, b"b", b"2").unwrap()]);
+    let stamp = stamp(&world.region(1), 0);
+    let unknown = world.task(9, &[put(stamp, b"a", b"1").unwrap()]);
+    let known = world.task(1, &[put(stamp, b"b", b"2").unwrap()]);
     let (outcome, results) = world.try_apply(vec![unknown, known]);
     assert_eq!(outcome.unwrap().progress.len(), 1);
     let undetermined = AppliedRequest { token: 600, response: ApplyResponse::Undetermined };
@@ -164,11 +164,11 @@ fn a_destroyed_region_leaves_only_a_tombstone() {
 #[test]
 fn entries_that_were_applied_before_are_not_applied_again() {
     let mut world = two_regions();
-    let now = stamp(&world.region(1), 0);
-    let log = ["6", "7", "8"].map(|value| put(now, b"k", value.as_bytes()).unwrap());
+    let stamp = stamp(&world.region(1), 0);
+    let log = ["6", "7", "8"].map(|value| put(stamp, b"k", value.as_bytes()).unwrap());
     world.try_apply(vec![task(1, &log[..2], 0)]).0.unwrap();
     let (_, results) = world.try_apply(vec![task(1, &log, 0)]);
-    let results: Vec<_> = results.into_iter().map(|answered| answered.response).collect();
+    let results: Vec<_> = results.into_iter().map(|result| result.response).collect();
     assert_eq!(
         results,
         [ApplyResponse::Undetermined, ApplyResponse::Undetermined, ApplyResponse::Done]
@@ -188,10 +188,10 @@ fn an_unreadable_entry_stops_the_process() {
 #[test]
 fn large_batches_split_between_entries_and_failed_writes_get_no_result() {
     let mut world = two_regions();
-    let now = stamp(&world.region(1), 0);
+    let stamp = stamp(&world.region(1), 0);
     let before = world.engine.stats().batches;
     let value = vec![1; BATCH_BYTES / 4 * 3];
-    let entries: Vec<Bytes> = (0..4u8).map(|n| put(now, &[b'a', n], &value).unwrap()).collect();
+    let entries: Vec<Bytes> = (0..4u8).map(|n| put(stamp, &[b'a', n], &value).unwrap()).collect();
     let task = world.task(1, &entries);
     let (outcome, results) = world.try_apply(vec![task]);
     outcome.unwrap();
@@ -211,8 +211,8 @@ fn sizes_and_counters_follow_what_is_written() {
     let mut world = two_regions();
     world.put(1, "a", "12345");
     world.put(1, "b", "1");
-    let now = stamp(&world.region(1), 0);
-    world.apply(1, delete(now, b"a").unwrap());
+    let stamp = stamp(&world.region(1), 0);
+    world.apply(1, delete(stamp, b"a").unwrap());
     let local = world.local(1);
     let stats = local.stats();
     assert_eq!((stats.bytes(), stats.keys()), (7 + 3, 2), "the estimate counts the puts");

@@ -52,7 +52,7 @@ impl Feed {
     }
 
     /// Reads one page, and returns the resolved timestamp.
-    fn round(&mut self, store: &Store, to_ts: u64) -> Result<u64, ReadResult> {
+    fn read_page(&mut self, store: &Store, to_ts: u64) -> Result<u64, ReadResult> {
         let read = self.admit(store, to_ts, Duration::ZERO);
         match self.feeds.execute(&read).unwrap() {
             ReadResult::Page(page) => self.merger.add_page(STORE, page),
@@ -143,11 +143,11 @@ fn every_commit_is_delivered_once_and_in_order_with_any_amount_of_memory() {
                     let undecided = running.iter().filter(|(_, outcome, _)| outcome.is_none());
                     undecided.for_each(|(start, ..)| feed.merger.on_pushed(Tso(*start), Tso(now)));
                 }
-                _ => assert!(feed.round(&store, now).unwrap() <= now),
+                _ => assert!(feed.read_page(&store, now).unwrap() <= now),
             }
             assert!(feed.feeds.index_bytes() <= index_bytes.max(300), "seed {seed}");
         }
-        let caught_up = (0..20_000).any(|_| feed.round(&store, now) == Ok(now));
+        let caught_up = (0..20_000).any(|_| feed.read_page(&store, now) == Ok(now));
         committed.sort();
         assert!(caught_up && committed.len() > 10, "seed {seed}");
         assert_eq!(feed.delivered, committed, "seed {seed}");
@@ -163,20 +163,20 @@ fn a_lock_holds_back_later_commits_until_its_min_commit_ts_is_pushed() {
     store.lock_keys(11, &["b".into()]);
     store.unlock_key(11, "b", 12);
     let mut feed = Feed::of_all_keys(&store, 0);
-    assert_eq!((feed.round(&store, 20), feed.merger.next_round()), (Ok(10), NextRound::Soon));
+    assert_eq!((feed.read_page(&store, 20), feed.merger.next_round()), (Ok(10), NextRound::Soon));
     let mut unaffected = Feed::new(&store, KeyRange::new("b", ""), 0, AMPLE_LIMITS);
-    assert_eq!(unaffected.round(&store, 20), Ok(20));
+    assert_eq!(unaffected.read_page(&store, 20), Ok(20));
 
     // This transaction is older, but can only commit after the last read.
     store.lock_keys(5, &["c".into()]);
     feed.merger.on_pushed(Tso(10), Tso(25));
-    assert_eq!(feed.round(&store, 30), Ok(20));
+    assert_eq!(feed.read_page(&store, 30), Ok(20));
     assert_eq!(feed.delivered, [(12, "b".into())]);
     let from = Position { commit_ts: 21, key: Bytes::new() };
     assert!(feed.feeds.poll_changes(1, &from, Waker::noop()).is_pending());
     store.unlock_key(5, "c", 21);
     assert!(feed.feeds.poll_changes(1, &from, Waker::noop()).is_ready());
-    assert_eq!(feed.round(&store, 31), Ok(25));
+    assert_eq!(feed.read_page(&store, 31), Ok(25));
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_store_ahead_of_the_others_pauses_and_resumes_without_a_rescan() {
     // The second store never responds.
     let other = region(2, "", "");
     feed.merger.set_routes([(&*store.world.region(1), peer(1, 1)), (&other, peer(2, 2))]);
-    (0..20).for_each(|_| assert_eq!(feed.round(&store, 500), Ok(0)));
+    (0..20).for_each(|_| assert_eq!(feed.read_page(&store, 500), Ok(0)));
     let request = feed.merger.start_round(Tso(500), false).remove(0);
     assert_eq!((request.store_id, request.limit_bytes), (1, 0));
     assert!((4..10).contains(&request.from.unwrap().commit_ts));
@@ -199,7 +199,7 @@ fn a_store_ahead_of_the_others_pauses_and_resumes_without_a_rescan() {
     // The buffered page is read again, but the region is not scanned again.
     let mut reroute = || feed.merger.set_routes([(&*store.world.region(1), peer(1, 1))]);
     assert_eq!([reroute(), reroute()], [true, false]);
-    assert!(feed.round(&store, 500).unwrap() >= 3);
+    assert!(feed.read_page(&store, 500).unwrap() >= 3);
     assert_eq!(feed.delivered[0], (3, "a".into()));
 }
 
@@ -211,11 +211,11 @@ fn a_one_phase_commit_is_always_above_the_resolved_timestamp() {
     let mut feed = Feed::of_all_keys(&store, 20);
     let mut task = parse(RequestCmd::Prewrite(store.offer("a", 30).into()));
     let proposal = store.advance(&mut task, "task");
-    assert_eq!(feed.round(&store, 50), Ok(29), "the commit is in flight");
+    assert_eq!(feed.read_page(&store, 50), Ok(29), "the commit is in flight");
     store.replicate(&mut task, proposal);
-    assert_eq!(feed.round(&store, 60), Ok(60));
+    assert_eq!(feed.read_page(&store, 60), Ok(60));
     assert_eq!(store.commit(store.offer("b", 55)), FRESH, "the offered timestamp is too old");
-    assert_eq!(feed.round(&store, FRESH), Ok(FRESH));
+    assert_eq!(feed.read_page(&store, FRESH), Ok(FRESH));
     assert_eq!(feed.delivered, [(30, "a".into()), (FRESH, "b".into())]);
 }
 
@@ -247,26 +247,29 @@ fn a_read_needs_confirmed_leadership_and_an_unchanged_region() {
 fn a_range_deletion_ends_the_feeds_that_it_affects() {
     let mut store = Store::new();
     let mut feed = Feed::of_all_keys(&store, 0);
-    assert_eq!(feed.round(&store, 10), Ok(10));
+    assert_eq!(feed.read_page(&store, 10), Ok(10));
     delete_versions_in(&mut store.world, 1, b"c", b"e");
-    assert!(matches!(feed.round(&store, 20), Err(ReadResult::Retry(_))), "the gap has no end yet");
+    assert!(
+        matches!(feed.read_page(&store, 20), Err(ReadResult::Retry(_))),
+        "the gap has no end yet"
+    );
     let mut task = feed.admit(&store, 30, Duration::ZERO).take_tasks().remove(0);
     assert!(matches!(store.open(&mut task, "task"), TxnStep::FetchTimestamp));
     let proposal = task.on_timestamp(&store.scheduler, Some(Tso(40)), 0, &mut store.woken);
     store.replicate(&mut task, proposal);
 
     let gap = Err(ReadResult::Gap(HistoryGap { start: "c".into(), end: "e".into(), until_ts: 40 }));
-    assert_eq!(feed.round(&store, 50), gap);
-    assert_eq!(Feed::of_all_keys(&store, 39).round(&store, 50), gap);
-    assert_eq!(Feed::of_all_keys(&store, 40).round(&store, 50), Ok(50));
+    assert_eq!(feed.read_page(&store, 50), gap);
+    assert_eq!(Feed::of_all_keys(&store, 39).read_page(&store, 50), gap);
+    assert_eq!(Feed::of_all_keys(&store, 40).read_page(&store, 50), Ok(50));
     for range in [KeyRange::new("", "c"), KeyRange::new("e", "")] {
-        assert_eq!(Feed::new(&store, range, 0, AMPLE_LIMITS).round(&store, 50), Ok(50));
+        assert_eq!(Feed::new(&store, range, 0, AMPLE_LIMITS).read_page(&store, 50), Ok(50));
     }
 
     raise_safe_point(&mut store.world, 40);
     assert_eq!(stored_gaps(&store.world, 1), []);
-    assert_eq!(Feed::of_all_keys(&store, 39).round(&store, 50), Err(ReadResult::SafePoint(40)));
-    assert_eq!(Feed::of_all_keys(&store, 40).round(&store, 50), Ok(50));
+    assert_eq!(Feed::of_all_keys(&store, 39).read_page(&store, 50), Err(ReadResult::SafePoint(40)));
+    assert_eq!(Feed::of_all_keys(&store, 40).read_page(&store, 50), Ok(50));
 }
 
 #[test]

@@ -95,8 +95,9 @@ fn cluster_version_takes_effect_once_durable_and_is_retained() {
 fn placement_time_is_persisted_rarely_and_only_if_far_ahead_of_the_wall_clock() {
     let store = TestStore::on(MemoryEngine::new());
     let at = |ahead_ms| StoreOrders { time_ms: WALL_MS + ahead_ms, ..StoreOrders::default() };
-    let kept = [9_000, 60_000, 69_000, 71_000].map(|ahead_ms| store.receive(at(ahead_ms), &[]));
-    assert_eq!(kept, [false, true, false, true]);
+    let was_persisted =
+        [9_000, 60_000, 69_000, 71_000].map(|ahead_ms| store.receive(at(ahead_ms), &[]));
+    assert_eq!(was_persisted, [false, true, false, true]);
     let mut survey = StoreSurvey::default();
     store.after_power_loss().cache.fill_survey(&mut survey);
     assert_eq!(survey.time_ms, WALL_MS + 81_000);
@@ -109,10 +110,10 @@ fn recovery_fence_excludes_lost_stores_and_the_former_placement_group() {
     store.cache.fence(&[2], 500).unwrap();
     let store = store.after_power_loss();
     let stores = listing(&[(2, "b:1", ""), (3, "c:1", "")]).stores;
-    let result = |last_id| JoinResponse { last_id, stores: stores.clone(), ..Default::default() };
-    assert!(store.cache.on_joined(&result(499)).unwrap().unwrap_err().contains("former group"));
+    let response = |last_id| JoinResponse { last_id, stores: stores.clone(), ..Default::default() };
+    assert!(store.cache.on_joined(&response(499)).unwrap().unwrap_err().contains("former group"));
     assert_eq!(store.address(3), None);
-    assert_eq!(store.cache.on_joined(&result(500)).unwrap(), Ok(()));
+    assert_eq!(store.cache.on_joined(&response(500)).unwrap(), Ok(()));
     assert_eq!((store.address(2), store.address(3).as_deref()), (None, Some("c:1")));
     assert!(store.cache.is_fenced(NodeId(2)));
 }

@@ -41,7 +41,7 @@ proptest! {
     fn writes_are_encoded_as_prost_encodes_them(
         stamp in stamps(),
         pairs in vec((key(), bytes(300)), 0..5),
-        gone in vec(key(), 0..5),
+        deleted_keys in vec(key(), 0..5),
     ) {
         let Stamp { version, conf_ver, time_ms } = stamp;
         let stored = |value: &[u8]| Bytes::from([value, &[keys::PLAIN]].concat());
@@ -61,8 +61,8 @@ proptest! {
             expected(pairs.iter().map(put).collect())
         );
         prop_assert_eq!(
-            delete_all(stamp, &gone).unwrap(),
-            expected(gone.iter().map(delete).collect())
+            delete_all(stamp, &deleted_keys).unwrap(),
+            expected(deleted_keys.iter().map(delete).collect())
         );
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_proto::wire::metapb;
 use quorate_proto::{Epoch, PeerId, Region, RegionId, StoreId, Term};
 use quorate_store::core::directory::RegionConflict;
-use quorate_store::core::peers::was_removed;
+use quorate_store::core::peers::epoch_proves_removal;
 use quorate_store::core::{PeerAdmission, RegionError, ReplicaState};
 use quorate_wire::kvrpcpb::Context;
 
@@ -18,37 +18,37 @@ fn world() -> World {
 #[test]
 fn a_request_must_name_store_region_replica_and_version() {
     let world = world();
-    let right = context(&world.region(1));
+    let valid = context(&world.region(1));
     let directory = world.directory();
     let admit = |context: &Context| directory.admit(context).map(|admitted| admitted.region);
-    assert_eq!(admit(&right), Ok(world.region(1)));
+    assert_eq!(admit(&valid), Ok(world.region(1)));
 
-    let other = Context { peer: Some(peer(1, 2).into()), ..right };
+    let other = Context { peer: Some(peer(1, 2).into()), ..valid };
     let (request, actual) = (StoreId(2), StoreId(1));
     assert_eq!(admit(&other), Err(RegionError::StoreNotMatch { requested: request, actual }));
-    let no_peer = Context { peer: None, ..right };
+    let no_peer = Context { peer: None, ..valid };
     assert!(matches!(admit(&no_peer), Err(RegionError::StoreNotMatch { .. })));
-    let gone = Context { region_id: 8, ..right };
+    let gone = Context { region_id: 8, ..valid };
     assert_eq!(admit(&gone), Err(RegionError::RegionNotFound(RegionId(8))));
     let replaced = metapb::Peer { id: 99, store_id: 1, role: 0 };
     let (request, actual) = (PeerId(99), PeerId(11));
     assert_eq!(
-        admit(&Context { peer: Some(replaced), ..right }),
+        admit(&Context { peer: Some(replaced), ..valid }),
         Err(RegionError::MismatchPeer { requested: request, actual })
     );
     for version in [0, 2] {
         let epoch = metapb::RegionEpoch { conf_ver: 1, version };
-        let stale = Context { region_epoch: Some(epoch), ..right };
+        let stale = Context { region_epoch: Some(epoch), ..valid };
         let current = vec![world.region(1)];
         assert_eq!(admit(&stale), Err(RegionError::EpochNotMatch { current }));
     }
     // A different `conf_ver` does not affect key requests.
     let epoch = metapb::RegionEpoch { conf_ver: 7, version: 1 };
-    assert!(admit(&Context { region_epoch: Some(epoch), ..right }).is_ok());
+    assert!(admit(&Context { region_epoch: Some(epoch), ..valid }).is_ok());
 
     world.local(1).view().set_leader(Term(9), None);
-    assert!(admit(&Context { term: 8, ..right }).is_ok());
-    assert_eq!(admit(&Context { term: 7, ..right }), Err(RegionError::StaleCommand));
+    assert!(admit(&Context { term: 8, ..valid }).is_ok());
+    assert_eq!(admit(&Context { term: 7, ..valid }), Err(RegionError::StaleCommand));
 }
 
 #[test]
@@ -165,7 +165,10 @@ fn message_creates_a_replica_only_without_conflicts() {
     assert_eq!(directory.len(), 1);
     // A configuration from before the replica was added does not imply its removal.
     let (before, after) = (Epoch { conf_ver: 1, version: 9 }, Epoch { conf_ver: 2, version: 1 });
-    assert!(!was_removed(&world.local(5), before) && was_removed(&world.local(5), after));
+    assert!(
+        !epoch_proves_removal(&world.local(5), before)
+            && epoch_proves_removal(&world.local(5), after)
+    );
 
     // The removal is permanent, but a new replica of the same region may be created.
     world.applier.destroy(RegionId(5)).unwrap();
@@ -185,8 +188,11 @@ fn in_flight_snapshots_never_overlap() {
     let world = World::new(vec![region(1, "", "d")]);
     let directory = world.directory();
     for id in [5, 6] {
-        let at = region(id, "m", "p");
-        assert!(matches!(directory.admit_peer(&at, peer(id, 1).id), PeerAdmission::Create(_)));
+        let new_region = region(id, "m", "p");
+        assert!(matches!(
+            directory.admit_peer(&new_region, peer(id, 1).id),
+            PeerAdmission::Create(_)
+        ));
     }
     let snapshot = |id, start: &str, end: &str| {
         directory.admit_snapshot(Arc::new(region(id, start, end)), &[], peer(id, 1).id)
@@ -199,8 +205,8 @@ fn in_flight_snapshots_never_overlap() {
     // A region has one reservation per version.
     assert_eq!(snapshot(5, "m", "n"), Ok(()));
     assert_eq!(snapshot(6, "n", "z"), Ok(()));
-    let over = Err(RegionConflict::Overlap { region: five, other: RegionId(1) });
-    assert_eq!(snapshot(5, "c", "n"), over);
+    let overlap = Err(RegionConflict::Overlap { region: five, other: RegionId(1) });
+    assert_eq!(snapshot(5, "c", "n"), overlap);
     assert!(matches!(snapshot(7, "x", "y"), Err(RegionConflict::NotMember { .. })));
 
     let older = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..region(1, "", "d") };

@@ -17,7 +17,7 @@ pub(crate) trait Disk: Engine + Clone {
     /// Simulates a crash. The first `keep` unsynced writes survive, if the engine can control that.
     fn crashed(self, dir: &Self::Dir, keep: usize) -> (Self, Self::Dir);
     /// Returns the number of writes that a crash can lose individually.
-    fn losable(&self) -> usize;
+    fn losable_writes(&self) -> usize;
 }
 
 impl Disk for MemoryEngine {
@@ -31,7 +31,7 @@ impl Disk for MemoryEngine {
     fn crashed(self, _dir: &(), keep: usize) -> (Self, ()) {
         (self.crash(|_| keep), ())
     }
-    fn losable(&self) -> usize {
+    fn losable_writes(&self) -> usize {
         self.unsynced()
     }
 }
@@ -84,7 +84,7 @@ impl Disk for RocksEngine {
     fn crashed(self, dir: &TempDir, _keep: usize) -> (Self, TempDir) {
         open(consistent_copy(dir.path()))
     }
-    fn losable(&self) -> usize {
+    fn losable_writes(&self) -> usize {
         0
     }
 }

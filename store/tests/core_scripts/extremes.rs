@@ -49,7 +49,7 @@ const EXTREMES: [u64; 13] = [
 const KINDS: usize = 24;
 
 /// Sets those numeric fields of a message whose tags are listed; other tags are ignored.
-fn with<M: Message + Clone>(mut message: M, numbers: &[(u32, u64)]) -> M {
+fn with_numbers<M: Message + Clone>(mut message: M, numbers: &[(u32, u64)]) -> M {
     for (tag, number) in numbers {
         let (mut bytes, mut changed) = (Vec::new(), message.clone());
         encode_key(*tag, WireType::Varint, &mut bytes);
@@ -73,7 +73,7 @@ impl Store {
                 let mut request = $message::default();
                 request.context = $context;
                 $(request.$field = $value;)*
-                RequestCmd::$kind(with(request, numbers).into())
+                RequestCmd::$kind(with_numbers(request, numbers).into())
             }};
         }
         match kind {
@@ -105,24 +105,26 @@ impl Store {
             19 => request!(RawBatchScan RawBatchScanRequest raw ranges: vec![<_>::default()]),
             20 => request!(RawGetKeyTtl RawGetKeyTtlRequest raw key: key),
             21 => request!(Operation OperationRequest raw client: key),
-            22 => request!(Watch WatchRequest raw cursor: Some(with(Cursor::default(), numbers))),
+            22 => {
+                request!(Watch WatchRequest raw cursor: Some(with_numbers(Cursor::default(), numbers)))
+            }
             _ => {
                 let id =
                     OperationId { client: "c".into(), issued_ms: PRESENT_MS, ..<_>::default() };
                 let cmd = Some(request!(Increment IncrementRequest raw key: key));
                 let write = batch_commands_request::Request { cmd };
-                let (id, write) = (Some(with(id, numbers)), Some(write.into()));
+                let (id, write) = (Some(with_numbers(id, numbers)), Some(write.into()));
                 RequestCmd::Once(Box::new(OnceRequest { id, write }))
             }
         }
     }
 
     /// Serves a request as the shell does, with placement's clock at `PRESENT_MS`.
-    fn serve(&mut self, requested: RequestCmd) -> Result<(), RequestFailure> {
+    fn serve(&mut self, cmd: RequestCmd) -> Result<(), RequestFailure> {
         let time = PlacementTime::default();
         time.on_request_sent(1, NOW);
         time.on_response(1, PRESENT_MS, NOW);
-        let (_, request) = ClientRequest::parse(requested).unwrap();
+        let (_, request) = ClientRequest::parse(cmd).unwrap();
         let read = match request?.begin(&self.world.directory(), &[], &time, NOW)? {
             FirstStep::Wait(_, PendingOp::Transaction(task)) => {
                 return self.finish(*task, Some(Tso(PRESENT))).map(drop);
@@ -134,7 +136,7 @@ impl Store {
             FirstStep::Wait(_, PendingOp::Watch(poll)) => {
                 let mut polls = quorate_store::core::read::FeedPolls::default();
                 polls.push(poll, (), NOW);
-                polls.round(&self.reads, NOW, |(), _| {});
+                polls.run_round(&self.reads, NOW, |(), _| {});
                 return Ok(());
             }
             FirstStep::Wait(_, PendingOp::TimestampCheck(read)) => {

@@ -12,7 +12,7 @@ use quorate_store::core::command::txn_writes;
 use quorate_store::core::mvcc::{
     CommitMode, Mutation, MvccReader, Prewrite, PrewriteStep, batch_rollback, commit, prewrite,
 };
-use quorate_store::core::request::RequestResult as Answered;
+use quorate_store::core::request::RequestResult;
 use quorate_store::core::txn_scheduler::{
     ConcurrencyManager, LOCK_BATCH, TxnRuntime, TxnStep, TxnTask,
 };
@@ -26,7 +26,7 @@ use super::world::{dump, stamp};
 /// A store that executes its maintenance tasks immediately.
 struct Store {
     script: Script,
-    scheduler: TxnRuntime<()>,
+    runtime: TxnRuntime<()>,
     /// Number of log entries that the tasks have proposed.
     entries: usize,
     tasks: usize,
@@ -43,16 +43,16 @@ impl Store {
             script.world.local(id).view().grant(end, end);
         }
         let engine = Arc::new(script.world.engine.clone());
-        let scheduler =
+        let runtime =
             TxnRuntime::new(script.world.directory(), engine, Arc::<ConcurrencyManager>::default());
-        Self { script, scheduler, entries: 0, tasks: 0, old_locks: Vec::new() }
+        Self { script, runtime, entries: 0, tasks: 0, old_locks: Vec::new() }
     }
 
     /// Delivers placement's safe points and executes the resulting tasks.
     fn deliver_safe_points(&mut self, txn: u64, gc: u64) {
         let orders = StoreOrders { safe_points: Some(SafePoints { txn, gc }), ..<_>::default() };
         let mut effects = self.script.step(AgentEvent::Orders(orders));
-        effects.extend(self.script.after(1_000));
+        effects.extend(self.script.advance_ms(1_000));
         self.run_effects(effects);
     }
 
@@ -70,21 +70,21 @@ impl Store {
         }
     }
 
-    fn run_task(&mut self, mut task: TxnTask) -> Answered {
+    fn run_task(&mut self, mut task: TxnTask) -> RequestResult {
         let (now, mut to_wake) = (self.script.now, Vec::new());
         let mut step = TxnStep::Continue;
         loop {
             step = match step {
                 TxnStep::Continue => {
-                    task.advance(&self.scheduler, (now, 0), ReadMode::Blocking, &(), &mut to_wake)
+                    task.advance(&self.runtime, (now, 0), ReadMode::Blocking, &(), &mut to_wake)
                 }
                 TxnStep::ConfirmLease(_) => {
-                    task.on_lease_checked(&self.scheduler, (now, 0), &mut to_wake)
+                    task.on_lease_checked(&self.runtime, (now, 0), &mut to_wake)
                 }
                 TxnStep::Propose(region, command) => {
                     self.entries += 1;
                     assert_eq!(self.script.world.apply(region.0, command).1, ApplyResponse::Done);
-                    task.on_proposal_done(&self.scheduler, Ok(()), &mut to_wake)
+                    task.on_proposal_done(&self.runtime, Ok(()), &mut to_wake)
                 }
                 TxnStep::Respond(result) => return result,
                 other => panic!("{other:?}"),
@@ -94,7 +94,7 @@ impl Store {
 
     /// Returns the resolved safe point that a region reports.
     fn reported_safe_point(&mut self, region: u64) -> u64 {
-        let effects = self.script.after(1_000);
+        let effects = self.script.advance_ms(1_000);
         let all_reports = reports(&effects).into_iter().flat_map(|report| &report.regions);
         let mut region_reports =
             all_reports.filter(|it| it.region.as_ref().is_some_and(|it| it.id == region));
@@ -110,12 +110,14 @@ impl Store {
             Prewrite { ttl_ms: 1, mode: CommitMode::TwoPhase, ..puts(start_ts, &[(key, "v")]) };
         let engine = self.script.world.engine.clone();
         let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
-        let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
-        self.apply(&locked.writes);
+        let PrewriteStep::Ready(prewrite_effect) = prewrite(&view, request).unwrap() else {
+            panic!()
+        };
+        self.apply(&prewrite_effect.writes);
         if let Some(commit_ts) = commit_ts {
             let keys = [key.into()];
-            let done = commit(&view, Tso(start_ts), &keys, Tso(commit_ts)).unwrap();
-            self.apply(&done.writes);
+            let commit_effect = commit(&view, Tso(start_ts), &keys, Tso(commit_ts)).unwrap();
+            self.apply(&commit_effect.writes);
         }
     }
 
@@ -138,20 +140,28 @@ fn old_versions_are_collected_once_every_region_has_resolved_its_locks() {
     }
     store.write("b", 12, None);
     store.deliver_safe_points(28, 0);
-    assert_eq!(store.old_locks.pop().map(|lock| lock.lock_version), Some(12), "must be resolved");
+    assert_eq!(
+        store.old_locks.pop().map(|lock| lock.lock_version),
+        Some(12),
+        "the old lock is found"
+    );
     assert_eq!(
         (store.reported_safe_point(1), store.versions()),
         (0, 3),
         "an old lock blocks the report"
     );
-    assert_eq!(store.script.world.local(1).safe_point(), Tso(28), "rejects old prewrites");
+    assert_eq!(
+        store.script.world.local(1).safe_point(),
+        Tso(28),
+        "the safe point is raised anyway"
+    );
 
     // Roll the old transaction back.
     store.old_locks.clear();
     let engine = store.script.world.engine.clone();
     let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
-    let end = batch_rollback(&view, Tso(12), &["b".into()]);
-    store.apply(&end.unwrap().writes);
+    let rollback = batch_rollback(&view, Tso(12), &["b".into()]);
+    store.apply(&rollback.unwrap().writes);
     store.deliver_safe_points(28, 0);
     assert_eq!((store.old_locks.len(), store.reported_safe_point(1), store.versions()), (0, 28, 3));
     store.deliver_safe_points(28, 28);
@@ -194,8 +204,8 @@ fn the_next_lock_scan_starts_at_once_after_a_full_batch_unless_no_lock_was_resol
     request.mutations = (0..2 * LOCK_BATCH + 1).map(numbered).collect();
     let engine = store.script.world.engine.clone();
     let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
-    let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
-    store.apply(&locked.writes);
+    let PrewriteStep::Ready(prewrite_effect) = prewrite(&view, request).unwrap() else { panic!() };
+    store.apply(&prewrite_effect.writes);
     // Reports the end of a batch without letting time pass; returns the size of the next.
     let finish = |store: &mut Store, succeeds: bool| {
         let keys: Vec<_> = store.old_locks.drain(..).map(|lock| lock.key).collect();

@@ -73,7 +73,7 @@ fn files_are_added_once_and_in_the_order_of_the_log<D: Disk>() {
     assert!(is_refused(&mut world, files));
     let world = world.restarted();
     assert_eq!(["a", "b", "c"].map(|key| world.get(key).unwrap()), ["file", "put", "later"]);
-    assert!(world.engine.staged().unwrap().is_empty());
+    assert!(world.engine.staged_files().unwrap().is_empty());
 }
 
 fn invalid_records_leave_no_staged_files<D: Disk>() {
@@ -86,7 +86,7 @@ fn invalid_records_leave_no_staged_files<D: Disk>() {
             );
         }
     }
-    assert!(world.engine.staged().unwrap().is_empty());
+    assert!(world.engine.staged_files().unwrap().is_empty());
 }
 
 fn staged_files_are_discarded_when_the_epoch_changes<D: Disk>() {
@@ -95,7 +95,7 @@ fn staged_files_are_discarded_when_the_epoch_changes<D: Disk>() {
         let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
         assert_eq!(ingest::remove_stale_files(&world.engine).unwrap(), [RegionId(1)].into());
         let change = if is_aborted {
-            ingest::abort(&world.directory(), RegionId(1), 0).unwrap()
+            ingest::abort_command(&world.directory(), RegionId(1), 0).unwrap()
         } else {
             // A new learner would not have the files.
             let mut peers = world.region(1).peers.clone();
@@ -104,7 +104,7 @@ fn staged_files_are_discarded_when_the_epoch_changes<D: Disk>() {
         };
         assert!(!is_refused(&mut world, change));
         assert!(ingest::remove_stale_files(&world.engine).unwrap().is_empty());
-        assert!(world.engine.staged().unwrap().is_empty());
+        assert!(world.engine.staged_files().unwrap().is_empty());
         world = world.crash(0);
         assert!(is_refused(&mut world, files));
     }
@@ -145,7 +145,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
         }
         assert_eq!(counts(&world), [2, 1], "step {step}");
         ingest::remove_stale_files(&world.engine).unwrap();
-        assert!(world.engine.staged().unwrap().is_empty());
+        assert!(world.engine.staged_files().unwrap().is_empty());
         if succeeded {
             return assert!(step > 3, "the ingestion has only {step} steps");
         }
@@ -156,7 +156,7 @@ fn a_crash_at_any_step_leaves_all_or_nothing() {
 fn missing_staged_files_stop_the_store() {
     let mut world = World::<MemoryEngine>::three_regions();
     let lost = stage(&world, 1, false, &[("a", "file")]).unwrap();
-    world.engine.discard_staged(&world.engine.staged().unwrap()[0]).unwrap();
+    world.engine.discard_staged(&world.engine.staged_files().unwrap()[0]).unwrap();
     let intact = stage(&world, 2, false, &[("n", "file")]).unwrap();
     for task in [task(1, &[lost], 0), task(2, &[intact], 0)] {
         assert!(matches!(world.try_apply(vec![task]).0, Err(EngineError::Corrupt { .. })));

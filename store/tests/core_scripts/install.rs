@@ -58,7 +58,7 @@ fn assert_installed(world: &World) {
     assert_eq!((applied.index, applied.term), (9, 6));
     let log = world.engine.get(Cf::Raft, b"log of r1").unwrap();
     assert!(log.is_some());
-    assert!(world.engine.staged().unwrap().is_empty());
+    assert!(world.engine.staged_files().unwrap().is_empty());
     assert!(world.directory().find(b"c").is_none());
 }
 
@@ -69,9 +69,9 @@ fn a_snapshot_carries_region_time_and_applied_index() {
     let put = quorate_store::core::command::put(stamp, b"i", b"x").unwrap();
     sender.apply(1, put);
     let source = sender.applier.snapshot(RegionId(1)).unwrap().unwrap();
-    let SnapshotMetadata { region: described, time_ms, .. } =
+    let SnapshotMetadata { region: descriptor, time_ms, .. } =
         parse_state(source.state.clone()).unwrap();
-    assert_eq!((&described, time_ms), (sender.region(1).as_ref(), 77));
+    assert_eq!((&descriptor, time_ms), (sender.region(1).as_ref(), 77));
     assert_eq!((source.index, source.term), (LogIndex(10), Term(6)));
     assert_eq!((&source.start[..], &source.end[..]), (&b"f"[..], &b"m"[..]));
     let first = GroupMember { peer: PeerId(11), node: NodeId(1), role: Role::Voter };
@@ -93,7 +93,7 @@ fn a_snapshot_replaces_data_range_and_applied_index() {
     let members = world.applier.install(install).unwrap().members;
     assert_eq!(members.len(), 3);
     assert_installed(&world);
-    assert!(!before.unchanged(), "earlier reads are invalidated");
+    assert!(!before.is_unchanged(), "earlier reads are invalidated");
     assert_eq!(world.put(1, "k", "1"), ApplyResponse::Done, "the log continues after the snapshot");
 }
 
@@ -101,13 +101,13 @@ fn a_snapshot_replaces_data_range_and_applied_index() {
 fn a_snapshot_initializes_an_empty_replica() {
     let sender = sender();
     let mut world = World::new(vec![region(8, "a", "b")]);
-    let described = sender.region(1);
-    let created = world.directory().admit_peer(&described, PeerId(11));
+    let descriptor = sender.region(1);
+    let created = world.directory().admit_peer(&descriptor, PeerId(11));
     assert!(matches!(created, PeerAdmission::Create(_)));
-    world.directory().admit_snapshot(Arc::clone(&described), &[], PeerId(11)).unwrap();
+    world.directory().admit_snapshot(Arc::clone(&descriptor), &[], PeerId(11)).unwrap();
     let install = receive(&sender, 1, &world.engine);
     world.applier.install(install).unwrap();
-    assert_eq!(world.region(1), described);
+    assert_eq!(world.region(1), descriptor);
     assert!(matches!(&*world.local(1).state(), ReplicaState::Serving(_)));
     let before = dump(&world.engine, Cf::Meta);
     let world = world.crash(0);
@@ -160,7 +160,7 @@ fn a_crash_at_any_step_leaves_the_old_region_or_leads_to_the_new_one() {
                     assert!(result.is_err());
                     assert_eq!(dump(&world.engine, Cf::Meta), meta);
                     assert_eq!(world.keys(), data);
-                    assert!(world.engine.staged().unwrap().is_empty());
+                    assert!(world.engine.staged_files().unwrap().is_empty());
                     old += 1;
                 }
             }
@@ -186,8 +186,8 @@ fn recovery_resumes_after_a_second_crash() {
         world.applier.install(install).unwrap_err();
         let engine = world.engine.crash(|_| 0);
         engine.fail_after(steps);
-        let again = Applier::recover(Arc::new(engine.clone()), STORE).map(|_| ());
-        assert!(matches!(again, Err(EngineError::Fatal { .. })), "step {steps} fails");
+        let recovery = Applier::recover(Arc::new(engine.clone()), STORE).map(|_| ());
+        assert!(matches!(recovery, Err(EngineError::Fatal { .. })), "step {steps} fails");
         world.engine = engine;
         assert_installed(&world.crash(0));
     }
@@ -212,29 +212,32 @@ fn staged_files_that_nothing_refers_to_are_discarded_at_the_start() {
     let mut world = receiver();
     stage(&world.engine, "leftover", &BTreeMap::new());
     world.restart();
-    assert!(world.engine.staged().unwrap().is_empty());
+    assert!(world.engine.staged_files().unwrap().is_empty());
 }
 
 crate::on_both!(snapshot_and_destroy_cover_keys_up_to_the_highest);
 
 fn snapshot_and_destroy_cover_keys_up_to_the_highest<D: Disk>() {
-    let first = || World::<D>::on_disk(vec![region(1, "", "")]);
-    let (mut sender, mut receiver) = (first(), first());
+    let new_world = || World::<D>::on_disk(vec![region(1, "", "")]);
+    let (mut sender, mut receiver) = (new_world(), new_world());
     let count = |world: &World<D>| dump(&world.engine, Cf::Data).len();
-    let now = stamp(&sender.region(1), 1);
+    let current_stamp = stamp(&sender.region(1), 1);
     let all: Vec<(String, &str)> = (0..3_000).map(|n| (format!("k{n:04}"), "v")).collect();
-    sender.apply(1, put_all(now, &all).unwrap());
-    sender.apply(1, put_all(now, &[(vec![0xff; 4096], "the highest key")]).unwrap());
+    sender.apply(1, put_all(current_stamp, &all).unwrap());
+    sender.apply(1, put_all(current_stamp, &[(vec![0xff; 4096], "the highest key")]).unwrap());
     sender.split(1, vec![child(2, "k1000")]);
-    let now = stamp(&sender.region(1), 1);
+    let current_stamp = stamp(&sender.region(1), 1);
     for (start, end) in [(b"k2000", b"k2990"), (b"k1010", b"k2000")] {
-        sender.apply(1, delete_range(now, start, end).unwrap());
+        sender.apply(1, delete_range(current_stamp, start, end).unwrap());
     }
     assert_eq!(count(&sender), 1_000 + 10 + 10 + 1);
 
     // The receiver has the region's old range, and keys that have been deleted since.
-    let now = stamp(&receiver.region(1), 1);
-    receiver.apply(1, put_all(now, &[("a", "old"), ("k1500", "old"), ("zz", "old")]).unwrap());
+    let current_stamp = stamp(&receiver.region(1), 1);
+    receiver.apply(
+        1,
+        put_all(current_stamp, &[("a", "old"), ("k1500", "old"), ("zz", "old")]).unwrap(),
+    );
     let install = receive(&sender, 1, &receiver.engine);
     receiver.applier.install(install).unwrap();
     let mut sent = dump(&sender.engine, Cf::Data);
@@ -242,8 +245,8 @@ fn snapshot_and_destroy_cover_keys_up_to_the_highest<D: Disk>() {
     assert_eq!(dump(&receiver.engine, Cf::Data), sent);
     let receiver = receiver.restarted();
     assert_eq!(count(&receiver), 21);
-    let again = receiver.applier.snapshot(RegionId(1)).unwrap().unwrap();
-    assert_eq!((again.index, &again.start[..]), (LogIndex(10), &b"k1000"[..]));
+    let snapshot = receiver.applier.snapshot(RegionId(1)).unwrap().unwrap();
+    assert_eq!((snapshot.index, &snapshot.start[..]), (LogIndex(10), &b"k1000"[..]));
 
     // Destroying a region with an unbounded end deletes up to the highest possible key.
     let meta = dump(&sender.engine, Cf::Meta);

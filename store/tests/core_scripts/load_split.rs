@@ -1,4 +1,5 @@
-//! Tests of splits by load: the agent samples real requests, and splits where that divides them.
+//! Tests of splits by load: the agent samples real requests, and picks split keys that divide them
+//! evenly.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
@@ -34,7 +35,7 @@ struct Client<'a> {
 impl<'a> Client<'a> {
     fn new(world: &'a World) -> Self {
         world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
-        let (reads, context) = (world.reads(), Some(context(&world.region(1))));
+        let (reads, context) = (world.read_path(), Some(context(&world.region(1))));
         let request = RawGetRequest { context, key: key(0), ..Default::default() };
         let Some((_, Ok(ClientRequest::Read(read)))) =
             ClientRequest::parse(RequestCmd::RawGet(request))
@@ -63,7 +64,7 @@ impl<'a> Client<'a> {
 
     fn txn_get(&self, number: u64) {
         let read = TxnRead::Get(ReadAt::new(Tso(20)), key(number));
-        self.reads.transactional(&self.permit, &read, ReadMode::Blocking).unwrap();
+        self.reads.txn_read(&self.permit, &read, ReadMode::Blocking).unwrap();
     }
 
     fn put(&self, number: u64) {
@@ -79,8 +80,8 @@ impl<'a> Client<'a> {
     }
 }
 
-/// Delivers placement's order to split r1 at `keys`. [`placeholders`] as keys request a split by
-/// load.
+/// Delivers placement's order to split r1 at `keys`. Passing [`placeholders`] as the keys requests
+/// a split by load.
 fn order(script: &mut Script, operator_id: u64, keys: Vec<Bytes>) -> Vec<AgentEffect> {
     let step = SplitStep { region_id: 1, epoch: Some(script.world.region(1).epoch.into()), keys };
     let order = Order { operator_id, reason: String::new(), step: Some(Step::Split(step)) };
@@ -88,10 +89,14 @@ fn order(script: &mut Script, operator_id: u64, keys: Vec<Bytes>) -> Vec<AgentEf
 }
 
 /// Sends the [`REQUESTS`] requests of sampling period `index`, and lets that period pass.
-fn period(script: &mut Script, index: u64, send: impl Fn(&Client<'_>, u64)) -> Vec<AgentEffect> {
+fn run_period(
+    script: &mut Script,
+    index: u64,
+    send: impl Fn(&Client<'_>, u64),
+) -> Vec<AgentEffect> {
     let client = Client::new(&script.world);
     (index * REQUESTS..(index + 1) * REQUESTS).for_each(|number| send(&client, number));
-    script.after(1_020)
+    script.advance_ms(1_020)
 }
 
 fn refusal(effects: &[AgentEffect]) -> Option<String> {
@@ -109,10 +114,10 @@ fn asks_for_ids(effects: &[AgentEffect]) -> Option<usize> {
 /// Orders a split of r1 into three parts under a load. Returns the new boundaries, or the refusal.
 fn split(mut script: Script, send: impl Fn(&Client<'_>, u64)) -> Result<Vec<Bytes>, String> {
     order(&mut script, 9, placeholders(3));
-    let mut effects = period(&mut script, 0, &send);
+    let mut effects = run_period(&mut script, 0, &send);
     // A repeated order does not restart the sampling.
     effects.extend(order(&mut script, 9, placeholders(3)));
-    effects.extend(period(&mut script, 1, &send));
+    effects.extend(run_period(&mut script, 1, &send));
     if let Some(why) = refusal(&effects) {
         return Err(why);
     }
@@ -186,9 +191,9 @@ fn sampling_yields_to_other_changes_of_the_region() {
     // A manually requested split.
     let mut script = Script::connected();
     order(&mut script, 9, placeholders(3));
-    period(&mut script, 0, uniform);
+    run_period(&mut script, 0, uniform);
     assert_eq!(describe(&order(&mut script, 10, vec!["b".into()])), ["ask to split r1 1"]);
-    let effects = period(&mut script, 1, uniform);
+    let effects = run_period(&mut script, 1, uniform);
     assert_eq!((asks_for_ids(&effects), refusal(&effects)), (None, None));
 
     // A split by size, which placement must not mistake for the one that it ordered.
@@ -197,13 +202,13 @@ fn sampling_yields_to_other_changes_of_the_region() {
         script.world.put(1, &format!("k{number:06}"), "v");
     }
     order(&mut script, 9, placeholders(3));
-    assert_eq!(refusal(&script.after(2_100)).unwrap(), "the region is already being split");
+    assert_eq!(refusal(&script.advance_ms(2_100)).unwrap(), "the region is already being split");
 
     // A new leader, to which placement sends the order again.
     let mut script = Script::connected();
     order(&mut script, 9, placeholders(3));
-    period(&mut script, 0, uniform);
+    run_period(&mut script, 0, uniform);
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
-    let effects = script.after(2_000);
+    let effects = script.advance_ms(2_000);
     assert_eq!((asks_for_ids(&effects), refusal(&effects)), (None, None));
 }

@@ -47,7 +47,7 @@ pub(crate) fn prepare(
     assert_eq!(result, ApplyResponse::Done);
     assert_eq!(outcome.changed, [RegionId(source)]);
     let (region, merging) = world.local(source).merging().unwrap();
-    (region.as_ref().clone(), merging.frozen)
+    (region.as_ref().clone(), merging.frozen_index)
 }
 
 pub(crate) fn commit_command(target: &Region, source: &Region, frozen: LogIndex) -> Bytes {
@@ -64,14 +64,15 @@ fn commit(
     world.apply(target, command)
 }
 
-/// Applies `RollbackMerge`. `seen` is the target's epoch, as proof that the merge cannot commit.
+/// Applies `RollbackMerge`. `target_epoch` is the proof that the merge cannot
+/// commit.
 fn rollback(
     world: &mut World<impl Disk>,
     source: &Region,
     frozen: LogIndex,
-    seen: Epoch,
+    target_epoch: Epoch,
 ) -> ApplyResponse {
-    let command = command::rollback_merge(stamp(source, 0), frozen, seen).unwrap();
+    let command = command::rollback_merge(stamp(source, 0), frozen, target_epoch).unwrap();
     world.apply(source.id.0, command).1
 }
 
@@ -159,18 +160,24 @@ fn invalid_prepare_merge_is_refused_and_changes_nothing<D: Disk>() {
     joint.peers[3].role = Role::IncomingVoter;
     let mut world = World::<D>::on_disk(vec![region(1, "", "c"), sentinel, joint]);
     let before = dump(&world.engine, Cf::Meta);
-    let (one, end) = (world.region(1), world.region(4));
+    let (first_region, sentinel) = (world.region(1), world.region(4));
     for source in [4, 5] {
-        let command = prepare_command(&world.region(source), &one);
+        let command = prepare_command(&world.region(source), &first_region);
         assert!(is_bad_merge(&world.apply(source, command).1));
     }
-    let at = one.epoch;
-    for (target, epoch) in [(1, at), (0, at), (2, Epoch { version: u64::MAX, ..at })] {
-        let command = command::prepare_merge(stamp(&one, 0), RegionId(target), epoch).unwrap();
+    let first_epoch = first_region.epoch;
+    for (target, epoch) in
+        [(1, first_epoch), (0, first_epoch), (2, Epoch { version: u64::MAX, ..first_epoch })]
+    {
+        let command =
+            command::prepare_merge(stamp(&first_region, 0), RegionId(target), epoch).unwrap();
         assert!(is_bad_merge(&world.apply(1, command).1), "{target} {epoch:?}");
     }
-    for stamp in [Stamp { version: 2, ..stamp(&one, 0) }, Stamp { conf_ver: 2, ..stamp(&one, 0) }] {
-        let command = command::prepare_merge(stamp, end.id, end.epoch).unwrap();
+    for stamp in [
+        Stamp { version: 2, ..stamp(&first_region, 0) },
+        Stamp { conf_ver: 2, ..stamp(&first_region, 0) },
+    ] {
+        let command = command::prepare_merge(stamp, sentinel.id, sentinel.epoch).unwrap();
         let result = world.apply(1, command).1;
         assert!(matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })));
     }
@@ -199,8 +206,8 @@ fn commit_merge_fails_if_the_target_changed_first<D: Disk>() {
     );
 
     // The source rolls back, with the target's new epoch as proof.
-    let seen = world.region(2).epoch;
-    assert_eq!(rollback(&mut world, &frozen_source, frozen, seen), ApplyResponse::Done);
+    let target_epoch = world.region(2).epoch;
+    assert_eq!(rollback(&mut world, &frozen_source, frozen, target_epoch), ApplyResponse::Done);
     assert_eq!(world.region(1).epoch.version, frozen_source.epoch.version + 1);
     assert!(!world.local(1).view().is_kept_awake());
     assert_eq!(world.put(1, "b", "1"), ApplyResponse::Done);
@@ -224,14 +231,17 @@ fn rollback_requires_proof_that_the_merge_cannot_commit<D: Disk>() {
     );
     let (same, above) = (frozen_source.epoch.version, frozen_source.epoch.version + 1);
     let too_high = [same, above].map(|version| Epoch { version, ..planned_epoch });
-    for seen in [planned_epoch, older, mixed, too_high[0], too_high[1]] {
-        assert!(is_bad_merge(&rollback(&mut world, &frozen_source, frozen, seen)), "{seen:?}");
+    for target_epoch in [planned_epoch, older, mixed, too_high[0], too_high[1]] {
+        assert!(
+            is_bad_merge(&rollback(&mut world, &frozen_source, frozen, target_epoch)),
+            "{target_epoch:?}"
+        );
     }
     assert!(is_bad_merge(&rollback(&mut world, &frozen_source, frozen.next(), newer)));
     let other = world.region(3);
     assert!(is_bad_merge(&rollback(&mut world, &other, frozen, newer)), "the region is not frozen");
-    let members = Epoch { conf_ver: planned_epoch.conf_ver + 1, ..planned_epoch };
-    assert_eq!(rollback(&mut world, &frozen_source, frozen, members), ApplyResponse::Done);
+    let newer_conf_ver = Epoch { conf_ver: planned_epoch.conf_ver + 1, ..planned_epoch };
+    assert_eq!(rollback(&mut world, &frozen_source, frozen, newer_conf_ver), ApplyResponse::Done);
 }
 
 fn invalid_sources_are_refused<D: Disk>() {
@@ -273,12 +283,19 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
 fn frozen_state_survives_a_restart_and_is_in_snapshots<D: Disk>() {
     let mut world = filled_regions::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
-    let merging = PendingMerge { target: RegionId(2), target_epoch: world.region(2).epoch, frozen };
+    let merging = PendingMerge {
+        target: RegionId(2),
+        target_epoch: world.region(2).epoch,
+        frozen_index: frozen,
+    };
     world = world.restarted();
     assert!(matches!(&*world.local(1).state(), ReplicaState::Merging(_, it) if *it == merging));
     assert!(world.local(1).view().is_kept_awake());
     let source = world.applier.snapshot(RegionId(1)).unwrap().unwrap();
-    let described = quorate_store::core::snapshot::parse_state(source.state).unwrap();
-    assert_eq!((described.merging, described.region), (Some(merging), frozen_source.clone()));
+    let snapshot_state = quorate_store::core::snapshot::parse_state(source.state).unwrap();
+    assert_eq!(
+        (snapshot_state.merging, snapshot_state.region),
+        (Some(merging), frozen_source.clone())
+    );
     assert_eq!(commit(&mut world, 2, &frozen_source, frozen).1, ApplyResponse::Done);
 }

@@ -85,7 +85,7 @@ impl<D: Disk> Pair<D> {
     fn commit(&mut self, target: u64, source: u64) {
         let (frozen_source, merging) = self.ahead.local(source).merging().unwrap();
         let target_region = self.ahead.region(target);
-        self.log(target, commit_command(&target_region, &frozen_source, merging.frozen));
+        self.log(target, commit_command(&target_region, &frozen_source, merging.frozen_index));
     }
 
     fn merge(&mut self, source: u64, target: u64) {
@@ -106,7 +106,9 @@ impl<D: Disk> Pair<D> {
         }
         let describe = |world: &World<D>| {
             let all = world.directory().all();
-            all.iter().map(|it| it.replicated().unwrap().as_ref().clone()).collect::<Vec<_>>()
+            all.iter()
+                .map(|it| it.replicated_region().unwrap().as_ref().clone())
+                .collect::<Vec<_>>()
         };
         assert_eq!(describe(&self.ahead), describe(&self.behind));
     }
@@ -176,7 +178,7 @@ fn source_entries_may_arrive_in_the_same_batch_as_the_merge<D: Disk>() {
         let mut pair = overwritten_and_merged::<D>();
         apply_in_one_batch(&mut pair, applied);
         pair.assert_converged();
-        for kept in 0..=pair.behind.engine.losable() {
+        for kept in 0..=pair.behind.engine.losable_writes() {
             let mut pair = overwritten_and_merged::<D>();
             apply_in_one_batch(&mut pair, applied);
             pair.behind = pair.behind.crash(kept);
@@ -211,8 +213,10 @@ fn catch_up_applies_a_rollback_and_a_second_prepare<D: Disk>() {
     let refuse = command::refuse_merge(stamp(&pair.ahead.region(2), 0)).unwrap();
     pair.log(2, refuse);
     let (frozen_source, merging) = pair.ahead.local(1).merging().unwrap();
-    let seen = pair.ahead.region(2).epoch;
-    let rollback = command::rollback_merge(stamp(&frozen_source, 0), merging.frozen, seen).unwrap();
+    let target_epoch = pair.ahead.region(2).epoch;
+    let rollback =
+        command::rollback_merge(stamp(&frozen_source, 0), merging.frozen_index, target_epoch)
+            .unwrap();
     pair.log(1, rollback);
     pair.put(1, "a");
     pair.merge(1, 2);
@@ -224,7 +228,7 @@ fn catch_up_applies_a_rollback_and_a_second_prepare<D: Disk>() {
 fn crash_at_any_write_converges<D: Disk>() {
     let mut pair = split_and_merged::<D>();
     pair.catch_up(2);
-    let writes = pair.behind.engine.losable();
+    let writes = pair.behind.engine.losable_writes();
     assert!(writes == 0 || writes >= 3, "{writes}");
     for kept in 0..=writes {
         let mut pair = split_and_merged::<D>();

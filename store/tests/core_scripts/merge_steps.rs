@@ -13,7 +13,7 @@ use quorate_store::core::{ApplyResponse, RegionError, Reporter};
 
 use super::disk::Disk;
 use super::merge::prepare;
-use super::world::{World, child, matched, peer, region};
+use super::world::{World, child, peer, peer_progress, region};
 
 crate::on_both!(
     a_merge_step_by_step,
@@ -74,7 +74,7 @@ fn a_merge_step_by_step<D: Disk>() {
     let command = try_prepare(&world, 1, 2).unwrap();
     assert_eq!(world.apply(1, command).1, ApplyResponse::Done);
     let (frozen_source, merging) = world.local(1).merging().unwrap();
-    let step = commit_step(&world.region(2), &frozen_source, merging.frozen);
+    let step = commit_step(&world.region(2), &frozen_source, merging.frozen_index);
     let command = merge::commit(&world.directory(), &world.local(2), &step, 1).unwrap();
     assert_eq!(world.apply(2, command).1, ApplyResponse::Done);
     assert_eq!(world.region(2).range, region(2, "", "t").range);
@@ -88,8 +88,8 @@ fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
     );
     let old = Region { epoch: Epoch { conf_ver: 1, version: 0 }, ..(*world.region(2)).clone() };
     let step = prepare_step(&world.region(1), &old);
-    let late = merge::prepare(&world.directory(), &world.local(1), &step, 1);
-    assert!(matches!(late, Err(MergeError::NotReady { .. })), "{late:?}");
+    let stale_target = merge::prepare(&world.directory(), &world.local(1), &step, 1);
+    assert!(matches!(stale_target, Err(MergeError::NotReady { .. })), "{stale_target:?}");
     let step = prepare_step(&old, &world.region(1));
     let other = merge::prepare(&world.directory(), &world.local(2), &step, 1);
     assert!(matches!(other, Err(MergeError::Region(RegionError::EpochNotMatch { .. }))));
@@ -100,7 +100,7 @@ fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
     assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
     view.set_lowest_match(LogIndex(4_990));
     assert!(try_prepare(&world, 1, 2).is_ok());
-    let silent = PeerProgress { unresponsive_since: Some(NOW), ..matched(12, 5_000) };
+    let silent = PeerProgress { unresponsive_since: Some(NOW), ..peer_progress(12, 5_000) };
     world.set_progress(1, (5_000, 5_000), vec![silent]);
     assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
     view.set_replication(None);
@@ -180,9 +180,9 @@ fn rollback_requires_proof_from_the_target<D: Disk>() {
     let other = Region { id: world.region(3).id, ..(*world.region(2)).clone() };
     assert!(matches!(rollback(&world, &other), Err(MergeError::Rule { .. })));
     // Judging by its epoch, the target may have merged the source and split it off again.
-    let mut above = (*world.region(2)).clone();
-    above.epoch.version = frozen_source.epoch.version + 2;
-    assert!(matches!(rollback(&world, &above), Err(MergeError::Rule { .. })));
+    let mut newer_target = (*world.region(2)).clone();
+    newer_target.epoch.version = frozen_source.epoch.version + 2;
+    assert!(matches!(rollback(&world, &newer_target), Err(MergeError::Rule { .. })));
     let command = rollback(&world, &world.region(2)).unwrap();
     assert_eq!(world.apply(1, command).1, ApplyResponse::Done);
     assert!(world.local(1).region().is_some());

@@ -53,7 +53,7 @@ fn receiver<D: Disk>() -> World<D> {
 }
 
 fn notification(region: &Region, into: u64) -> MergeNotice {
-    MergeNotice { group: region.id, into: RegionId(into), region: region.into() }
+    MergeNotice { group: region.id, target: RegionId(into), region: region.into() }
 }
 
 /// Checks whether the snapshot is admitted. If `with_merged_list`, passes its merged regions.
@@ -62,10 +62,10 @@ fn admit(
     install: &SnapshotInstall,
     with_merged_list: bool,
 ) -> Result<(), RegionConflict> {
-    let described = parse_state(install.state.clone()).unwrap();
-    let merged_regions = if with_merged_list { described.merged_regions } else { Vec::new() };
+    let snapshot_state = parse_state(install.state.clone()).unwrap();
+    let merged_regions = if with_merged_list { snapshot_state.merged_regions } else { Vec::new() };
     let peer = world.local(install.group.0).peer();
-    world.directory().admit_snapshot(Arc::new(described.region), &merged_regions, peer)
+    world.directory().admit_snapshot(Arc::new(snapshot_state.region), &merged_regions, peer)
 }
 
 fn assert_replaced(world: &World<impl Disk>, installed: &InstallOutcome) {
@@ -89,8 +89,8 @@ fn snapshot_cannot_overlap_a_replica_not_known_to_be_merged<D: Disk>() {
     assert_eq!(admit(&world, &install, false), Ok(()));
     let installed = world.applier.install(install).unwrap();
     assert_replaced(&world, &installed);
-    let gone = world.directory().merged_into(RegionId(1)).unwrap();
-    assert_eq!(gone.region.as_ref(), &frozen_source);
+    let tombstone = world.directory().merged_into(RegionId(1)).unwrap();
+    assert_eq!(tombstone.region.as_ref(), &frozen_source);
     let world = world.crash(0);
     assert_replaced(&world, &installed);
 }
@@ -102,13 +102,13 @@ fn snapshot_lists_the_regions_merged_into_it<D: Disk>() {
     assert_eq!(admit(&world, &install, true), Ok(()));
     let installed = world.applier.install(install).unwrap();
     assert_replaced(&world, &installed);
-    let gone = world.directory().merged_into(RegionId(1)).unwrap();
+    let tombstone = world.directory().merged_into(RegionId(1)).unwrap();
     assert!(
-        gone.region.epoch.version >= frozen_source.epoch.version,
+        tombstone.region.epoch.version >= frozen_source.epoch.version,
         "the tombstone's version is at least the source's last version"
     );
     world = world.restarted();
-    assert_eq!(world.directory().merged_into(RegionId(1)).unwrap(), gone);
+    assert_eq!(world.directory().merged_into(RegionId(1)).unwrap(), tombstone);
 }
 
 fn source_data_outside_the_snapshot_is_removed_too<D: Disk>() {
@@ -127,8 +127,8 @@ fn merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it<D: Disk>()
     // The target has no replica on this store.
     let mut world = receiver::<D>();
     world.applier.destroy(RegionId(2)).unwrap();
-    let gone = world.applier.on_merge_notification(notification(&frozen_source, 2));
-    assert_eq!(gone, Some((RegionId(1), PeerId(11))));
+    let to_destroy = world.applier.on_merge_notification(notification(&frozen_source, 2));
+    assert_eq!(to_destroy, Some((RegionId(1), PeerId(11))));
     world.applier.destroy(RegionId(1)).unwrap();
     assert_eq!(world.keys(), ["x"]);
     assert_eq!(world.directory().merged_into(RegionId(1)).unwrap().into, RegionId(2));
@@ -140,11 +140,11 @@ fn merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it<D: Disk>()
     let mut world = receiver::<D>();
     let install = receive(&sender, 2, &world.engine);
     assert_eq!(admit(&world, &install, false), Ok(()));
-    let described = parse_state(install.state.clone()).unwrap();
-    assert_eq!(described.merged_regions, [RegionId(1)]);
+    let snapshot_state = parse_state(install.state.clone()).unwrap();
+    assert_eq!(snapshot_state.merged_regions, [RegionId(1)]);
     let mut without_merged_list = quorate_wire::command::SnapshotState {
-        region: Some((&described.region).into()),
-        time_ms: described.time_ms,
+        region: Some((&snapshot_state.region).into()),
+        time_ms: snapshot_state.time_ms,
         ..Default::default()
     };
     without_merged_list.taken_in.clear();
@@ -170,11 +170,12 @@ fn malformed_merge_notification_is_ignored<D: Disk>() {
     let mut world = receiver::<D>();
     world.applier.destroy(RegionId(2)).unwrap();
     let other = Region { id: RegionId(3), ..frozen_source.clone() };
-    let nothing = MergeNotice { region: Default::default(), ..notification(&frozen_source, 2) };
+    let without_region =
+        MergeNotice { region: Default::default(), ..notification(&frozen_source, 2) };
     for malformed in [
         notification(&frozen_source, 0),
         MergeNotice { group: RegionId(1), ..notification(&other, 2) },
-        nothing,
+        without_region,
     ] {
         assert_eq!(world.applier.on_merge_notification(malformed), None);
     }

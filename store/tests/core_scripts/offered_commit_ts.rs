@@ -11,7 +11,7 @@ use quorate_wire::kvrpcpb::{
 };
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
-use super::txn_scheduler::{NOW, Store, parse, prewritten};
+use super::txn_scheduler::{NOW, Store, parse, prewrite_response};
 use super::world::child;
 
 /// The timestamp that placement returns.
@@ -27,7 +27,7 @@ impl Store {
             "a new leader does not know of earlier reads, so it fetches a timestamp"
         );
         let step = first.on_timestamp(&store.scheduler, Some(Tso(20)), 0, &mut store.woken);
-        assert_eq!(prewritten(store.replicate(&mut first, step)).one_pc_commit_ts, 20);
+        assert_eq!(prewrite_response(store.replicate(&mut first, step)).one_pc_commit_ts, 20);
         store
     }
 
@@ -68,7 +68,8 @@ impl Store {
     }
 
     pub(super) fn commit(&mut self, request: PrewriteRequest) -> u64 {
-        prewritten(self.run_to_completion(RequestCmd::Prewrite(request.into()))).one_pc_commit_ts
+        prewrite_response(self.run_to_completion(RequestCmd::Prewrite(request.into())))
+            .one_pc_commit_ts
     }
 
     fn read(&self, request: RequestCmd) -> Result<(), ReadError> {
@@ -150,7 +151,7 @@ fn reads_of_other_keys_do_not_matter_and_later_reads_wait() {
     let step = store.advance(&mut write, "write");
     store.get("a", 49).unwrap();
     assert!(matches!(store.get("a", 50), Err(ReadError::CommitPending)));
-    assert_eq!(prewritten(store.replicate(&mut write, step)).one_pc_commit_ts, 50);
+    assert_eq!(prewrite_response(store.replicate(&mut write, step)).one_pc_commit_ts, 50);
 }
 
 /// Guards against TiKV bug #8468: a leader does not know about reads under an earlier leader or
@@ -209,7 +210,7 @@ fn a_commit_in_one_phase_takes_one_entry_and_at_most_one_timestamp() {
                 entries += u8::from(matches!(step, TxnStep::Propose(..)));
                 fetches += u8::from(matches!(step, TxnStep::FetchTimestamp));
             });
-        assert_ne!(prewritten(end).one_pc_commit_ts, 0);
+        assert_ne!(prewrite_response(end).one_pc_commit_ts, 0);
         assert_eq!((entries, fetches), (1, expected_fetches), "with {offered} offered");
     }
 }
@@ -240,7 +241,7 @@ fn barrier(request: impl FnOnce(Option<TxnContext>) -> RequestCmd) -> RequestCmd
     read.read_index_applied();
     assert!(matches!(read.next(&follower.reads, no_lease), ReadStep::Execute(_)));
 
-    // Readdress the request to store 1, because the leader's fixture has that id too.
+    // Readdress the request to store 1, because every test store has id 1, including the leader.
     barrier.context.as_mut().unwrap().peer = follower.context().peer;
     RequestCmd::Scan(barrier)
 }

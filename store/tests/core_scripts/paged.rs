@@ -39,7 +39,7 @@ fn scan(world: &World, api_version: u32, reverse: bool) -> (PagedRead, Vec<KvPai
     else {
         panic!("not a read");
     };
-    let reads = world.reads();
+    let reads = world.read_path();
     let ReadStep::Execute(permit) = read.next(&reads, Instant::from_millis(1_000)) else {
         panic!()
     };
@@ -56,7 +56,7 @@ fn pages_add_up_to_the_response_at_the_time_of_the_snapshot() {
         let mut world = world();
         let (paged, whole) = scan(&world, api_version, reverse);
         world.put(1, "before", "the first pass");
-        let Measurement::Size(size) = paged.measure(&world.reads(), MAX_STREAMED_BYTES) else {
+        let Measurement::Size(size) = paged.measure(&world.read_path(), MAX_STREAMED_BYTES) else {
             panic!()
         };
         world.put(1, "between", "the passes");
@@ -76,7 +76,7 @@ fn pages_add_up_to_the_response_at_the_time_of_the_snapshot() {
 fn the_first_pass_refuses_an_oversized_response_and_a_changed_region() {
     let mut world = world();
     let (paged, _) = scan(&world, 0, false);
-    let refusal = |world: &World, limit| match paged.measure(&world.reads(), limit) {
+    let refusal = |world: &World, limit| match paged.measure(&world.read_path(), limit) {
         Measurement::Failed(Err(RequestFailure::Region(error))) => error,
         other => panic!("{other:?}"),
     };

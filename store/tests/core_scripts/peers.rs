@@ -13,7 +13,7 @@ use quorate_store::core::directory::RegionConflict;
 use quorate_store::core::peers::{PeersPlan, plan};
 use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, RegionError, ReplicaState, keys};
 
-use super::world::{STORE, World, context, dump, matched, region, stamp};
+use super::world::{STORE, World, context, dump, peer_progress, region, stamp};
 
 /// Parses a list such as `1 2d 4l` into peers of region `id`. Each item is a store id with an
 /// optional role: `l` for learner, `i` for incoming voter, `d` for demoting voter.
@@ -84,12 +84,12 @@ fn change_bumps_the_epoch_and_is_passed_to_raft() {
     let members: Vec<GroupMember> = peers(1, "1 2 3 4l").into_iter().map(member).collect();
     assert_eq!(reconfigured, [Reconfigured { group: RegionId(1), members }]);
 
-    let now = world.region(1);
-    assert_eq!(now.epoch, Epoch { conf_ver: 2, version: 1 });
-    assert_eq!(now.peers, peers(1, "1 2 3 4l"));
-    assert!(!before.unchanged(), "plans for the old epoch are invalidated");
+    let after = world.region(1);
+    assert_eq!(after.epoch, Epoch { conf_ver: 2, version: 1 });
+    assert_eq!(after.peers, peers(1, "1 2 3 4l"));
+    assert!(!before.is_unchanged(), "plans for the old epoch are invalidated");
     world.restart();
-    assert_eq!(world.region(1), now);
+    assert_eq!(world.region(1), after);
     assert_eq!(world.put(1, "a", "1"), ApplyResponse::Done);
 }
 
@@ -122,8 +122,8 @@ fn stale_or_invalid_change_changes_nothing() {
         let ApplyResponse::Refused(refused) = result else { panic!("{result:?}") };
         assert!(refused.to_string().contains(rule), "{refused}");
     }
-    let version = Stamp { version: 2, ..stamp(&world.region(1), 0) };
-    let command = command::change_peers(version, &peers(1, "1 2 3")).unwrap();
+    let wrong_version = Stamp { version: 2, ..stamp(&world.region(1), 0) };
+    let command = command::change_peers(wrong_version, &peers(1, "1 2 3")).unwrap();
     assert!(matches!(world.apply(1, command).1, ApplyResponse::Refused(_)));
     assert_eq!(world.region(1).epoch, Epoch { conf_ver: 2, version: 1 });
 }
@@ -156,7 +156,7 @@ fn leadership_is_not_transferred_to_a_peer_being_demoted() {
         Step::EnterJoint(EnterJoint { promote, demote })
     };
     let set_match_indexes = |world: &World, list: &[(u64, u64)]| {
-        let peers = list.iter().map(|(peer, at)| matched(*peer, *at)).collect();
+        let peers = list.iter().map(|(peer, at)| peer_progress(*peer, *at)).collect();
         world.set_progress(1, (100, 100), peers);
     };
     // The most up-to-date follower is being demoted too.

@@ -4,12 +4,12 @@ use quorate_engine::{Cf, Damage, Engine, EngineError, Reader};
 use quorate_proto::RegionId;
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::command::delete_range;
-use quorate_store::core::quarantine::{Containment, rebuilding, repair};
+use quorate_store::core::quarantine::{Containment, rebuilding_regions, repair};
 
 use super::install::receive;
 use super::world::{World, child, context, region, stamp};
 
-fn filled() -> World {
+fn world_with_data() -> World {
     let mut world = World::new(vec![region(1, "a", "m"), region(9, "m", "")]);
     for (id, key) in [(1, "c"), (1, "g"), (9, "x")] {
         world.put(id, key, "value");
@@ -19,7 +19,7 @@ fn filled() -> World {
 }
 
 /// Damages the key `g` of r1 and quarantines that replica.
-fn contain(world: &mut World) -> Damage {
+fn damage_and_quarantine(world: &mut World) -> Damage {
     world.engine.corrupt(Cf::Data, b"g", b"h");
     let damage = world.engine.damage().remove(0);
     assert_eq!(world.applier.contain(&damage, None).unwrap().quarantined, [RegionId(1)]);
@@ -29,11 +29,11 @@ fn contain(world: &mut World) -> Damage {
 /// Deletes the damaged key range from the engine, and tells the applier.
 fn excise(world: &mut World, damage: &Damage) {
     world.engine.excise(damage).unwrap();
-    world.applier.excised(damage);
+    world.applier.finish_excision(damage);
 }
 
 fn rebuild(world: &mut World) {
-    let install = receive(&filled(), 1, &world.engine);
+    let install = receive(&world_with_data(), 1, &world.engine);
     world.applier.install(install).unwrap();
 }
 
@@ -43,10 +43,10 @@ fn serves(world: &World, id: u64) -> bool {
 
 #[test]
 fn only_the_damaged_replica_stops_serving_until_it_is_rebuilt() {
-    let mut world = filled();
+    let mut world = world_with_data();
     let admitted_before = world.admitted(1);
-    let damage = contain(&mut world);
-    assert!(!admitted_before.unchanged(), "a read in progress must not be confirmed");
+    let damage = damage_and_quarantine(&mut world);
+    assert!(!admitted_before.is_unchanged(), "a read in progress must not be confirmed");
     excise(&mut world, &damage);
 
     let mut world = world.crash(0);
@@ -61,7 +61,7 @@ fn only_the_damaged_replica_stops_serving_until_it_is_rebuilt() {
 
 #[test]
 fn damage_found_during_snapshot_install_is_excised_and_reported() {
-    let mut world = filled();
+    let mut world = world_with_data();
     world.engine.corrupt(Cf::Data, b"g", b"n");
     rebuild(&mut world);
     assert_eq!((serves(&world, 1), serves(&world, 9)), (true, false));
@@ -71,8 +71,8 @@ fn damage_found_during_snapshot_install_is_excised_and_reported() {
 
 #[test]
 fn a_snapshot_installed_during_an_excision_does_not_end_the_quarantine() {
-    let mut world = filled();
-    let damage = contain(&mut world);
+    let mut world = world_with_data();
+    let damage = damage_and_quarantine(&mut world);
     rebuild(&mut world);
     excise(&mut world, &damage);
     assert_eq!(world.get("g"), None, "excising the range also deletes the snapshot's data");
@@ -82,21 +82,24 @@ fn a_snapshot_installed_during_an_excision_does_not_end_the_quarantine() {
 
 #[test]
 fn regions_that_split_off_inherit_the_quarantine() {
-    let mut world = filled();
-    contain(&mut world);
+    let mut world = world_with_data();
+    damage_and_quarantine(&mut world);
     assert_eq!(world.split(1, vec![child(2, "k")]).1, ApplyResponse::Done);
-    assert_eq!(rebuilding(&world.directory()), [RegionId(2), RegionId(1)]);
-    assert_eq!(rebuilding(&world.crash(usize::MAX).directory()), [RegionId(2), RegionId(1)]);
+    assert_eq!(rebuilding_regions(&world.directory()), [RegionId(2), RegionId(1)]);
+    assert_eq!(
+        rebuilding_regions(&world.crash(usize::MAX).directory()),
+        [RegionId(2), RegionId(1)]
+    );
 }
 
 #[test]
 fn a_command_that_reads_damaged_data_quarantines_its_replica() {
-    let mut world = filled();
+    let mut world = world_with_data();
     world.engine.corrupt(Cf::Data, b"g", b"h");
     let command = delete_range(stamp(&world.region(1), 0), b"a", b"k").unwrap();
     assert_eq!(world.apply(1, command).1, ApplyResponse::Undetermined);
     assert_eq!(world.put(9, "y", "value"), ApplyResponse::Done);
-    assert_eq!(rebuilding(&world.crash(usize::MAX).directory()), [RegionId(1)]);
+    assert_eq!(rebuilding_regions(&world.crash(usize::MAX).directory()), [RegionId(1)]);
 }
 
 /// Returns a store with r1 and the only voter of r9.
@@ -130,7 +133,7 @@ fn damage_in_an_only_voter_does_not_block_the_rebuild_of_its_neighbour() {
             let borrow = || std::cell::RefMut::map(applier.borrow_mut(), |it| &mut **it);
             let outcome = repair(&world.engine, borrow, None, || ());
             assert_eq!(outcome.unwrap().unrepairable.map(|it| it.0), Some(RegionId(9)));
-            assert_eq!(rebuilding(&world.directory()), [RegionId(1)]);
+            assert_eq!(rebuilding_regions(&world.directory()), [RegionId(1)]);
         }
         rebuild(&mut world);
         assert!(serves(&world, 1) && serves(&world, 9));

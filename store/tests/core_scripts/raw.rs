@@ -102,8 +102,8 @@ fn delayed_put_does_not_overwrite_an_acknowledged_cas() {
         WriteOutput::Sum(3).into()
     );
     world.restart();
-    let forgotten = RegionError::OperationIdOutOfWindow { time_ms: NOW };
-    assert_eq!(world.apply(1, copy).1, ApplyResponse::Refused(forgotten));
+    let out_of_window = RegionError::OperationIdOutOfWindow { time_ms: NOW };
+    assert_eq!(world.apply(1, copy).1, ApplyResponse::Refused(out_of_window));
     assert_eq!(world.get("a").unwrap(), "3");
 }
 
@@ -111,19 +111,19 @@ fn delayed_put_does_not_overwrite_an_acknowledged_cas() {
 fn reused_operation_id_reveals_nothing_about_another_key() {
     let mut world = world();
     let id = |name| OperationId { issued_ms: NOW, ..named(name, 7) };
-    let (counted, swapped) = (id("counted"), id("swapped"));
-    assert_eq!(write(&mut world, 1, NOW, increment(&counted)), WriteOutput::Sum(1).into());
+    let (increment_id, cas_id) = (id("counted"), id("swapped"));
+    assert_eq!(write(&mut world, 1, NOW, increment(&increment_id)), WriteOutput::Sum(1).into());
     let found = WriteOutput::Compared { swapped: false, found: Some("1".into()) };
-    let failing = |context| wrap(&swapped, swap("0", "2")(context));
-    assert_eq!(write(&mut world, 1, NOW, failing), found.into());
+    let failing_cas = |context| wrap(&cas_id, swap("0", "2")(context));
+    assert_eq!(write(&mut world, 1, NOW, failing_cas), found.into());
 
-    let others = Cursor { start: "b".into(), end: "c".into(), ..Cursor::default() };
+    let other_range = Cursor { start: "b".into(), end: "c".into(), ..Cursor::default() };
     let count =
         |context| RequestCmd::Increment(IncrementRequest { context, key: "b".into(), by: 1 });
-    for id in [&counted, &swapped] {
+    for id in [&increment_id, &cas_id] {
         for result in [
             write(&mut world, 1, NOW, |context| wrap(id, count(context))),
-            write(&mut world, 1, NOW, |context| wrap(id, watch(&others)(context))),
+            write(&mut world, 1, NOW, |context| wrap(id, watch(&other_range)(context))),
         ] {
             let ApplyResponse::Output(output) = result else { panic!("{result:?}") };
             assert!(matches!(*output, WriteOutput::Failed(_)), "{output:?}");
@@ -136,7 +136,7 @@ fn reused_operation_id_reveals_nothing_about_another_key() {
 fn named_operations_survive_a_split_and_a_restart_and_expire() {
     let mut world = world();
     let id = |sum: i64| OperationId { issued_ms: NOW, ..named(&format!("order-{sum}"), 7) };
-    let all = |world: &mut World, region, time_ms| {
+    let send_increments = |world: &mut World, region, time_ms| {
         for sum in 1..=200 {
             assert_eq!(
                 write(world, region, time_ms, increment(&id(sum))),
@@ -144,10 +144,10 @@ fn named_operations_survive_a_split_and_a_restart_and_expire() {
             );
         }
     };
-    all(&mut world, 1, NOW);
+    send_increments(&mut world, 1, NOW);
     world.restart();
     world.split(1, vec![child(7, "m")]);
-    all(&mut world, 7, NOW + operations::RETENTION_MS);
+    send_increments(&mut world, 7, NOW + operations::RETENTION_MS);
     assert!(!dump(&world.engine, Cf::Journal).is_empty());
 
     let time_ms = NOW + 2 * operations::RETENTION_MS;
@@ -212,7 +212,7 @@ fn key_expires_only_once_the_log_time_has_passed_its_ttl() {
             RequestCmd::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() })
         };
         let ClientRequest::Read(read) = parse(world, 1, request) else { panic!("expected a read") };
-        let (mut read, reads) = (read.at(time_ms), world.reads());
+        let (mut read, reads) = (read.with_time(time_ms), world.read_path());
         read.read_index_applied();
         let ReadStep::Execute(permit) = read.next(&reads, Instant(0)) else {
             panic!("the read was refused")
@@ -267,7 +267,7 @@ fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
     };
     let (mut polls, mut polled) = (FeedPolls::default(), None);
     polls.push(poll, (), Instant(0));
-    polls.round(&world.reads(), Instant(0), |(), result| {
+    polls.run_round(&world.read_path(), Instant(0), |(), result| {
         polled = Some(to_wire(RequestKind::Watch, result))
     });
     let Some(ResponseCmd::Watch(result)) = polled else { panic!("the poll is waiting") };
@@ -284,11 +284,12 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
         (Vec::from_iter(times.iter().map(|it| (it.time_ms, it.expires_ms))), is_current)
     };
     let (mut world, all) = (world(), Cursor::default());
-    let ClientRequest::Write(early) = parse(&world, 1, watch_with(&all, TIMED_WATCH_TAG)) else {
+    let ClientRequest::Write(before_upgrade) = parse(&world, 1, watch_with(&all, TIMED_WATCH_TAG))
+    else {
         panic!("expected a write")
     };
     world.directory().set_cluster_version(TIMED_WATCH_SINCE - 1);
-    let refused = early.prepare_command(&world.directory(), NOW).unwrap_err();
+    let refused = before_upgrade.prepare_command(&world.directory(), NOW).unwrap_err();
     assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=")));
 
     write(&mut world, 1, NOW, watch(&all));
@@ -298,7 +299,7 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
     write(&mut world, 1, 0, put("by a leader without placement's time".into(), 0));
     write(&mut world, 1, NOW + 2, put("stays".into(), 0));
     let untimed = poll_with(&world, 1, TIMED_WATCH_TAG | 0x400);
-    assert_eq!(untimed.next, [Cursor::default()], "a change without its expiry is a gap");
+    assert_eq!(untimed.next, [Cursor::default()], "a change recorded without times is a gap");
     assert_eq!(poll(&world, 1).changes[0].revision, 1);
     let times = vec![(NOW + 1, NOW + 5_001), (0, 0), (NOW + 2, 0)];
     assert_eq!(timed(&world, 1_000), (times.clone(), false));
@@ -311,13 +312,13 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
 #[test]
 fn feed_is_bounded_and_reports_gaps() {
     // The response to a watcher whose revision the region cannot resume from.
-    let missed = WatchResponse { next: vec![Cursor::default()], ..Default::default() };
+    let gap_response = WatchResponse { next: vec![Cursor::default()], ..Default::default() };
     let mut world = world();
     write(&mut world, 1, NOW, watch(&Cursor::default()));
     for _ in 0..20 {
         write(&mut world, 1, NOW, put(vec![7; 4 << 20].into(), 0));
     }
-    assert_eq!(poll(&world, 1), missed);
+    assert_eq!(poll(&world, 1), gap_response);
     assert_eq!(poll(&world, 10).changes[0].revision, 10);
 
     let later = NOW + 2 * feed::RETENTION_MS;
@@ -326,12 +327,12 @@ fn feed_is_bounded_and_reports_gaps() {
     write(&mut world, 1, later, put("unwatched".into(), 0));
     write(&mut world, 1, later, watch(&Cursor::default()));
     write(&mut world, 1, later, put("watched".into(), 0));
-    assert_eq!(poll(&world, 21), missed);
+    assert_eq!(poll(&world, 21), gap_response);
     assert_eq!(poll(&world, 22).changes[0].value, "watched");
 }
 
 #[test]
-fn a_compare_and_delete_needs_its_version_and_is_seen_by_watchers() {
+fn a_compare_and_delete_needs_cluster_version_11_and_is_seen_by_watchers() {
     let delete = |expected: &'static str| {
         move |context| {
             let (key, previous_value) = ("a".into(), expected.into());
@@ -341,11 +342,11 @@ fn a_compare_and_delete_needs_its_version_and_is_seen_by_watchers() {
     };
     let mut world = world();
     write(&mut world, 1, NOW, put("1".into(), 0));
-    let ClientRequest::Write(early) = parse(&world, 1, delete("1")) else {
+    let ClientRequest::Write(before_upgrade) = parse(&world, 1, delete("1")) else {
         panic!("expected a write")
     };
     world.directory().set_cluster_version(10);
-    let refused = early.prepare_command(&world.directory(), NOW).unwrap_err();
+    let refused = before_upgrade.prepare_command(&world.directory(), NOW).unwrap_err();
     assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=11")));
 
     write(&mut world, 1, NOW, watch(&Cursor::default()));

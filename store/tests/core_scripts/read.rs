@@ -34,9 +34,9 @@ fn world() -> World {
 }
 
 fn lease(world: &World, id: u64) -> AdmittedRead {
-    match world.reads().admit(&context(&world.region(id)), NOW).unwrap() {
+    match world.read_path().admit(&context(&world.region(id)), NOW).unwrap() {
         ReadAdmission::Lease(permit) => permit,
-        ReadAdmission::NeedsIndex(region) => panic!("{region} has a lease"),
+        ReadAdmission::NeedsIndex(region) => panic!("{region} should have a lease"),
     }
 }
 
@@ -51,12 +51,12 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, ReadError>) -> RegionError {
 #[test]
 fn a_leader_with_a_lease_reads_at_once() {
     let world = world();
-    let reads = world.reads();
+    let reads = world.read_path();
     let permit = lease(&world, 1);
     assert_eq!(reads.get(&permit, b"a", ReadMode::Blocking).unwrap().unwrap(), "aaa");
     assert_eq!(reads.get(&permit, b"e", ReadMode::Blocking).unwrap(), None);
     assert_eq!(reads.confirm(&permit, SOON), Ok(()));
-    assert!(!permit.renew());
+    assert!(!permit.should_renew_lease());
     let outside = refusal(reads.get(&permit, b"x", ReadMode::Blocking));
     assert!(matches!(outside, RegionError::KeyNotInRegion { .. }));
     assert_eq!(world.local(1).stats().read_keys(), 2);
@@ -66,9 +66,9 @@ fn a_leader_with_a_lease_reads_at_once() {
 fn only_one_reader_requests_a_lease_renewal() {
     let world = world();
     let context = context(&world.region(1));
-    let renew = |now| match world.reads().admit(&context, now).unwrap() {
-        ReadAdmission::Lease(permit) => permit.renew(),
-        ReadAdmission::NeedsIndex(_) => panic!("the lease holds"),
+    let renew = |now| match world.read_path().admit(&context, now).unwrap() {
+        ReadAdmission::Lease(permit) => permit.should_renew_lease(),
+        ReadAdmission::NeedsIndex(_) => panic!("the lease should still be valid"),
     };
     let late = Instant::from_millis(1_350);
     assert_eq!([renew(NOW), renew(late), renew(late)], [false, true, false]);
@@ -78,7 +78,7 @@ fn only_one_reader_requests_a_lease_renewal() {
 fn a_pause_between_admission_and_confirmation_voids_the_read() {
     let world = world();
     let permit = lease(&world, 1);
-    let late = world.reads().confirm(&permit, LATE);
+    let late = world.read_path().confirm(&permit, LATE);
     assert_eq!(late, Err(ConfirmError::NeedsIndex(RegionId(1))));
 }
 
@@ -89,14 +89,14 @@ fn a_revoked_and_regranted_lease_voids_the_read() {
     let local = world.local(1);
     local.view().revoke();
     local.view().grant(Instant::from_millis(9_000), Instant::from_millis(8_000));
-    let confirmed = world.reads().confirm(&permit, SOON);
+    let confirmed = world.read_path().confirm(&permit, SOON);
     assert_eq!(confirmed, Err(ConfirmError::NeedsIndex(RegionId(1))));
 }
 
 #[test]
 fn a_split_voids_lease_reads_and_read_index_reads() {
     let mut world = world();
-    let reads = world.reads();
+    let reads = world.read_path();
     let context = context(&world.region(1));
     let permit = lease(&world, 1);
     let indexed = reads.admit_at_index(&context).unwrap();
@@ -112,7 +112,7 @@ fn a_split_voids_lease_reads_and_read_index_reads() {
 #[test]
 fn a_region_that_was_removed_voids_the_read() {
     let mut world = world();
-    let reads = world.reads();
+    let reads = world.read_path();
     let permit = lease(&world, 1);
     world.applier.destroy(RegionId(1)).unwrap();
     let not_found = RegionError::RegionNotFound(RegionId(1));
@@ -122,10 +122,10 @@ fn a_region_that_was_removed_voids_the_read() {
 #[test]
 fn leader_without_a_lease_needs_read_index() {
     let world = world();
-    let reads = world.reads();
+    let reads = world.read_path();
     let context = context(&world.region(1));
-    let needed = reads.admit(&context, LATE).unwrap();
-    assert!(matches!(needed, ReadAdmission::NeedsIndex(RegionId(1))));
+    let admission = reads.admit(&context, LATE).unwrap();
+    assert!(matches!(admission, ReadAdmission::NeedsIndex(RegionId(1))));
     // Once the read index is applied locally, a leader change does not matter.
     let permit = reads.admit_at_index(&context).unwrap();
     world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
@@ -136,7 +136,7 @@ fn leader_without_a_lease_needs_read_index() {
 #[test]
 fn follower_redirects_all_but_replica_reads() {
     let world = world();
-    let reads = world.reads();
+    let reads = world.read_path();
     let local = world.local(1);
     local.view().set_leader(Term(7), Some(PeerId(12)));
     local.view().revoke();
@@ -144,16 +144,18 @@ fn follower_redirects_all_but_replica_reads() {
     let leader = Some(peer(1, 2));
     let refused = reads.admit(&plain, NOW).unwrap_err();
     assert_eq!(refused, RegionError::NotLeader { region: RegionId(1), leader });
-    for any in [Context { replica_read: true, ..plain }, Context { stale_read: true, ..plain }] {
-        let needed = reads.admit(&any, NOW).unwrap();
-        assert!(matches!(needed, ReadAdmission::NeedsIndex(RegionId(1))));
+    for replica_context in
+        [Context { replica_read: true, ..plain }, Context { stale_read: true, ..plain }]
+    {
+        let admission = reads.admit(&replica_context, NOW).unwrap();
+        assert!(matches!(admission, ReadAdmission::NeedsIndex(RegionId(1))));
     }
 }
 
 #[test]
 fn batch_get_returns_only_existing_keys() {
     let world = world();
-    let reads = world.reads();
+    let reads = world.read_path();
     let permit = lease(&world, 1);
     let keys = ["c", "e", "a", "c"].map(|key| Bytes::from_static(key.as_bytes()));
     let pairs = reads.batch_get(&permit, &keys, ReadMode::Blocking).unwrap();
@@ -182,7 +184,7 @@ fn reverse(start: &str, end: &str, limit: u32) -> RawScan {
 
 fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionError> {
     let permit = lease(world, id);
-    match world.reads().scan(&permit, scan, ReadMode::Blocking) {
+    match world.read_path().scan(&permit, scan, ReadMode::Blocking) {
         Ok(pairs) => Ok(format_pairs(&pairs)),
         Err(ReadError::Region(error)) => Err(error),
         Err(ReadError::Engine(error)) => panic!("{error}"),
@@ -193,8 +195,8 @@ fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionErr
 #[test]
 fn scans_end_with_their_region_their_range_or_their_limit() {
     let world = world();
-    let keys = |id, what: &RawScan| {
-        let rows = scan(&world, id, what).unwrap();
+    let keys = |id, request: &RawScan| {
+        let rows = scan(&world, id, request).unwrap();
         rows.iter().map(|row| row[..1].to_owned()).collect::<String>()
     };
     assert_eq!(keys(1, &forward("", "", 100)), "abcd");
@@ -217,7 +219,7 @@ fn scans_end_with_their_region_their_range_or_their_limit() {
 }
 
 #[test]
-fn a_scan_begins_in_its_region() {
+fn a_scan_must_start_inside_its_region() {
     let world = world();
     for (id, outside) in [
         (1, forward("m", "", 9)),
@@ -255,7 +257,8 @@ fn oversized_response_is_refused_and_never_truncated() {
     let keys_only = RawScan { key_only: true, ..forward("", "", 100) };
     assert_eq!(scan(&world, 1, &keys_only).unwrap().len(), 8);
     let keys = ["e", "f", "g", "h"].map(|key| Bytes::from_static(key.as_bytes()));
-    let refused = refusal(world.reads().batch_get(&lease(&world, 1), &keys, ReadMode::Blocking));
+    let refused =
+        refusal(world.read_path().batch_get(&lease(&world, 1), &keys, ReadMode::Blocking));
     assert!(matches!(refused, RegionError::ResponseTooLarge { .. }));
 }
 
@@ -265,7 +268,7 @@ fn get_scan_and_batch_get_return_the_largest_value_and_batch_get_keeps_duplicate
     let value = vec![b'v'; MAX_VALUE_BYTES];
     let stamp = stamp(&world.region(1), 0);
     world.apply(1, put_all(stamp, &[("e", &value)]).unwrap());
-    let (reads, permit) = (world.reads(), lease(&world, 1));
+    let (reads, permit) = (world.read_path(), lease(&world, 1));
     assert_eq!(
         reads.get(&permit, b"e", ReadMode::Blocking).unwrap().unwrap().len(),
         MAX_VALUE_BYTES
@@ -295,13 +298,14 @@ fn batch_scan_concatenates_its_ranges() {
     let each_limit = 2;
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
     let scans = RawScan::batch(&request);
-    let pairs = world.reads().batch_scan(&lease(&world, 1), &scans, ReadMode::Blocking).unwrap();
+    let pairs =
+        world.read_path().batch_scan(&lease(&world, 1), &scans, ReadMode::Blocking).unwrap();
     assert_eq!(format_pairs(&pairs), ["c=ccc", "d=ddd", "a=aaa", "b=bbb", "c=ccc"]);
     // If the next range starts at a lower key, it does not bound this one.
     let ranges = vec![range("c", ""), range("a", "b")];
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
     let pairs = world
-        .reads()
+        .read_path()
         .batch_scan(&lease(&world, 1), &RawScan::batch(&request), ReadMode::Blocking)
         .unwrap();
     assert_eq!(format_pairs(&pairs), ["c=ccc", "d=ddd", "a=aaa"]);
@@ -309,11 +313,12 @@ fn batch_scan_concatenates_its_ranges() {
     let mut request = RawBatchScanRequest { ranges, each_limit: 9, ..request };
     request.reverse = true;
     let pairs = world
-        .reads()
+        .read_path()
         .batch_scan(&lease(&world, 1), &RawScan::batch(&request), ReadMode::Blocking)
         .unwrap();
     assert_eq!(format_pairs(&pairs), ["c=ccc", "b=bbb", "a=aaa"]);
     let many = vec![forward("a", "b", 1); 10_241];
-    let refused = refusal(world.reads().batch_scan(&lease(&world, 1), &many, ReadMode::Blocking));
+    let refused =
+        refusal(world.read_path().batch_scan(&lease(&world, 1), &many, ReadMode::Blocking));
     assert!(matches!(refused, RegionError::TooManyItems { .. }));
 }

@@ -36,8 +36,10 @@ fn lagging_store(rolls_back: bool) -> World {
     let prepare = command::prepare_merge(stamp(&source, 0), target.id, target.epoch).unwrap();
     let mut log = vec![put(&source, "n", "source"), prepare];
     if rolls_back {
-        let seen = with_epoch(&target, 2, 1).epoch;
-        log.push(command::rollback_merge(stamp(&frozen_source, 0), LogIndex(7), seen).unwrap());
+        let target_epoch = with_epoch(&target, 2, 1).epoch;
+        log.push(
+            command::rollback_merge(stamp(&frozen_source, 0), LogIndex(7), target_epoch).unwrap(),
+        );
     }
     write_log(&world, 2, &log);
     let log = [

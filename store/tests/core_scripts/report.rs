@@ -10,7 +10,7 @@ use quorate_proto::wire::placement::{HostedReplica, RegionReport, StoreReport};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use quorate_store::core::{Reporter, add_snapshots, leaderless_region};
 
-use super::world::{World, child, matched, region};
+use super::world::{World, child, peer_progress, region};
 
 /// An arbitrary time.
 const NOW: Instant = Instant::from_millis(60_000);
@@ -80,7 +80,7 @@ fn any_traffic_is_reported_once_and_writes_only_by_the_leader() {
     let mut reporter = Reporter::new();
     let mut traffic = || -> Vec<_> {
         let all = reporter.report(&directory, NOW).traffic.into_iter();
-        let all = all.map(|one| (one.region_id, one.counts.unwrap()));
+        let all = all.map(|entry| (entry.region_id, entry.counts.unwrap()));
         all.map(|(region, counts)| (region, counts.read_keys, counts.written_keys)).collect()
     };
     world.put(1, "before", "the stream");
@@ -132,7 +132,7 @@ fn load_is_reported_once_it_reaches_the_threshold() {
 fn a_stalled_replica_is_pending_even_with_a_small_lag() {
     let world = World::new(vec![region(1, "", "")]);
     world.lead(1);
-    let peers = vec![matched(12, 9), PeerProgress { stalled: true, ..matched(13, 9) }];
+    let peers = vec![peer_progress(12, 9), PeerProgress { stalled: true, ..peer_progress(13, 9) }];
     world.set_progress(1, (10, 9), peers);
     let report = Reporter::new().report(&world.directory(), NOW).reports.remove(0);
     assert_eq!(report.pending_peers, [13]);
@@ -150,9 +150,13 @@ fn lagging_replicas_are_reported_until_they_catch_up() {
 
     let silent = |seconds: u64| Some(Instant::from_millis(60_000 - seconds * 1_000));
     let peers = vec![
-        matched(12, 5_000),
-        PeerProgress { unresponsive_since: silent(10), ..matched(13, 3_975) },
-        PeerProgress { snapshot: true, unresponsive_since: silent(9), ..matched(14, 0) },
+        peer_progress(12, 5_000),
+        PeerProgress { unresponsive_since: silent(10), ..peer_progress(13, 3_975) },
+        PeerProgress {
+            needs_snapshot: true,
+            unresponsive_since: silent(9),
+            ..peer_progress(14, 0)
+        },
     ];
     world.set_progress(1, (5_000, 4_990), peers);
     for _ in 0..2 {
@@ -180,8 +184,9 @@ fn lagging_replicas_are_reported_until_they_catch_up() {
 fn replica_with_apply_lag_is_reported_as_pending() {
     let world = World::new(vec![region(1, "", "")]);
     world.lead(1);
-    let applied = |peer, at| PeerProgress { applied: Some(LogIndex(at)), ..matched(peer, 5_000) };
-    let peers = vec![applied(12, 3_976), applied(13, 3_975), matched(14, 5_000)];
+    let applied =
+        |peer, at| PeerProgress { applied: Some(LogIndex(at)), ..peer_progress(peer, 5_000) };
+    let peers = vec![applied(12, 3_976), applied(13, 3_975), peer_progress(14, 5_000)];
     world.set_progress(1, (5_010, 5_000), peers);
     let report = Reporter::new().report(&world.directory(), NOW).reports.remove(0);
     assert_eq!(report.pending_peers, [13], "only p13 reports an apply lag above 1024 entries");
@@ -196,11 +201,11 @@ fn hosted(reports: &[HostedReplica]) -> Vec<u64> {
 #[test]
 fn follower_replicas_are_reported_round_robin() {
     let key = |number: u64| if number == 0 { String::new() } else { format!("{number:04}") };
-    let all = |number: u64| {
+    let nth_region = |number: u64| {
         let end = if number == 599 { String::new() } else { key(number + 1) };
         region(number + 1, &key(number), &end)
     };
-    let world = World::new((0..600).map(all).collect());
+    let world = World::new((0..600).map(nth_region).collect());
     let directory = world.directory();
     world.lead(100);
     let mut reporter = Reporter::new();
@@ -229,7 +234,7 @@ fn follower_replicas_are_reported_round_robin() {
     let known = world.region(first.region_id);
     assert_eq!((first.peer_id, first.conf_ver), (known.id.0 * 10 + 1, known.epoch.conf_ver));
 
-    // A new placement leader learns of all of them quickly.
+    // A new placement leader learns of all replicas quickly.
     reporter.restart();
     assert_eq!(reporter.report(&directory, now).hosted.len(), 256);
 }
@@ -251,8 +256,12 @@ fn caught_up_learner_is_reported_once() {
     let world = World::new(vec![region(1, "", "")]);
     let directory = world.directory();
     world.lead(1);
-    let learner = |at, snapshot| {
-        world.set_progress(1, (9_000, 9_000), vec![PeerProgress { snapshot, ..matched(14, at) }]);
+    let learner = |at, needs_snapshot| {
+        world.set_progress(
+            1,
+            (9_000, 9_000),
+            vec![PeerProgress { needs_snapshot, ..peer_progress(14, at) }],
+        );
     };
     let mut reporter = Reporter::new();
     let mut reported = || {
@@ -275,7 +284,7 @@ fn snapshot_is_reported_with_its_bytes_and_queue_position() {
     for id in [1, 2] {
         world.lead(id);
         let awaiting_snapshot =
-            |store| PeerProgress { snapshot: true, ..matched(id * 10 + store, 0) };
+            |store| PeerProgress { needs_snapshot: true, ..peer_progress(id * 10 + store, 0) };
         world.set_progress(id, (9, 9), vec![awaiting_snapshot(4), awaiting_snapshot(5)]);
     }
     let regions = Reporter::new().report(&directory, NOW).reports;
@@ -288,7 +297,7 @@ fn snapshot_is_reported_with_its_bytes_and_queue_position() {
         running: bytes > 0,
         bytes,
         total_bytes,
-        queue,
+        queue_progress: queue,
     };
     add_snapshots(
         &mut report,
@@ -305,9 +314,9 @@ fn snapshot_is_reported_with_its_bytes_and_queue_position() {
         .regions
         .iter()
         .flat_map(|report| &report.progress)
-        .map(|one| {
-            let (sent, all) = (one.snapshot_sent_bytes, one.snapshot_total_bytes);
-            (one.peer_id, sent, all, one.snapshot_queue)
+        .map(|entry| {
+            let (sent, total) = (entry.snapshot_sent_bytes, entry.snapshot_total_bytes);
+            (entry.peer_id, sent, total, entry.snapshot_queue)
         })
         .collect();
     let size = report.regions[0].approximate_bytes;

@@ -23,7 +23,7 @@ fn world() -> (World, ReadPath) {
     world.put(1, "a", "old");
     world.lead(1);
     world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
-    let reads = world.reads();
+    let reads = world.read_path();
     (world, reads)
 }
 
@@ -77,14 +77,14 @@ fn stale_read_that_loses_its_lease_is_served_locally() {
     let next = read.on_executed(&reads, &first, found, LATE);
     assert!(matches!(next, ReadStep::Stale), "{next:?}");
     let clock = StaleClock { now: LATE, latest_ms: 101_500, quiescence_proof: &|_| None };
-    let next = read.stale(&reads, 1_000, &clock);
+    let next = read.admit_stale(&reads, 1_000, &clock);
     let ReadStep::Respond(Err(RequestFailure::Region(refused))) = next else { panic!("{next:?}") };
     assert!(
         matches!(refused, RegionError::DataIsNotReady { .. }),
         "the replica's staleness is unknown"
     );
     world.local(1).view().set_closed_timestamp(101_000, NOW);
-    permit(read.stale(&reads, 1_000, &clock));
+    permit(read.admit_stale(&reads, 1_000, &clock));
 }
 
 #[test]

@@ -72,7 +72,7 @@ fn commands_proposed_before_a_split_are_refused_after_it() {
     assert_eq!(outcome.unwrap().progress[0].index, LogIndex(9));
     let current = vec![world.region(1), world.region(2)];
     let refused = ApplyResponse::Refused(RegionError::EpochNotMatch { current });
-    let results: Vec<_> = results.into_iter().map(|answered| answered.response).collect();
+    let results: Vec<_> = results.into_iter().map(|result| result.response).collect();
     assert_eq!(results, [ApplyResponse::Done, ApplyResponse::Done, refused.clone(), refused]);
     assert_eq!(world.keys(), ["a"]);
 }
@@ -117,8 +117,8 @@ fn invalid_splits_are_refused_and_change_nothing() {
             "{children:?} gave {result:?}"
         );
     }
-    let now = stamp(&world.region(1), 0);
-    let other = Stamp { conf_ver: 2, ..now };
+    let current = stamp(&world.region(1), 0);
+    let other = Stamp { conf_ver: 2, ..current };
     let (_, result) = world.apply(1, command::split(other, vec![child(3, "c")]).unwrap());
     assert!(matches!(result, ApplyResponse::Refused(RegionError::EpochNotMatch { .. })));
     assert_eq!(world.directory().len(), 2);
@@ -133,7 +133,8 @@ fn an_uninitialized_split_child_keeps_its_group_view() {
     // A message for the new region arrived first, while no region covered its range.
     world.applier.destroy(RegionId(1)).unwrap();
     let new = region(2, "", "g");
-    let PeerAdmission::Create(waiting) = world.directory().admit_peer(&new, PeerId(21)) else {
+    let PeerAdmission::Create(uninitialized) = world.directory().admit_peer(&new, PeerId(21))
+    else {
         panic!("expected a new replica, because no local region overlaps it");
     };
     // Another region is created on this store, and splits off the region of the uninitialized
@@ -141,7 +142,7 @@ fn an_uninitialized_split_child_keeps_its_group_view() {
     world.applier.bootstrap(vec![region(3, "g", "m")]).unwrap();
     let (outcome, result) = world.split(3, vec![child(2, "h")]);
     assert_eq!(result, ApplyResponse::Done);
-    assert!(Arc::ptr_eq(&outcome.created[0].view, &waiting.view));
+    assert!(Arc::ptr_eq(&outcome.created[0].view, &uninitialized.view));
     assert!(matches!(&*world.local(2).state(), ReplicaState::Serving(_)));
 }
 
@@ -151,9 +152,9 @@ fn a_child_that_was_removed_here_is_not_created_again() {
     world.put(1, "a", "1");
     world.put(1, "x", "2");
     // The child's local replica was created and removed before the parent applied the split.
-    let mut later = World::new(vec![region(2, "", "g")]);
-    later.applier.destroy(RegionId(2)).unwrap();
-    let tombstone = dump(&later.engine, Cf::Meta);
+    let mut other_store = World::new(vec![region(2, "", "g")]);
+    other_store.applier.destroy(RegionId(2)).unwrap();
+    let tombstone = dump(&other_store.engine, Cf::Meta);
     let key = keys::region_state(RegionId(2));
     let mut batch = quorate_engine::WriteBatch::new();
     batch.put(Cf::Meta, key.clone(), tombstone[&key.to_vec()].clone());
@@ -165,7 +166,7 @@ fn a_child_that_was_removed_here_is_not_created_again() {
     let created: Vec<RegionId> = outcome.created.iter().map(|group| group.group).collect();
     assert_eq!(created, [RegionId(3)]);
     assert!(world.directory().get(RegionId(2)).is_none());
-    assert_eq!(world.keys(), ["x"], "no data without a region");
+    assert_eq!(world.keys(), ["x"], "the removed child's keys are deleted");
     let refused = world.directory().admit_peer(&region(2, "", "g"), PeerId(21));
     assert!(matches!(refused, PeerAdmission::Refuse(_)));
 }
@@ -180,16 +181,16 @@ fn a_hundred_random_splits_keep_ranges_disjoint_and_covering() {
         while splits < 100 {
             let all = world.directory().all();
             let parent = all[random.random_range(0..all.len())].region().unwrap();
-            let mut cuts: Vec<String> = (0..random.random_range(1..4))
+            let mut split_keys: Vec<String> = (0..random.random_range(1..4))
                 .map(|_| format!("{:05}", random.random_range(0..100_000)))
                 .filter(|key| parent.range.can_split_at(key.as_bytes()))
                 .collect();
-            cuts.sort();
-            cuts.dedup();
-            if cuts.is_empty() {
+            split_keys.sort();
+            split_keys.dedup();
+            if split_keys.is_empty() {
                 continue;
             }
-            let children: Vec<SplitTo> = cuts
+            let children: Vec<SplitTo> = split_keys
                 .iter()
                 .map(|key| {
                     next += 1;
@@ -199,7 +200,7 @@ fn a_hundred_random_splits_keep_ranges_disjoint_and_covering() {
             let old = parent.epoch.version;
             let (_, result) = world.split(parent.id.0, children);
             assert_eq!(result, ApplyResponse::Done);
-            assert_eq!(world.region(parent.id.0).epoch.version, old + cuts.len() as u64);
+            assert_eq!(world.region(parent.id.0).epoch.version, old + split_keys.len() as u64);
             splits += 1;
             check_cover(&world);
         }

@@ -21,9 +21,9 @@ fn filled(keys: u32) -> World {
     let mut world = World::new(vec![region(1, "", "")]);
     let pairs: Vec<(String, [u8; 19])> =
         (0..keys).map(|n| (format!("key{n:07}"), [b'v'; 19])).collect();
-    for some in pairs.chunks(5_000) {
+    for chunk in pairs.chunks(5_000) {
         let stamp = stamp(&world.region(1), 0);
-        assert_eq!(world.apply(1, put_all(stamp, some).unwrap()).1, ApplyResponse::Done);
+        assert_eq!(world.apply(1, put_all(stamp, chunk).unwrap()).1, ApplyResponse::Done);
     }
     world
 }
@@ -57,7 +57,7 @@ fn a_region_below_the_thresholds_is_not_split() {
 }
 
 #[test]
-fn a_region_over_a_bound_is_cut_into_equal_parts_well_below_it() {
+fn an_oversized_region_is_split_into_equal_parts_well_below_the_limit() {
     for keys in [101, 150, 300, 1_000] {
         let world = filled(keys);
         let plan = plan_split(&world.engine, &world.region(1), &SMALL).unwrap();
@@ -171,7 +171,7 @@ fn a_small_region_is_measured_without_reading_it() {
     assert!(local.stats().is_measured());
 }
 
-/// Splits `r1` as its store would; the new region is `id`.
+/// Splits `r1` as its store would; the ids of the new regions start at `id`.
 fn split_as_planned(world: &mut World, id: u64, options: &SplitOptions) -> Vec<Bytes> {
     let plan = check(&world.engine, &world.local(1), options).unwrap().unwrap();
     let keys = validate_keys(&world.region(1), plan.split_keys).unwrap();

@@ -40,7 +40,7 @@ fn read_with_proof(
     quiescence_proof: &dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
 ) -> Result<AdmittedRead, RegionError> {
     let clock = StaleClock { now: at(now), latest_ms: 100_000 + now, quiescence_proof };
-    world.reads().admit_stale(&context(&world.region(1)), millis(bound), &clock)
+    world.read_path().admit_stale(&context(&world.region(1)), millis(bound), &clock)
 }
 
 fn too_old(fresh_ms: u64) -> RegionError {
@@ -53,7 +53,7 @@ fn replica_with_unknown_staleness_serves_nothing() {
     assert_eq!(admit(&world, 1_000, 1_000_000).unwrap_err(), too_old(0));
     world.local(1).view().set_closed_timestamp(101_000, at(1_000));
     let clock = StaleClock { now: at(1_000), latest_ms: 0, quiescence_proof: &|_| None };
-    let refused = world.reads().admit_stale(&context(&world.region(1)), millis(9_999), &clock);
+    let refused = world.read_path().admit_stale(&context(&world.region(1)), millis(9_999), &clock);
     assert_eq!(refused.unwrap_err(), too_old(0), "placement's clock is not known");
     let wire = too_old(101_000).to_wire().data_is_not_ready.unwrap();
     assert_eq!((wire.region_id, wire.peer_id, wire.safe_ts >> 18), (1, 11, 101_000));
@@ -65,14 +65,14 @@ fn read_is_served_within_its_staleness_bound() {
     // At 1.0 s, the replica receives a closed timestamp of 0.9 s.
     world.local(1).view().set_closed_timestamp(100_900, at(1_000));
     let permit = admit(&world, 1_200, 300).unwrap();
-    let value = world.reads().get(&permit, b"a", ReadMode::Blocking).unwrap();
+    let value = world.read_path().get(&permit, b"a", ReadMode::Blocking).unwrap();
     assert_eq!(value.unwrap(), "1");
-    assert_eq!(world.reads().confirm(&permit, at(1_200)), Ok(()));
+    assert_eq!(world.read_path().confirm(&permit, at(1_200)), Ok(()));
     assert_eq!(admit(&world, 1_200, 299).unwrap_err(), too_old(100_900));
     // The bound must also hold at the time of the response.
     let permit = admit(&world, 1_200, 400).unwrap();
-    assert_eq!(world.reads().confirm(&permit, at(1_300)), Ok(()));
-    let late = world.reads().confirm(&permit, at(1_301));
+    assert_eq!(world.read_path().confirm(&permit, at(1_300)), Ok(()));
+    let late = world.read_path().confirm(&permit, at(1_301));
     assert_eq!(late, Err(ConfirmError::Region(too_old(0))));
 }
 
@@ -112,13 +112,13 @@ fn liveness_heartbeats_bound_the_staleness_of_a_quiescent_group() {
             return None;
         }
         let times = vec![(NodeId(2), 160_800), (NodeId(3), 160_700)];
-        Some(QuiescenceProof { times, received: at(60_850) })
+        Some(QuiescenceProof { times, received_at: at(60_850) })
     };
     assert!(read_with_proof(&world, 61_000, 300, &heartbeats).is_ok());
     assert_eq!(read_with_proof(&world, 61_000, 299, &heartbeats).unwrap_err(), too_old(160_700));
     // One voter of three is not a majority.
     let one_voter_proof =
-        |_| Some(QuiescenceProof { times: vec![(NodeId(2), 160_800)], received: at(60_850) });
+        |_| Some(QuiescenceProof { times: vec![(NodeId(2), 160_800)], received_at: at(60_850) });
     assert_eq!(
         read_with_proof(&world, 61_000, 300, &one_voter_proof).unwrap_err(),
         too_old(100_900)
@@ -138,7 +138,7 @@ fn concurrent_split_invalidates_a_stale_read() {
     let old = context(&world.region(1));
     let permit = admit(&world, 1_000, 500).unwrap();
     world.split(1, vec![child(2, "m")]);
-    let reads = world.reads();
+    let reads = world.read_path();
     let Err(ConfirmError::Region(changed)) = reads.confirm(&permit, at(1_000)) else {
         panic!("expected a region error after the split")
     };

@@ -46,7 +46,7 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
 fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
     let view = MvccReader { reader: &world.engine, safe_point: Tso::ZERO };
     match prewrite(&view, puts(start, pairs)).unwrap() {
-        PrewriteStep::NeedsTimestamp(pending_prewrite) => pending_prewrite.at(NOW).writes,
+        PrewriteStep::NeedsTimestamp(pending_prewrite) => pending_prewrite.finish_at(NOW).writes,
         PrewriteStep::Ready(effect) => panic!("{effect:?}"),
     }
 }
@@ -225,7 +225,8 @@ fn transactional_region_is_split_at_memcomparable_keys() {
     assert!(("key45".."key55").contains(&middle.as_str()), "{middle}");
 }
 
-/// An older version would have treated the write as raw data; this one rejects unknown families.
+/// An older release would have treated the write as raw data. The current release rejects unknown
+/// column families.
 #[test]
 fn a_write_to_an_unknown_family_stops_the_store() {
     use prost::Message;

@@ -46,8 +46,9 @@ impl Store {
     }
 
     pub(super) fn context(&self) -> TxnContext {
-        let known = context(&self.world.region(1));
-        let (region_id, region_epoch, peer) = (known.region_id, known.region_epoch, known.peer);
+        let raw_context = context(&self.world.region(1));
+        let (region_id, region_epoch, peer) =
+            (raw_context.region_id, raw_context.region_epoch, raw_context.peer);
         TxnContext { region_id, region_epoch, peer, ..TxnContext::default() }
     }
 
@@ -133,14 +134,14 @@ fn result(step: TxnStep) -> ResponseCmd {
     }
 }
 
-pub(super) fn prewritten(step: TxnStep) -> PrewriteResponse {
+pub(super) fn prewrite_response(step: TxnStep) -> PrewriteResponse {
     match result(step) {
         ResponseCmd::Prewrite(response) => *response,
         other => panic!("{other:?}"),
     }
 }
 
-fn locked(step: TxnStep) -> PessimisticLockResponse {
+fn lock_response(step: TxnStep) -> PessimisticLockResponse {
     match result(step) {
         ResponseCmd::PessimisticLock(response) => *response,
         other => panic!("{other:?}"),
@@ -155,14 +156,14 @@ fn request_for_a_latched_key_waits_for_the_holder() {
     assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait));
     assert!(store.woken.is_empty());
     assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait), "spurious wakeup");
-    assert_eq!(prewritten(store.replicate(&mut first, step)), PrewriteResponse::default());
+    assert_eq!(prewrite_response(store.replicate(&mut first, step)), PrewriteResponse::default());
     assert_eq!(store.woken, ["second"]);
 
     // The request writes nothing, so the lease suffices for its response.
     let step = store.advance(&mut second, "second");
     assert!(matches!(step, TxnStep::ConfirmLease(_)), "{step:?}");
     let step = second.on_lease_checked(&store.scheduler, (NOW, 0), &mut store.woken);
-    assert_eq!(prewritten(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
+    assert_eq!(prewrite_response(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
 }
 
 #[test]
@@ -202,7 +203,7 @@ fn waiter_restarts_after_an_unknown_outcome() {
     assert!(matches!(step, TxnStep::Respond(Err(RequestFailure::Undetermined(_)))), "{step:?}");
     assert_eq!(store.woken, ["second"]);
     let step = store.open(&mut second, "second");
-    assert_eq!(prewritten(store.replicate(&mut second, step)), PrewriteResponse::default());
+    assert_eq!(prewrite_response(store.replicate(&mut second, step)), PrewriteResponse::default());
 }
 
 #[test]
@@ -231,7 +232,7 @@ fn a_read_waits_for_an_in_flight_commit_that_may_be_below_its_timestamp() {
     let step = write.on_timestamp(&store.scheduler, Some(Tso(20)), 0, &mut store.woken);
     assert!(read_at(&store, 15).is_ok(), "the write commits after the read timestamp");
     assert!(matches!(read_at(&store, 25), Err(ReadError::CommitPending)));
-    assert_eq!(prewritten(store.replicate(&mut write, step)).min_commit_ts, 20);
+    assert_eq!(prewrite_response(store.replicate(&mut write, step)).min_commit_ts, 20);
     let Ok(RequestOutput::Wire(result)) = read_at(&store, 25) else { panic!() };
     let ResponseCmd::Get(result) = *result else { panic!() };
     assert_eq!(result.error.unwrap().locked.unwrap().min_commit_ts, 20);
@@ -239,7 +240,7 @@ fn a_read_waits_for_an_in_flight_commit_that_may_be_below_its_timestamp() {
 
 #[test]
 fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
-    for end in ["applied", "refused", "without a timestamp", "unknown"] {
+    for outcome in ["applied", "refused", "without a timestamp", "unknown"] {
         let mut store = Store::new();
         let mut write = store.prewrite(10, true);
         assert!(matches!(store.open(&mut write, "write"), TxnStep::FetchTimestamp));
@@ -258,25 +259,25 @@ fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
             read.wait_for_memory_lock(&it.world.directory(), &it.reads, &it.scheduler, "read")
         };
         assert!(matches!(wait_step(&store), MemoryLockStep::Wait));
-        let timestamp = (end != "without a timestamp").then_some(Tso(20));
+        let timestamp = (outcome != "without a timestamp").then_some(Tso(20));
         let step = write.on_timestamp(&store.scheduler, timestamp, 0, &mut store.woken);
-        let failure = match end {
+        let failure = match outcome {
             "refused" => Some(RegionError::StaleCommand.into()),
             "unknown" => Some(RequestFailure::Undetermined(write.region())),
             _ => None,
         };
         if let Some(failure) = failure {
             write.on_proposal_done(&store.scheduler, Err(failure), &mut store.woken);
-        } else if end == "applied" {
+        } else if outcome == "applied" {
             store.replicate(&mut write, step);
         }
-        assert_eq!(store.woken, ["read"], "{end}");
+        assert_eq!(store.woken, ["read"], "{outcome}");
         match wait_step(&store) {
-            MemoryLockStep::RunBarrier(_) => assert_eq!(end, "unknown"),
+            MemoryLockStep::RunBarrier(_) => assert_eq!(outcome, "unknown"),
             step => {
                 assert!(
-                    matches!(step, MemoryLockStep::Ready) && end != "unknown",
-                    "{end}: {step:?}"
+                    matches!(step, MemoryLockStep::Ready) && outcome != "unknown",
+                    "{outcome}: {step:?}"
                 )
             }
         }
@@ -320,7 +321,7 @@ fn lock_waiters_are_woken_on_release() {
     let mut store = Store::new();
     let (mut first, mut second, mut third) = (store.lock(10), store.lock(12), store.lock(11));
     let step = store.open(&mut first, "first");
-    assert!(locked(store.replicate(&mut first, step)).errors.is_empty());
+    assert!(lock_response(store.replicate(&mut first, step)).errors.is_empty());
     for (waiting, name) in [(&mut second, "second"), (&mut third, "third")] {
         let step = store.advance(waiting, name);
         let TxnStep::WaitUntil(at, None) = step else { panic!("{step:?}") };
@@ -343,7 +344,7 @@ fn lock_waiters_are_woken_on_release() {
     assert_eq!(store.woken, ["second", "third"], "in order of arrival");
     let step = store.advance(&mut second, "second");
     assert!(matches!(store.advance(&mut third, "third"), TxnStep::Wait), "the latch is held");
-    assert!(locked(store.replicate(&mut second, step)).errors.is_empty());
+    assert!(lock_response(store.replicate(&mut second, step)).errors.is_empty());
 }
 
 #[test]
@@ -365,7 +366,7 @@ fn long_lock_wait_is_reported_and_ends_on_deadlock_or_timeout() {
     let wait = reported.pop().unwrap();
     assert_eq!((wait.waiter, wait.holder, reported.len()), (Tso(12), Tso(10), 1));
     let chain = vec![WaitFor { waiter: Tso(10), holder: Tso(12), key: "b".into() }];
-    let result = locked(second.deadlocked(&store.scheduler, wait, chain));
+    let result = lock_response(second.fail_with_deadlock(&store.scheduler, wait, chain));
     let deadlock = result.errors[0].deadlock.as_ref().unwrap();
     assert_eq!(
         (deadlock.lock_ts, deadlock.wait_chain.len()),
@@ -381,11 +382,11 @@ fn long_lock_wait_is_reported_and_ends_on_deadlock_or_timeout() {
     store.world.local(1).view().grant(Instant::from_millis(9_000), Instant::from_millis(9_000));
     assert!(matches!(store.advance(&mut third, "third"), TxnStep::ConfirmLease(_)));
     let step = third.on_lease_checked(&store.scheduler, (store.now, 0), &mut store.woken);
-    assert_eq!(locked(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
+    assert_eq!(lock_response(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
 }
 
-/// client-rust #209, #528: unless the store resolves an expired async commit transaction, these
-/// clients consider it alive forever.
+/// client-rust #209, #528: unless the store resolves an expired async commit transaction, TiKV's
+/// Rust client considers it alive forever.
 #[test]
 fn status_check_resolves_an_expired_async_commit_transaction() {
     let mut store = Store::new();

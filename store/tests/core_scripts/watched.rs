@@ -51,7 +51,7 @@ impl Script {
     }
 
     /// Writes the key, and returns true if the change was recorded.
-    fn records(&mut self, id: u64, key: impl Into<Bytes>) -> bool {
+    fn write_is_recorded(&mut self, id: u64, key: impl Into<Bytes>) -> bool {
         let before = self.world.local(id).raw().revision();
         let (key, context) = (key.into(), Some(context(&self.world.region(id))));
         self.write(id, RequestCmd::RawPut(RawPutRequest { context, key, ..Default::default() }));
@@ -72,7 +72,7 @@ proptest! {
             for (at, key) in KEYS.into_iter().enumerate() {
                 let is_watched = ranges.iter().any(|range| range.contains(key.as_bytes()));
                 let id = if at < boundary { left } else { 1 };
-                assert_eq!(script.records(id, key), is_watched, "{key} of {ranges:?}");
+                assert_eq!(script.write_is_recorded(id, key), is_watched, "{key} of {ranges:?}");
             }
         };
         for (first, length, restarts) in watches {
@@ -102,10 +102,10 @@ fn older_cluster_version_records_all_keys_between_watched_ones() {
     let mut script = Script::new(SPARSE_FEEDS_SINCE - 1);
     script.watch(1, only("b"));
     script.watch(1, only("d"));
-    assert_eq!(["a", "c", "e"].map(|key| script.records(1, key)), [false, true, false]);
+    assert_eq!(["a", "c", "e"].map(|key| script.write_is_recorded(1, key)), [false, true, false]);
     script.version = SPARSE_FEEDS_SINCE;
     script.watch(1, only("f"));
-    assert_eq!(["c", "e", "f"].map(|key| script.records(1, key)), [true, false, true]);
+    assert_eq!(["c", "e", "f"].map(|key| script.write_is_recorded(1, key)), [true, false, true]);
 }
 
 #[test]
@@ -114,15 +114,15 @@ fn too_many_watched_ranges_are_coalesced_and_expire_with_their_watchers() {
     for number in 0..watched::LOG_LIMITS.0 {
         script.watch(1, only(format!("{number:05}")));
     }
-    assert!(!script.records(1, "00007+"));
+    assert!(!script.write_is_recorded(1, "00007+"));
     script.watch(1, only("a"));
     assert!(dump(&script.world.engine, Cf::Journal).is_empty());
-    assert!(script.records(1, "00007+"));
+    assert!(script.write_is_recorded(1, "00007+"));
 
     script.watch(1, only("c"));
     script.time_ms += 2 * feed::RETENTION_MS;
-    script.records(1, "b");
+    script.write_is_recorded(1, "b");
     assert!(dump(&script.world.engine, Cf::Journal).is_empty());
     script.watch(1, only("e"));
-    assert_eq!(["c", "e"].map(|key| script.records(1, key)), [false, true]);
+    assert_eq!(["c", "e"].map(|key| script.write_is_recorded(1, key)), [false, true]);
 }

@@ -60,13 +60,13 @@ pub(crate) fn stamp(region: &Region, time_ms: u64) -> Stamp {
 }
 
 /// Returns the progress of a responsive follower that does not report its applied index.
-pub(crate) fn matched(peer: u64, matched: u64) -> PeerProgress {
+pub(crate) fn peer_progress(peer: u64, matched: u64) -> PeerProgress {
     let (peer, matched) = (PeerId(peer), LogIndex(matched));
     PeerProgress {
         peer,
         matched,
         applied: None,
-        snapshot: false,
+        needs_snapshot: false,
         stalled: false,
         unresponsive_since: None,
     }
@@ -108,7 +108,7 @@ impl World {
     pub(crate) fn new(regions: Vec<Region>) -> Self {
         Self::on_disk(regions)
     }
-    pub(crate) fn reads(&self) -> ReadPath {
+    pub(crate) fn read_path(&self) -> ReadPath {
         ReadPath::new(self.directory(), Arc::new(self.engine.clone()))
     }
     /// Restarts the store from the engine's contents.
@@ -171,7 +171,11 @@ impl<D: Disk> World<D> {
         peers: Vec<PeerProgress>,
     ) {
         let (last, committed) = (LogIndex(last), LogIndex(committed));
-        self.local(id).view().set_replication(Some(ReplicationStatus { last, committed, peers }));
+        self.local(id).view().set_replication(Some(ReplicationStatus {
+            last_index: last,
+            committed,
+            peers,
+        }));
     }
     pub(crate) fn admitted(&self, id: u64) -> AdmittedRegion {
         self.directory().admit(&context(&self.region(id))).unwrap()
@@ -183,14 +187,14 @@ impl<D: Disk> World<D> {
             let index = *next;
             *next += 1;
             let commands: Vec<_> = command::Commands::new(data.clone()).collect();
-            let change = |one: &Result<_, _>| {
-                one.as_ref().is_ok_and(|one: &Command| one.change_peers.is_some())
+            let changes_peers = |decoded: &Result<_, _>| {
+                decoded.as_ref().is_ok_and(|command: &Command| command.change_peers.is_some())
             };
             CommittedEntry {
                 index: LogIndex(index),
                 term: Term(6),
                 data: data.clone(),
-                changes_members: commands.iter().any(change),
+                changes_members: commands.iter().any(changes_peers),
                 tokens: (0..commands.len() as u64).map(|number| index * 100 + number).collect(),
             }
         };

@@ -30,31 +30,31 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// A store on a thread of its own.
 struct RunningStore {
     stop: oneshot::Sender<()>,
-    ended: oneshot::Receiver<Result<(), StoreError>>,
+    exit_result: oneshot::Receiver<Result<(), StoreError>>,
 }
 
 impl RunningStore {
     fn start(config: StoreConfig) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
-        let (end, ended) = oneshot::channel();
+        let (exit_sender, exit_result) = oneshot::channel();
         std::thread::spawn(move || {
             let result = run(config, async {
                 let _ = stopped.await;
             });
-            let _ = end.send(result);
+            let _ = exit_sender.send(result);
         });
-        Self { stop, ended }
+        Self { stop, exit_result }
     }
 
     async fn stop(self) {
         self.stop.send(()).expect("the store runs");
-        tokio::time::timeout(TIMEOUT, self.ended).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, self.exit_result).await.unwrap().unwrap().unwrap();
     }
 
     /// Waits for the store to fail, and returns its error message.
-    async fn failure(self) -> String {
-        let ended = tokio::time::timeout(TIMEOUT, self.ended).await.unwrap().unwrap();
-        ended.unwrap_err().to_string()
+    async fn wait_for_failure(self) -> String {
+        let exit_result = tokio::time::timeout(TIMEOUT, self.exit_result).await.unwrap().unwrap();
+        exit_result.unwrap_err().to_string()
     }
 }
 
@@ -132,7 +132,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let store = RunningStore::start(config(&data, &placement.address));
 
     // The store waits for a second store to join, then creates the first region and leads it.
-    let first = placement.until("the store leads its region", |known| known.regions().pop()).await;
+    let first = placement.until("the store leads its region", |state| state.regions().pop()).await;
     let join = placement.state.lock().joins.pop().unwrap();
     let mut client = TikvClient::new(connect(&join.address).await);
     let put = RawPutRequest {
@@ -172,17 +172,17 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     assert!(page.lines().any(|found| found == line), "{page}");
 
     // A second process on the same data directory is refused.
-    let refusal = RunningStore::start(config(&data, &placement.address)).failure().await;
+    let refusal = RunningStore::start(config(&data, &placement.address)).wait_for_failure().await;
     assert!(refusal.contains("in use by another process"), "{refusal}");
 
     // The store splits on placement's order, and reports both parts.
     let keys = vec!["m".into()];
     let step = SplitStep { region_id: first.id, epoch: first.region_epoch, keys };
     let reason = "requested by the test".to_owned();
-    placement.order(Order { operator_id: 1, reason, step: Some(Step::Split(step)) });
+    placement.send_order(Order { operator_id: 1, reason, step: Some(Step::Split(step)) });
     let regions = placement
-        .until("both parts are reported", |known| {
-            Some(known.regions()).filter(|all| all.len() == 2)
+        .until("both parts are reported", |state| {
+            Some(state.regions()).filter(|all| all.len() == 2)
         })
         .await;
     assert_eq!((&*regions[0].end_key, &*regions[1].start_key), (&b"m"[..], &b"m"[..]));
@@ -193,8 +193,8 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     // The store stops although a stream is open, and restarts without placement.
     store.stop().await;
     placement
-        .until("the store reports that it is stopping", |known| {
-            known.reports.last().is_some_and(|report| report.stopping).then_some(())
+        .until("the store reports that it is stopping", |state| {
+            state.reports.last().is_some_and(|report| report.stopping).then_some(())
         })
         .await;
     let stopped_placement = placement.address.clone();
@@ -207,7 +207,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     store.stop().await;
 
     let other = FakePlacement::start(8, 0).await;
-    let refusal = RunningStore::start(config(&data, &other.address)).failure().await;
+    let refusal = RunningStore::start(config(&data, &other.address)).wait_for_failure().await;
     assert!(refusal.contains("belongs to cluster 7"), "{refusal}");
 }
 
@@ -217,7 +217,7 @@ async fn a_store_that_waits_for_placement_can_be_stopped() {
     let placement = FakePlacement::start(7, u32::MAX).await;
     let store = RunningStore::start(config(dir.path(), &placement.address));
     let status = placement
-        .until("the store has joined", |known| Some(known.joins.last()?.status_address.clone()))
+        .until("the store has joined", |state| Some(state.joins.last()?.status_address.clone()))
         .await;
     let ready = http(&status, "/ready").await;
     assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");

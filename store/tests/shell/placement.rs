@@ -25,7 +25,7 @@ pub(crate) struct PlacementState {
     pub(crate) reports: Vec<StoreReport>,
     /// Number of stores that the next join response reports as still needed for the bootstrap.
     /// Each join request lowers it by one.
-    pub(crate) missing: u32,
+    pub(crate) missing_stores: u32,
     last_id: u64,
 }
 
@@ -49,7 +49,7 @@ impl FakePlacement {
     pub(crate) async fn start(cluster_id: u64, missing: u32) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let state = Arc::new(Mutex::new(PlacementState {
-            missing,
+            missing_stores: missing,
             last_id: 100,
             ..PlacementState::default()
         }));
@@ -71,7 +71,7 @@ impl FakePlacement {
     }
 
     /// Sends an order on all open heartbeat streams.
-    pub(crate) fn order(&self, order: Order) {
+    pub(crate) fn send_order(&self, order: Order) {
         self.orders.send(order).expect("a store is connected");
     }
 
@@ -130,8 +130,8 @@ impl Placement for Member {
         let mut state = self.state.lock();
         state.joins.push(request.clone());
         let store = metapb::Store { id: 1, address: request.address, ..metapb::Store::default() };
-        let missing_stores = state.missing;
-        state.missing = missing_stores.saturating_sub(1);
+        let missing_stores = state.missing_stores;
+        state.missing_stores = missing_stores.saturating_sub(1);
         let peer = metapb::Peer { id: 3, store_id: 1, role: 0 };
         let region = metapb::Region {
             id: 2,
@@ -159,17 +159,17 @@ impl Placement for Member {
     ) -> RpcResult<Self::HeartbeatStream> {
         let state = (request.into_inner(), self.orders.subscribe(), Arc::clone(&self.state));
         let stream =
-            futures::stream::unfold(state, |(mut reports, mut orders, known)| async move {
+            futures::stream::unfold(state, |(mut reports, mut orders, state)| async move {
                 let mut response = StoreOrders { time_ms: 1_000_000, ..StoreOrders::default() };
                 tokio::select! {
                     report = reports.message() => {
                         let report = report.ok()??;
                         response.sequence = report.sequence;
-                        known.lock().reports.push(report);
+                        state.lock().reports.push(report);
                     }
                     order = orders.recv() => response.orders.push(order.ok()?),
                 }
-                Some((Ok(response), (reports, orders, known)))
+                Some((Ok(response), (reports, orders, state)))
             });
         Ok(Response::new(Box::pin(stream)))
     }
@@ -220,7 +220,7 @@ fn unsupported() -> Status {
 }
 
 /// Implements the PD service: `GetMembers` returns the one member, and the listed calls fail.
-macro_rules! pd_without {
+macro_rules! impl_pd_with_unsupported_calls {
     ($($name:ident($request:ty) -> $answer:ty,)*) => {
         #[tonic::async_trait]
         impl Pd for Member {
@@ -255,7 +255,7 @@ macro_rules! pd_without {
     };
 }
 
-pd_without! {
+impl_pd_with_unsupported_calls! {
     tso(Streaming<TsoRequest>) -> ResponseStream<TsoResponse>,
     get_region(GetRegionRequest) -> GetRegionResponse,
     get_prev_region(GetRegionRequest) -> GetRegionResponse,

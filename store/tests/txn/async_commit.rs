@@ -4,7 +4,7 @@ use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
 
 use crate::pessimistic::request;
-use crate::world::{Txn, World, key, keys, long, ts};
+use crate::world::{Txn, World, key, keys, long_value, ts};
 
 fn pending_prewrite(world: &World, txn: &Txn) -> PendingPrewrite {
     match prewrite(&world.view(), txn.0.clone()).unwrap() {
@@ -17,7 +17,7 @@ fn pending_prewrite(world: &World, txn: &Txn) -> PendingPrewrite {
 fn one_phase_commits_without_locks() {
     let world = World::default();
     world.write(10, "d", "old", 20);
-    let long = long('x');
+    let long = long_value('x');
     let txn = Txn::put(30, "a", "1").and_put("b", &long).and("d", MutationKind::Delete);
     assert_eq!(world.prewrite_at(&txn.one_phase(), 40), Ok(PrewriteOutcome::Committed(ts(40))));
     assert_eq!((world.get(39, "a"), world.get(39, "d")), ("none".into(), "old".into()));
@@ -25,7 +25,7 @@ fn one_phase_commits_without_locks() {
         (world.get(40, "a"), world.get(40, "b"), world.get(40, "d")),
         ("1".into(), long, "none".into())
     );
-    assert_eq!(world.records(), [("write", 4), ("value", 1)].into());
+    assert_eq!(world.record_counts(), [("write", 4), ("value", 1)].into());
 }
 
 #[test]
@@ -60,8 +60,8 @@ fn commit_ts_respects_every_lower_bound() {
     assert_eq!(at(requested, 40), PrewriteOutcome::Committed(ts(50)));
     let unlocked = Txn::put(30, "c", "v").with(|request| request.for_update_ts = Some(ts(60)));
     assert_eq!(at(unlocked, 40), PrewriteOutcome::Committed(ts(60).next()));
-    let promised = PessimisticLock { min_commit_ts: ts(70), ..request(30, "d", 30) };
-    world.apply(pessimistic_lock(&world.view(), &promised)).unwrap();
+    let lock_request = PessimisticLock { min_commit_ts: ts(70), ..request(30, "d", 30) };
+    world.apply(pessimistic_lock(&world.view(), &lock_request)).unwrap();
     assert_eq!(at(Txn::put(30, "d", "v").locked(30), 40), PrewriteOutcome::Committed(ts(70)));
 }
 
@@ -81,8 +81,8 @@ fn commit_above_max_commit_ts_falls_back_to_2pc() {
     }
 }
 
-/// The client interprets a timestamp of 0 as a fallback to 2PC, and would report a commit that did
-/// not happen.
+/// The prewrite must not return a timestamp of 0: the client would interpret that as a fallback to
+/// 2PC, and report a commit that did not happen.
 #[test]
 fn check_only_async_prewrite_still_returns_a_timestamp() {
     let world = World::default();
@@ -125,13 +125,13 @@ fn a_reader_waits_for_a_commit_that_may_be_visible_to_it() {
             && blocks_read(&memory, Tso::MAX)
     );
     assert!(!memory.blocks_keys(&ReadAt::new(ts(45)), [&Key::new(b"l"), &Key::new(b"m")]));
-    let committed = ReadAt { ignores_locks: true, ..ReadAt::new(ts(45)) };
-    assert!(!memory.blocks_keys(&committed, [&wanted]));
+    let read_ignoring_locks = ReadAt { ignores_locks: true, ..ReadAt::new(ts(45)) };
+    assert!(!memory.blocks_keys(&read_ignoring_locks, [&wanted]));
 
     memory.set_commit_ts(published, ts(40));
     assert!(!blocks_read(&memory, ts(35)));
     let newer = memory.add(&pending_prewrite(&world, &Txn::put(31, "m", "v").one_phase()));
-    world.apply(Ok(pending.at(ts(40)))).unwrap();
+    world.apply(Ok(pending.finish_at(ts(40)))).unwrap();
     assert!(blocks_read(&memory, ts(45)), "the memory lock is not removed yet");
     memory.remove(published);
     assert!(!blocks_read(&memory, ts(45)));

@@ -6,15 +6,15 @@ use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
 
 use crate::pessimistic::request;
-use crate::world::{Txn, World, key, long, ts};
+use crate::world::{Txn, World, key, long_value, ts};
 
 #[test]
 fn a_commit_makes_values_visible_and_frees_the_keys() {
     let world = World::default();
-    world.prewrite(&Txn::put(10, "a", "1").and_put("b", &long('x'))).unwrap();
+    world.prewrite(&Txn::put(10, "a", "1").and_put("b", &long_value('x'))).unwrap();
     assert_eq!(world.commit(10, "a b", 20), Ok(20));
-    assert_eq!((world.get(20, "a"), world.get(20, "b")), ("1".into(), long('x')));
-    assert_eq!(world.records(), [("write", 2), ("value", 1)].into());
+    assert_eq!((world.get(20, "a"), world.get(20, "b")), ("1".into(), long_value('x')));
+    assert_eq!(world.record_counts(), [("write", 2), ("value", 1)].into());
 }
 
 #[test]
@@ -44,16 +44,16 @@ fn committing_a_pessimistic_lock_removes_it_and_writes_no_record() {
     let world = World::default();
     world.apply(pessimistic_lock(&world.view(), &request(10, "k", 10))).unwrap();
     assert_eq!(world.commit(10, "k", 20), Ok(20));
-    assert_eq!(world.records(), BTreeMap::new());
+    assert_eq!(world.record_counts(), BTreeMap::new());
 }
 
 #[test]
 fn a_rollback_removes_locks_and_their_values() {
     let world = World::default();
-    world.prewrite(&Txn::put(10, "a", "1").and_put("b", &long('x'))).unwrap();
+    world.prewrite(&Txn::put(10, "a", "1").and_put("b", &long_value('x'))).unwrap();
     world.prewrite(&Txn::put(11, "c", "other")).unwrap();
     assert_eq!(world.rollback(10, "a b c"), Ok(()));
-    assert_eq!(world.records(), [("lock", 1), ("rollback", 3)].into());
+    assert_eq!(world.record_counts(), [("lock", 1), ("rollback", 3)].into());
     assert_eq!(world.rollback(10, "a b c"), Ok(()));
 }
 
@@ -84,7 +84,8 @@ fn cleanup_with_current_ts_respects_the_lock_ttl() {
     assert!(world.prewrite(&Txn::put(35, "k", "late")).is_err());
 }
 
-/// client-rust #209: transactions that had been reported as committed were rolled back.
+/// Guards against client-rust bug #209: transactions that had been reported as committed were
+/// rolled back.
 #[test]
 fn cleanup_does_not_roll_back_an_async_commit_lock() {
     let world = World::default();
@@ -123,13 +124,13 @@ fn resolve_lock_covers_the_whole_region() {
     let world = World::default();
     let committed = Txn::put(10, "a", "1").and_put("c", "1").and_put("e", "1").and_put("g", "1");
     world.prewrite(&committed).unwrap();
-    world.prewrite(&Txn::put(11, "b", "2").and_put("f", &long('x'))).unwrap();
+    world.prewrite(&Txn::put(11, "b", "2").and_put("f", &long_value('x'))).unwrap();
     world.prewrite(&Txn::put(12, "d", "3")).unwrap();
     world.apply(pessimistic_lock(&world.view(), &request(10, "h", 10))).unwrap();
     assert_eq!(resolve(&world, &[(10, Some(20)), (11, None)]), Ok(4));
     assert_eq!((world.get(30, "a"), world.get(30, "g")), ("1".into(), "1".into()));
     assert_eq!((world.get(30, "b"), world.get(30, "d")), ("none".into(), "locked by 12".into()));
-    assert_eq!(world.records(), [("lock", 1), ("write", 4), ("rollback", 2)].into());
+    assert_eq!(world.record_counts(), [("lock", 1), ("write", 4), ("rollback", 2)].into());
     assert!(world.prewrite(&Txn::put(11, "b", "late")).is_err());
 }
 
@@ -141,7 +142,7 @@ fn resolve_lock_releases_only_the_named_transactions() {
     let outcomes = BTreeMap::from([(ts(10), None)]);
     let keys = [Key::new(b"a"), Key::new(b"b")];
     world.apply(resolve_locks(&world.view(), &outcomes, &keys)).unwrap();
-    assert_eq!(world.records(), [("lock", 1)].into());
+    assert_eq!(world.record_counts(), [("lock", 1)].into());
 }
 
 #[test]

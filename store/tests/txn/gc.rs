@@ -6,7 +6,7 @@ use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
 
 use crate::pessimistic::request;
-use crate::world::{Txn, World, key, long, ts};
+use crate::world::{Txn, World, key, long_value, ts};
 
 /// Runs GC to completion at the safe point `safe_ms`, and returns the number of pages.
 fn run(world: &mut World, safe_ms: u64, limits: GcLimits) -> usize {
@@ -24,16 +24,16 @@ fn run(world: &mut World, safe_ms: u64, limits: GcLimits) -> usize {
 #[test]
 fn the_newest_value_at_the_safe_point_stays() {
     let mut world = World::default();
-    world.write(10, "k", &long('x'), 20);
-    world.write(30, "k", &long('y'), 40);
+    world.write(10, "k", &long_value('x'), 20);
+    world.write(30, "k", &long_value('y'), 40);
     world.write(50, "k", "new", 60);
     world.prewrite(&Txn::new(61).and("k", MutationKind::Lock)).unwrap();
     world.commit(61, "k", 62).unwrap();
     run(&mut world, 45, GcLimits::default());
-    assert_eq!((world.get(45, "k"), world.get(60, "k")), (long('y'), "new".into()));
-    assert_eq!(world.records(), [("write", 3), ("value", 1)].into());
+    assert_eq!((world.get(45, "k"), world.get(60, "k")), (long_value('y'), "new".into()));
+    assert_eq!(world.record_counts(), [("write", 3), ("value", 1)].into());
     run(&mut world, 100, GcLimits::default());
-    assert_eq!(world.records(), [("write", 1)].into());
+    assert_eq!(world.record_counts(), [("write", 1)].into());
     assert_eq!(world.get(100, "k"), "new");
 }
 
@@ -41,14 +41,14 @@ fn the_newest_value_at_the_safe_point_stays() {
 fn delete_is_collected_with_the_versions_it_hides() {
     let mut world = World::default();
     for round in 0..10 {
-        world.write(10 + 2 * round, "k", &long('x'), 11 + 2 * round);
+        world.write(10 + 2 * round, "k", &long_value('x'), 11 + 2 * round);
     }
     world.delete(40, "k", 50);
     let small_pages = GcLimits { records: 100, deletions: 3 };
     assert!(run(&mut world, 49, small_pages) > 3);
-    assert_eq!(world.get(49, "k"), long('x'));
+    assert_eq!(world.get(49, "k"), long_value('x'));
     assert!(run(&mut world, 50, small_pages) >= 2);
-    assert_eq!(world.records(), [].into());
+    assert_eq!(world.record_counts(), [].into());
 }
 
 #[test]
@@ -58,9 +58,9 @@ fn key_with_more_versions_than_one_page_is_collected() {
         world.write(10 + 2 * round, "k", "v", 11 + 2 * round);
     }
     run(&mut world, 12, GcLimits { records: 5, deletions: 5 });
-    assert_eq!(world.records(), [("write", 50)].into());
+    assert_eq!(world.record_counts(), [("write", 50)].into());
     run(&mut world, 99, GcLimits { records: 5, deletions: 5 });
-    assert_eq!(world.records(), [("write", 6)].into());
+    assert_eq!(world.record_counts(), [("write", 6)].into());
 }
 
 /// If a delayed retry were accepted below the safe point, it could revive a transaction that was
@@ -72,7 +72,7 @@ fn requests_below_the_safe_point_are_refused() {
     world.rollback(30, "k").unwrap();
     world.rollback(50, "k").unwrap();
     run(&mut world, 40, GcLimits::default());
-    assert_eq!(world.records(), [("write", 1), ("rollback", 1)].into());
+    assert_eq!(world.record_counts(), [("write", 1), ("rollback", 1)].into());
     let old = |ms: u64| MvccError::TooOld { ts: ts(ms), safe_point: ts(40) };
     assert_eq!(world.prewrite(&Txn::put(30, "k", "late")), Err(old(30)));
     assert_eq!(world.prewrite(&Txn::put(40, "k", "late")), Err(old(40)));
@@ -112,28 +112,28 @@ proptest! {
         deletions in 1_usize..5,
     ) {
         let mut world = World::default();
-        for (round, (at, change)) in changes.into_iter().enumerate() {
-            let (start, at) = (10 + 2 * round as u64, format!("k{at}"));
+        for (round, (number, change)) in changes.into_iter().enumerate() {
+            let (start, name) = (10 + 2 * round as u64, format!("k{number}"));
             let kind = match change {
                 0 => MutationKind::Delete,
                 1 => MutationKind::Lock,
-                2 => MutationKind::Put(key(&long('x'))),
+                2 => MutationKind::Put(key(&long_value('x'))),
                 _ => MutationKind::Put(key(&start.to_string())),
             };
-            world.prewrite(&Txn::new(start).and(&at, kind)).unwrap();
-            world.commit(start, &at, start + 1).unwrap();
+            world.prewrite(&Txn::new(start).and(&name, kind)).unwrap();
+            world.commit(start, &name, start + 1).unwrap();
         }
         let read_all = |world: &World| -> Vec<String> {
-            (safe_ms..100).flat_map(|ms| (0..4).map(move |at| (ms, format!("k{at}"))))
-                .map(|(ms, at)| world.get(ms, &at)).collect()
+            (safe_ms..100).flat_map(|ms| (0..4).map(move |n| (ms, format!("k{n}"))))
+                .map(|(ms, name)| world.get(ms, &name)).collect()
         };
         let before = read_all(&world);
         run(&mut world, safe_ms, GcLimits { records, deletions });
         prop_assert_eq!(read_all(&world), before);
         // A second pass finds no more garbage.
-        let done = world.records();
+        let done = world.record_counts();
         run(&mut world, safe_ms, GcLimits::default());
-        prop_assert_eq!(world.records(), done);
+        prop_assert_eq!(world.record_counts(), done);
         prop_assert!(world.view().safe_point > Tso::ZERO);
     }
 }

@@ -17,7 +17,7 @@ fn requests_for_a_key_are_serialized() {
     let (second, acquired) = latches.acquire(keys("b c"));
     assert!(!acquired);
     let (third, acquired) = latches.acquire(keys("c a"));
-    assert!(!acquired, "the request waits for both holders");
+    assert!(!acquired, "the request waits for both earlier requests");
     let (other, acquired) = latches.acquire(keys("d"));
     assert!(acquired);
     assert_eq!(latches.release(other), []);

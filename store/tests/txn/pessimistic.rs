@@ -3,11 +3,11 @@
 use quorate_proto::Tso;
 use quorate_store::core::mvcc::*;
 
-use crate::world::{Txn, World, key, keys, long, text, ts};
+use crate::world::{Txn, World, key, keys, long_value, text, ts};
 
-/// Returns a lock request for the space-separated keys `at`. The first one is the primary.
-pub(crate) fn request(start: u64, at: &str, for_update: u64) -> PessimisticLock {
-    let keys: Vec<_> = keys(at).into_iter().map(|key| (key, false)).collect();
+/// Returns a lock request for the space-separated keys `names`. The first one is the primary.
+pub(crate) fn request(start: u64, names: &str, for_update: u64) -> PessimisticLock {
+    let keys: Vec<_> = keys(names).into_iter().map(|key| (key, false)).collect();
     PessimisticLock {
         start_ts: ts(start),
         primary: keys[0].0.clone(),
@@ -49,16 +49,20 @@ fn all_keys_are_locked_or_none() {
 #[test]
 fn a_lock_request_can_return_the_newest_values() {
     let world = World::default();
-    world.write(10, "a", &long('x'), 20);
+    world.write(10, "a", &long_value('x'), 20);
     world.write(10, "b", "1", 20);
     world.delete(30, "b", 40);
-    let wanted = PessimisticLock { return_mode: ReturnMode::Values, ..request(15, "a b c", 50) };
-    assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
+    let lock_request =
+        PessimisticLock { return_mode: ReturnMode::Values, ..request(15, "a b c", 50) };
+    assert_eq!(values(lock(&world, &lock_request).unwrap()), [Some(long_value('x')), None, None]);
     // A retry returns the same values.
-    assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
-    let wanted = PessimisticLock { return_mode: ReturnMode::Existence, ..wanted };
-    let exist: Vec<_> =
-        lock(&world, &wanted).unwrap().into_iter().map(|key| (key.exists, key.value)).collect();
+    assert_eq!(values(lock(&world, &lock_request).unwrap()), [Some(long_value('x')), None, None]);
+    let lock_request = PessimisticLock { return_mode: ReturnMode::Existence, ..lock_request };
+    let exist: Vec<_> = lock(&world, &lock_request)
+        .unwrap()
+        .into_iter()
+        .map(|key| (key.exists, key.value))
+        .collect();
     assert_eq!(exist, [(true, None), (false, None), (false, None)]);
 }
 
@@ -163,9 +167,9 @@ fn a_pessimistic_rollback_allows_relocking_and_keeps_newer_prewritten_and_foreig
     lock(&world, &request(11, "other", 11)).unwrap();
     world.prewrite(&Txn::put(10, "written", "v")).unwrap();
     let keys: Vec<Key> =
-        ["old", "new", "other", "written", "none"].map(|at| Key::new(at.as_bytes())).into();
+        ["old", "new", "other", "written", "none"].map(|name| Key::new(name.as_bytes())).into();
     world.apply(pessimistic_rollback(&world.view(), ts(10), &keys, ts(20))).unwrap();
-    let still_locked = ["old", "new", "other", "written"].map(|at| world.lock(at).is_some());
+    let still_locked = ["old", "new", "other", "written"].map(|name| world.lock(name).is_some());
     assert_eq!(still_locked, [false, true, true, true]);
     assert!(lock(&world, &request(10, "old", 40)).is_ok(), "the key can be locked again");
 }

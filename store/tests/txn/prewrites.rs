@@ -4,7 +4,7 @@ use quorate_proto::Tso;
 use quorate_store::core::mvcc::*;
 
 use crate::pessimistic::request;
-use crate::world::{Txn, World, key, long, ts};
+use crate::world::{Txn, World, key, long_value, ts};
 
 pub(crate) fn conflict(result: Result<PrewriteOutcome, MvccError>) -> (ConflictReason, u64) {
     match result {
@@ -22,22 +22,23 @@ fn is_lock_not_found(result: &Result<PrewriteOutcome, MvccError>) -> bool {
 #[test]
 fn a_prewrite_locks_all_of_its_keys() {
     let world = World::default();
-    let txn = Txn::put(10, "p", "v").and_put("k", &long('x')).with(|request| request.txn_size = 7);
+    let txn =
+        Txn::put(10, "p", "v").and_put("k", &long_value('x')).with(|request| request.txn_size = 7);
     assert_eq!(world.prewrite(&txn), Ok(PrewriteOutcome::TwoPhase));
     let lock = world.lock("k").unwrap();
     assert_eq!((lock.kind, lock.primary, lock.start_ts), (LockKind::Put, key("p"), ts(10)));
     assert_eq!((lock.ttl_ms, lock.txn_size, lock.async_commit), (100, 7, None));
-    assert_eq!(world.records(), [("lock", 2), ("value", 1)].into());
+    assert_eq!(world.record_counts(), [("lock", 2), ("value", 1)].into());
 }
 
 #[test]
 fn conflict_on_one_key_writes_nothing() {
     let world = World::default();
     world.write(10, "b", "old", 30);
-    let before = world.records();
+    let before = world.record_counts();
     let txn = Txn::put(20, "a", "v").and_put("b", "v").and_put("c", "v");
     assert_eq!(conflict(world.prewrite(&txn)), (ConflictReason::Optimistic, 30));
-    assert_eq!(world.records(), before);
+    assert_eq!(world.record_counts(), before);
 }
 
 #[test]
@@ -89,7 +90,7 @@ fn an_insert_fails_on_a_live_value_only() {
 fn check_not_exists_writes_nothing() {
     let world = World::default();
     world.write(10, "k", "old", 20);
-    let check = |at: &str| Txn::put(30, "p", "v").and(at, MutationKind::CheckNotExists);
+    let check = |user_key: &str| Txn::put(30, "p", "v").and(user_key, MutationKind::CheckNotExists);
     assert_eq!(world.prewrite(&check("k")), Err(MvccError::AlreadyExists { key: key("k") }));
     assert!(world.lock("p").is_none());
     assert_eq!(world.prewrite(&check("new")), Ok(PrewriteOutcome::TwoPhase));
@@ -101,21 +102,21 @@ fn assertions_follow_their_level_and_are_reported_last() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.write(31, "later", "v", 32);
-    let with_assertion = |at: &str, assertion, assertion_level| {
-        Txn::put(30, at, "v").with(|request| {
+    let with_assertion = |user_key: &str, assertion, assertion_level| {
+        Txn::put(30, user_key, "v").with(|request| {
             request.assertion_level = assertion_level;
             request.mutations[0].assertion = assertion;
         })
     };
     for level in [AssertionLevel::Fast, AssertionLevel::Strict] {
-        let wrong = world.prewrite(&with_assertion("k", Assertion::NotExist, level)).unwrap_err();
+        let error = world.prewrite(&with_assertion("k", Assertion::NotExist, level)).unwrap_err();
         let existing = (ts(10), ts(20));
         assert!(
-            matches!(wrong, MvccError::AssertionFailed { existing_start_ts, existing_commit_ts, .. }
+            matches!(error, MvccError::AssertionFailed { existing_start_ts, existing_commit_ts, .. }
             if (existing_start_ts, existing_commit_ts) == existing)
         );
-        let wrong = world.prewrite(&with_assertion("new", Assertion::Exist, level)).unwrap_err();
-        assert!(matches!(wrong, MvccError::AssertionFailed { .. }));
+        let error = world.prewrite(&with_assertion("new", Assertion::Exist, level)).unwrap_err();
+        assert!(matches!(error, MvccError::AssertionFailed { .. }));
         // A write conflict takes precedence, because it explains the failed assertion.
         let txn = with_assertion("k", Assertion::NotExist, level).and_put("later", "v");
         assert_eq!(conflict(world.prewrite(&txn)), (ConflictReason::Optimistic, 32));
@@ -129,15 +130,18 @@ fn fast_assertion_is_skipped_under_a_pessimistic_lock() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.apply(pessimistic_lock(&world.view(), &request(30, "k", 30))).unwrap();
-    let wrong = |assertion_level| {
+    let with_false_assertion = |assertion_level| {
         Txn::put(30, "k", "v").locked(30).with(|request| {
             request.assertion_level = assertion_level;
             request.mutations[0].assertion = Assertion::NotExist;
         })
     };
-    let strict = world.prewrite(&wrong(AssertionLevel::Strict));
+    let strict = world.prewrite(&with_false_assertion(AssertionLevel::Strict));
     assert!(matches!(strict, Err(MvccError::AssertionFailed { .. })));
-    assert_eq!(world.prewrite(&wrong(AssertionLevel::Fast)), Ok(PrewriteOutcome::TwoPhase));
+    assert_eq!(
+        world.prewrite(&with_false_assertion(AssertionLevel::Fast)),
+        Ok(PrewriteOutcome::TwoPhase)
+    );
 }
 
 #[test]

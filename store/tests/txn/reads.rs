@@ -3,12 +3,12 @@
 use quorate_proto::Tso;
 use quorate_store::core::mvcc::*;
 
-use crate::world::{Txn, World, key, keys, long, text, ts};
+use crate::world::{Txn, World, key, keys, long_value, text, ts};
 
 #[test]
 fn a_read_sees_the_newest_commit_up_to_its_timestamp() {
     let world = World::default();
-    let long = long('x');
+    let long = long_value('x');
     world.write(10, "k", "one", 20);
     world.write(30, "k", &long, 40);
     world.delete(50, "k", 60);
@@ -26,10 +26,10 @@ fn a_read_sees_the_newest_commit_up_to_its_timestamp() {
 #[test]
 fn keys_with_a_common_prefix_are_distinct() {
     let world = World::default();
-    for (at, value) in
+    for (name, value) in
         [("", "empty"), ("k", "1"), ("k\0", "2"), ("k\0\0\0\0\0\0\0", "3"), ("kk", "4")]
     {
-        world.prewrite_at(&Txn::put(10, at, value).one_phase(), 20).unwrap();
+        world.prewrite_at(&Txn::put(10, name, value).one_phase(), 20).unwrap();
     }
     assert_eq!(
         (world.get(30, ""), world.get(30, "k"), world.get(30, "k\0")),
@@ -86,7 +86,7 @@ fn read_honors_resolved_and_committed_locks() {
     let committed = ReadAt { committed_locks: vec![ts(30)], ..ReadAt::new(ts(50)) };
     assert_eq!(world.get_at(&committed, "k").unwrap().unwrap(), "new");
     // The same holds for a long value and for a delete.
-    let long = long('x');
+    let long = long_value('x');
     world.prewrite(&Txn::put(31, "q", &long).and("d", MutationKind::Delete)).unwrap();
     let committed = ReadAt { committed_locks: vec![ts(31)], ..ReadAt::new(ts(50)) };
     assert_eq!(world.get_at(&committed, "q").unwrap().unwrap(), long);
@@ -107,8 +107,8 @@ fn max_ts_read_skips_a_primary_lock() {
     );
 }
 
-/// Guards against TiKV bug #8589, #18117: an async commit transaction that still holds locks may
-/// have been reported as committed.
+/// Guards against TiKV bugs #8589 and #18117: an async commit transaction that still holds locks
+/// may have been reported as committed.
 #[test]
 fn max_ts_read_does_not_skip_an_async_commit_lock() {
     let world = World::default();

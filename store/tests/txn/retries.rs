@@ -4,7 +4,7 @@ use quorate_proto::Tso;
 use quorate_store::core::mvcc::*;
 
 use crate::prewrites::conflict;
-use crate::world::{Txn, World, key, long, ts};
+use crate::world::{Txn, World, key, long_value, ts};
 
 /// Guards against TiKV bug #1649, #7364: the rollback was collapsed or hidden, and the late
 /// prewrite succeeded.
@@ -50,10 +50,10 @@ fn rollback_and_commit_at_the_same_timestamp_are_both_kept() {
         }
         assert_eq!(world.get(30, "k"), "other");
         assert_eq!(conflict(world.prewrite(&rolled_back)).0, ConflictReason::SelfRolledBack);
-        let lost = world.commit(20, "k", 40).unwrap_err();
+        let error = world.commit(20, "k", 40).unwrap_err();
         assert!(
-            matches!(lost, MvccError::TxnLockNotFound { .. }),
-            "the commit belongs to another transaction: {lost}"
+            matches!(error, MvccError::TxnLockNotFound { .. }),
+            "the commit belongs to another transaction: {error}"
         );
     }
 }
@@ -81,10 +81,10 @@ fn a_prewrite_repeated_after_the_commit_succeeds_and_does_nothing() {
     ];
     world.prewrite(&txn).unwrap();
     world.commit(10, "k l", 20).unwrap();
-    let before = world.records();
+    let before = world.record_counts();
     for (late, expected) in &attempts {
         assert_eq!(world.prewrite_at(late, 99), Ok(expected.clone()));
-        assert_eq!(world.records(), before);
+        assert_eq!(world.record_counts(), before);
     }
     // tikv #12369: another transaction has locked or overwritten the key since.
     world.prewrite(&Txn::put(30, "k", "new")).unwrap();
@@ -151,7 +151,7 @@ fn retry_after_fallback_stays_2pc() {
         request.mode = CommitMode::Async { secondaries: Vec::new(), max_commit_ts: Tso::ZERO };
     });
     assert_eq!(world.prewrite_at(&rest, 20), Ok(PrewriteOutcome::TwoPhase));
-    assert!(["k", "l", "m"].iter().all(|at| world.lock(at).unwrap().async_commit.is_none()));
+    assert!(["k", "l", "m"].iter().all(|name| world.lock(name).unwrap().async_commit.is_none()));
     let one_phase = txn.one_phase();
     assert_eq!(world.prewrite_at(&one_phase, 20), Ok(PrewriteOutcome::TwoPhase));
     assert!(world.lock("k").is_some(), "the retry did not use 1PC either");
@@ -160,20 +160,20 @@ fn retry_after_fallback_stays_2pc() {
 #[test]
 fn a_repeated_commit_succeeds_and_a_late_rollback_does_not() {
     let world = World::default();
-    world.write(10, "k", &long('x'), 20);
-    let before = world.records();
+    world.write(10, "k", &long_value('x'), 20);
+    let before = world.record_counts();
     assert_eq!(world.commit(10, "k", 20), Ok(20));
     assert_eq!(world.commit(10, "k", 25), Ok(20), "the first commit timestamp stands");
     let refused = Err(MvccError::Committed { start_ts: ts(10), commit_ts: ts(20) });
     assert_eq!(world.rollback(10, "k"), refused);
-    assert_eq!(world.records(), before);
+    assert_eq!(world.record_counts(), before);
     world.write(30, "k", "new", 40);
     assert_eq!(world.commit(10, "k", 20), Ok(20));
     assert_eq!(world.rollback(10, "k"), refused);
 }
 
-/// Given a different result, the client could roll back a transaction that others are committing,
-/// or report a committed one as failed.
+/// If the retry got a different result, the client could roll back a transaction that others are
+/// committing, or report a committed one as failed.
 #[test]
 fn retry_below_the_safe_point_gets_its_original_result_or_an_error() {
     let mut world = World::default();

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
 
-use crate::world::{Txn, World, key, long, text, ts};
+use crate::world::{Txn, World, key, long_value, text, ts};
 
 fn request(start: &str, end: &str, limit: usize) -> TxnScan {
     let range = encoded_range(start.as_bytes(), end.as_bytes());
@@ -26,8 +26,8 @@ fn run(world: &World, at: &ReadAt, request: &TxnScan) -> String {
 
 fn world() -> World {
     let world = World::default();
-    for (at, value) in [("a", "1"), ("b", "2"), ("c", "3"), ("d", "4"), ("e", "5")] {
-        world.write(10, at, value, 20);
+    for (key, value) in [("a", "1"), ("b", "2"), ("c", "3"), ("d", "4"), ("e", "5")] {
+        world.write(10, key, value, 20);
     }
     world.delete(30, "b", 40);
     world.write(30, "d", "new", 40);
@@ -86,10 +86,10 @@ fn scan_fills_its_limit_past_committed_delete_locks() {
 #[test]
 fn oversized_scan_is_refused_rather_than_truncated() {
     let world = World::default();
-    for at in ["a", "b", "c"] {
-        world.write(10, at, &long('x'), 20);
+    for key in ["a", "b", "c"] {
+        world.write(10, key, &long_value('x'), 20);
     }
-    let three_rows_bytes = 3 * (long('x').len() + 1 + quorate_proto::limits::PAIR_OVERHEAD);
+    let three_rows_bytes = 3 * (long_value('x').len() + 1 + quorate_proto::limits::PAIR_OVERHEAD);
     let request = |max_bytes| TxnScan { max_bytes, ..request("", "", 100) };
     let at = ReadAt::new(ts(50));
     assert_eq!(scan(&world.view(), &at, &request(three_rows_bytes)).unwrap().unwrap().len(), 3);
@@ -146,8 +146,8 @@ proptest! {
         }
         for (number, deletes) in locked {
             let kind = if deletes { MutationKind::Delete } else { MutationKind::Put(key("held")) };
-            let known = Txn::put(140 + u64::from(deletes), "p", "v").and(&name(number), kind);
-            world.prewrite(&known).unwrap();
+            let txn = Txn::put(140 + u64::from(deletes), "p", "v").and(&name(number), kind);
+            world.prewrite(&txn).unwrap();
         }
         let committed_locks = vec![ts(141)];
         let at = ReadAt { committed_locks, ..ReadAt::new(if at < 125 { ts(at) } else { ts(200) }) };

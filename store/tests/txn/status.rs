@@ -127,8 +127,8 @@ fn async_commit_transaction_is_neither_rolled_back_nor_pushed() {
     assert_eq!(check(&world, &forced), Ok(TxnStatus::TtlExpired));
 }
 
-/// client-rust #561: a client that meets an expired pessimistic lock releases all of the
-/// transaction's locks in the region.
+/// Guards against client-rust bug #561: a client that encounters an expired pessimistic lock
+/// releases all of the transaction's locks in the region.
 #[test]
 fn expired_pessimistic_primary_rolls_the_transaction_back() {
     let world = World::default();

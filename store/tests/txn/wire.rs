@@ -67,13 +67,13 @@ fn the_status_has_a_lock_iff_it_has_a_ttl() {
     let alive =
         check_txn_status_response(Ok(TxnStatus::Alive { lock, min_commit_ts_pushed: true }));
     assert!(alive.lock_ttl > 0 && alive.lock_info.unwrap().lock_ttl > 0);
-    for over in [
+    for final_status in [
         TxnStatus::Committed(ts(1)),
         TxnStatus::RolledBack,
         TxnStatus::TtlExpired,
         TxnStatus::LockNotExistRolledBack,
     ] {
-        let response = check_txn_status_response(Ok(over));
+        let response = check_txn_status_response(Ok(final_status));
         assert_eq!((response.lock_ttl, response.lock_info), (0, None));
     }
 }
@@ -90,8 +90,8 @@ fn lost_lock_error_has_the_text_that_clients_match() {
 #[test]
 fn lock_response_fills_only_the_requested_fields() {
     let locked = || Ok(vec![LockedKey::default(), LockedKey::default()]);
-    let lengths = |wants, force| {
-        let request = PessimisticLock { return_mode: wants, force, ..request(10, "a b", 10) };
+    let lengths = |return_mode, force| {
+        let request = PessimisticLock { return_mode, force, ..request(10, "a b", 10) };
         let response = pessimistic_lock_response(&request, locked());
         (response.values.len(), response.not_founds.len(), response.results.len())
     };
@@ -149,25 +149,25 @@ fn prewrite_is_parsed_with_its_per_key_fields() {
 
 #[test]
 fn invalid_prewrites_get_an_error_message() {
-    let changed = |change: &dyn Fn(&mut kvrpcpb::PrewriteRequest)| {
+    let error_with = |change: &dyn Fn(&mut kvrpcpb::PrewriteRequest)| {
         let mut request = prewrite_request();
         change(&mut request);
         parse_prewrite(request).unwrap_err().to_string()
     };
-    assert!(changed(&|request| request.start_version = 0).contains("invalid start_ts"));
-    assert!(changed(&|request| request.mutations[0].op = 99).contains("op 99 is not supported"));
+    assert!(error_with(&|request| request.start_version = 0).contains("invalid start_ts"));
+    assert!(error_with(&|request| request.mutations[0].op = 99).contains("op 99 is not supported"));
     assert!(
-        changed(&|request| request.mutations[0].key = vec![0; 99_999].into())
+        error_with(&|request| request.mutations[0].key = vec![0; 99_999].into())
             .contains("over the limit")
     );
     assert!(
-        changed(&|request| request.mutations[0].value = vec![0; 9_999_999].into())
+        error_with(&|request| request.mutations[0].value = vec![0; 9_999_999].into())
             .contains("over the limit")
     );
     let constraint =
         kvrpcpb::prewrite_request::ForUpdateTsConstraint { index: 9, expected_for_update_ts: 1 };
     assert!(
-        changed(&|request| request.for_update_ts_constraints.push(constraint))
+        error_with(&|request| request.for_update_ts_constraints.push(constraint))
             .contains("invalid mutation index")
     );
 }
@@ -191,11 +191,11 @@ fn a_scan_is_clipped_to_its_region() {
     assert_eq!(scan("f", "d", true, region()), KeyRange::new(encoded("d"), encoded("f")));
     assert_eq!(scan("", "", true, region()), region());
     assert_eq!(scan("", "", false, KeyRange::default()).end, Bytes::new());
-    for nothing in [
+    for empty_range in [
         scan("x", "y", false, region()),
         scan("a", "b", false, KeyRange::new(&b"\0\x01"[..], &b"\0\x02"[..])),
     ] {
-        assert!(nothing.start == nothing.end && !nothing.end.is_empty());
+        assert!(empty_range.start == empty_range.end && !empty_range.end.is_empty());
     }
 }
 
@@ -233,7 +233,7 @@ fn unknown_enum_values_and_unsupported_features_are_refused() {
     }
 }
 
-/// The hashes are those of Google's C++ implementation.
+/// The hashes are those of Google's C++ implementation of FarmHash.
 #[test]
 fn a_deadlock_has_the_fingerprint_of_the_clients_own_key() {
     for (own, hash) in [

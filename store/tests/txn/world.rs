@@ -21,7 +21,7 @@ pub(crate) fn keys(text: &str) -> Vec<Bytes> {
 }
 
 /// Returns a value that is too long to be inlined in a lock or write record.
-pub(crate) fn long(letter: char) -> String {
+pub(crate) fn long_value(letter: char) -> String {
     letter.to_string().repeat(SHORT_VALUE_BYTES + 1)
 }
 
@@ -133,7 +133,9 @@ impl World {
     ) -> Result<PrewriteOutcome, MvccError> {
         self.apply(prewrite(&self.view(), txn.0.clone()).map(|step| match step {
             PrewriteStep::Ready(effect) => effect,
-            PrewriteStep::NeedsTimestamp(pending_prewrite) => pending_prewrite.at(ts(fresh_ms)),
+            PrewriteStep::NeedsTimestamp(pending_prewrite) => {
+                pending_prewrite.finish_at(ts(fresh_ms))
+            }
         }))
     }
 
@@ -147,8 +149,8 @@ impl World {
         key_list: &str,
         commit_ms: u64,
     ) -> Result<u64, MvccError> {
-        let done = commit(&self.view(), ts(start_ms), &keys(key_list), ts(commit_ms));
-        self.apply(done).map(Tso::physical_ms)
+        let effect = commit(&self.view(), ts(start_ms), &keys(key_list), ts(commit_ms));
+        self.apply(effect).map(Tso::physical_ms)
     }
 
     /// Prewrites and commits one value.
@@ -191,11 +193,14 @@ impl World {
 
     pub(crate) fn lock(&self, key_text: &str) -> Option<Lock> {
         let page = scan_locks(&self.view(), &KeyRange::default(), 0, |_| true).unwrap();
-        page.locks.into_iter().find(|(at, _)| at.user_key() == key(key_text)).map(|(_, lock)| lock)
+        page.locks
+            .into_iter()
+            .find(|(locked_key, _)| locked_key.user_key() == key(key_text))
+            .map(|(_, lock)| lock)
     }
 
     /// Returns the number of records in each non-empty column family, by name.
-    pub(crate) fn records(&self) -> BTreeMap<&'static str, usize> {
+    pub(crate) fn record_counts(&self) -> BTreeMap<&'static str, usize> {
         let mut records = BTreeMap::new();
         for cf in Cf::REGIONAL {
             let mut count = 0;

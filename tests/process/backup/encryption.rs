@@ -102,8 +102,8 @@ async fn tampering_is_detected_and_a_killed_backup_resumes() {
 async fn a_release_that_does_not_know_the_marker_writes_nothing() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, _) = start_with_keys(&repository).await;
-    // A repository with a `pending` directory blocks older releases as one in an S3 bucket does:
-    // with a checkpoint that they cannot resume.
+    // If the `pending` directory already exists, older releases are blocked in the same way as in
+    // an S3 bucket: by a checkpoint that they cannot resume.
     fs::create_dir_all(repository.path().join("b/pending")).unwrap();
     for (place, error) in [("repo/a", "Not a directory"), ("repo/b", "ahead of placement")] {
         backup(&cluster, &format!("create {place} --key-file key")).with_code(0);

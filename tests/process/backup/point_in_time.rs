@@ -312,7 +312,7 @@ async fn pruned_segments_are_distinguished_from_lost_and_damaged_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_encrypted_log_in_s3_is_restored_beside_its_stream() {
+async fn an_encrypted_log_in_s3_is_restored_while_its_stream_runs() {
     let (cluster, client) = start(1, &tempfile::tempdir().unwrap()).await;
     let (_server, endpoint) = s3_server();
     fs::write(cluster.home().join("key"), "5a".repeat(32)).unwrap();
@@ -324,8 +324,9 @@ async fn an_encrypted_log_in_s3_is_restored_beside_its_stream() {
         command.envs([("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")]);
         command
     };
-    let run = |line: &str| finish(&mut s3(line), &[line]);
-    // The base is large enough for ingestion, which would cause a gap.
+    let run = |line: &str| run_to_exit(&mut s3(line), &[line]);
+    // The base is large enough to be restored by SST ingestion. The restore must not use it here,
+    // because an ingestion would cause a gap in the running stream's log.
     commit(&client, &[("large".into(), vec![7; 2 << 20].into())]).await;
     let stream = Stream::of(s3(STREAM));
     windows_until(0, run);
@@ -379,7 +380,7 @@ async fn a_stream_leaves_the_gc_hold_of_an_older_backup() {
     commit(&client, &rows(3_000)).await;
     commit(&client, &[("large".into(), vec![7; 8 << 20].into())]).await;
     client.batch_put(rows(3_000)).await.unwrap();
-    let (_, at) = interrupted(&cluster);
+    let (_, at) = start_and_kill_backup(&cluster);
     let _stream = Stream::start(&cluster, STREAM);
     caught_up(&cluster, &client).await;
     assert_eq!(advance_safe_point(&cluster, at.as_u64()).await, at);

@@ -1,4 +1,5 @@
-//! `backup delete` and `backup prune` beside running backups, failed prunes and damaged files.
+//! `backup delete` and `backup prune` in the presence of running backups, failed prunes and damaged
+//! files.
 
 use std::fs;
 use std::path::Path;
@@ -67,7 +68,7 @@ async fn only_unused_chunks_are_deleted_in_every_kind_of_repository() {
         let run = |verb: &str, rest: &str| {
             let line = format!("{verb} {place} {rest} --s3-endpoint {endpoint}");
             let key = [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")];
-            finish(command(&cluster, &line).envs(key), &[&line])
+            run_to_exit(command(&cluster, &line).envs(key), &[&line])
         };
         check_lifecycle(&client, run).await;
     }
@@ -84,7 +85,7 @@ async fn a_paused_backup_keeps_its_chunks_or_stores_them_again() {
     let mut slow = BackgroundCommand::start(slow);
     // SAFETY: the pid is that of a child process that has not been reaped yet.
     let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
-    let (second, _) = unfinished(&cluster);
+    let (second, _) = wait_for_checkpoint(&cluster);
     signal(libc::SIGSTOP);
 
     let before = chunks(&repository);

@@ -27,8 +27,9 @@ key ca; root ca 900; key n; node
 fn generate(script: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut shell = Command::new("bash");
-    let ran = shell.arg("-c").arg([PRELUDE, script].concat()).current_dir(&dir).output().unwrap();
-    assert!(ran.status.success(), "{script}: {}", String::from_utf8_lossy(&ran.stderr));
+    let output =
+        shell.arg("-c").arg([PRELUDE, script].concat()).current_dir(&dir).output().unwrap();
+    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     dir
 }
 
@@ -36,9 +37,10 @@ fn generate(script: &str) -> tempfile::TempDir {
 fn days_left(script: &str) -> u64 {
     let dir = generate(script);
     let names = vec!["quorate-node".to_owned()];
-    let own = Certificates::open(TlsFiles::in_folder(&dir, "n"), names);
-    let own = own.and_then(|own| own.advertise("127.0.0.1:1").map(|()| own));
-    let expires_ms = own.unwrap_or_else(|error| panic!("{script}: {error}")).current().expires_ms;
+    let certificates = Certificates::open(TlsFiles::in_folder(&dir, "n"), names);
+    let certificates = certificates.and_then(|it| it.advertise("127.0.0.1:1").map(|()| it));
+    let expires_ms =
+        certificates.unwrap_or_else(|error| panic!("{script}: {error}")).current().expires_ms;
     (expires_ms / 1_000 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).div_ceil(86_400)
 }
 

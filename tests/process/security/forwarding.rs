@@ -14,7 +14,7 @@ use super::*;
 const HOST: &str = "tikv-forwarded-host";
 const CALLER: &str = "quorate-forwarded-for";
 
-fn with<T>(metadata: &[(&'static str, &str)], message: T) -> tonic::Request<T> {
+fn with_metadata<T>(metadata: &[(&'static str, &str)], message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     for (name, value) in metadata {
         request.metadata_mut().insert(*name, value.parse().unwrap());
@@ -76,25 +76,28 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     let channel = dialer(certs, "shop").dial(&relay.address).await.unwrap();
     let mut shop = TikvClient::new(channel).max_decoding_message_size(usize::MAX);
     let target_address = target.address.clone();
-    let onward = [(HOST, target_address.as_str())];
+    let to_target = [(HOST, target_address.as_str())];
 
-    let written = shop.raw_put(with(&onward, put("shop/4"))).await.unwrap().into_inner();
+    let written =
+        shop.raw_put(with_metadata(&to_target, put("shop/4"))).await.unwrap().into_inner();
     assert_eq!(written, Default::default());
     assert_eq!(admin.get("shop/4").await, Ok(Some("v".into())));
     for local in [&[][..], &[(HOST, "")], &[(HOST, relay.address.as_str())]] {
-        let response = shop.raw_get(with(local, get("shop/4"))).await.unwrap().into_inner();
+        let response =
+            shop.raw_get(with_metadata(local, get("shop/4"))).await.unwrap().into_inner();
         assert!(response.region_error.unwrap().store_not_match.is_some(), "{local:?}");
     }
     let (start_key, end_key) = ("shop/".into(), "shop0".into());
     let scan = RawScanRequest { context, start_key, end_key, limit: 10, ..Default::default() };
-    let scanned = shop.raw_scan(with(&onward, scan)).await.unwrap().into_inner();
+    let scanned = shop.raw_scan(with_metadata(&to_target, scan)).await.unwrap().into_inner();
     assert_eq!(scanned.kvs.iter().map(|row| row.value.len()).sum::<usize>(), (6 << 20) + 1);
-    let denied = shop.raw_put(with(&onward, put("bank/1"))).await.unwrap().into_inner();
+    let denied = shop.raw_put(with_metadata(&to_target, put("bank/1"))).await.unwrap().into_inner();
     assert!(format!("{denied:?}").contains("lacks the role write"), "{denied:?}");
 
     // Each request on a stream is authorized against the current grants.
     let (sender, messages) = futures::channel::mpsc::unbounded();
-    let mut stream = shop.batch_commands(with(&onward, messages)).await.unwrap().into_inner();
+    let mut stream =
+        shop.batch_commands(with_metadata(&to_target, messages)).await.unwrap().into_inner();
     let mut ask = async |key| {
         let requests = vec![Request { cmd: Some(RequestCmd::RawGet(get(key))) }];
         sender.unbounded_send(BatchCommandsRequest { requests, request_ids: vec![1] }).unwrap();
@@ -112,13 +115,13 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     for (metadata, code) in [
         (&[(HOST, placement.as_str())][..], Code::FailedPrecondition),
         (&[(CALLER, admin_name)], Code::PermissionDenied),
-        (&[(CALLER, admin_name), onward[0]], Code::InvalidArgument),
+        (&[(CALLER, admin_name), to_target[0]], Code::InvalidArgument),
     ] {
-        let status = shop.raw_get(with(metadata, get("bank/1"))).await.unwrap_err();
+        let status = shop.raw_get(with_metadata(metadata, get("bank/1"))).await.unwrap_err();
         assert_eq!(status.code(), code, "{status}");
     }
 
     target.kill();
-    let status = shop.raw_get(with(&onward, get("shop/4"))).await.unwrap_err();
+    let status = shop.raw_get(with_metadata(&to_target, get("shop/4"))).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
 }

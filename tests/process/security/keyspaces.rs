@@ -110,7 +110,7 @@ impl App {
 }
 
 #[track_caller]
-fn fails<T, E: Debug>(result: Result<T, E>, expected: &str) {
+fn assert_fails<T, E: Debug>(result: Result<T, E>, expected: &str) {
     let error = format!("{:?}", result.err().expect("it fails"));
     assert!(error.contains(expected), "{error}");
 }
@@ -153,14 +153,14 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     assert_eq!(shop.values().await, ["tea", "rice"]);
     shop.put_txn("a", "tea").await.unwrap();
     shop.put_txn("z", "rice").await.unwrap();
-    fails(bank.txn.unsafe_destroy_range(..).await, "lacks the role write");
-    fails(bank.raw.get("a".to_owned()).await, "lacks the role read");
-    fails(bank.put_txn("a", "lead").await, "lacks the role write");
+    assert_fails(bank.txn.unsafe_destroy_range(..).await, "lacks the role write");
+    assert_fails(bank.raw.get("a".to_owned()).await, "lacks the role read");
+    assert_fails(bank.put_txn("a", "lead").await, "lacks the role write");
     cluster.ok("role grant app=write:own/ --keyspace bank");
     bank.put("own/1", "coin").await;
-    fails(bank.put_raw("a", "lead").await, "lacks the role write");
+    assert_fails(bank.put_raw("a", "lead").await, "lacks the role write");
     cluster.ok("role revoke app=write:own/ --keyspace bank");
-    fails(bank.put_raw("own/1", "lead").await, "lacks the role write");
+    assert_fails(bank.put_raw("own/1", "lead").await, "lacks the role write");
     cluster.run_as("app", "keyspace remove bank --yes").assert_fails(1, &["lacks the role admin"]);
 
     // A removal that is interrupted after its first step.
@@ -172,8 +172,8 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     assert!(!cluster.ok("role list").contains("app"));
     cluster.run("role grant app=write --keyspace shop").assert_fails(1, &["being removed"]);
     cluster.ok("role grant app=write --keyspace bank");
-    fails(shop.put_raw("a", "late").await, "lacks the role write");
-    fails(shop.put_txn("a", "late").await, "lacks the role write");
+    assert_fails(shop.put_raw("a", "late").await, "lacks the role write");
+    assert_fails(shop.put_txn("a", "late").await, "lacks the role write");
     cluster.ok("keyspace remove shop --yes");
     assert!(!cluster.ok("keyspace list").contains("shop"));
     assert_eq!(admin.scan(&b"r\0\0\xff"[..], &b"r\0\x01"[..], 9).await.unwrap(), []);

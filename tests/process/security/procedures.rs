@@ -27,7 +27,7 @@ fn an_authority_is_not_retired_while_its_certificates_are_in_use() {
 #[test]
 fn rolling_restarts_switch_tls_on_and_off() {
     let up = UpCluster::new();
-    up.first(1, 3).with_code(0);
+    up.first_up(1, 3).with_code(0);
     make_certificates(up.home());
     let configure = |mode: &str| {
         let files = "ca = 'certs/ca.crt'\ncert = 'certs/node.crt'\nkey = 'certs/node.key'";

@@ -199,7 +199,8 @@ async fn a_forwarding_follower_enforces_the_callers_role() {
     let advance = pdpb::UpdateGcSafePointRequest { header: None, safe_point: 1 };
     let refused = pd.update_gc_safe_point(forwarded(&leader, advance)).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
-    // A reader may hold the safe point only for a backup, so authorization depends on the request body.
+    // A client with the role `read` may set a service safe point only for a backup, so
+    // authorization depends on the request body.
     let hold = |name: &'static str| {
         let (service_id, ttl) = (name.into(), 60);
         let hold = pdpb::UpdateServiceGcSafePointRequest { service_id, ttl, ..Default::default() };

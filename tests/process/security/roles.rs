@@ -39,8 +39,11 @@ async fn clients_can_do_only_what_is_granted() {
         await_text("200 OK", || https(&anonymous, &node.status_address, "/ready"));
     };
     let run = |name: &str, line: &str| {
-        let own = format!("--tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
-        quorate(home, &format!("{line} --placement={} --tls-ca=certs/ca.crt {own}", members[0]))
+        let cert_flags = format!("--tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
+        quorate(
+            home,
+            &format!("{line} --placement={} --tls-ca=certs/ca.crt {cert_flags}", members[0]),
+        )
     };
     start(&mut member);
     start(&mut store);
@@ -77,7 +80,7 @@ async fn clients_can_do_only_what_is_granted() {
     the_sdk_is_confined_to_its_prefix(&shop).await;
     tikv_client_is_confined_to_its_prefix(certs, &members).await;
     a_scan_without_an_end_returns_the_readable_keys(&admin, &as_shop).await;
-    a_reader_releases_only_its_own_locks(&admin, &shop, &address).await;
+    a_reader_releases_locks_only_on_keys_that_it_may_read(&admin, &shop, &address).await;
     only_an_administrator_splits(&as_admin, &as_shop, &address).await;
 
     for address in [&store.address, &member.address] {
@@ -106,9 +109,9 @@ async fn clients_can_do_only_what_is_granted() {
     the_cli_is_confined_to_its_prefix(home, |line| run("shop", line));
     assert!(!run("shop", "kv get shop/1").with_code(0).stderr.contains("expires"));
     quorate(home, "cert client shop --renew --days 29").with_code(0);
-    let warned = run("shop", "kv get shop/1").with_code(0);
-    assert_eq!(warned.stderr.matches("certs/shop.crt or its authority expires").count(), 1);
-    assert_eq!(warned.stdout.trim(), "tea");
+    let output = run("shop", "kv get shop/1").with_code(0);
+    assert_eq!(output.stderr.matches("certs/shop.crt or its authority expires").count(), 1);
+    assert_eq!(output.stdout.trim(), "tea");
 
     // A revocation also applies to an open stream.
     run("admin", "role revoke shop=write:shop/");
@@ -147,7 +150,7 @@ async fn the_console_hides_unreadable_keys(
     let denied = get(as_shop, "locks?prefix=bank/");
     assert!(denied.contains("403 Forbidden") && denied.contains("lacks the role read"), "{denied}");
     holder.rollback().unwrap();
-    // The member samples the store over TLS, without any open page.
+    // The member samples the store over TLS, even while no console page is open.
     await_text("cpu_cores", || get(as_monitor, "charts"));
 }
 
@@ -220,11 +223,11 @@ async fn the_sdk_is_confined_to_its_prefix(shop: &Client) {
     assert_lacks_role(shop.scan("shop/", "", 9).await, "read");
     assert_lacks_role(shop.delete_range("bank/", "bank0").await, "write");
     assert_lacks_role(shop.watch(prefix("bank/")).await, "read");
-    let both = shop.begin().await.unwrap();
-    assert_lacks_role(both.get("bank/t").await, "read");
-    both.put("shop/t", "x").unwrap();
-    both.put("bank/t", "x").unwrap();
-    assert_lacks_role(both.commit().await, "write");
+    let txn = shop.begin().await.unwrap();
+    assert_lacks_role(txn.get("bank/t").await, "read");
+    txn.put("shop/t", "x").unwrap();
+    txn.put("bank/t", "x").unwrap();
+    assert_lacks_role(txn.commit().await, "write");
     assert_eq!(shop.begin().await.unwrap().get("shop/t").await.unwrap(), None);
 }
 
@@ -237,9 +240,9 @@ async fn tikv_client_is_confined_to_its_prefix(certs: &Path, members: &[String])
     assert_lacks_role(raw.batch_get(["bank/1".to_owned()]).await, "read");
     assert_lacks_role(raw.scan("bank/".to_owned().."bank0".to_owned(), 9).await, "read");
     let client = TransactionClient::new_with_config(members.to_vec(), config).await.unwrap();
-    let mut own = client.begin_pessimistic().await.unwrap();
-    own.put("shop/u".to_owned(), "x").await.unwrap();
-    own.commit().await.unwrap();
+    let mut txn = client.begin_pessimistic().await.unwrap();
+    txn.put("shop/u".to_owned(), "x").await.unwrap();
+    txn.commit().await.unwrap();
     assert_lacks_role(
         client.unsafe_destroy_range("bank/".to_owned().."bank0".to_owned()).await,
         "write",
@@ -289,7 +292,11 @@ async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop
 
 /// Resolves a transaction that spans several clients' prefixes and was abandoned after committing
 /// its primary.
-async fn a_reader_releases_only_its_own_locks(admin: &Client, shop: &Client, store: &str) {
+async fn a_reader_releases_locks_only_on_keys_that_it_may_read(
+    admin: &Client,
+    shop: &Client,
+    store: &str,
+) {
     let now = || async { admin.placement().timestamp().await.unwrap().as_u64() };
     let region = admin.placement().get_region("bank/a").await.unwrap().region;
     let region = quorate_proto::wire::metapb::Region::from(&region);

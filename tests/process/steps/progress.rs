@@ -43,28 +43,28 @@ pub(super) struct ChangeProgress {
     pub(super) leader: Option<StoreId>,
     /// The lifecycle state of each member that has one.
     pub(super) states: Vec<(StoreId, String)>,
-    /// Whether a snapshot is in flight to one of them.
+    /// Whether a snapshot is in flight to any replica.
     snapshot: bool,
 }
 
 impl ChangeProgress {
     /// Fetches the state from placement.
-    pub(super) async fn at(
+    pub(super) async fn fetch(
         placement: &PlacementClient,
         id: RegionId,
     ) -> Result<ChangeProgress, String> {
         let explained = placement.explain_region(id).await.map_err(|error| error.to_string())?;
         let region = explained.region.ok_or("no region")?;
         let region = Region::try_from(region).map_err(|error| error.to_string())?;
-        let leads = explained.replicas.iter().find(|replica| replica.leader);
-        let leader = leads.and_then(|replica| replica.peer.as_ref());
+        let leader_replica = explained.replicas.iter().find(|replica| replica.leader);
+        let leader = leader_replica.and_then(|replica| replica.peer.as_ref());
         Ok(ChangeProgress {
             region,
             leader: leader.map(|peer| StoreId(peer.store_id)),
             states: explained
                 .lifecycles
                 .into_iter()
-                .map(|one| (StoreId(one.node_id), one.state))
+                .map(|it| (StoreId(it.node_id), it.state))
                 .collect(),
             snapshot: explained.replicas.iter().any(|replica| replica.snapshot_total_bytes > 0),
         })
@@ -75,67 +75,68 @@ impl ChangeProgress {
         self.states.iter().find(|(on, _)| *on == store).map(|(_, state)| state.as_str())
     }
 
-    /// Stores with a replica in that role.
-    pub(super) fn with(&self, role: Role) -> Vec<StoreId> {
+    /// Returns the stores with a replica in that role.
+    pub(super) fn stores_with_role(&self, role: Role) -> Vec<StoreId> {
         let peers = self.region.peers.iter();
         peers.filter(|peer| peer.role == role).map(|peer| peer.store).collect()
     }
 
     fn is_joint(&self) -> bool {
-        !self.with(Role::IncomingVoter).is_empty() || !self.with(Role::DemotingVoter).is_empty()
+        !self.stores_with_role(Role::IncomingVoter).is_empty()
+            || !self.stores_with_role(Role::DemotingVoter).is_empty()
     }
 
     /// Returns whether there are learners and none has caught up.
     fn is_catching_up(&self) -> bool {
-        let learners = self.with(Role::Learner);
+        let learners = self.stores_with_role(Role::Learner);
         let early = |store: &StoreId| matches!(self.state(*store), Some("Joining" | "Syncing"));
         !self.is_joint() && !learners.is_empty() && learners.iter().all(early)
     }
 
     /// Returns whether the region is at `step`.
-    pub(super) fn is_at(&self, step: Step, wanted: ChangeGoal) -> bool {
+    pub(super) fn is_at(&self, step: Step, goal: ChangeGoal) -> bool {
         match step {
             Step::Added => self.is_catching_up(),
             Step::Syncing => self.is_catching_up() && self.snapshot,
             Step::Pairing => self.states.iter().any(|(_, state)| state == "Pairing"),
             Step::Joint => self.is_joint(),
-            Step::Left => self.has_left_joint(wanted) && !self.is_past(step, wanted),
-            Step::Removed => self.is_removed(wanted),
+            Step::Left => self.has_left_joint(goal) && !self.is_past(step, goal),
+            Step::Removed => self.is_removed(goal),
         }
     }
 
     /// Returns whether the region is past `step`.
-    pub(super) fn is_past(&self, step: Step, wanted: ChangeGoal) -> bool {
+    pub(super) fn is_past(&self, step: Step, goal: ChangeGoal) -> bool {
         match step {
             Step::Added | Step::Syncing => {
                 let ready = |(_, state): &(StoreId, String)| {
                     matches!(state.as_str(), "Ready" | "Pairing" | "Promoting")
                 };
-                self.states.iter().any(ready) || self.is_past(Step::Pairing, wanted)
+                self.states.iter().any(ready) || self.is_past(Step::Pairing, goal)
             }
-            Step::Pairing => self.is_joint() || self.has_left_joint(wanted),
-            Step::Joint => self.has_left_joint(wanted),
-            Step::Left => match wanted {
+            Step::Pairing => self.is_joint() || self.has_left_joint(goal),
+            Step::Joint => self.has_left_joint(goal),
+            Step::Left => match goal {
                 ChangeGoal::Growth => false,
-                ChangeGoal::Swap { .. } => self.is_removed(wanted),
+                ChangeGoal::Swap { .. } => self.is_removed(goal),
             },
             Step::Removed => false,
         }
     }
 
-    fn has_left_joint(&self, wanted: ChangeGoal) -> bool {
+    fn has_left_joint(&self, goal: ChangeGoal) -> bool {
         !self.is_joint()
-            && match wanted {
+            && match goal {
                 ChangeGoal::Growth => self.region.voters() == (5, 5),
-                ChangeGoal::Swap { to, .. } => self.with(Role::Voter).contains(&to),
+                ChangeGoal::Swap { to, .. } => self.stores_with_role(Role::Voter).contains(&to),
             }
     }
 
-    fn is_removed(&self, wanted: ChangeGoal) -> bool {
-        match wanted {
+    fn is_removed(&self, goal: ChangeGoal) -> bool {
+        match goal {
             ChangeGoal::Growth => false,
             ChangeGoal::Swap { from, .. } => {
-                self.has_left_joint(wanted) && self.region.peer_on(from).is_none()
+                self.has_left_joint(goal) && self.region.peer_on(from).is_none()
             }
         }
     }

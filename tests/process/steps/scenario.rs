@@ -59,32 +59,32 @@ pub(super) struct KillScenario {
     load: TestLoad,
     voter_monitor: VoterMonitor,
     /// A client whose requests time out after [`QUICK_TIMEOUT`].
-    quick: PlacementClient,
+    quick_client: PlacementClient,
     outstanding: BTreeSet<(Step, Victim)>,
 }
 
 impl KillScenario {
-    /// Starts three stores with a region per key prefix, `more` empty stores, and a workload. Each
-    /// of `steps` needs one kill of each kind of leader.
-    pub(super) async fn begin(more: usize, steps: &[Step]) -> KillScenario {
+    /// Starts three stores with a region per key prefix, `empty_stores` more without regions, and a
+    /// workload. Each of `steps` needs one kill of each kind of leader.
+    pub(super) async fn begin(empty_stores: usize, steps: &[Step]) -> KillScenario {
         let shape =
             STORE_FLAGS.iter().fold(ClusterShape::default(), |shape, flag| shape.store_flag(flag));
         let mut cluster = Cluster::start(shape).await;
         cluster.split_and_spread_leaders().await;
         let placement = cluster.placement().await;
         pause_balance(&placement).await;
-        for _ in 0..more {
+        for _ in 0..empty_stores {
             cluster.join_store(&STORE_FLAGS);
         }
         let options = PlacementOptions { deadline: QUICK_TIMEOUT, ..PlacementOptions::default() };
-        let quick = PlacementClient::connect(&cluster.placement_addresses(), options).await;
+        let quick_client = PlacementClient::connect(&cluster.placement_addresses(), options).await;
         let load = LoadOptions { contenders: 4, pause: PACE };
         let load = TestLoad::start(&clients(&cluster).await, load);
         load.wait_for_progress(&all_prefixes(), 20, RECOVERY_TIMEOUT).await;
         let both = |step: &Step| [(*step, Victim::Placement), (*step, Victim::Region)];
         let scenario = KillScenario {
             stores: cluster.store_ids(),
-            quick: quick.unwrap(),
+            quick_client: quick_client.unwrap(),
             voter_monitor: VoterMonitor::start(cluster.placement().await),
             outstanding: steps.iter().flat_map(both).collect(),
             cluster,
@@ -107,11 +107,11 @@ impl KillScenario {
     }
 
     /// Returns the next outstanding victim for `step`, if any.
-    pub(super) fn outstanding(&self, step: Step) -> Option<Victim> {
+    pub(super) fn next_victim(&self, step: Step) -> Option<Victim> {
         self.outstanding.iter().find(|(at, _)| *at == step).map(|(_, victim)| *victim)
     }
 
-    /// Returns whether every step was hit with both victims.
+    /// Returns whether both victims have been killed at every step.
     pub(super) fn is_done(&self) -> bool {
         self.outstanding.is_empty()
     }
@@ -124,8 +124,8 @@ impl KillScenario {
 
     /// Returns the region's state, retrying until placement responds.
     pub(super) async fn fetch_progress(&self, change: Change) -> ChangeProgress {
-        eventually("a region is explained", RECOVERY_TIMEOUT, || {
-            ChangeProgress::at(&self.placement, change.region)
+        eventually("placement reports the region's state", RECOVERY_TIMEOUT, || {
+            ChangeProgress::fetch(&self.placement, change.region)
         })
         .await
     }
@@ -133,7 +133,7 @@ impl KillScenario {
     /// Waits for a step. Returns `None` if the region is already past it.
     pub(super) async fn await_step(&self, change: Change, step: Step) -> Option<ChangeProgress> {
         eventually(&format!("{} reaches {step:?}", change.region), CHANGE_TIMEOUT, || async {
-            let current = ChangeProgress::at(&self.placement, change.region).await?;
+            let current = ChangeProgress::fetch(&self.placement, change.region).await?;
             match (current.is_at(step, change.wanted), current.is_past(step, change.wanted)) {
                 (true, _) => Ok(Some(current)),
                 (false, true) => Ok(None),
@@ -151,7 +151,7 @@ impl KillScenario {
     ) -> Option<ChangeProgress> {
         let polling = async {
             loop {
-                if let Ok(current) = ChangeProgress::at(&self.quick, change.region).await
+                if let Ok(current) = ChangeProgress::fetch(&self.quick_client, change.region).await
                     && current.is_at(step, change.wanted)
                 {
                     return current;
@@ -162,19 +162,19 @@ impl KillScenario {
         tokio::time::timeout(BRIEF_STEP_TIMEOUT, polling).await.ok()
     }
 
-    /// Kills the victim as soon as a long-lived step is observed. The kill counts as a hit if the
+    /// Kills the victim as soon as a long-lived step is observed. The kill is recorded only if the
     /// region is not past the step afterwards.
     pub(super) async fn kill_at_step(&mut self, change: Change, step: Step) {
         // Look up the leader first, to minimize the delay between observation and kill.
         let leader = self.cluster.placement_leader().await;
         let seen = self.await_step(change, step).await;
-        let (Some(victim), Some(seen)) = (self.outstanding(step), seen) else { return };
-        let down = self.kill(victim, leader, &seen);
+        let (Some(victim), Some(seen)) = (self.next_victim(step), seen) else { return };
+        let killed = self.kill(victim, leader, &seen);
         let after = self.fetch_progress(change).await;
         if !after.is_past(step, change.wanted) {
             self.record_kill(step, victim);
         }
-        self.restart(down).await;
+        self.restart(killed).await;
     }
 
     /// Kills placement's leader, or the store that leads the region.
@@ -184,33 +184,33 @@ impl KillScenario {
         leader: usize,
         seen: &ChangeProgress,
     ) -> Option<Killed> {
-        let down = match victim {
+        let killed = match victim {
             Victim::Placement => Killed::Placement(leader),
             Victim::Region => Killed::Store(self.index_of(seen.leader?)),
         };
-        self.node(down).kill();
-        Some(down)
+        self.node(killed).kill();
+        Some(killed)
     }
 
     /// Restarts the victim and waits for the workload to progress in all regions.
-    pub(super) async fn restart(&mut self, down: Option<Killed>) {
-        if let Some(down) = down {
-            let node = self.node(down);
+    pub(super) async fn restart(&mut self, killed: Option<Killed>) {
+        if let Some(killed) = killed {
+            let node = self.node(killed);
             node.start();
             node.wait_ready(CHANGE_TIMEOUT);
         }
         self.load.wait_for_progress(&all_prefixes(), 5, RECOVERY_TIMEOUT).await;
     }
 
-    fn node(&mut self, down: Killed) -> &mut TestProcess {
-        match down {
+    fn node(&mut self, killed: Killed) -> &mut TestProcess {
+        match killed {
             Killed::Placement(at) => &mut self.cluster.placements[at],
             Killed::Store(at) => &mut self.cluster.stores[at],
         }
     }
 
     fn index_of(&self, store: StoreId) -> usize {
-        self.stores.iter().position(|one| *one == store).expect("a store of this cluster")
+        self.stores.iter().position(|id| *id == store).expect("a store of this cluster")
     }
 
     /// Sends SIGSTOP to these stores.
@@ -242,9 +242,9 @@ impl KillScenario {
 
     /// Waits until these members have caught up. Returns false if they were held too late and are
     /// already voters.
-    pub(super) async fn ready(&self, change: Change, stores: &[StoreId]) -> bool {
+    pub(super) async fn wait_until_caught_up(&self, change: Change, stores: &[StoreId]) -> bool {
         eventually("the learners are ready", CHANGE_TIMEOUT, || async {
-            let current = ChangeProgress::at(&self.placement, change.region).await?;
+            let current = ChangeProgress::fetch(&self.placement, change.region).await?;
             let ready =
                 |store: &StoreId| matches!(current.state(*store), Some("Ready" | "Pairing"));
             match (stores.iter().all(ready), current.is_past(Step::Joint, change.wanted)) {
@@ -268,7 +268,7 @@ impl KillScenario {
 
     /// Runs the final checks. Each `promoted` region must have exactly one promotion event.
     pub(super) async fn end(mut self, promoted: &[RegionId]) {
-        assert!(self.outstanding.is_empty(), "never hit: {:?}", self.outstanding);
+        assert!(self.outstanding.is_empty(), "these kills never happened: {:?}", self.outstanding);
         self.await_idle().await;
         self.cluster.wait_healthy().await;
         self.load.wait_for_progress(&all_prefixes(), 10, RECOVERY_TIMEOUT).await;
@@ -278,13 +278,18 @@ impl KillScenario {
             reported.push(event);
         }
         for region in promoted {
-            let of = |event: &&wire::Event| event.region_id == region.0;
-            let count =
-                |kind: &str| reported.iter().filter(of).filter(|one| one.kind == kind).count();
+            let is_of_region = |event: &&wire::Event| event.region_id == region.0;
+            let count = |kind: &str| {
+                reported.iter().filter(is_of_region).filter(|event| event.kind == kind).count()
+            };
             assert_eq!(count("member-promoted"), 1, "{region}: {reported:#?}");
         }
         let seen = self.voter_monitor.stop().await;
-        assert!(seen.even.is_empty(), "even numbers of voters: {:#?}", seen.even);
+        assert!(
+            seen.even_voter_sets.is_empty(),
+            "even numbers of voters: {:#?}",
+            seen.even_voter_sets
+        );
         assert!(seen.polls >= 100, "only {} polls of all regions", seen.polls);
         let load_report = self.load.stop().await;
         load_report.check(1_000);

@@ -59,7 +59,7 @@ struct BankStats {
 }
 
 impl BankStats {
-    fn failed(&self, who: &str, error: &Error) {
+    fn record_error(&self, who: &str, error: &Error) {
         let message: String = format!("{who}: {error:?}").chars().take(160).collect();
         *self.errors.lock().entry(message).or_default() += 1;
     }
@@ -86,11 +86,11 @@ fn number(value: Option<Vec<u8>>) -> i64 {
     String::from_utf8(value.unwrap()).unwrap().parse().unwrap()
 }
 
-async fn balance(txn: &mut Transaction, mode: CommitMode, of: u32) -> Result<i64, Error> {
+async fn balance(txn: &mut Transaction, mode: CommitMode, index: u32) -> Result<i64, Error> {
     Ok(number(match mode {
-        CommitMode::Pessimistic => txn.get_for_update(account(of)).await?,
+        CommitMode::Pessimistic => txn.get_for_update(account(index)).await?,
         CommitMode::TwoPhases | CommitMode::AsyncCommit | CommitMode::OnePhase => {
-            txn.get(account(of)).await?
+            txn.get(account(index)).await?
         }
     }))
 }
@@ -103,7 +103,7 @@ async fn transfer(
 ) -> Result<(), (Option<Transaction>, Error)> {
     let started = client.begin_with_options(mode.options()).await;
     let mut txn = started.map_err(|error| (None, error))?;
-    let moved: Result<(), Error> = async {
+    let result: Result<(), Error> = async {
         // Lock in key order to avoid deadlocks.
         let (low, high) = (from.min(to), from.max(to));
         let (first, second) =
@@ -113,7 +113,7 @@ async fn transfer(
         txn.put(account(high), (second - delta).to_string()).await
     }
     .await;
-    match moved {
+    match result {
         // Do not roll back after a failed commit: it may have been applied.
         Ok(()) => txn.commit().await.map(drop).map_err(|error| (None, error)),
         Err(error) => Err((Some(txn), error)),
@@ -132,7 +132,7 @@ async fn teller(client: Arc<TransactionClient>, stats: Arc<BankStats>, number: u
         match transfer(&client, mode, from, to).await {
             Ok(()) => drop(stats.transfers[number].fetch_add(1, Ordering::Relaxed)),
             Err((txn, error)) => {
-                stats.failed(&format!("{mode:?}"), &error);
+                stats.record_error(&format!("{mode:?}"), &error);
                 if let Some(mut txn) = txn {
                     // Any remaining locks expire with their TTL.
                     let _ = txn.rollback().await;
@@ -161,7 +161,7 @@ async fn auditor(client: Arc<TransactionClient>, stats: Arc<BankStats>) {
     while !stats.stopped.load(Ordering::Relaxed) {
         match sum(&client).await {
             Ok(()) => drop(stats.audits.fetch_add(1, Ordering::Relaxed)),
-            Err(error) => stats.failed("sum", &error),
+            Err(error) => stats.record_error("sum", &error),
         }
     }
 }

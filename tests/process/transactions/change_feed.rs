@@ -21,7 +21,7 @@ use tonic::Code;
 
 use super::{ACCOUNTS, RECOVERY_TIMEOUT, account, boundary, start};
 use crate::interactive::{InteractiveCommand, sh};
-use crate::kv::{document, kv};
+use crate::kv::{kv, kv_json};
 
 async fn next_event(feed: &mut ChangeFeed) -> Result<FeedEvent, FeedError> {
     tokio::time::timeout(RECOVERY_TIMEOUT, feed.next()).await.unwrap().unwrap()
@@ -191,7 +191,9 @@ async fn the_cli_prints_and_resumes(cluster: &Cluster, client: &Client) {
     put(client, "c/0", "last").await;
     watch.expect("last");
     watch.signal(libc::SIGINT).expect("to resume, pass --after ");
-    assert!(watch.expect("\n").parse::<u64>().unwrap() >= first && watch.code() == Some(0));
+    assert!(
+        watch.expect("\n").parse::<u64>().unwrap() >= first && watch.wait_for_exit() == Some(0)
+    );
 
     let txn = client.begin().await.unwrap();
     txn.delete("c/0").and(txn.put("c/2", "")).unwrap();
@@ -203,7 +205,7 @@ async fn the_cli_prints_and_resumes(cluster: &Cluster, client: &Client) {
         {"key": "c/2", "value": "", "previous": null, "start_ts": start_ts},
     ]);
     let expected = json!({"event": "commit", "ts": ts, "changes": changes, "partial": false});
-    assert_eq!(document(cluster, &line, 0), expected);
+    assert_eq!(kv_json(cluster, &line, 0), expected);
     assert_eq!(kv(cluster, &line, 0), format!("delete\tc/0\tlast\nput\tc/2\t\ncommit\t{ts}\n"));
     sh(cluster, "$Q kv watch --after 5m").assert_fails(1, &["--txn"]);
     sh(cluster, "$Q kv watch --txn --after 2999-01-01T00:00:00Z").assert_fails(1, &["future"]);
@@ -260,7 +262,8 @@ async fn a_long_lived_lock_is_pushed_or_reported(client: &Client) {
         assert_eq!(store.kv_prewrite(request).await.unwrap().into_inner(), Default::default());
     };
     let short_deadline_client = client.with_deadline(std::time::Duration::from_secs(3));
-    let mut feed = short_deadline_client.change_feed(prefix("d/"), FeedOptions::default()).await.unwrap();
+    let mut feed =
+        short_deadline_client.change_feed(prefix("d/"), FeedOptions::default()).await.unwrap();
     abandon("d/1", true).await;
     let at = put(client, "d/2", "v").await;
     assert_eq!(next_commit(&mut feed).await.unwrap().commit_ts, at);

@@ -19,7 +19,7 @@ use rand::{Rng, SeedableRng};
 
 use super::{ACCOUNTS, RECOVERY_TIMEOUT, account, start};
 
-/// Number of trailing bytes kept of a list, too many to inline in the write record.
+/// A list is cut to this many trailing bytes, which is more than a write record can inline.
 const LIST_TAIL_BYTES: usize = 1_200;
 
 struct Load {
@@ -79,10 +79,10 @@ async fn work(
     rng: &mut SmallRng,
     steps: &mut Vec<Step>,
 ) -> TxnResult<()> {
-    let locks = rng.random_bool(0.3);
+    let is_pessimistic = rng.random_bool(0.3);
     for _ in 0..rng.random_range(0..=3) {
         let key = account(rng.random_range(0..ACCOUNTS));
-        let found = if locks {
+        let found = if is_pessimistic {
             txn.get_for_update(key.clone()).await?
         } else {
             txn.get(key.clone()).await?
@@ -128,9 +128,9 @@ async fn histories_satisfy_snapshot_isolation() {
     load.await_progress("after a split").await;
     let source = cluster.client().await.locate(split_key).await.unwrap().region.id;
     eventually("a merge", RECOVERY_TIMEOUT, || async {
-        let request = cluster.quorate(&["region", "merge", &source.to_string()]);
+        let output = cluster.quorate(&["region", "merge", &source.to_string()]);
         let is_there = cluster.covering_regions().await.iter().any(|info| info.region.id == source);
-        if is_there { Err(request.stderr) } else { Ok(()) }
+        if is_there { Err(output.stderr) } else { Ok(()) }
     })
     .await;
     load.await_progress("after a merge").await;
@@ -140,8 +140,8 @@ async fn histories_satisfy_snapshot_isolation() {
 
     load.stopped.store(true, Ordering::Relaxed);
     let mut history = Vec::new();
-    for one in clients {
-        history.extend(one.await.unwrap());
+    for task in clients {
+        history.extend(task.await.unwrap());
     }
     eventually("all locks are resolved", RECOVERY_TIMEOUT, || async {
         // A scan resolves the locks that it hits.

@@ -32,8 +32,8 @@ fn keys(crash_point: &str) -> [Vec<u8>; 3] {
 #[test]
 #[ignore = "not a test: a crashing client that other tests spawn"]
 fn crashing_client() {
-    let Ok(given) = std::env::var(CRASH_VARIABLE) else { return };
-    let (crash_point, placement) = given.split_once('@').unwrap();
+    let Ok(setting) = std::env::var(CRASH_VARIABLE) else { return };
+    let (crash_point, placement) = setting.split_once('@').unwrap();
     // With a single thread, the client's background tasks never run before the exit.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -84,7 +84,7 @@ async fn write(client: &TransactionClient, crash_point: &str) -> Result<(), Erro
 fn leave_locks(cluster: &Cluster) {
     let placement = &cluster.placement_addresses()[0];
     for crash_point in CRASH_POINTS {
-        let died = Command::new(std::env::current_exe().unwrap())
+        let output = Command::new(std::env::current_exe().unwrap())
             .args([
                 "transactions::crashed_clients::crashing_client",
                 "--exact",
@@ -94,14 +94,21 @@ fn leave_locks(cluster: &Cluster) {
             .env(CRASH_VARIABLE, format!("{crash_point}@{placement}"))
             .output()
             .unwrap();
-        assert!(died.status.success(), "{crash_point}: {}", String::from_utf8_lossy(&died.stderr));
+        assert!(
+            output.status.success(),
+            "{crash_point}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
-    let left = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
-    let held = |crash_point: &str| {
+    let locks = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
+    let lock_count = |crash_point: &str| {
         let names = keys(crash_point).map(|key| String::from_utf8(key).unwrap());
-        names.iter().filter(|name| left.lines().any(|line| line.starts_with(name.as_str()))).count()
+        names
+            .iter()
+            .filter(|name| locks.lines().any(|line| line.starts_with(name.as_str())))
+            .count()
     };
-    assert_eq!(CRASH_POINTS.map(held), [3, 3, 2, 3], "{left}");
+    assert_eq!(CRASH_POINTS.map(lock_count), [3, 3, 2, 3], "{locks}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +154,7 @@ async fn locks_of_crashed_clients_are_resolved() {
         .await;
         assert_eq!(read(&client, crash_point).await.unwrap(), ["new"; 3], "{crash_point}");
     }
-    let shown = cluster.quorate(&["txn", "show", "account00", "-o", "plain"]).with_code(0).stdout;
-    let values: Vec<_> = shown.lines().filter_map(|line| line.rsplit('\t').next()).collect();
-    assert_eq!(values, ["new", "before"], "{shown}");
+    let output = cluster.quorate(&["txn", "show", "account00", "-o", "plain"]).with_code(0).stdout;
+    let values: Vec<_> = output.lines().filter_map(|line| line.rsplit('\t').next()).collect();
+    assert_eq!(values, ["new", "before"], "{output}");
 }

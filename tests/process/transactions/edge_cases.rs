@@ -96,7 +96,7 @@ async fn deadlock_aborts_one_transaction() {
     };
     match tokio::join!(lock_account(one, 9), lock_account(other, 0)) {
         (Ok(_), Err(TxnError::Deadlock { .. })) | (Err(TxnError::Deadlock { .. }), Ok(_)) => {}
-        ends => panic!("{ends:?}"),
+        results => panic!("{results:?}"),
     }
 }
 

@@ -49,7 +49,7 @@ impl std::error::Error for ParseError {}
 pub fn parse(file: &str, text: &str) -> Result<Vec<RegisterOperation>, ParseError> {
     let mut log = Log::default();
     for (number, line) in numbered(text) {
-        log.event(number, line).map_err(|problem| error_at(file, number, problem))?;
+        log.parse_event(number, line).map_err(|problem| error_at(file, number, problem))?;
     }
     Ok(log.slots.into_iter().flatten().collect())
 }
@@ -81,7 +81,7 @@ struct Log {
 }
 
 impl Log {
-    fn event(&mut self, number: usize, line: &str) -> Result<(), String> {
+    fn parse_event(&mut self, number: usize, line: &str) -> Result<(), String> {
         let event = line
             .strip_prefix("INFO")
             .and_then(|rest| rest.trim_start().strip_prefix("jepsen.util - "))

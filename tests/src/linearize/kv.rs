@@ -113,7 +113,7 @@ pub fn check_kv_within(history: &[KvOperation], budget: u64) -> KvVerdict {
 ///
 /// The batch's output holds one response per input, in order, or is `None` if its outcome is
 /// unknown. A missing response counts as unknown.
-pub fn parts(
+pub fn split_batch(
     batch: Operation<Vec<KeyedInput>, Vec<KvOutput>>,
 ) -> impl Iterator<Item = KvOperation> {
     let Operation { client, input, output, invoke, ret } = batch;
@@ -130,7 +130,7 @@ pub fn parts(
 /// `keys` are the keys that the test ever writes and that lie in the range that
 /// the scan covered. A scan that stopped at its limit covered its range only up
 /// to the last key it returned. The result is input to [`parts`].
-pub fn scanned(
+pub fn scan_to_gets(
     keys: &BTreeSet<Vec<u8>>,
     returned: &[(Vec<u8>, Vec<u8>)],
 ) -> (Vec<KeyedInput>, Vec<KvOutput>) {
@@ -149,7 +149,7 @@ pub fn scanned(
 
 /// Returns the values that a response contains or a compare-and-set expects.
 fn seen_values<'a>(ops: impl Iterator<Item = &'a KvOperation>) -> HashSet<&'a [u8]> {
-    let named = |op: &'a KvOperation| {
+    let values_of = |op: &'a KvOperation| {
         let expected = match &op.input.input {
             KvInput::Cas { expected, .. } => expected.as_deref(),
             KvInput::Get | KvInput::Put(_) | KvInput::Delete => None,
@@ -162,7 +162,7 @@ fn seen_values<'a>(ops: impl Iterator<Item = &'a KvOperation>) -> HashSet<&'a [u
         };
         [expected, response].into_iter().flatten()
     };
-    ops.flat_map(named).collect()
+    ops.flat_map(values_of).collect()
 }
 
 /// Returns whether an operation with unknown outcome could explain any response.

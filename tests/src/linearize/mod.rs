@@ -7,7 +7,7 @@
 //! clients saw. [`check`] decides that for any [`Model`].
 //!
 //! The algorithm is Wing and Gong's with Lowe's two refinements, as in Porcupine. Calls and returns
-//! form a doubly linked list. The search removes an operation from it when it *places* it, that is,
+//! form a doubly linked list. To *place* an operation, the search removes it from the list and
 //! appends it to the candidate order. A cache of (placed operations, state) prunes failed branches.
 //!
 //! Invariants:
@@ -66,9 +66,9 @@ pub trait Model {
     /// Returns whether an operation with this output leaves *every* state that accepts it
     /// unchanged. This is true of a read, but not of a write, even one of the current value.
     ///
-    /// An observer is placed as soon as a state accepts it, without trying the
-    /// alternatives. `false` is always correct, and slower.
-    fn observes(&self, _input: &Self::Input, _output: &Self::Output) -> bool {
+    /// Such an operation (an *observer*) is placed as soon as a state accepts it, without trying
+    /// the alternatives. `false` is always correct, and slower.
+    fn is_read_only(&self, _input: &Self::Input, _output: &Self::Output) -> bool {
         false
     }
 
@@ -134,8 +134,9 @@ impl Verdict {
 
 /// A linearizability violation.
 ///
-/// Holds the order that explains the responses up to the latest time, and the operation that blocks
-/// it there. If the history has exactly one wrong response, that is the blocking operation.
+/// Holds the valid order that reaches furthest into the history, and the blocking operation, which
+/// cannot be appended to that order. If the history has exactly one wrong response, that is the
+/// blocking operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Illegal {
     /// The order, as indices into the history.

@@ -62,7 +62,7 @@ impl Model for Register {
         output.is_none_or(|seen| *seen == response).then_some(after)
     }
 
-    fn observes(&self, _input: &RegisterInput, output: &RegisterOutput) -> bool {
+    fn is_read_only(&self, _input: &RegisterInput, output: &RegisterOutput) -> bool {
         match output {
             RegisterOutput::Value(_) | RegisterOutput::Swapped(false) => true,
             RegisterOutput::Written | RegisterOutput::Swapped(true) => false,
@@ -155,7 +155,7 @@ impl Model for KvModel {
         matches.then(|| after.clone())
     }
 
-    fn observes(&self, _input: &KvInput, output: &KvOutput) -> bool {
+    fn is_read_only(&self, _input: &KvInput, output: &KvOutput) -> bool {
         match output {
             KvOutput::Value(_) | KvOutput::Cas { swapped: false, .. } => true,
             KvOutput::Done | KvOutput::Cas { swapped: true, .. } => false,

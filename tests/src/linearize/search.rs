@@ -120,7 +120,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         let timeline = Timeline::new(ops);
         let pass = |&i: &usize| match &ops[i].output {
             None => CandidatePass::Unknown,
-            Some(output) if model.observes(&ops[i].input, output) => CandidatePass::Observers,
+            Some(output) if model.is_read_only(&ops[i].input, output) => CandidatePass::Observers,
             Some(_) => CandidatePass::Known,
         };
         let mut latest = HashMap::new();
@@ -173,7 +173,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
             }
             (TimelineEvent::Return(_), CandidatePass::Known) => self.rewind(CandidatePass::Unknown),
             (TimelineEvent::Return(id), CandidatePass::Unknown) => {
-                self.blocked(id);
+                self.record_blocked(id);
                 self.backtrack()
             }
         }
@@ -225,8 +225,9 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         self.rewind(CandidatePass::Observers)
     }
 
-    /// Returns whether `id` overwrites the effect of the last placed operation, if that one is
-    /// unknown: `id` would produce the state `after` without it too.
+    /// Returns whether `id` overwrites the effect of the last placed operation, provided that the
+    /// latter is unknown. That is the case if `id` would produce the state `after` even without the
+    /// unknown operation.
     fn overwrites_unknown(&mut self, id: OpId, after: &M::State) -> bool {
         let Some(frame) = self.stack.last().filter(|frame| frame.pass == CandidatePass::Unknown)
         else {
@@ -238,8 +239,9 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         without.is_some_and(|without| without == *after)
     }
 
-    /// Records the current order if it is the furthest so far. Nodes are numbered in time order.
-    fn blocked(&mut self, by: OpId) {
+    /// Records the current order if it is the furthest so far. Timeline nodes are numbered in time
+    /// order.
+    fn record_blocked(&mut self, by: OpId) {
         let (at, open) = (self.cursor, self.open);
         let placed = self.stack.len();
         let further = |best: &Blocked| {

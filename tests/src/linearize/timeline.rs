@@ -1,8 +1,8 @@
 //! The calls and returns of a history in order of time, as a linked list.
 //!
-//! The search unlinks an operation when it places it and relinks it when it backtracks. Both take
-//! constant time because an unlinked node keeps its own links (dancing links). Nodes must be
-//! relinked in reverse order.
+//! The search unlinks an operation when it places the operation in the linearization, and relinks
+//! it on backtracking. Both take constant time because an unlinked node keeps its own links
+//! (dancing links). Nodes must be relinked in reverse order.
 
 use super::Operation;
 

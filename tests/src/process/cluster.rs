@@ -157,7 +157,7 @@ impl Cluster {
     pub fn quorate(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = program::command(self.home());
         command.env("QUORATE_PLACEMENT", self.placement_addresses().join(","));
-        program::finish(command.args(arguments), arguments)
+        program::run_to_exit(command.args(arguments), arguments)
     }
 
     /// Waits until every process is ready, every store reports, and every region has its replicas
@@ -318,8 +318,12 @@ impl Drop for Cluster {
             for node in self.placements.iter().chain(&self.stores) {
                 let log = node.log_text();
                 let lines: Vec<&str> = log.lines().collect();
-                let shown = lines.len().saturating_sub(SHOWN_LINES);
-                eprintln!("--- end of the log of {}\n{}", node.name, lines[shown..].join("\n"));
+                let first_shown = lines.len().saturating_sub(SHOWN_LINES);
+                eprintln!(
+                    "--- end of the log of {}\n{}",
+                    node.name,
+                    lines[first_shown..].join("\n")
+                );
             }
         }
         self.placements.clear();

@@ -36,15 +36,15 @@ impl FakeDns {
     /// # Errors
     /// If there is no C compiler or the binary does not load the library.
     pub fn new(home: &Path) -> io::Result<FakeDns> {
-        let names = FakeDns { library: preload::build(home, "names", SOURCE)? };
+        let dns = FakeDns { library: preload::build(home, "names", SOURCE)? };
         // A statically linked binary would query the real name servers.
         let mut command = program::command(home);
-        names.install_in_command(&mut command);
+        dns.install_in_command(&mut command);
         let loaded = command.env("LD_TRACE_LOADED_OBJECTS", "1").arg("--version").output()?;
         if !String::from_utf8_lossy(&loaded.stdout).contains("names.so") {
             return Err(Error::other("the binary ignores LD_PRELOAD"));
         }
-        Ok(names)
+        Ok(dns)
     }
 
     /// Preloads the library into a process from its next start.

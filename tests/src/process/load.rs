@@ -84,14 +84,14 @@ impl TestLoad {
     pub fn start(clients: &[Client], options: LoadOptions) -> TestLoad {
         let prefixes: Vec<Bytes> =
             key_prefixes().map(|letter| Bytes::copy_from_slice(&[letter])).collect();
-        let writing = load::LoadOptions {
+        let writer_options = load::LoadOptions {
             readers: 0,
             pace: WritePace::After(options.pause),
             keys: Keys::New,
         };
         let placement = clients[0].placement().endpoints();
         let dialer = clients[0].placement().dialer().clone();
-        let writers = load::CheckedLoad::start_with(dialer, placement, &prefixes, writing);
+        let writers = load::CheckedLoad::start_with(dialer, placement, &prefixes, writer_options);
         let writers = writers.unwrap_or_else(|error| panic!("{error}"));
         let origin = Instant::now();
         let shared = Arc::new(TestLoadShared {
@@ -111,18 +111,18 @@ impl TestLoad {
         self.writers.elapsed()
     }
 
-    /// Waits until each prefix in `of` has had `more` further writes acknowledged.
+    /// Waits until each prefix in `prefixes` has had `more` further writes acknowledged.
     ///
     /// # Panics
     /// If that takes longer than `timeout`.
-    pub async fn wait_for_progress(&self, of: &[u8], more: usize, timeout: Duration) {
+    pub async fn wait_for_progress(&self, prefixes: &[u8], more: usize, timeout: Duration) {
         let since = self.elapsed();
         let all: Vec<u8> = key_prefixes().collect();
         eventually("writes make progress", timeout, || async {
             let behind =
                 self.writers.stalled_ranges(since, more).into_iter().map(|index| all[index]);
             let behind: String =
-                behind.filter(|letter| of.contains(letter)).map(char::from).collect();
+                behind.filter(|letter| prefixes.contains(letter)).map(char::from).collect();
             if behind.is_empty() {
                 Ok(())
             } else {
@@ -138,8 +138,8 @@ impl TestLoad {
     /// If a workload task panicked, or the written keys cannot be read back.
     pub async fn stop(mut self) -> LoadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
-        while let Some(ended) = self.tasks.join_next().await {
-            ended.unwrap_or_else(|error| panic!("a client of the load: {error}"));
+        while let Some(result) = self.tasks.join_next().await {
+            result.unwrap_or_else(|error| panic!("a client of the load: {error}"));
         }
         let duration = self.elapsed();
         let timeline = self.writers.with_timeline(Clone::clone);

@@ -32,8 +32,15 @@ impl LoadReport {
     /// # Panics
     /// If any of these checks fails.
     pub fn check(&self, min_writes: u64) {
-        let LoadTally { acknowledged, lost, violated, violations, undetermined, failures, .. } =
-            &self.tally;
+        let LoadTally {
+            acknowledged,
+            lost,
+            violation_count: violated,
+            violations,
+            undetermined,
+            failures,
+            ..
+        } = &self.tally;
         let completed = self.history.iter().filter(|op| op.output.is_some()).count() as u64;
         let (gap, _) = self.timeline.longest_gap_of(|_| true, Duration::ZERO, self.duration);
         println!(
@@ -54,10 +61,10 @@ impl LoadReport {
         assert_eq!(outcome, KvVerdict::Linearizable, "{outcome}");
     }
 
-    /// Returns the longest gap between acknowledged writes to one of the key prefixes `of`, within
+    /// Returns the longest gap between acknowledged writes to one of the key `prefixes`, within
     /// the interval `from..to` of the workload.
-    pub fn longest_gap(&self, of: &[u8], from: Duration, to: Duration) -> Duration {
+    pub fn longest_gap(&self, prefixes: &[u8], from: Duration, to: Duration) -> Duration {
         let all: Vec<u8> = key_prefixes().collect();
-        self.timeline.longest_gap_of(|index| of.contains(&all[index]), from, to).0
+        self.timeline.longest_gap_of(|index| prefixes.contains(&all[index]), from, to).0
     }
 }

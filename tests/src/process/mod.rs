@@ -45,7 +45,7 @@ pub use load_report::LoadReport;
 pub use node::{HttpPage, TestProcess};
 pub use permit::{ClusterPermit, MAX_CLUSTERS};
 pub use ports::{free_pair, free_port, free_ports};
-pub use program::{CommandOutput, finish, finish_within, isolated, program, run};
+pub use program::{CommandOutput, finish_within, isolated, program, run, run_to_exit};
 pub use stuck_disk::StuckDisk;
 pub use up::UpCluster;
 pub use voter_monitor::{VoterMonitor, VoterReport};

@@ -51,11 +51,17 @@ pub struct TestProcess {
 }
 
 impl TestProcess {
-    /// Prepares a process on free ports without starting it. `role` is the subcommand, and `more`
-    /// holds flags beyond the addresses and the data directory.
-    pub fn new(home: &Path, role: &str, number: usize, more: Vec<String>) -> TestProcess {
+    /// Prepares a process on free ports without starting it. `role` is the subcommand, and
+    /// `extra_flags` holds flags beyond the addresses and the data directory.
+    pub fn new(home: &Path, role: &str, number: usize, extra_flags: Vec<String>) -> TestProcess {
         let (address, status_address) = super::free_pair();
-        TestProcess::at(home, role, &format!("{role}-{number}"), (address, status_address), more)
+        TestProcess::at(
+            home,
+            role,
+            &format!("{role}-{number}"),
+            (address, status_address),
+            extra_flags,
+        )
     }
 
     /// Like [`TestProcess::new`], with an explicit name and addresses.
@@ -64,7 +70,7 @@ impl TestProcess {
         role: &str,
         name: &str,
         (address, status_address): (String, String),
-        more: Vec<String>,
+        extra_flags: Vec<String>,
     ) -> TestProcess {
         let data = home.join(name);
         let arguments = vec![
@@ -89,16 +95,17 @@ impl TestProcess {
             open_files: None,
             child,
         };
-        more.iter().for_each(|flag| node.replace_flag(flag));
+        extra_flags.iter().for_each(|flag| node.replace_flag(flag));
         node
     }
 
     /// Sets or replaces a flag (`--name=value`) for the next start.
     pub fn replace_flag(&mut self, flag: &str) {
         let name = flag.split_once('=').map_or(flag, |(name, _)| name);
-        let is_same =
-            |given: &String| given.split_once('=').is_some_and(|(given, _)| given == name);
-        self.arguments.retain(|given| !is_same(given));
+        let is_same = |argument: &String| {
+            argument.split_once('=').is_some_and(|(argument, _)| argument == name)
+        };
+        self.arguments.retain(|argument| !is_same(argument));
         self.arguments.push(flag.to_owned());
     }
 
@@ -244,9 +251,9 @@ impl TestProcess {
     /// # Errors
     /// On a connection error, a timeout or a malformed response.
     pub fn page(&self, path: &str) -> io::Result<HttpPage> {
-        let mut known = self.status_address.to_socket_addrs()?;
+        let mut addresses = self.status_address.to_socket_addrs()?;
         let address =
-            known.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;
+            addresses.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;
         let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
         stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
         stream.set_write_timeout(Some(HTTP_TIMEOUT))?;
@@ -303,11 +310,11 @@ impl TestProcess {
 
     fn signal(&self, signal: libc::c_int) {
         let pid = self.pid().unwrap_or_else(|| panic!("{} is not running", self.name));
-        let pid = libc::pid_t::try_from(pid).expect("a pid fits its own type");
+        let pid = libc::pid_t::try_from(pid).expect("a pid fits in pid_t");
         // SAFETY: kill has no memory effects. The pid is that of a child that was not waited for,
         // so the system has not given it to another process.
-        let sent = unsafe { libc::kill(pid, signal) };
-        assert_eq!(sent, 0, "{}: {}", self.name, io::Error::last_os_error());
+        let status = unsafe { libc::kill(pid, signal) };
+        assert_eq!(status, 0, "{}: {}", self.name, io::Error::last_os_error());
     }
 }
 

@@ -22,14 +22,14 @@ pub fn program() -> PathBuf {
         assert!(path.is_file(), "QUORATE_PROGRAM names {}, which is not a file", path.display());
         return path;
     }
-    let own = std::env::current_exe().expect("a test knows its own path");
+    let test_binary = std::env::current_exe().expect("the path of the test binary");
     // target/debug/deps/process-0123 → target/release/quorate
-    let path = own.ancestors().nth(3).map(|target| target.join("release/quorate"));
+    let path = test_binary.ancestors().nth(3).map(|target| target.join("release/quorate"));
     path.filter(|path| path.is_file()).unwrap_or_else(|| {
         panic!(
             "the program is not built: run `cargo build --release -p quorate-cli` first, \
              or name it with QUORATE_PROGRAM (looked beside {})",
-            own.display()
+            test_binary.display()
         )
     })
 }
@@ -111,12 +111,12 @@ impl CommandOutput {
 /// If it does not end within 90 s.
 #[track_caller]
 pub fn run(home: &Path, arguments: &[&str]) -> CommandOutput {
-    finish(command(home).args(arguments), arguments)
+    run_to_exit(command(home).args(arguments), arguments)
 }
 
 /// Runs a prepared command and waits for it to exit.
 #[track_caller]
-pub fn finish(command: &mut Command, arguments: &[&str]) -> CommandOutput {
+pub fn run_to_exit(command: &mut Command, arguments: &[&str]) -> CommandOutput {
     finish_within(command, arguments, COMMAND_TIMEOUT)
 }
 
@@ -140,7 +140,7 @@ pub fn finish_within(
     let stdout = drain(child.stdout.take().expect("stdout is piped"));
     let stderr = drain(child.stderr.take().expect("stderr is piped"));
     let code = wait(&mut child, &command_line, timeout);
-    let text = |reader: JoinHandle<String>| reader.join().expect("a reader of a pipe ends");
+    let text = |reader: JoinHandle<String>| reader.join().expect("the pipe reader does not panic");
     CommandOutput { command_line, code, stdout: text(stdout), stderr: text(stderr) }
 }
 

@@ -24,7 +24,7 @@ static int is_compaction_output(int file) {
         && strstr(path, ".sst");
 }
 
-static int once_free(long call, int file) {
+static int sync_with_faults(long call, int file) {
     while (access(getenv("DISK_STUCK"), F_OK) == 0) usleep(10000);
     while (access(getenv("COMPACTIONS_STUCK"), F_OK) == 0 && is_compaction_output(file))
         usleep(10000);
@@ -36,8 +36,8 @@ static int once_free(long call, int file) {
     return syscall(call, file);
 }
 
-int fsync(int file) { return once_free(SYS_fsync, file); }
-int fdatasync(int file) { return once_free(SYS_fdatasync, file); }
+int fsync(int file) { return sync_with_faults(SYS_fsync, file); }
+int fdatasync(int file) { return sync_with_faults(SYS_fdatasync, file); }
 "#;
 
 /// Controls the fsync faults of one process. Holds the path of the marker file that blocks fsync;
@@ -51,13 +51,13 @@ impl StuckDisk {
     /// If there is no C compiler or no `LD_PRELOAD` support.
     pub fn install(node: &mut TestProcess, home: &Path) -> io::Result<Self> {
         let name = format!("{}-stuck", node.name);
-        let mark = home.join(&name);
+        let marker = home.join(&name);
         node.set_variable("LD_PRELOAD", preload::build(home, &name, SOURCE)?);
-        node.set_variable("DISK_STUCK", &mark);
-        node.set_variable("DISK_FAILS", mark.with_extension("fails"));
-        node.set_variable("DISK_SLOW", mark.with_extension("slow"));
-        node.set_variable("COMPACTIONS_STUCK", mark.with_extension("compactions"));
-        Ok(Self(mark))
+        node.set_variable("DISK_STUCK", &marker);
+        node.set_variable("DISK_FAILS", marker.with_extension("fails"));
+        node.set_variable("DISK_SLOW", marker.with_extension("slow"));
+        node.set_variable("COMPACTIONS_STUCK", marker.with_extension("compactions"));
+        Ok(Self(marker))
     }
 
     /// Sets whether fsync fails with `EIO`.
@@ -65,8 +65,8 @@ impl StuckDisk {
     /// # Errors
     /// If the marker file cannot be created or removed.
     pub fn set_failing(&self, fails: bool) -> io::Result<()> {
-        let mark = self.0.with_extension("fails");
-        if fails { fs::write(mark, "") } else { fs::remove_file(mark) }
+        let marker = self.0.with_extension("fails");
+        if fails { fs::write(marker, "") } else { fs::remove_file(marker) }
     }
 
     /// Sets whether every fsync takes 400 ms longer.
@@ -74,8 +74,8 @@ impl StuckDisk {
     /// # Errors
     /// If the marker file cannot be created or removed.
     pub fn set_slow(&self, slow: bool) -> io::Result<()> {
-        let mark = self.0.with_extension("slow");
-        if slow { fs::write(mark, "") } else { fs::remove_file(mark) }
+        let marker = self.0.with_extension("slow");
+        if slow { fs::write(marker, "") } else { fs::remove_file(marker) }
     }
 
     /// Sets whether fsync blocks for the output of compactions. Flushes and the WAL are unaffected.
@@ -83,8 +83,8 @@ impl StuckDisk {
     /// # Errors
     /// If the marker file cannot be created or removed.
     pub fn set_compactions_stuck(&self, stuck: bool) -> io::Result<()> {
-        let mark = self.0.with_extension("compactions");
-        if stuck { fs::write(mark, "") } else { fs::remove_file(mark) }
+        let marker = self.0.with_extension("compactions");
+        if stuck { fs::write(marker, "") } else { fs::remove_file(marker) }
     }
 
     /// Sets whether fsync blocks.

@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// Declares messages: `Name { number field: kind, … }`.
+/// Declares messages: `Name { #[prost(…)] field: Type, … }`.
 macro_rules! messages {
     ($($name:ident { $(#[$tag:meta] $field:ident: $kind:ty,)* })*) => {$(
         #[derive(Clone, PartialEq, Message)]

@@ -44,7 +44,7 @@ impl UpCluster {
 
     /// Creates the cluster on free ports and waits until it is healthy.
     #[track_caller]
-    pub fn first(&self, placements: u16, stores: u16) -> CommandOutput {
+    pub fn first_up(&self, placements: u16, stores: u16) -> CommandOutput {
         let (placement_port, store_port) = (free_ports(placements), free_ports(stores));
         let flags = [
             format!("--placements={placements}"),
@@ -57,9 +57,9 @@ impl UpCluster {
 
     /// Runs `quorate up` on the data directory.
     #[track_caller]
-    pub fn up(&self, more: &[&str]) -> CommandOutput {
+    pub fn up(&self, extra_flags: &[&str]) -> CommandOutput {
         let dir = self.data.display().to_string();
-        self.run(&[&["up", "--data", &dir, "--wait", "80"], more].concat())
+        self.run(&[&["up", "--data", &dir, "--wait", "80"], extra_flags].concat())
     }
 
     /// Runs `quorate down` on the data directory.

@@ -1,4 +1,5 @@
-//! A background task that polls all regions and records even voter counts, which must never occur.
+//! A background task that polls all regions and records any with an even number of voters, which
+//! must never occur.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,7 @@ use quorate_client::PlacementClient;
 use tokio::task::JoinHandle;
 
 /// Poll interval.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of violations recorded.
 const MAX_VIOLATIONS: usize = 10;
 
@@ -19,7 +20,7 @@ pub struct VoterReport {
     /// Number of successful polls.
     pub polls: u64,
     /// The first few configurations with an even number of incoming or outgoing voters.
-    pub even: Vec<String>,
+    pub even_voter_sets: Vec<String>,
 }
 
 /// Polls the regions' voter counts until it is stopped or dropped.
@@ -54,18 +55,22 @@ impl Drop for VoterMonitor {
 }
 
 async fn watch(placement: PlacementClient, stop: Arc<AtomicBool>) -> VoterReport {
-    let mut seen = VoterReport::default();
+    let mut report = VoterReport::default();
     while !stop.load(Ordering::Relaxed) {
         if let Ok(regions) = placement.scan_regions(Bytes::new(), Bytes::new(), 0).await {
-            seen.polls += 1;
+            report.polls += 1;
             for info in &regions {
                 let (before, after) = info.region.voters();
-                if (before % 2 == 0 || after % 2 == 0) && seen.even.len() < MAX_VIOLATIONS {
-                    seen.even.push(format!("{before}→{after} voters: {:?}", info.region));
+                if (before % 2 == 0 || after % 2 == 0)
+                    && report.even_voter_sets.len() < MAX_VIOLATIONS
+                {
+                    report
+                        .even_voter_sets
+                        .push(format!("{before}→{after} voters: {:?}", info.region));
                 }
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    seen
+    report
 }

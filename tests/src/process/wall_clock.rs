@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use super::{TestProcess, preload};
 
-/// Source of the library. The file holds seconds ahead and seconds suspended, in native byte order.
+/// Source of the library. The offset file holds seconds ahead and seconds suspended, in native byte
+/// order.
 const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -43,7 +44,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 /// Controls the wall clock of the processes that preload it.
 pub struct WallClock {
     library: PathBuf,
-    ahead: PathBuf,
+    offset_file: PathBuf,
 }
 
 impl WallClock {
@@ -53,8 +54,8 @@ impl WallClock {
     /// If there is no C compiler or no `LD_PRELOAD` support.
     pub fn new(home: &Path) -> io::Result<WallClock> {
         let library = preload::build(home, "wall", SOURCE)?;
-        let clock = WallClock { library, ahead: home.join("ahead") };
-        fs::write(&clock.ahead, [0; 16])?;
+        let clock = WallClock { library, offset_file: home.join("ahead") };
+        fs::write(&clock.offset_file, [0; 16])?;
         Ok(clock)
     }
 
@@ -78,13 +79,13 @@ impl WallClock {
         use std::os::unix::fs::FileExt as _;
         let seconds = i64::try_from(by.as_secs()).map_err(Error::other)?;
         // Write in place, because the processes have the file mapped.
-        let file = fs::OpenOptions::new().write(true).open(&self.ahead)?;
+        let file = fs::OpenOptions::new().write(true).open(&self.offset_file)?;
         file.write_all_at(&seconds.to_ne_bytes(), offset)
     }
 
     /// Makes a process use this clock from its next start.
     pub fn install(&self, node: &mut TestProcess) {
         node.set_variable("LD_PRELOAD", &self.library);
-        node.set_variable("WALL_CLOCK_AHEAD", &self.ahead);
+        node.set_variable("WALL_CLOCK_AHEAD", &self.offset_file);
     }
 }

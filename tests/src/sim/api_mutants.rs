@@ -76,7 +76,7 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &SimContext) {
 }
 
 /// Returns the commit timestamp that a prewrite offers, if any.
-pub(super) fn offered(request: &RequestCmd) -> Option<Tso> {
+pub(super) fn offered_commit_ts(request: &RequestCmd) -> Option<Tso> {
     let RequestCmd::Prewrite(req) = request else { return None };
     (req.max_commit_ts == 0 && req.min_commit_ts > 0).then_some(Tso(req.min_commit_ts))
 }
@@ -99,7 +99,8 @@ pub(super) fn mutate_response(mut response: ResponseCmd, cx: &SimContext) -> Res
         }
         ResponseCmd::Prewrite(it) if cx.has_mutant(Mutant::PrewriteIgnoresRollback) => {
             let conflict = it.errors.first().and_then(|error| error.conflict.as_ref());
-            if let Some(own) = conflict.filter(|with| with.conflict_ts == with.start_ts) {
+            if let Some(own) = conflict.filter(|conflict| conflict.conflict_ts == conflict.start_ts)
+            {
                 it.one_pc_commit_ts = own.start_ts;
                 it.errors.clear();
             }
@@ -125,7 +126,7 @@ pub(super) fn mutate_response(mut response: ResponseCmd, cx: &SimContext) -> Res
 }
 
 /// Mutates the commands that a transactional request proposes.
-pub(super) fn command(data: Bytes, cx: &SimContext) -> Bytes {
+pub(super) fn mutate_proposal(data: Bytes, cx: &SimContext) -> Bytes {
     let command_mutants = [
         Mutant::RollbackRecordNotWritten,
         Mutant::CommitWithoutStartTs,
@@ -194,7 +195,7 @@ fn is_pessimistic(write: &Write) -> bool {
 }
 
 /// Mutates placement's orders to a store.
-pub(super) fn orders(orders: &mut StoreOrders, cx: &SimContext) {
+pub(super) fn mutate_orders(orders: &mut StoreOrders, cx: &SimContext) {
     if let Some(points) =
         orders.safe_points.as_mut().filter(|_| cx.has_mutant(Mutant::GcBeforeLocksResolved))
     {

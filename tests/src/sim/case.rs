@@ -109,7 +109,7 @@ impl Case {
     }
 
     /// Makes disks slow at the end. Returns `None` unless placement's schedulers run at the newest
-    /// cluster version, and there are three stores and replicas or more.
+    /// cluster version, and there are at least three stores and three replicas per region.
     pub fn with_slow_disks(mut self) -> Option<Self> {
         let settings = &mut self.settings;
         // The scenario is long, so the other phases are brief.

@@ -44,7 +44,7 @@ pub(crate) struct Checks {
     /// Regions that were merged away, each with its final epoch version.
     merged_away: BTreeMap<RegionId, u64>,
     /// The newest descriptor of each region that any replica has applied.
-    newest: BTreeMap<RegionId, Arc<Region>>,
+    newest_regions: BTreeMap<RegionId, Arc<Region>>,
     /// The contents of snapshots, by snapshot id.
     snapshots: BTreeMap<String, SnapshotContent>,
     /// Every issued timestamp, with the node id of the placement member that issued it.
@@ -76,7 +76,7 @@ pub(crate) struct Checks {
     /// All committed MVCC versions, including those removed by GC.
     pub(crate) versions: BTreeSet<Version>,
     /// What stores have guaranteed about rollbacks and GC.
-    pub(crate) promises: TxnGuarantees,
+    pub(crate) txn_guarantees: TxnGuarantees,
     pub(crate) clock: ClockReadings,
     acknowledged: Acknowledged,
     vote_responses: LeaderResponses,
@@ -138,7 +138,7 @@ impl Checks {
     }
 
     /// Checks that all replicas apply the same entry at each index, also on replay.
-    pub(crate) fn entries<T>(&mut self, node: NodeId, task: &ApplyTask<T>) {
+    pub(crate) fn check_entries<T>(&mut self, node: NodeId, task: &ApplyTask<T>) {
         if let Some(last) = task.entries.last() {
             let applied_index = self.applied_index.entry((task.group, node)).or_default();
             *applied_index = last.index.0.max(*applied_index);
@@ -186,7 +186,7 @@ impl Checks {
 
     /// Checks a store's regions: ranges are disjoint, epochs only grow, each epoch has one
     /// descriptor, and destroyed peers do not reappear.
-    pub(crate) fn directory(
+    pub(crate) fn check_directory(
         &mut self,
         node: NodeId,
         directory: &RegionDirectory,
@@ -215,7 +215,7 @@ impl Checks {
             }
             match &*state {
                 ReplicaState::Merging(region, merging) => {
-                    self.record_freeze(region.id, merging.frozen);
+                    self.record_freeze(region.id, merging.frozen_index);
                     self.merge_freezes.entry((region.id, region.epoch.version)).or_default();
                 }
                 ReplicaState::Serving(region) if !self.merge_freezes.is_empty() => {
@@ -249,7 +249,12 @@ impl Checks {
     }
 
     /// Checks that an installed snapshot matches the generated one.
-    pub(crate) fn installed(&mut self, node: NodeId, id: &str, found: &SnapshotContent) {
+    pub(crate) fn check_installed_snapshot(
+        &mut self,
+        node: NodeId,
+        id: &str,
+        found: &SnapshotContent,
+    ) {
         self.installs += 1;
         let known = self.snapshots.get(id);
         if known != Some(found) {
@@ -262,10 +267,10 @@ impl Checks {
 
     /// Records that a region was merged into its neighbour.
     pub(crate) fn record_merge(&mut self, region: &Arc<Region>) {
-        self.newest.remove(&region.id);
+        self.newest_regions.remove(&region.id);
         if self.merged_away.insert(region.id, region.epoch.version).is_none() {
             self.merges += 1;
-            self.merged(region);
+            self.record_merged_region(region);
         }
     }
 
@@ -275,8 +280,10 @@ impl Checks {
     }
 
     /// Records a destroyed replica and checks that it was no longer a member.
-    pub(crate) fn destroyed(&mut self, node: NodeId, group: RegionId, peer: PeerId) {
-        if let Some(region) = self.newest.get(&group).filter(|region| region.peer(peer).is_some()) {
+    pub(crate) fn record_destroyed(&mut self, node: NodeId, group: RegionId, peer: PeerId) {
+        if let Some(region) =
+            self.newest_regions.get(&group).filter(|region| region.peer(peer).is_some())
+        {
             let epoch = region.epoch;
             self.fail(|| format!("{node} destroyed {peer}, a replica of {group} at {epoch:?}"));
         }
@@ -298,28 +305,28 @@ impl Checks {
             }
             None => {
                 self.regions.insert(key, observed);
-                self.configuration(region);
+                self.check_configuration(region);
             }
         }
         if self.merged_away.contains_key(&id) {
             // This store has not applied the merge yet.
             return;
         }
-        let Some(newest) = self.newest.get(&id) else {
+        let Some(newest) = self.newest_regions.get(&id) else {
             self.splits += 1;
-            self.newest.insert(id, Arc::clone(region));
+            self.newest_regions.insert(id, Arc::clone(region));
             return;
         };
         if newest.epoch.is_stale_against(epoch) {
             let removed_peers = newest.peers.iter().filter(|peer| region.peer(peer.id).is_none());
             self.removed.extend(removed_peers.map(|peer| ((id, peer.id), epoch.conf_ver)));
-            self.newest.insert(id, Arc::clone(region));
+            self.newest_regions.insert(id, Arc::clone(region));
         }
     }
 
     /// Checks that the old and new voter sets each have an odd size and a live quorum, and that no
     /// removed peer is reused.
-    fn configuration(&mut self, region: &Region) {
+    fn check_configuration(&mut self, region: &Region) {
         self.configurations += 1;
         let (id, epoch) = (region.id, region.epoch);
         let (outgoing, incoming) = region.voters();
@@ -339,13 +346,13 @@ impl Checks {
 
     /// Returns the newest descriptor of the region that contains `key`.
     pub(crate) fn region_of(&self, key: &[u8]) -> Option<Arc<Region>> {
-        let holding = self.newest.values().filter(|region| region.range.contains(key));
+        let holding = self.newest_regions.values().filter(|region| region.range.contains(key));
         holding.max_by_key(|region| (region.epoch.version, region.epoch.conf_ver)).cloned()
     }
 
     /// Returns the newest descriptor of every region.
     pub(crate) fn regions(&self) -> impl Iterator<Item = &Arc<Region>> {
-        self.newest.values()
+        self.newest_regions.values()
     }
 
     /// Returns the newest descriptor of every region, in key order.
@@ -356,8 +363,8 @@ impl Checks {
     }
 
     /// Returns the newest descriptor of a region.
-    pub(crate) fn newest(&self, id: RegionId) -> Option<&Arc<Region>> {
-        self.newest.get(&id)
+    pub(crate) fn newest_region(&self, id: RegionId) -> Option<&Arc<Region>> {
+        self.newest_regions.get(&id)
     }
 
     /// Returns the highest timestamp issued so far. Later requests must get a higher one.
@@ -366,7 +373,7 @@ impl Checks {
     }
 
     /// Checks that a timestamp is unique and above `floor`, the highest one at request time.
-    pub(crate) fn timestamp(&mut self, member: NodeId, floor: u64, timestamp: u64) {
+    pub(crate) fn check_timestamp(&mut self, member: NodeId, floor: u64, timestamp: u64) {
         if timestamp <= floor {
             self.fail(|| {
                 format!("{member} issued the timestamp {timestamp} after {floor} had been seen")
@@ -389,10 +396,10 @@ pub(crate) fn ignore_damage<T>(read: Result<T, EngineError>) -> Result<Option<T>
 
 /// Hashes all data in a range.
 pub(crate) fn data_hash(reader: &dyn Reader, range: &KeyRange) -> Result<u64, EngineError> {
-    add_data(0, reader, range)
+    extend_hash(0, reader, range)
 }
 
-fn add_data(before: u64, reader: &dyn Reader, range: &KeyRange) -> Result<u64, EngineError> {
+fn extend_hash(before: u64, reader: &dyn Reader, range: &KeyRange) -> Result<u64, EngineError> {
     let mut hash = before;
     for (cf, range) in Cf::region(&range.start, &range.end) {
         reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, value| {
@@ -407,5 +414,5 @@ fn add_data(before: u64, reader: &dyn Reader, range: &KeyRange) -> Result<u64, E
 pub(crate) fn region_hash(engine: &MemoryEngine, region: &Region) -> Result<u64, EngineError> {
     let applied = engine.get(Cf::Meta, &keys::apply_state(region.id))?.unwrap_or_default();
     let head = format!("{region:?}");
-    add_data(fnv(&[&applied, head.as_bytes()]), engine, &region.range)
+    extend_hash(fnv(&[&applied, head.as_bytes()]), engine, &region.range)
 }

@@ -13,7 +13,7 @@ use quorate_wire::kvrpcpb::Context;
 use super::cx::SimContext;
 use super::event_queue::MS;
 use super::messages::{Body, ClientOp, ClientWake, OpOutput, PdRequest, SimEvent, StoreRequest};
-use super::placement::MEMBERS;
+use super::placement::MEMBER_ID_BASE;
 use super::random::{LinkLane, StreamId};
 use crate::linearize;
 use crate::linearize::history::{PendingOp, Recorder};
@@ -45,16 +45,16 @@ pub(crate) struct SimClient {
     pinned_to: Option<StoreId>,
     pub(crate) completed: u64,
     pub(crate) written: u64,
-    /// Gets served as stale reads, without a lease or ReadIndex.
-    pub(crate) stale: u64,
+    /// Number of gets served as stale reads, without a lease or ReadIndex.
+    pub(crate) stale_reads: u64,
     /// Attempts that found the store unreachable.
     unreachable_attempts: u64,
-    /// Whether it has stopped generating random operations.
+    /// Whether the client has stopped generating random operations.
     pub(crate) stopped: bool,
     /// Scripted operations, which run before random ones.
     pub(crate) scripted_ops: Vec<ClientOp>,
     /// Extra history entries: the per-key parts of scans, and stale gets.
-    pub(crate) reads: Vec<KvOperation>,
+    pub(crate) extra_history: Vec<KvOperation>,
 }
 
 struct SimRoute {
@@ -91,14 +91,14 @@ impl SimClient {
             current: None,
             operations: 0,
             calls: 0,
-            placement: NodeId(MEMBERS + 1),
+            placement: NodeId(MEMBER_ID_BASE + 1),
             completed: 0,
             written: 0,
-            stale: 0,
+            stale_reads: 0,
             unreachable_attempts: 0,
             stopped: false,
             scripted_ops: Vec::new(),
-            reads: Vec::new(),
+            extra_history: Vec::new(),
         }
     }
 
@@ -135,7 +135,7 @@ impl SimClient {
 
     fn retry_after(&self, after: u64, cx: &mut SimContext) {
         let wake = ClientWake::Retry(self.operations);
-        cx.after(after, SimEvent::Client { client: self.number, wake });
+        cx.schedule_after(after, SimEvent::Client { client: self.number, wake });
     }
 
     fn begin(&mut self, history: &ClientHistory, cx: &mut SimContext) {
@@ -145,17 +145,17 @@ impl SimClient {
         }
         let started_at = cx.now();
         self.operations += 1;
-        let me = self.stream_id();
-        let follower = scripted_op.is_none() && cx.random_bool(me, cx.settings.followers);
+        let stream = self.stream_id();
+        let follower = scripted_op.is_none() && cx.random_bool(stream, cx.settings.followers);
         let ignores_leader =
-            scripted_op.is_none() && cx.random_bool(me, cx.settings.random_replica_fraction);
+            scripted_op.is_none() && cx.random_bool(stream, cx.settings.random_replica_fraction);
         // Packets held on cut links can delay an election for seconds after healing.
         let timeout = if scripted_op.is_some() { 10_000 * MS } else { cx.settings.deadline };
         let may_be_stale = scripted_op.is_none();
         let operation = scripted_op.unwrap_or_else(|| self.draw(cx));
         let is_get = matches!(operation, ClientOp::Get { .. });
-        let is_stale = may_be_stale && is_get && cx.random_bool(me, cx.settings.stale);
-        let stale_ms = if is_stale { STALE_MS[cx.random_index(me, STALE_MS.len())] } else { 0 };
+        let is_stale = may_be_stale && is_get && cx.random_bool(stream, cx.settings.stale);
+        let stale_ms = if is_stale { STALE_MS[cx.random_index(stream, STALE_MS.len())] } else { 0 };
         let input = match &operation {
             ClientOp::Get { key } => Some((key, KvInput::Get)),
             ClientOp::Put { key, value } => Some((key, KvInput::Put(value.to_vec()))),
@@ -177,24 +177,24 @@ impl SimClient {
             ignores_leader,
         });
         let wake = ClientWake::Deadline(number);
-        cx.after(timeout, SimEvent::Client { client: self.number, wake });
+        cx.schedule_after(timeout, SimEvent::Client { client: self.number, wake });
         self.attempt(cx);
     }
 
     fn draw(&mut self, cx: &mut SimContext) -> ClientOp {
-        let me = self.stream_id();
-        let hot = cx.random_bool(me, cx.settings.hot);
+        let stream = self.stream_id();
+        let hot = cx.random_bool(stream, cx.settings.hot);
         let last = if hot { 0 } else { cx.settings.keys - 1 };
-        let number = cx.random_in(me, (0, last));
+        let number = cx.random_in(stream, (0, last));
         let key = cx.settings.key(number);
-        if cx.random_bool(me, cx.settings.writes) {
-            if cx.random_bool(me, 0.1) {
+        if cx.random_bool(stream, cx.settings.writes) {
+            if cx.random_bool(stream, 0.1) {
                 return ClientOp::Delete { key };
             }
             let value = format!("{}.{}", self.number, self.operations);
             return ClientOp::Put { key, value: value.into() };
         }
-        if cx.random_bool(me, 0.1) {
+        if cx.random_bool(stream, 0.1) {
             return ClientOp::Scan { start: key };
         }
         ClientOp::Get { key }
@@ -259,9 +259,15 @@ impl SimClient {
                 let input = KeyedInput::new(current.operation.key().to_vec(), KvInput::Get);
                 let output = Some(KvOutput::Value(value.map(|value| value.to_vec())));
                 let (client, invoke) = (self.number, since.min(current.started_at));
-                self.reads.push(linearize::Operation { client, input, output, invoke, ret: now });
+                self.extra_history.push(linearize::Operation {
+                    client,
+                    input,
+                    output,
+                    invoke,
+                    ret: now,
+                });
                 pending.into_iter().for_each(PendingOp::fail);
-                self.stale += 1;
+                self.stale_reads += 1;
                 return self.end(cx);
             }
             OpOutput::Pairs(range, pairs) => {
@@ -271,11 +277,11 @@ impl SimClient {
                     .collect();
                 let pairs: Vec<(Vec<u8>, Vec<u8>)> =
                     pairs.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
-                let (input, output) = kv::scanned(&covered, &pairs);
+                let (input, output) = kv::scan_to_gets(&covered, &pairs);
                 let (client, invoke) = (self.number, current.started_at);
                 let output = Some(output);
                 let scan = linearize::Operation { client, input, output, invoke, ret: now };
-                self.reads.extend(kv::parts(scan));
+                self.extra_history.extend(kv::split_batch(scan));
                 return self.end(cx);
             }
         };
@@ -311,6 +317,9 @@ impl SimClient {
             cx.note(format_args!("client {} ended {operation:?}", self.number));
         }
         let think_time = cx.random_in(self.stream_id(), cx.settings.think_time);
-        cx.after(think_time, SimEvent::Client { client: self.number, wake: ClientWake::Next });
+        cx.schedule_after(
+            think_time,
+            SimEvent::Client { client: self.number, wake: ClientWake::Next },
+        );
     }
 }

@@ -18,7 +18,7 @@ use super::event_queue::{EventQueue, MS};
 use super::messages::{Body, Packet, SimEvent, SnapshotCall, SnapshotPacket};
 use super::mutant::Mutant;
 use super::network::Network;
-use super::placement::{MEMBERS, initial_members};
+use super::placement::{MEMBER_ID_BASE, initial_members};
 use super::random::{LinkLane, RandomStreams, Span, StreamId, happens, random_in};
 use super::settings::SimSettings;
 use super::trace::Trace;
@@ -38,8 +38,8 @@ impl Campaigns {
         }
     }
 
-    /// Returns the times of the last two campaigns, newest second, or zero if there was none.
-    pub(crate) fn of(&self, group: RegionId, node: NodeId) -> (u64, u64) {
+    /// Returns the times of the last two campaigns, the older one first, or zero if there was none.
+    pub(crate) fn last_two(&self, group: RegionId, node: NodeId) -> (u64, u64) {
         self.times.get(&(group, node)).copied().unwrap_or_default()
     }
 }
@@ -96,7 +96,7 @@ pub(crate) struct SimContext {
     /// The most recently ordered critical step of each kind.
     pub(crate) ordered: Vec<OrderedStep>,
     /// Number of stores that have joined. They join in order, so each gets the expected id.
-    pub(crate) joined: u64,
+    pub(crate) joined_stores: u64,
     /// The placement members known to all clients and stores.
     pub(crate) members: Vec<NodeId>,
     /// The data directory ids of placement members that joined after bootstrap.
@@ -104,7 +104,7 @@ pub(crate) struct SimContext {
     /// The data directory ids of stores.
     pub(crate) data_ids: BTreeMap<NodeId, u64>,
     /// Processes that were removed from the cluster and that the simulator has yet to stop.
-    pub(crate) ended: Vec<NodeId>,
+    pub(crate) pending_stops: Vec<NodeId>,
     /// Old locks that stores found during GC, queued for a client to resolve.
     pub(crate) stale_locks: Vec<LockInfo>,
     /// A pending SST ingestion, whose files the region's replicas have yet to stage.
@@ -136,11 +136,11 @@ impl SimContext {
             campaigns: Campaigns::default(),
             last_transfers: BTreeMap::new(),
             ordered: Vec::new(),
-            joined: 0,
+            joined_stores: 0,
             members,
             joined_members: BTreeMap::new(),
             data_ids: BTreeMap::new(),
-            ended: Vec::new(),
+            pending_stops: Vec::new(),
             stale_locks: Vec::new(),
             ingestion: None,
             ingested: 0,
@@ -161,7 +161,7 @@ impl SimContext {
 
     /// Returns whether `node` is or was a placement member.
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
-        node.0 > MEMBERS || self.joined_members.contains_key(&node)
+        node.0 > MEMBER_ID_BASE || self.joined_members.contains_key(&node)
     }
 
     /// Returns the placement member to try after `after`, round-robin.
@@ -171,7 +171,7 @@ impl SimContext {
     }
 
     /// Records an order received by a store, if it is a critical step.
-    pub(crate) fn ordered(&mut self, mut node: NodeId, step: &Step) {
+    pub(crate) fn record_order(&mut self, mut node: NodeId, step: &Step) {
         let (group, target, step) = match step {
             Step::PrepareMerge(step) => {
                 (step.region_id, step.target_id, CriticalStep::PrepareMerge)
@@ -181,7 +181,7 @@ impl SimContext {
                 let step = match change {
                     Change::EnterJoint(_) => CriticalStep::EnterJoint,
                     Change::RemoveLearner(RemoveLearner { peer_id }) => {
-                        let region = self.checks.newest(RegionId(*id));
+                        let region = self.checks.newest_region(RegionId(*id));
                         let peer = region.and_then(|region| region.peer(PeerId(*peer_id)));
                         let Some(peer) = peer else { return };
                         node = peer.store.into();
@@ -221,13 +221,13 @@ impl SimContext {
     }
 
     /// Schedules an event `after` nanoseconds from now.
-    pub(crate) fn after(&mut self, after: u64, event: SimEvent) {
-        self.at(self.now() + after, event);
+    pub(crate) fn schedule_after(&mut self, after: u64, event: SimEvent) {
+        self.schedule_at(self.now() + after, event);
     }
 
-    fn at(&mut self, at: u64, event: SimEvent) {
+    fn schedule_at(&mut self, at: u64, event: SimEvent) {
         let tie_breaker = self.streams.of(event.stream_id()).random();
-        self.events.at(at, tie_breaker, event);
+        self.events.schedule_at(at, tie_breaker, event);
     }
 
     /// Sends Raft messages. `run_number` is the sender's incarnation.
@@ -245,7 +245,7 @@ impl SimContext {
         let body = Body::Frame(envelopes);
         if self.transmit(Packet { from, to, lane, body }, true).broken {
             let delay = self.random_in(StreamId::Link(from, to, lane), (0, 50 * MS));
-            self.after(delay, SimEvent::ConnectionBroken { node: from, run_number, to });
+            self.schedule_after(delay, SimEvent::ConnectionBroken { node: from, run_number, to });
         }
     }
 
@@ -278,7 +278,7 @@ impl SimContext {
                 transfer_stream,
                 (0, if detects_quickly { 50 * MS } else { KEEPALIVE_TIMEOUT }),
             );
-            self.after(after, SimEvent::StreamBroken { node, call });
+            self.schedule_after(after, SimEvent::StreamBroken { node, call });
         }
     }
 
@@ -294,9 +294,9 @@ impl SimContext {
         let mut arrivals = delivery.arrivals.into_iter();
         let Some(first) = arrivals.next() else { return SendResult { broken, lost: true } };
         if may_duplicate && let Some(again) = arrivals.next() {
-            self.at(again, SimEvent::Packet(Box::new(packet.clone())));
+            self.schedule_at(again, SimEvent::Packet(Box::new(packet.clone())));
         }
-        self.at(first, SimEvent::Packet(Box::new(packet)));
+        self.schedule_at(first, SimEvent::Packet(Box::new(packet)));
         SendResult { broken, lost: false }
     }
 
@@ -316,7 +316,7 @@ impl SimContext {
         for packet in held {
             let (now, rng) = (self.now(), self.streams.of(packet.stream_id()));
             let at = self.net.in_order(packet.link(), now, &self.settings, rng);
-            self.at(at, SimEvent::Packet(Box::new(packet)));
+            self.schedule_at(at, SimEvent::Packet(Box::new(packet)));
         }
     }
 }

@@ -57,7 +57,7 @@ impl<E> EventQueue<E> {
 
     /// Schedules an event for `at`, or for now if `at` is past. `tie_breaker` orders simultaneous
     /// events.
-    pub(crate) fn at(&mut self, at: u64, tie_breaker: u64, event: E) {
+    pub(crate) fn schedule_at(&mut self, at: u64, tie_breaker: u64, event: E) {
         self.number += 1;
         let slot = ScheduledEvent { at: at.max(self.now), tie_breaker, number: self.number, event };
         self.heap.push(Reverse(slot));

@@ -206,7 +206,7 @@ mutants! {
     ExcisedWithoutQuarantine,
     /// A restart ends a quarantine.
     QuarantineNotDurable,
-    /// A change feed passes a lock without pushing its transaction's `min_commit_ts`.
+    /// A change feed advances past a lock without pushing its transaction's `min_commit_ts`.
     FeedPassesLocks,
     /// A change feed ignores 1PC and async-commit prewrites that are not applied yet.
     FeedPassesCommitsInFlight,

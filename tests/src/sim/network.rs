@@ -38,7 +38,7 @@ pub(crate) struct FrameDelivery {
 pub(crate) struct Network {
     cut: BTreeSet<(NodeId, NodeId)>,
     /// The arrival time of the last in-order packet on each link.
-    last: BTreeMap<Link, u64>,
+    last_arrivals: BTreeMap<Link, u64>,
     held: BTreeMap<Link, Vec<Packet>>,
     /// The arrival time of the last late packet.
     pub(crate) late_until: u64,
@@ -91,7 +91,7 @@ impl Network {
         rng: &mut SmallRng,
     ) -> u64 {
         let at = now + random_in(rng, settings.delay);
-        let last = self.last.entry(link).or_default();
+        let last = self.last_arrivals.entry(link).or_default();
         *last = at.max(*last);
         *last
     }

@@ -381,7 +381,7 @@ impl SimSettings {
         [prefix, format!("k{number:03}").as_bytes()].concat().into()
     }
     /// Returns whether replicas move between stores.
-    pub(crate) fn moving(&self) -> bool {
+    pub(crate) fn moves_replicas(&self) -> bool {
         self.moves.1 > 0
     }
 
@@ -410,7 +410,7 @@ impl SimSettings {
     }
 
     /// Returns the split thresholds.
-    pub(crate) fn split(&self) -> SplitOptions {
+    pub(crate) fn split_options(&self) -> SplitOptions {
         SplitOptions { max_bytes: 1 << 20, max_keys: self.split_keys }
     }
 }

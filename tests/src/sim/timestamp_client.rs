@@ -5,7 +5,7 @@ use quorate_proto::NodeId;
 use super::cx::SimContext;
 use super::event_queue::MS;
 use super::messages::{Body, PdReply, PdRequest, SimEvent};
-use super::placement::MEMBERS;
+use super::placement::MEMBER_ID_BASE;
 use super::random::{LinkLane, StreamId};
 
 /// First node id of timestamp clients.
@@ -29,7 +29,7 @@ pub(crate) struct TimestampClient {
 impl TimestampClient {
     pub(crate) fn new(number: u64, pinned_to: Option<u64>) -> Self {
         let (placement, is_pinned) =
-            (NodeId(MEMBERS + pinned_to.unwrap_or(1)), pinned_to.is_some());
+            (NodeId(MEMBER_ID_BASE + pinned_to.unwrap_or(1)), pinned_to.is_some());
         Self {
             number,
             call: 0,
@@ -64,7 +64,10 @@ impl TimestampClient {
             LinkLane::Services,
             body,
         );
-        cx.after(500 * MS, SimEvent::TimestampClient { client: self.number, call: self.call });
+        cx.schedule_after(
+            500 * MS,
+            SimEvent::TimestampClient { client: self.number, call: self.call },
+        );
     }
 
     /// Sends the next request after a pause or timeout, unless `call` is outdated.
@@ -90,7 +93,7 @@ impl TimestampClient {
         }
         match placement_reply {
             PdReply::Timestamp(timestamp) => {
-                cx.checks.timestamp(from, self.highest_at_send, *timestamp);
+                cx.checks.check_timestamp(from, self.highest_at_send, *timestamp);
                 self.received += 1;
             }
             PdReply::NotLeader(hint) => self.switch_member(*hint, cx),
@@ -106,6 +109,9 @@ impl TimestampClient {
         self.call += 1;
         self.in_flight = false;
         let pause = cx.random_in(StreamId::Stamper(self.number), (0, 40 * MS));
-        cx.after(pause, SimEvent::TimestampClient { client: self.number, call: self.call });
+        cx.schedule_after(
+            pause,
+            SimEvent::TimestampClient { client: self.number, call: self.call },
+        );
     }
 }

@@ -7,7 +7,7 @@ use super::{Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, sh
 /// One committed write to a key.
 struct Commit<'a> {
     /// The index of the writing transaction.
-    by: usize,
+    writer: usize,
     /// The start of the conflict window; see [`Step::Write`].
     since: u64,
     value: &'a Value,
@@ -43,7 +43,7 @@ fn commits_by_key<'a>(
     violations: &mut Vec<Violation>,
 ) -> Commits<'a> {
     let mut commits = Commits::new();
-    for (by, transaction) in transactions.iter().enumerate() {
+    for (writer, transaction) in transactions.iter().enumerate() {
         let commit_ts = match transaction.outcome {
             Outcome::Committed(commit_ts) => commit_ts,
             Outcome::Aborted => continue,
@@ -53,10 +53,10 @@ fn commits_by_key<'a>(
         for step in &transaction.steps {
             let Step::Write { key, since, value } = step else { continue };
             writes = true;
-            let commit = Commit { by, since: *since, value };
+            let commit = Commit { writer, since: *since, value };
             let before = commits.entry(key).or_default().insert(commit_ts, commit);
-            if let Some(other) = before.filter(|other| other.by != by) {
-                let (name, other) = (&transaction.name, &transactions[other.by].name);
+            if let Some(other) = before.filter(|other| other.writer != writer) {
+                let (name, other) = (&transaction.name, &transactions[other.writer].name);
                 let explanation =
                     format!("{other} and {name} both wrote {} at {commit_ts}", show(key));
                 violations.push(Violation { kind: ViolationKind::LostUpdate, explanation });
@@ -81,10 +81,11 @@ fn check_writers(
     let later = commits.iter().skip(1);
     for ((before_ts, before), (commit_ts, commit)) in commits.iter().zip(later) {
         if *before_ts > commit.since {
-            let (name, other) = (&transactions[commit.by].name, &transactions[before.by].name);
+            let (name, other) =
+                (&transactions[commit.writer].name, &transactions[before.writer].name);
             let explanation = format!(
-                "{name} wrote {} at {commit_ts} as it was at {}, and {other} had written it at \
-                 {before_ts}",
+                "{name} wrote {} at {commit_ts} based on its value at {}, but {other} had written \
+                 it at {before_ts}",
                 show(key),
                 commit.since
             );
@@ -129,9 +130,9 @@ fn check_reads(
     }
 }
 
-/// Checks a read at the maximum timestamp. It may see the last commit acknowledged before it began
-/// or any later one, except from a transaction that began after it ended. On error, returns the
-/// oldest allowed value.
+/// Checks a read at the maximum timestamp. The read may see the last commit that was acknowledged
+/// before the reader began, or any later commit, unless the writer began after the reader ended. On
+/// error, returns the oldest allowed value.
 fn read_newest<'a>(
     transactions: &[Transaction],
     reader: &Transaction,
@@ -139,14 +140,14 @@ fn read_newest<'a>(
     value: &Value,
 ) -> Result<(), &'a Value> {
     let acknowledged =
-        |by: usize| transactions[by].ended.is_some_and(|ended| ended < reader.started_at);
+        |writer: usize| transactions[writer].ended.is_some_and(|ended| ended < reader.started_at);
     let too_late =
-        |by: usize| reader.ended.is_some_and(|ended| transactions[by].started_at > ended);
+        |writer: usize| reader.ended.is_some_and(|ended| transactions[writer].started_at > ended);
     for commit in commits.into_iter().flat_map(|commits| commits.values().rev()) {
-        if commit.value == value && !too_late(commit.by) {
+        if commit.value == value && !too_late(commit.writer) {
             return Ok(());
         }
-        if acknowledged(commit.by) {
+        if acknowledged(commit.writer) {
             return Err(commit.value);
         }
     }

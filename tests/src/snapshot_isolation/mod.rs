@@ -10,9 +10,9 @@
 //!
 //! Write skew passes: snapshot isolation allows it.
 //!
-//! If a client never learned its transaction's outcome, [`resolve_unknown()`] infers it by
-//! searching all committed [`Version`]s for its values. Values must therefore be unique, and such a
-//! transaction must put at least one.
+//! If a client never learned its transaction's outcome, [`resolve_unknown()`] infers the outcome by
+//! searching all committed [`Version`]s for the values that the transaction wrote. Values must
+//! therefore be unique, and such a transaction must put at least one.
 
 mod check;
 mod resolve_unknown;

@@ -20,13 +20,13 @@ pub fn resolve_unknown(
             found.entry((&version.key, value)).or_default().insert(version.commit_ts);
         }
     }
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for transaction in transactions {
         if let Err(violation) = resolve_one(transaction, &found) {
-            wrong.push(violation);
+            violations.push(violation);
         }
     }
-    if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+    if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
 fn resolve_one(
@@ -34,7 +34,7 @@ fn resolve_one(
     found: &BTreeMap<(&Key, &Vec<u8>), BTreeSet<u64>>,
 ) -> Result<(), Violation> {
     let name = &transaction.name;
-    let wrong = |kind, explanation| Err(Violation { kind, explanation });
+    let violation = |kind, explanation| Err(Violation { kind, explanation });
     // Only the transaction's last write to each key is committed.
     let mut puts = BTreeMap::new();
     for step in &transaction.steps {
@@ -57,7 +57,7 @@ fn resolve_one(
         let at = |ts: &Option<u64>| ts.map_or("never".to_owned(), |ts| format!("at {ts}"));
         let (one_key, other_key) = (show(one_key), show(other_key));
         let message = format!("{name} wrote {one_key} {}, and {other_key} {}", at(one), at(other));
-        return wrong(ViolationKind::Torn, message);
+        return violation(ViolationKind::Torn, message);
     }
     match (transaction.outcome, first.map(|(ts, _)| *ts)) {
         (Outcome::Unknown, Some(Some(commit_ts))) => {
@@ -65,18 +65,18 @@ fn resolve_one(
         }
         (Outcome::Unknown, Some(None)) => transaction.outcome = Outcome::Aborted,
         (Outcome::Unknown, None) => {
-            return wrong(ViolationKind::Undecidable, format!("{name} put no value"));
+            return violation(ViolationKind::Undecidable, format!("{name} put no value"));
         }
         (Outcome::Committed(reported), Some(found)) if found != Some(reported) => {
             let found = found.map_or("its writes are missing".to_owned(), |ts| {
                 format!("its writes are at {ts}")
             });
             let message = format!("{name} was reported committed at {reported}, but {found}");
-            return wrong(ViolationKind::Torn, message);
+            return violation(ViolationKind::Torn, message);
         }
         (Outcome::Aborted, Some(Some(ts))) => {
             let message = format!("{name} was reported aborted, but committed at {ts}");
-            return wrong(ViolationKind::AbortedWriteVisible, message);
+            return violation(ViolationKind::AbortedWriteVisible, message);
         }
         (Outcome::Committed(_) | Outcome::Aborted, _) => {}
     }

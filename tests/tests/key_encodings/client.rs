@@ -51,7 +51,7 @@ pub(crate) enum Connection {
     Arbitrary,
 }
 
-/// An error that the caller of the client sees.
+/// The result that the caller of the client sees.
 type Outcome<T> = Result<T, &'static str>;
 
 pub(crate) struct ModelClient {
@@ -74,7 +74,12 @@ impl ModelClient {
     ) -> Self {
         let is_mixed = connection == Connection::Mixed;
         let number = u32::from(connection != Connection::Relayed);
-        let hints = EncodingHints { raw: is_mixed, decodes: is_mixed, tags, ..Default::default() };
+        let hints = EncodingHints {
+            raw: is_mixed,
+            decodes_boundaries: is_mixed,
+            supports_route_tags: tags,
+            ..Default::default()
+        };
         let (hints, rng) =
             (EncodingHints { connection: number, ..hints }, SmallRng::seed_from_u64(seed));
         Self { kind, language, connection, hints, cache: Vec::new(), rng }
@@ -196,7 +201,8 @@ impl ModelClient {
         })
     }
 
-    /// Calls `step` with each position in `[start, end)`. It returns the next one, or an empty key.
+    /// Calls `step` with each position in `[start, end)`. `step` returns the next position, or an
+    /// empty key at the end of the key space.
     fn walk(
         &mut self,
         start: &[u8],
@@ -224,7 +230,7 @@ impl ModelClient {
     ) -> Outcome<(Region, ResponseCmd)> {
         for _ in 0..ATTEMPTS {
             let Some(route) = self.locate(cluster, key, below)? else { continue };
-            let built = request(
+            let command = request(
                 &route,
                 Context {
                     region_id: route.id,
@@ -235,9 +241,9 @@ impl ModelClient {
                 },
             );
             let reported =
-                quorate_store::core::request::route::connection_with_wrong_encoding(&built);
+                quorate_store::core::request::route::connection_with_wrong_encoding(&command);
             self.hints.raw |= reported == Some(self.hints.connection);
-            let mut response = cluster.serve(built);
+            let mut response = cluster.serve(command);
             let error = match &mut response {
                 ResponseCmd::Scan(it) => it.region_error.take(),
                 ResponseCmd::RawScan(it) => it.region_error.take(),
@@ -291,22 +297,25 @@ impl ModelClient {
     ) -> Outcome<Option<Region>> {
         let hints = match self.connection {
             Connection::Own | Connection::Mixed => self.hints,
-            Connection::Relayed => EncodingHints { tags: self.hints.tags, ..Default::default() },
+            Connection::Relayed => EncodingHints {
+                supports_route_tags: self.hints.supports_route_tags,
+                ..Default::default()
+            },
             Connection::Arbitrary => {
                 let (raw, memcomparable, decodes) = self.rng.random();
-                EncodingHints { raw, memcomparable, decodes, ..self.hints }
+                EncodingHints { raw, memcomparable, decodes_boundaries: decodes, ..self.hints }
             }
         };
         let request =
             GetRegionRequest { header: None, region_key: self.kind.routing_key(key).into() };
-        let form = KeyEncoding::Guessed(hints).after(&request.region_key);
-        self.hints = match form {
+        let encoding = KeyEncoding::Guessed(hints).with_evidence(&request.region_key);
+        self.hints = match encoding {
             KeyEncoding::Plain => EncodingHints { raw: true, ..hints },
             KeyEncoding::Guessed(hints) => hints,
         };
         let found = match previous {
-            true => Lookup { request: Previous(request), form }.find_previous(&cluster.tree),
-            false => Lookup { request, form }.find(&cluster.tree),
+            true => Lookup { request: Previous(request), encoding }.find_previous(&cluster.tree),
+            false => Lookup { request, encoding }.find(&cluster.tree),
         };
         found.map(|info| self.decode((&info.region).into())).transpose()
     }

@@ -169,7 +169,7 @@ impl ModelCluster {
         let PrewriteStep::NeedsTimestamp(pending) = prewrite(&view, request).unwrap() else {
             panic!("a one-phase commit needs a timestamp")
         };
-        let (writes, region) = (pending.at(Tso(20)).writes, self.region_at(b""));
+        let (writes, region) = (pending.finish_at(Tso(20)).writes, self.region_at(b""));
         let command = command::txn_writes(Stamp::of(&region, 0), Term(0), &writes, Tso::ZERO);
         self.apply(region.id, command.unwrap());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_tests::linearize::history::Recorder;
-use quorate_tests::linearize::kv::{KeyedInput, KvVerdict, check_kv, parts, scanned};
+use quorate_tests::linearize::kv::{KeyedInput, KvVerdict, check_kv, scan_to_gets, split_batch};
 use quorate_tests::linearize::register::{
     KvInput, KvModel, KvOutput, Register, RegisterInput, RegisterOutput,
 };
@@ -189,11 +189,12 @@ fn a_batch_and_a_scan_are_checked_key_by_key() {
     let scan = |returned: &[&str], invoke| {
         let pairs: Vec<_> =
             returned.iter().map(|key| (key.as_bytes().to_vec(), b"x".to_vec())).collect();
-        let (input, output) = scanned(&keys, &pairs);
+        let (input, output) = scan_to_gets(&keys, &pairs);
         Operation { client: 1, input, output: Some(output), invoke, ret: invoke + 10 }
     };
     let judge = |returned: &[&str], invoke| {
-        let history: Vec<_> = parts(batch(10, 20)).chain(parts(scan(returned, invoke))).collect();
+        let history: Vec<_> =
+            split_batch(batch(10, 20)).chain(split_batch(scan(returned, invoke))).collect();
         check_kv(&history)
     };
 
@@ -218,7 +219,7 @@ fn a_batch_of_unknown_outcome_may_happen_in_part() {
         invoke: 50,
         ret: 60,
     };
-    let mut history: Vec<_> = parts(batch).collect();
+    let mut history: Vec<_> = split_batch(batch).collect();
     history.extend([get("a", Some(b"x".to_vec())), get("b", None)]);
     assert_eq!(check_kv(&history), KvVerdict::Linearizable);
 }

@@ -1,10 +1,9 @@
 //! History generators and a brute-force reference checker.
 //!
 //! [`Simulated`] runs clients against atomic keys: every operation gets an
-//! interval and an instant in it, and the outputs come from executing the
-//! instants in order. Such a history is linearizable by construction.
-//! [`brute_force`] tries every order, and shares nothing with the checker but
-//! the model.
+//! interval and an instant in it (its linearization point), and the outputs come from executing the
+//! operations in the order of those instants. Such a history is linearizable by construction.
+//! [`brute_force`] tries every order, and shares nothing with the checker but the model.
 
 use quorate_tests::linearize::register::{KvInput, KvModel, KvOutput};
 use quorate_tests::linearize::{Model, Operation, OperationOf};
@@ -15,18 +14,18 @@ pub(crate) type KeyOperation = Operation<KvInput, KvOutput>;
 
 /// Clients that issue one operation at a time each.
 #[derive(Clone, Copy)]
-pub(crate) struct Simulated {
+pub(crate) struct HistoryGenerator {
     pub(crate) clients: u64,
     pub(crate) operations: usize,
     /// Maximum number of ticks between invocation and return.
     pub(crate) latency: u64,
     /// The chance in percent that an outcome stays unknown.
-    pub(crate) unknown: u32,
+    pub(crate) unknown_percent: u32,
     /// Whether to mix in deletes and compare-and-sets.
     pub(crate) all_kinds: bool,
 }
 
-impl Simulated {
+impl HistoryGenerator {
     /// Generates a history of one key, with unique values.
     pub(crate) fn run(&self, rng: &mut SmallRng) -> Vec<KeyOperation> {
         self.run_on(1, rng).into_iter().map(|(_, op)| op).collect()
@@ -42,7 +41,7 @@ impl Simulated {
             let invoke = free_at[client as usize] + rng.random_range(1..=4);
             let ret = invoke + rng.random_range(0..=self.latency);
             free_at[client as usize] = ret;
-            let unknown = rng.random_range(0..100) < self.unknown;
+            let unknown = rng.random_range(0..100) < self.unknown_percent;
             let instant = match unknown {
                 false => Some(rng.random_range(invoke..=ret)),
                 true if rng.random_bool(0.5) => None,
@@ -69,7 +68,7 @@ impl Simulated {
     }
 
     fn input(&self, number: usize, rng: &mut SmallRng) -> KvInput {
-        let value = unique(number);
+        let value = unique_value(number);
         match rng.random_range(0..if self.all_kinds { 8 } else { 6 }) {
             0..3 => KvInput::Get,
             3..6 => KvInput::Put(value),
@@ -77,14 +76,14 @@ impl Simulated {
             _ if number == 0 || rng.random_bool(0.3) => KvInput::Cas { expected: None, to: value },
             _ => {
                 let recent = number - rng.random_range(1..=number.min(4));
-                KvInput::Cas { expected: Some(unique(recent)), to: value }
+                KvInput::Cas { expected: Some(unique_value(recent)), to: value }
             }
         }
     }
 }
 
 /// The value that only operation `number` writes.
-pub(crate) fn unique(number: usize) -> Vec<u8> {
+pub(crate) fn unique_value(number: usize) -> Vec<u8> {
     format!("v{number}").into_bytes()
 }
 
@@ -116,18 +115,18 @@ pub(crate) fn arbitrary(rng: &mut SmallRng) -> Vec<KeyOperation> {
     let count = rng.random_range(1..=7);
     let span = rng.random_range(2..=24);
     let value = |rng: &mut SmallRng| vec![b'a' + rng.random_range(0..3u8)];
-    let maybe = |rng: &mut SmallRng| rng.random_bool(0.8).then(|| value(rng));
+    let optional_value = |rng: &mut SmallRng| rng.random_bool(0.8).then(|| value(rng));
     (0..count)
         .map(|client| {
             let invoke = rng.random_range(0..span);
             let known = rng.random_bool(0.8);
             let (input, output) = match rng.random_range(0..10) {
-                0..4 => (KvInput::Get, KvOutput::Value(maybe(rng))),
+                0..4 => (KvInput::Get, KvOutput::Value(optional_value(rng))),
                 4..7 => (KvInput::Put(value(rng)), KvOutput::Done),
                 7 => (KvInput::Delete, KvOutput::Done),
                 _ => {
-                    let input = KvInput::Cas { expected: maybe(rng), to: value(rng) };
-                    (input, KvOutput::Cas { swapped: rng.random(), previous: maybe(rng) })
+                    let input = KvInput::Cas { expected: optional_value(rng), to: value(rng) };
+                    (input, KvOutput::Cas { swapped: rng.random(), previous: optional_value(rng) })
                 }
             };
             let ret = if known { rng.random_range(invoke..=span) } else { u64::MAX };

@@ -32,16 +32,16 @@ fn logs() -> Vec<(String, Vec<RegisterOperation>, bool)> {
 
 #[test]
 fn every_log_has_a_verdict() {
-    let mut named: Vec<String> = logs().into_iter().map(|(name, ..)| name).collect();
+    let mut with_verdict: Vec<String> = logs().into_iter().map(|(name, ..)| name).collect();
     let entries = std::fs::read_dir(directory()).expect("the directory is part of the repository");
     let mut present: Vec<String> = entries
         .map(|entry| entry.expect("readable").file_name().to_string_lossy().into_owned())
         .filter(|name| name.ends_with(".log"))
         .collect();
-    named.sort();
+    with_verdict.sort();
     present.sort();
-    assert_eq!(named, present);
-    assert_eq!(named.len(), 52);
+    assert_eq!(with_verdict, present);
+    assert_eq!(with_verdict.len(), 52);
 }
 
 #[test]
@@ -53,8 +53,8 @@ fn gives_the_published_verdicts() {
     }
 }
 
-/// The published results treat a failed compare-and-set as an observation. Ignoring it is also
-/// sound, and can only accept more histories.
+/// The published results treat a failed compare-and-set as an observation of the register's value.
+/// Ignoring such operations is also sound, and can only accept more histories.
 #[test]
 fn dropping_failed_swaps_keeps_a_history_linearizable() {
     for (name, mut history, expected) in logs() {
@@ -146,8 +146,8 @@ fn survives_any_mangling_of_a_log() {
     let text = read("etcd_000.log");
     for cut in 0..text.len().min(3_000) {
         let _ = parse("cut.log", &text[..cut]);
-        let without_one: String = [&text[..cut], &text[cut + 1..]].concat();
-        let _ = parse("mangled.log", &without_one);
+        let without_one_byte: String = [&text[..cut], &text[cut + 1..]].concat();
+        let _ = parse("mangled.log", &without_one_byte);
     }
 }
 

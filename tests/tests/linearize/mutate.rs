@@ -7,7 +7,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use crate::generate::{KeyOperation, unique};
+use crate::generate::{KeyOperation, unique_value};
 
 /// A named mutation. `apply` returns false if the history has no suitable operation.
 pub(crate) struct Mutation {
@@ -40,7 +40,7 @@ pub(crate) const ALL: [Mutation; 6] = [
 
 /// Changes a read's result to a random value, which may still be valid.
 pub(crate) fn any_read(history: &mut [KeyOperation], rng: &mut SmallRng) {
-    let value = rng.random_bool(0.8).then(|| unique(rng.random_range(0..history.len())));
+    let value = rng.random_bool(0.8).then(|| unique_value(rng.random_range(0..history.len())));
     if let Some(i) = pick(history, rng, |op| is_read(&op.input, op.output.as_ref())) {
         history[i].output = Some(KvOutput::Value(value));
     }
@@ -68,11 +68,11 @@ fn read_overwritten(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
     let candidates = pairs(history, |read, put| {
         is_read(&read.input, read.output.as_ref())
             && is_put(put)
-            && history
-                .iter()
-                .any(|over| is_put(over) && put.ret < over.invoke && over.ret < read.invoke)
+            && history.iter().any(|overwrite| {
+                is_put(overwrite) && put.ret < overwrite.invoke && overwrite.ret < read.invoke
+            })
     });
-    change(history, rng, candidates)
+    redirect_read(history, rng, candidates)
 }
 
 /// Makes a read return a value that is written after it ends.
@@ -82,17 +82,17 @@ fn read_from_the_future(history: &mut [KeyOperation], rng: &mut SmallRng) -> boo
             && written(&put.input).is_some()
             && read.ret < put.invoke
     });
-    change(history, rng, candidates)
+    redirect_read(history, rng, candidates)
 }
 
 /// Makes a read return nothing after a completed put that no delete can follow.
 fn read_nothing(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
     let put_before = |read: &KeyOperation, history: &[KeyOperation]| {
         history.iter().any(|put| {
-            let undone = |op: &KeyOperation| {
+            let may_undo_put = |op: &KeyOperation| {
                 op.input == KvInput::Delete && op.ret >= put.invoke && op.invoke <= read.ret
             };
-            is_put(put) && put.ret < read.invoke && !history.iter().any(undone)
+            is_put(put) && put.ret < read.invoke && !history.iter().any(may_undo_put)
         })
     };
     let all = history.to_vec();
@@ -104,14 +104,14 @@ fn read_nothing(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
 /// Removes the write of a value that was read.
 fn lose_a_write(history: &mut Vec<KeyOperation>, rng: &mut SmallRng) -> bool {
     let all = history.clone();
-    let read = |value: &Vec<u8>| {
+    let was_read = |value: &Vec<u8>| {
         all.iter().any(|op| op.output == Some(KvOutput::Value(Some(value.clone()))))
     };
-    let write = pick(history, rng, |op| written(&op.input).is_some_and(read));
+    let write = pick(history, rng, |op| written(&op.input).is_some_and(was_read));
     write.map(|i| history.remove(i)).is_some()
 }
 
-/// Two clients swap the same value, which is written once.
+/// Makes two clients succeed in swapping out a value that was written only once.
 fn swap_twice(history: &mut Vec<KeyOperation>, rng: &mut SmallRng) -> bool {
     let swapped = pick(history, rng, |op| {
         matches!(
@@ -159,7 +159,7 @@ fn pairs(
 }
 
 /// Picks a random (read, write) pair and makes the read return the written value.
-fn change(
+fn redirect_read(
     history: &mut [KeyOperation],
     rng: &mut SmallRng,
     candidates: Vec<(usize, usize)>,

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_followed_from_their_page() {
+    fn links_are_resolved_relative_to_their_page() {
         let text = "[a](ARCHITECTURE.md#map) [b](../README.md) [c](https://example.org) [d](#x)";
         let found = links("docs/README.md", text);
         assert_eq!(found, [PathBuf::from("docs/ARCHITECTURE.md"), PathBuf::from("README.md")]);

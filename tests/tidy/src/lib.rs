@@ -43,8 +43,9 @@ impl Workspace {
     ///
     /// # Errors
     /// If a file cannot be read.
-    pub fn texts(&self, ending: &str) -> io::Result<Vec<(String, String)>> {
-        let chosen = self.files.iter().filter(|path| path.extension().is_some_and(|e| e == ending));
+    pub fn texts(&self, extension: &str) -> io::Result<Vec<(String, String)>> {
+        let chosen =
+            self.files.iter().filter(|path| path.extension().is_some_and(|e| e == extension));
         chosen
             .map(|path| {
                 let name = path.to_string_lossy().replace('\\', "/");
@@ -54,7 +55,7 @@ impl Workspace {
     }
 
     /// Returns the root-relative and the absolute path of each file under a directory.
-    pub fn below(&self, dir: &str) -> Vec<(String, PathBuf)> {
+    pub fn files_under(&self, dir: &str) -> Vec<(String, PathBuf)> {
         let inside = self.files.iter().filter(|path| path.starts_with(dir));
         inside.map(|path| (path.to_string_lossy().into_owned(), self.root.join(path))).collect()
     }

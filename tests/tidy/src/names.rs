@@ -14,9 +14,9 @@ pub struct CliCommand {
     /// Its flags and their aliases, with dashes.
     pub flags: BTreeSet<String>,
     /// Its subcommands.
-    pub below: Vec<CliCommand>,
+    pub subcommands: Vec<CliCommand>,
     /// Whether it can run without a subcommand.
-    pub runs: bool,
+    pub is_runnable: bool,
 }
 
 /// Flags of `cargo test`, git and systemctl that the docs and scripts mention.
@@ -42,7 +42,7 @@ const FILE_EXTENSIONS: [&str; 7] = ["rs", "md", "sh", "toml", "proto", "txt", "m
 impl CliCommand {
     /// Returns the flags of this command and all its subcommands.
     pub fn all_flags(&self) -> BTreeSet<&str> {
-        let below = self.below.iter().flat_map(CliCommand::all_flags);
+        let below = self.subcommands.iter().flat_map(CliCommand::all_flags);
         self.flags.iter().map(String::as_str).chain(below).collect()
     }
 
@@ -52,7 +52,7 @@ impl CliCommand {
         let mut command = self;
         let mut rest = words.iter().peekable();
         while let Some(word) = rest.peek() {
-            let named = |name: &str| command.below.iter().find(|below| below.name == name);
+            let named = |name: &str| command.subcommands.iter().find(|below| below.name == name);
             let mut names = word.split('|').map(named);
             match names.next().flatten() {
                 // In `list|show` all alternatives must exist. The remaining words are not checked.
@@ -63,14 +63,14 @@ impl CliCommand {
                     };
                 }
                 Some(below) => command = below,
-                None if word.starts_with('-') || command.below.is_empty() => break,
+                None if word.starts_with('-') || command.subcommands.is_empty() => break,
                 // A placeholder such as `NAME`.
                 None if !word.starts_with(|c: char| c.is_ascii_lowercase()) => return Ok(()),
                 None => return Err(format!("there is no `{} {word}`", command.name)),
             }
             rest.next();
         }
-        if must_be_runnable && !command.runs && rest.peek().is_none() {
+        if must_be_runnable && !command.is_runnable && rest.peek().is_none() {
             return Err(format!("`{}` alone does nothing", command.name));
         }
         for word in rest.take_while(|word| *word != "--").filter(|word| word.starts_with('-')) {
@@ -86,44 +86,44 @@ impl CliCommand {
 
 /// Returns the problems in a text's `quorate …` commands: those in backticks, and invocations in
 /// scripts and code blocks.
-pub fn commands(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
+pub fn check_commands(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let is_script = path.ends_with(".sh") || path.ends_with(".md");
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for line in joined(path, text).lines() {
         let script = invocation_args(line.trim_start_matches(['$', ' '])).filter(|_| is_script);
         for words in spans(line).filter_map(invocation_args).chain(script) {
             // A comment may refer to a command group.
             let must_be_runnable = !line.starts_with(COMMENT);
-            wrong.extend(root.check(&words_of(words), must_be_runnable).err());
+            problems.extend(root.check(&words_of(words), must_be_runnable).err());
         }
     }
-    wrong
+    problems
 }
 
 /// Returns a problem for each flag in a text that is neither the program's nor a known foreign one.
-pub fn flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
+pub fn check_flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let known = root.all_flags();
     let part_of_flag = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for part in prose(path, text) {
         // Skip cargo's flags.
         let ours = part.lines().filter(|line| !line.starts_with("cargo install "));
         for word in ours.flat_map(|line| line.split(|c: char| !part_of_flag(c))) {
             let is_flag = word.len() > 3 && word.starts_with("--") && !word.starts_with("---");
             if is_flag && !known.contains(word) && !FOREIGN_FLAGS.contains(&word) {
-                wrong.push(format!("there is no {word}"));
+                problems.push(format!("there is no {word}"));
             }
         }
     }
-    wrong
+    problems
 }
 
 /// Returns a problem for each setting key (like `raft.tick_ms`) in a text that is not `known`.
-pub fn settings(path: &str, text: &str, known: &BTreeSet<&str>) -> Vec<String> {
+pub fn check_settings(path: &str, text: &str, known: &BTreeSet<&str>) -> Vec<String> {
     let sections: BTreeSet<&str> =
         known.iter().filter_map(|name| name.split_once('.')).map(|(section, _)| section).collect();
     let part_of_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._".contains(c);
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for part in prose(path, text) {
         for word in part.split(|c: char| !part_of_name(c)) {
             let word = word.trim_end_matches('.');
@@ -131,11 +131,11 @@ pub fn settings(path: &str, text: &str, known: &BTreeSet<&str>) -> Vec<String> {
             let is_name =
                 sections.contains(section) && !name.is_empty() && !FILE_EXTENSIONS.contains(&name);
             if is_name && !known.contains(word) {
-                wrong.push(format!("there is no setting {word}"));
+                problems.push(format!("there is no setting {word}"));
             }
         }
     }
-    wrong
+    problems
 }
 
 /// Returns the metric names that a text mentions.
@@ -148,7 +148,7 @@ pub fn metrics(text: &str) -> BTreeSet<&str> {
 }
 
 /// Returns the HTTP endpoints in backticks in a text, such as `/health`.
-pub fn pages(text: &str) -> BTreeSet<&str> {
+pub fn mentioned_endpoints(text: &str) -> BTreeSet<&str> {
     spans(text).filter(|span| is_page(span)).collect()
 }
 
@@ -176,9 +176,13 @@ fn invocation_args(text: &str) -> Option<&str> {
 
 /// Splits arguments into words, up to the first shell operator or ellipsis.
 fn words_of(text: &str) -> Vec<String> {
-    let ends = |word: &&str| !["|", "||", "&&", ";", ">", "<", "#", "…"].contains(word);
+    let is_argument = |word: &&str| !["|", "||", "&&", ";", ">", "<", "#", "…"].contains(word);
     let bare = |word: &str| word.trim_end_matches([',', ';', ')', '"']).to_owned();
-    text.split_whitespace().take_while(ends).map(bare).filter(|word| !word.is_empty()).collect()
+    text.split_whitespace()
+        .take_while(is_argument)
+        .map(bare)
+        .filter(|word| !word.is_empty())
+        .collect()
 }
 
 /// Returns the parts of a text between backticks.
@@ -193,10 +197,12 @@ fn prose(path: &str, text: &str) -> Vec<String> {
         return vec![joined(path, text)];
     }
     let text = joined(path, text);
-    let product = text.split("#[cfg(test)]").next().unwrap_or("");
-    let mut mentioned: Vec<String> =
-        product.lines().filter_map(|line| Some(line.split_once(COMMENT)?.1.to_owned())).collect();
-    let code = product.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let non_test_code = text.split("#[cfg(test)]").next().unwrap_or("");
+    let mut mentioned: Vec<String> = non_test_code
+        .lines()
+        .filter_map(|line| Some(line.split_once(COMMENT)?.1.to_owned()))
+        .collect();
+    let code = non_test_code.lines().filter(|line| !line.trim_start().starts_with("//"));
     // A literal lies between two quotes; a quote within one is written with a backslash.
     let code = code.collect::<Vec<_>>().join("\n").replace("\\\"", "'").replace("'\"'", "");
     mentioned.extend(code.split('"').skip(1).step_by(2).map(str::to_owned));
@@ -205,7 +211,7 @@ fn prose(path: &str, text: &str) -> Vec<String> {
 
 /// Joins continuation lines and consecutive comment lines.
 fn joined(path: &str, text: &str) -> String {
-    let mark = match path.rsplit_once('.') {
+    let comment_marker = match path.rsplit_once('.') {
         Some((_, "rs" | "proto")) => "//",
         Some((_, "sh" | "yml" | "toml")) => "#",
         _ => "\n",
@@ -214,7 +220,8 @@ fn joined(path: &str, text: &str) -> String {
     let (mut in_comment, mut is_continued) = (false, false);
     for line in text.lines() {
         let start = line.trim_start();
-        let comment = start.strip_prefix(mark).map(|text| text.trim_start_matches(['/', '!', ' ']));
+        let comment =
+            start.strip_prefix(comment_marker).map(|text| text.trim_start_matches(['/', '!', ' ']));
         let code = line.strip_suffix('\\');
         match (comment, lines.last_mut()) {
             (Some(words), Some(last)) if in_comment => last.extend([" ", words]),
@@ -235,20 +242,24 @@ mod tests {
         let leaf = |name: &str, flags: &[&str]| CliCommand {
             name: name.to_owned(),
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
-            below: Vec::new(),
-            runs: true,
+            subcommands: Vec::new(),
+            is_runnable: true,
         };
         let store = CliCommand {
-            below: vec![leaf("list", &["-o"]), leaf("remove", &["--dead"])],
+            subcommands: vec![leaf("list", &["-o"]), leaf("remove", &["--dead"])],
             ..leaf("store", &["--join"])
         };
-        let show = CliCommand { below: vec![leaf("store", &[])], runs: false, ..leaf("show", &[]) };
+        let show = CliCommand {
+            subcommands: vec![leaf("store", &[])],
+            is_runnable: false,
+            ..leaf("show", &[])
+        };
         let below = vec![store, show, leaf("up", &["--data"])];
-        CliCommand { below, ..leaf("quorate", &["--help"]) }
+        CliCommand { subcommands: below, ..leaf("quorate", &["--help"]) }
     }
 
     fn violations(path: &str, text: &str) -> Vec<String> {
-        commands(path, text, &program())
+        check_commands(path, text, &program())
     }
 
     #[test]
@@ -277,7 +288,7 @@ mod tests {
     #[test]
     fn unknown_flags_are_caught_outside_of_commands_too() {
         let none: [String; 0] = [];
-        let flags = |path, text| flags(path, text, &program());
+        let flags = |path, text| check_flags(path, text, &program());
         assert_eq!(
             flags("a.rs", "let a = b --c; // as --join\n\"give --data, \\\"--dead\\\"\""),
             none
@@ -294,7 +305,7 @@ mod tests {
     #[test]
     fn unknown_settings_are_caught() {
         let known = BTreeSet::from(["raft.tick_ms", "replicas", "store.down_ms"]);
-        let settings = |path, text| settings(path, text, &known);
+        let settings = |path, text| check_settings(path, text, &known);
         let none: [String; 0] = [];
         assert_eq!(
             settings("a.md", "`raft.tick_ms`, store.rs, e.g. `other.thing`, the raft. a"),
@@ -309,7 +320,7 @@ mod tests {
         let text =
             "`rate(quorate_raft_x_total[5m])` on `/metrics`, not `/a/b`, `quorate_store=debug`";
         assert_eq!(metrics(text), BTreeSet::from(["quorate_raft_x_total"]));
-        assert_eq!(pages(text), BTreeSet::from(["/metrics"]));
+        assert_eq!(mentioned_endpoints(text), BTreeSet::from(["/metrics"]));
         let source =
             "// See `/ready`, not /proc.\nroute(\"/heat\"); help(\"of /health, a/b or /a/b\")";
         assert_eq!(Vec::from_iter(pages_in_source("a.rs", source)), ["/health", "/ready"]);

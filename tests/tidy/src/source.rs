@@ -38,7 +38,7 @@ pub fn check_module_doc(text: &str) -> Result<(), String> {
 }
 
 /// Checks that a core file uses no IO, clock or randomness.
-pub fn is_pure(path: &str, text: &str) -> Result<(), String> {
+pub fn check_purity(path: &str, text: &str) -> Result<(), String> {
     if !is_core(path) {
         return Ok(());
     }
@@ -78,12 +78,12 @@ mod tests {
     #[test]
     fn a_core_that_reads_the_clock_is_caught() {
         let core = "placement/src/core/mod.rs";
-        assert!(is_pure(core, "// as in tokio\nlet a = 1;\n").is_ok());
+        assert!(check_purity(core, "// as in tokio\nlet a = 1;\n").is_ok());
         assert_eq!(
-            is_pure(core, "\nlet now = std::time::Instant::now();\n"),
+            check_purity(core, "\nlet now = std::time::Instant::now();\n"),
             Err("line 2 uses Instant::now: time is an argument".to_owned())
         );
-        assert!(is_pure(core, "use tokio::sync::mpsc;\n").is_err());
-        assert!(is_pure("placement/src/shell/mod.rs", "use tokio::sync::mpsc;\n").is_ok());
+        assert!(check_purity(core, "use tokio::sync::mpsc;\n").is_err());
+        assert!(check_purity("placement/src/shell/mod.rs", "use tokio::sync::mpsc;\n").is_ok());
     }
 }

@@ -41,7 +41,7 @@ pub fn row<'a>(cells: impl IntoIterator<Item = &'a str>) -> String {
 /// # Errors
 /// If a table differs. The message shows the first differing line and the `command` to regenerate
 /// it.
-pub fn hold(
+pub fn check_tables(
     workspace: &Workspace,
     path: &str,
     tables: &[(&str, String)],

@@ -49,18 +49,18 @@ pub(super) fn compare(args: &CompareArgs) -> CliResult {
 }
 
 fn read(path: &Path) -> CliResult<Value> {
-    let wrong = |why: &dyn std::fmt::Display| {
+    let bad_file = |why: &dyn std::fmt::Display| {
         let path = path.display();
         CliFailure::error(format!(
             "{path}: {why}; expected the output of one `quorate bench -o json`"
         ))
     };
-    let file = BufReader::new(File::open(path).map_err(|error| wrong(&error))?.take(MAX_BYTES));
-    let result: Value = serde_json::from_reader(file).map_err(|error| wrong(&error))?;
+    let file = BufReader::new(File::open(path).map_err(|error| bad_file(&error))?.take(MAX_BYTES));
+    let result: Value = serde_json::from_reader(file).map_err(|error| bad_file(&error))?;
     if result[MEASUREMENTS[0]].is_number() {
         Ok(result)
     } else {
-        Err(wrong(&"it has no operations_per_second field"))
+        Err(bad_file(&"it has no operations_per_second field"))
     }
 }
 
@@ -76,15 +76,15 @@ fn side_by_side(before: &Value, after: &Value) -> Table {
             table.push(vec![json!(name), before[name].clone(), after[name].clone(), Value::Null]);
         }
     }
-    let mut figure = |name: String, before: &Value, after: &Value| {
+    let mut add_ratio = |name: String, before: &Value, after: &Value| {
         if let Some((old, new)) = before.as_f64().zip(after.as_f64()) {
             table.push(vec![json!(name), before.clone(), after.clone(), rounded(new / old)]);
         }
     };
     for name in MEASUREMENTS {
-        figure(name.to_owned(), &before[name], &after[name]);
+        add_ratio(name.to_owned(), &before[name], &after[name]);
         for part in PARTS {
-            figure(format!("{name}.{part}"), &before[name][part], &after[name][part]);
+            add_ratio(format!("{name}.{part}"), &before[name][part], &after[name][part]);
         }
     }
     table

@@ -67,9 +67,9 @@ impl BenchKeys {
         format!("{}{number:013}", self.prefix).into()
     }
 
-    /// Returns extra key `which`, which sorts between loaded key `number` and the next one.
-    pub(super) fn extra_key(&self, number: u64, which: u64) -> Bytes {
-        format!("{}{number:013}.{which:x}.{:x}", self.prefix, self.run).into()
+    /// Returns extra key `index`, which sorts between loaded key `number` and the next one.
+    pub(super) fn extra_key(&self, number: u64, index: u64) -> Bytes {
+        format!("{}{number:013}.{index:x}.{:x}", self.prefix, self.run).into()
     }
 
     /// Returns the first key of one of `parts` equal ranges.
@@ -79,7 +79,7 @@ impl BenchKeys {
 
     /// Returns the key of a record, given its number in insertion order. As in YCSB's hashed
     /// order, new records are spread over the key space.
-    pub(super) fn record(&self, record: u64) -> Bytes {
+    pub(super) fn record_key(&self, record: u64) -> Bytes {
         let number = record % self.loaded * SHUFFLE % self.loaded;
         match record / self.loaded {
             0 => self.key(number),
@@ -153,7 +153,7 @@ impl KeyGenerator {
             }
             Distribution::Latest => {
                 let records = keys.records();
-                keys.record(records - 1 - Zipfian::new(records).rank(random.random()))
+                keys.record_key(records - 1 - Zipfian::new(records).rank(random.random()))
             }
         }
     }
@@ -165,7 +165,7 @@ impl KeyGenerator {
     }
 
     /// Returns a random number below `end`.
-    pub(super) fn below(&mut self, end: usize) -> usize {
+    pub(super) fn random_below(&mut self, end: usize) -> usize {
         self.random.random_range(0..end)
     }
 }
@@ -242,15 +242,15 @@ mod tests {
             assert!(counts(&mut generator).keys().all(|key| key.len() == 16));
             keys.end_insert(slow);
             let hottest = counts(&mut generator).into_iter().max_by_key(|(_, count)| *count);
-            assert_eq!(hottest.map(|(key, _)| key), Some(keys.record(quick)));
+            assert_eq!(hottest.map(|(key, _)| key), Some(keys.record_key(quick)));
         }
     }
 
     #[test]
     fn inserted_keys_are_new_and_spread_over_the_key_space() {
         let keys = keys(1_000);
-        assert_eq!((0..3_000).map(|n| keys.record(n)).collect::<BTreeSet<_>>().len(), 3_000);
-        let low = (1_000..1_100).filter(|n| keys.record(*n) < keys.boundary(1, 2)).count();
+        assert_eq!((0..3_000).map(|n| keys.record_key(n)).collect::<BTreeSet<_>>().len(), 3_000);
+        let low = (1_000..1_100).filter(|n| keys.record_key(*n) < keys.boundary(1, 2)).count();
         assert!((40..60).contains(&low), "{low}");
     }
 

@@ -28,7 +28,7 @@ pub(super) struct BenchResult {
     /// Write latencies, measured in the same way.
     pub(super) writes: Histogram<u64>,
     /// Open loop only: service times of reads and writes, measured from when each was sent.
-    pub(super) service: Histogram<u64>,
+    pub(super) service_times: Histogram<u64>,
     /// Open loop only: operations that were due but never sent.
     pub(super) unsent: u64,
     /// Reads that found nothing.
@@ -42,7 +42,7 @@ pub(super) struct BenchResult {
     /// Changes delivered to watchers, if there are any watchers.
     pub(super) deliveries: Option<u64>,
     /// With change feeds: the time from the start of each write to its delivery.
-    pub(super) delivery: Option<Histogram<u64>>,
+    pub(super) delivery_latencies: Option<Histogram<u64>>,
 }
 
 /// Returns an empty histogram of microseconds.
@@ -58,14 +58,14 @@ impl BenchResult {
             elapsed: Duration::ZERO,
             reads: histogram.clone(),
             writes: histogram.clone(),
-            service: histogram,
+            service_times: histogram,
             unsent: 0,
             misses: 0,
             errors: 0,
             first_error: None,
             usage: Usage::default(),
             deliveries: None,
-            delivery: None,
+            delivery_latencies: None,
         })
     }
 }
@@ -88,7 +88,7 @@ pub(super) async fn run(
     let work = |client| work(client, schedule.clone(), tally.clone(), rate.is_some());
     let running: JoinSet<_> = clients.drain(..).map(work).collect();
     tokio::select! {
-        ended = running.join_all() => *clients = ended,
+        finished_clients = running.join_all() => *clients = finished_clients,
         () = show_progress(&schedule, until) => {}
     }
     let (elapsed, usage) = (schedule.started_at.elapsed(), monitored.read().since(&before));
@@ -104,11 +104,11 @@ async fn show_progress(schedule: &Schedule, until: StopCondition) {
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let (sent, seconds) = (schedule.sent() as f64, schedule.started_at.elapsed().as_secs_f64());
-        let done = match until {
+        let fraction_done = match until {
             StopCondition::Elapsed(time) => seconds / time.as_secs_f64(),
             StopCondition::Operations(count) => sent / count as f64,
         };
-        bar.set_position((done * 100.0) as u64);
+        bar.set_position((fraction_done * 100.0) as u64);
         bar.set_message(format!("{} op/s", quorate_commands::output::count(sent / seconds)));
     }
 }
@@ -121,16 +121,16 @@ async fn work(
 ) -> BenchClient {
     let micros = |since: Instant| (since.elapsed().as_micros() as u64).max(1);
     while let Some(due) = schedule.next().await {
-        let reads = client.generator.below(100) < usize::from(client.reads_percent);
+        let is_read = client.generator.random_below(100) < usize::from(client.reads_percent);
         let sent = is_open_loop.then(Instant::now);
-        let result = if reads { client.read().await } else { client.write().await };
+        let result = if is_read { client.read().await } else { client.write().await };
         match result {
             Ok(found) => {
                 let mut tally = tally.lock();
                 if let Some(sent) = sent {
-                    tally.service.saturating_record(micros(sent));
+                    tally.service_times.saturating_record(micros(sent));
                 }
-                let latencies = if reads { &mut tally.reads } else { &mut tally.writes };
+                let latencies = if is_read { &mut tally.reads } else { &mut tally.writes };
                 latencies.saturating_record(micros(due));
                 tally.misses += u64::from(!found);
             }

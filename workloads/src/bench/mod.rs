@@ -192,7 +192,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     }
     let until = args.ops.map_or(StopCondition::Elapsed(time), StopCondition::Operations);
     let measured = measure(&args, targets, &generator, warm_up, until, &processes).await?;
-    let mut requested = vec![
+    let mut parameters = vec![
         ("system", json!(args.target.name())),
         ("workload", json!(workload)),
         ("reads_percent", json!(reads)),
@@ -202,14 +202,14 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         ("keys", json!(args.keys)),
         ("value_bytes", json!(args.value_size)),
     ];
-    requested.extend(args.rate.map(|rate| ("rate", json!(rate))));
-    requested.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
+    parameters.extend(args.rate.map(|rate| ("rate", json!(rate))));
+    parameters.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
     if let Some(watchers) = args.watchers {
-        requested.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
+        parameters.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
     }
-    let report = BenchReport { parameters: requested, measured };
+    let report = BenchReport { parameters, measured };
     output::emit(&report.render(args.output_args.format()))?;
-    output::note(&report.line());
+    output::note(&report.summary_line());
     check_result(&report)
 }
 
@@ -221,13 +221,13 @@ fn check(args: &BenchArgs) -> Result<(), String> {
             "--value-size {value_size} is over the limit of {MAX_VALUE_BYTES} bytes"
         ));
     }
-    let swaps = args.workload == Workload::Cas;
-    for (requested, flag) in [
-        (swaps, "--workload cas"),
+    let is_cas = args.workload == Workload::Cas;
+    for (is_given, flag) in [
+        (is_cas, "--workload cas"),
         (args.no_operation_ids, "--no-operation-ids"),
         (args.expiring > 0, "--expiring"),
     ] {
-        if requested && args.target != System::Quorate {
+        if is_given && args.target != System::Quorate {
             return Err(format!("{flag} needs --target quorate"));
         }
     }
@@ -239,13 +239,13 @@ fn check(args: &BenchArgs) -> Result<(), String> {
     }
     // A cached pair has about 100 bytes of overhead.
     let max_keys = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
-    if swaps && !(u64::from(clients)..=max_keys).contains(&keys) {
+    if is_cas && !(u64::from(clients)..=max_keys).contains(&keys) {
         return Err(format!(
             "with --workload cas each client caches its own keys: --keys must be at least --clients \
              ({clients}), and with this --value-size at most {max_keys}"
         ));
     }
-    if swaps && args.distribution.is_some_and(|requested| requested != Distribution::Uniform) {
+    if is_cas && args.distribution.is_some_and(|it| it != Distribution::Uniform) {
         return Err("--workload cas picks keys uniformly: omit --distribution".to_owned());
     }
     Ok(())
@@ -273,7 +273,7 @@ async fn measure(
         workload: args.workload,
         reads_percent: args.workload.properties(args.reads).1,
         watcher_set: Arc::clone(&watcher_set),
-        own: Vec::new(),
+        owned_pairs: Vec::new(),
     };
     let mut clients: Vec<_> = (1..).zip(targets).map(client).collect();
     if args.workload == Workload::Cas {
@@ -284,12 +284,12 @@ async fn measure(
     let timeout = Duration::from_secs(args.connection.timeout);
     let (warm_up, unmonitored) = (StopCondition::Elapsed(warm_up), MonitoredProcesses::default());
     load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &unmonitored).await?;
-    watcher_set.deliveries(timeout).await?;
+    watcher_set.wait_for_deliveries(timeout).await?;
     watcher_set.take_latencies();
     let mut measured = load::run(&mut clients, until, args.rate, timeout, monitored).await?;
     if args.watchers.is_some() && measured.errors == 0 {
-        measured.deliveries = Some(watcher_set.deliveries(timeout).await?);
-        measured.delivery = watcher_set.take_latencies();
+        measured.deliveries = Some(watcher_set.wait_for_deliveries(timeout).await?);
+        measured.delivery_latencies = watcher_set.take_latencies();
     }
     Ok(measured)
 }
@@ -326,7 +326,7 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], generator: &KeyGener
                 prepare::split(&placement, args.target, generator.space(), regions).await?;
             }
             if args.balanced {
-                prepare::balance(&placement).await?;
+                prepare::wait_for_leader_balance(&placement).await?;
             }
         }
     }
@@ -343,7 +343,7 @@ fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
         MonitoredProcesses { pids: args.pids.clone(), ..MonitoredProcesses::default() };
     match args.target {
         System::Etcd | System::EtcdTransactions => {
-            processes.status = args.endpoints.clone();
+            processes.status_addresses = args.endpoints.clone();
             processes.sync_metric = ETCD_SYNCS.to_owned();
         }
         System::Quorate | System::Transactions | System::Snapshots => {
@@ -352,9 +352,9 @@ fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
             if args.connection.placement.is_empty() {
                 let (_, cluster) = find::local()?;
                 for member in &cluster.members {
-                    processes.status.push(member.status_address.clone());
+                    processes.status_addresses.push(member.status_address.clone());
                     if args.pids.is_empty() {
-                        processes.pids.extend(member.running().map(|process| process.pid));
+                        processes.pids.extend(member.running_process().map(|process| process.pid));
                     }
                 }
             }

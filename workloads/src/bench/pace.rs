@@ -1,9 +1,9 @@
 //! Schedules the operations of a closed or open loop.
 //!
 //! In a closed loop an operation is due whenever a client is free. A stalled system then gets fewer
-//! requests, and the stall shows in few latencies (coordinated omission). In an open loop operation
-//! `n` is due `n / rate` after the start regardless of the others, and its latency counts from
-//! then.
+//! requests, and the stall affects only a few latency samples (coordinated omission). In an open
+//! loop operation `n` is due `n / rate` after the start regardless of the others, and its latency
+//! counts from then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -74,25 +74,25 @@ pub(super) async fn load(
     let writes = keys * u64::from(versions);
     for number in 0..writes {
         if writing.len() >= LOAD_CONCURRENCY {
-            written(writing.next().await)?;
+            check_write(writing.next().await)?;
         }
         let at = usize::try_from(number).unwrap_or(0) % targets.len();
         let (mut target, value) = (targets[at].clone(), generator.value());
-        let (number, which) = (number % keys / group, number % group);
-        let key = if which == 0 {
+        let (number, index_in_group) = (number % keys / group, number % group);
+        let key = if index_in_group == 0 {
             generator.space().key(number)
         } else {
-            generator.space().extra_key(number, which)
+            generator.space().extra_key(number, index_in_group)
         };
         writing.push(async move {
-            match which {
+            match index_in_group {
                 0 => target.put(key, value).await,
                 _ => target.raw()?.put_with_ttl(key, value, TTL).await.map_err(|e| e.to_string()),
             }
         });
     }
     while let Some(done) = writing.next().await {
-        written(Some(done))?;
+        check_write(Some(done))?;
     }
     let rate = writes as f64 / started_at.elapsed().as_secs_f64();
     let times = if versions == 1 { String::new() } else { format!(" {versions} times") };
@@ -100,7 +100,7 @@ pub(super) async fn load(
     Ok(())
 }
 
-fn written(done: Option<Result<(), String>>) -> CliResult {
+fn check_write(done: Option<Result<(), String>>) -> CliResult {
     done.transpose()
         .map(|_| ())
         .map_err(|message| CliFailure::error(format!("loading stopped: {message}")))
@@ -110,7 +110,7 @@ fn written(done: Option<Result<(), String>>) -> CliResult {
 ///
 /// # Errors
 /// The leaders are not balanced within the timeout.
-pub(super) async fn balance(placement: &PlacementClient) -> CliResult {
+pub(super) async fn wait_for_leader_balance(placement: &PlacementClient) -> CliResult {
     let deadline = Instant::now() + BALANCE_TIMEOUT;
     loop {
         let leaders = leaders(&placement.status().await?);

@@ -52,8 +52,8 @@ impl BenchReport {
     }
 
     /// Returns a one-line summary of throughput and latency.
-    pub(super) fn line(&self) -> String {
-        let all = self.all();
+    pub(super) fn summary_line(&self) -> String {
+        let all = self.all_latencies();
         format!(
             "{} op/s, p50 {} µs, p99 {} µs, p99.9 {} µs",
             count(self.rate()),
@@ -63,9 +63,9 @@ impl BenchReport {
         )
     }
 
-    fn all(&self) -> Histogram<u64> {
+    fn all_latencies(&self) -> Histogram<u64> {
         let mut all = self.measured.reads.clone();
-        // Both have the same bounds, so that adding cannot fail.
+        // Both histograms have the same bounds, so adding cannot fail.
         let _ = all.add(&self.measured.writes);
         all
     }
@@ -80,16 +80,24 @@ impl BenchReport {
 
     fn fields(&self) -> Vec<(&'static str, Value)> {
         let BenchResult {
-            elapsed, reads, writes, service, misses, errors, first_error, usage, ..
+            elapsed,
+            reads,
+            writes,
+            service_times: service,
+            misses,
+            errors,
+            first_error,
+            usage,
+            ..
         } = &self.measured;
         let seconds = elapsed.as_secs_f64();
         let operations = self.operations().max(1) as f64;
-        let each = |micros: u64| rounded(micros as f64 / operations);
+        let per_operation = |micros: u64| rounded(micros as f64 / operations);
         let mut fields = self.parameters.clone();
         fields.push(("seconds", rounded(seconds)));
         fields.push(("operations", json!(self.operations())));
         fields.push(("operations_per_second", json!(self.rate().round() as u64)));
-        fields.push(("latency_us", latencies(&self.all())));
+        fields.push(("latency_us", latencies(&self.all_latencies())));
         if !reads.is_empty() && !writes.is_empty() {
             fields.push(("read_latency_us", latencies(reads)));
             fields.push(("write_latency_us", latencies(writes)));
@@ -99,14 +107,18 @@ impl BenchReport {
             fields.push(("unsent", json!(self.measured.unsent)));
         }
         fields.extend(self.measured.deliveries.map(|count| ("deliveries", json!(count))));
-        fields
-            .extend(self.measured.delivery.iter().map(|it| ("delivery_latency_us", latencies(it))));
+        fields.extend(
+            self.measured
+                .delivery_latencies
+                .iter()
+                .map(|it| ("delivery_latency_us", latencies(it))),
+        );
         fields.push((
             "cpu_us_per_operation",
             json!({
-                "system": each(usage.system_micros),
-                "generator": each(usage.own_micros),
-                "total": each(usage.system_micros + usage.own_micros),
+                "system": per_operation(usage.system_micros),
+                "generator": per_operation(usage.own_micros),
+                "total": per_operation(usage.system_micros + usage.own_micros),
             }),
         ));
         let per_second = usage.syncs.map(|syncs| rounded(syncs / seconds.max(1e-9)));
@@ -176,6 +188,6 @@ mod tests {
         let text = report().render(Format::Table);
         assert!(text.starts_with("system"), "{text}");
         assert!(text.contains("system 30.0  generator 5.0  total 35.0"), "{text}");
-        assert!(report().line().starts_with("500 op/s, p50 500 µs"));
+        assert!(report().summary_line().starts_with("500 op/s, p50 500 µs"));
     }
 }

@@ -220,21 +220,21 @@ async fn transact(
 ) -> Result<Option<EtcdResponse>, String> {
     let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(op) }] };
     let response = client.txn(request).await.map_err(|status| status.to_string())?;
-    Ok(response.into_inner().responses.pop().and_then(|one| one.response))
+    Ok(response.into_inner().responses.pop().and_then(|op| op.response))
 }
 
 async fn etcd(endpoint: &str, timeout: u64) -> CliResult<KvClient<Channel>> {
-    let wrong = |error: &dyn std::fmt::Display| {
+    let unavailable = |error: &dyn std::fmt::Display| {
         CliFailure::unavailable(format!(
             "etcd at {endpoint}: {error}; check --endpoints HOST:PORT,…"
         ))
     };
     let channel = Endpoint::from_shared(format!("http://{endpoint}"))
-        .map_err(|error| wrong(&error))?
+        .map_err(|error| unavailable(&error))?
         .tcp_nodelay(true)
         .timeout(Duration::from_secs(timeout))
         .connect()
         .await
-        .map_err(|error| wrong(&error))?;
+        .map_err(|error| unavailable(&error))?;
     Ok(KvClient::new(channel))
 }

@@ -11,7 +11,7 @@ pub(super) struct MonitoredProcesses {
     /// Pids of the measured system.
     pub(super) pids: Vec<u32>,
     /// Status addresses that serve the processes' metrics.
-    pub(super) status: Vec<String>,
+    pub(super) status_addresses: Vec<String>,
     pub(super) dialer: quorate_client::Dialer,
     /// Name of the fsync counter in those metrics.
     pub(super) sync_metric: String,
@@ -42,11 +42,11 @@ impl Usage {
 impl MonitoredProcesses {
     /// Reads all counters.
     pub(super) fn read(&self) -> Usage {
-        let counted = self.status.iter().filter_map(|address| {
-            let page = probe::page(&self.dialer, address, "/metrics").ok()?;
+        let sync_counts = self.status_addresses.iter().filter_map(|address| {
+            let page = probe::fetch_page(&self.dialer, address, "/metrics").ok()?;
             counter(&page.body, &self.sync_metric)
         });
-        let syncs: Vec<f64> = counted.collect();
+        let syncs: Vec<f64> = sync_counts.collect();
         Usage {
             system_micros: self.pids.iter().map(|pid| cpu_micros(*pid).unwrap_or(0)).sum(),
             own_micros: cpu_micros(std::process::id()).unwrap_or(0),

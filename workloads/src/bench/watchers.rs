@@ -133,7 +133,7 @@ impl WatcherSet {
     ///
     /// # Errors
     /// The number of deliveries differs from the number of writes.
-    pub(super) async fn deliveries(&self, timeout: Duration) -> CliResult<u64> {
+    pub(super) async fn wait_for_deliveries(&self, timeout: Duration) -> CliResult<u64> {
         let (expected, started_at) = (self.expected.swap(0, Relaxed), Instant::now());
         while self.delivered.load(Relaxed) < expected && started_at.elapsed() < timeout {
             tokio::time::sleep(POLL).await;

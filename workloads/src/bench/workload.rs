@@ -70,7 +70,7 @@ pub(super) struct BenchClient {
     pub(super) reads_percent: u8,
     pub(super) watcher_set: Arc<WatcherSet>,
     /// The keys that only this client swaps, with their values.
-    pub(super) own: Vec<(Bytes, Option<Bytes>)>,
+    pub(super) owned_pairs: Vec<(Bytes, Option<Bytes>)>,
 }
 
 impl BenchClient {
@@ -82,7 +82,7 @@ impl BenchClient {
         for key in numbers.map(|number| self.generator.space().key(number)) {
             let value = self.target.raw()?.get(key.clone()).await.map_err(|e| e.to_string())?;
             // Copy the value, because a slice would keep the whole response in memory.
-            self.own.push((key, value.as_deref().map(Bytes::copy_from_slice)));
+            self.owned_pairs.push((key, value.as_deref().map(Bytes::copy_from_slice)));
         }
         Ok(())
     }
@@ -93,7 +93,7 @@ impl BenchClient {
         let key = self.generator.key();
         match self.workload {
             Scan => self.target.scan(key, SCAN_LENGTH).await,
-            E => self.target.scan(key, self.generator.below(SCAN_LENGTH) + 1).await,
+            E => self.target.scan(key, self.generator.random_below(SCAN_LENGTH) + 1).await,
             Put | Get | Mixed | Cas | A | B | C | D | F => self.target.get(key).await,
         }
     }
@@ -105,7 +105,7 @@ impl BenchClient {
             Cas => self.swap().await.map(|()| true),
             D | E => {
                 let record = self.generator.space().begin_insert();
-                let put = self.put(self.generator.space().record(record)).await;
+                let put = self.put(self.generator.space().record_key(record)).await;
                 self.generator.space().end_insert(record);
                 put.map(|()| true)
             }
@@ -128,8 +128,9 @@ impl BenchClient {
     }
 
     async fn swap(&mut self) -> Result<(), String> {
-        let (at, value) = (self.generator.below(self.own.len()), self.generator.value());
-        let (key, known) = &mut self.own[at];
+        let (at, value) =
+            (self.generator.random_below(self.owned_pairs.len()), self.generator.value());
+        let (key, known) = &mut self.owned_pairs[at];
         self.watcher_set.expect_write(key);
         let expected = known.replace(value.clone());
         match self.target.raw()?.compare_and_swap(key.clone(), expected, value).await {

@@ -46,7 +46,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         cluster.placement.set_scheduler(name, true).await?;
     }
     cluster.screen.println(&format!("demo settings: {} are paused", PAUSED.join(" and ")));
-    let load = cluster.load(KEY_RANGES)?;
+    let load = cluster.start_load(KEY_RANGES)?;
     let regions = cluster.regions().await?;
     let watched = data_regions(&regions).next().map(|info| info.region.id);
     let watched = watched.ok_or_else(|| CliFailure::error("there are no regions"))?;
@@ -66,14 +66,17 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         events.print_events(&cluster, watched);
         let request = MembersRequest { region_id: 0, placement: false };
         let members = cluster.placement.lifecycles(request).await?;
-        let kept = members
+        let ready = members
             .iter()
-            .filter(|one| one.node_id == store.get() && one.state == "KeepAsLearner")
+            .filter(|member| member.node_id == store.get() && member.state == "KeepAsLearner")
             .count();
-        if kept >= REGIONS {
+        if ready >= REGIONS {
             break;
         }
-        cluster.screen.rows(vec![format!("{kept} of {REGIONS} learners are ready"), load.line()]);
+        cluster.screen.set_rows(vec![
+            format!("{ready} of {REGIONS} learners are ready"),
+            load.progress_line(),
+        ]);
         cluster.check_deadline("every region has its learner")?;
         cluster.pause().await;
     }
@@ -119,30 +122,31 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         learners.p99 <= allowed,
         format!(
             "with scans from learners the p99 of writes is {}, above the limit of {}",
-            output::time(learners.p99),
-            output::time(allowed)
+            output::format_duration(learners.p99),
+            output::format_duration(allowed)
         ),
     );
     outcome.add_measurement(format!(
         "p99 of writes {} alone, {} with scans from leaders ({} pairs/s), {} with scans from \
          learners ({} pairs/s; allowed: {})",
-        output::time(baseline.p99),
-        output::time(leaders.p99),
-        output::count(leaders.pairs),
-        output::time(learners.p99),
-        output::count(learners.pairs),
-        output::time(allowed)
+        output::format_duration(baseline.p99),
+        output::format_duration(leaders.p99),
+        output::count(leaders.pairs_per_second),
+        output::format_duration(learners.p99),
+        output::count(learners.pairs_per_second),
+        output::format_duration(allowed)
     ));
-    outcome.load(&tally, Faults::None);
-    outcome.records(cluster.verify().await);
+    outcome.check_load(&tally, Faults::None);
+    outcome.check_records(cluster.verify().await);
     Ok(outcome)
 }
 
 /// Returns the number of successful scans that a store has served, from its metrics.
 fn scans_served(cluster: &DemoCluster, name: &str) -> CliResult<u64> {
     let member = cluster.local.member(name)?;
-    let page = probe::page(&quorate_client::Dialer::default(), &member.status_address, "/metrics")
-        .map_err(|error| {
+    let page =
+        probe::fetch_page(&quorate_client::Dialer::default(), &member.status_address, "/metrics")
+            .map_err(|error| {
             CliFailure::error(format!("cannot fetch the metrics of {name}: {error}"))
         })?;
     let wanted = r#"quorate_store_requests_total{kind="raw_scan",outcome="ok"} "#;
@@ -155,7 +159,7 @@ fn scans_served(cluster: &DemoCluster, name: &str) -> CliResult<u64> {
 struct WriteSample {
     p99: Duration,
     /// Key-value pairs scanned per second.
-    pairs: f64,
+    pairs_per_second: f64,
     /// The fewest pairs that a full scan found.
     min_pairs: Option<u64>,
 }
@@ -163,18 +167,20 @@ struct WriteSample {
 async fn measure(
     cluster: &mut DemoCluster,
     load: &CheckedLoad,
-    from: Option<ReadOptions>,
+    read_options: Option<ReadOptions>,
     what: &str,
 ) -> CliResult<WriteSample> {
-    let scanner = match from {
-        Some(from) => Some(Scanner::start(cluster.local.cluster().placement(), from)?),
+    let scanner = match read_options {
+        Some(read_options) => {
+            Some(Scanner::start(cluster.local.cluster().placement_addresses(), read_options)?)
+        }
         None => None,
     };
     let begin = load.elapsed();
     while load.elapsed() - begin < MEASURE_TIME
         || scanner.as_ref().is_some_and(|scanner| scanner.full_scans() == 0)
     {
-        cluster.screen.rows(vec![what.to_owned(), load.line()]);
+        cluster.screen.set_rows(vec![what.to_owned(), load.progress_line()]);
         cluster.check_deadline(what)?;
         cluster.pause().await;
     }
@@ -191,14 +197,14 @@ async fn measure(
     cluster.screen.println(&format!(
         "{what}: {} writes/s, p99 {}{}",
         output::count(stats.rate),
-        output::time(stats.p99),
+        output::format_duration(stats.p99),
         if pairs > 0.0 {
             format!(", {} pairs/s scanned", output::count(pairs))
         } else {
             String::new()
         }
     ));
-    Ok(WriteSample { p99: stats.p99, pairs, min_pairs })
+    Ok(WriteSample { p99: stats.p99, pairs_per_second: pairs, min_pairs })
 }
 
 /// Scans the whole key space repeatedly, on its own thread.
@@ -209,7 +215,7 @@ struct Scanner {
 }
 
 impl Scanner {
-    fn start(placement: Vec<String>, from: ReadOptions) -> CliResult<Self> {
+    fn start(placement: Vec<String>, read_options: ReadOptions) -> CliResult<Self> {
         let (stop, full_scans) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&full_scans));
         let work = move || {
@@ -217,7 +223,7 @@ impl Scanner {
                 .enable_all()
                 .build()
                 .map_err(|error| CliFailure::error(format!("scans cannot run: {error}")))?;
-            runtime.block_on(scan(placement, from, &stopped, &count))
+            runtime.block_on(scan(placement, read_options, &stopped, &count))
         };
         let thread = std::thread::Builder::new()
             .name("scans".to_owned())
@@ -246,7 +252,7 @@ const PAGE: usize = 1_000;
 
 async fn scan(
     placement: Vec<String>,
-    from: ReadOptions,
+    read_options: ReadOptions,
     stop: &AtomicBool,
     full_scans: &AtomicU64,
 ) -> CliResult<(u64, Option<u64>)> {
@@ -258,7 +264,7 @@ async fn scan(
             if stop.load(Ordering::Relaxed) {
                 return Ok((all, min_pairs));
             }
-            let page = client.scan_with(start.clone(), Bytes::new(), PAGE, from).await?;
+            let page = client.scan_with(start.clone(), Bytes::new(), PAGE, read_options).await?;
             pairs += page.len() as u64;
             all += page.len() as u64;
             let Some((last, _)) = page.last().filter(|_| page.len() == PAGE) else { break };

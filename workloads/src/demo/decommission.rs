@@ -41,19 +41,19 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     ));
     let mut watcher = RemovalWatcher::new(leaving, replicas);
     while let Some(mut rows) = watcher.poll(&cluster.placement).await? {
-        rows.push(load.line());
-        cluster.screen.rows(rows);
+        rows.push(load.progress_line());
+        cluster.screen.set_rows(rows);
         cluster.check_deadline(&format!("{leaving} has left"))?;
         cluster.pause().await;
     }
     let took = cluster.screen.elapsed() - started_at;
     cluster.screen.clear();
-    cluster.screen.println(&format!("{leaving} has left after {}", output::time(took)));
+    cluster.screen.println(&format!("{leaving} has left after {}", output::format_duration(took)));
     let stores: Vec<StoreId> = ids.values().copied().map(StoreId).collect();
     let spread = Spread::of(&cluster.regions().await?, &stores);
     let remaining = spread.on(leaving);
 
-    let refused = match id("store-2") {
+    let second_removal = match id("store-2") {
         Some(next) => cluster.placement.remove_store(remove(next)).await,
         None => Ok(0),
     };
@@ -61,7 +61,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     cluster.screen.println(&format!("{LEAVING} is stopped permanently"));
     let stopped_at = load.elapsed();
     while !load.stalled_ranges(stopped_at, 5).is_empty() {
-        cluster.screen.rows(vec![load.line()]);
+        cluster.screen.set_rows(vec![load.progress_line()]);
         cluster.check_deadline("all key ranges accept writes after the removal")?;
         cluster.pause().await;
     }
@@ -74,14 +74,14 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     outcome.add_measurement(format!(
         "{leaving} moved {} and left in {}, longest gap of any region {}",
         output::plural(replicas, "replica"),
-        output::time(took),
-        output::time(gap)
+        output::format_duration(took),
+        output::format_duration(gap)
     ));
     outcome.check(
         remaining.voters + remaining.learners == 0,
         format!("{leaving} still has replicas: {}", spread.summary()),
     );
-    match refused {
+    match second_removal {
         Err(Error::Refused { reason, .. }) => {
             cluster.screen.println(&format!("removing another store is refused: {reason}"));
             outcome.add_measurement("a removal that could not finish was refused");
@@ -89,8 +89,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         Err(other) => outcome.check(false, other.to_string()),
         Ok(_) => outcome.check(false, "a removal that can never finish was accepted"),
     }
-    outcome.load(&tally, Faults::None);
-    outcome.records(cluster.verify().await);
+    outcome.check_load(&tally, Faults::None);
+    outcome.check_records(cluster.verify().await);
     Ok(outcome)
 }
 

@@ -12,9 +12,9 @@ use quorate_client::placement::RegionInfo;
 use quorate_client::{Client, ClientOptions, PlacementClient, PlacementOptions};
 use quorate_commands::cluster::description::ProcessRole;
 use quorate_commands::cluster::local::LocalCluster;
+use quorate_commands::cluster::plan_temporary;
 use quorate_commands::cluster::shutdown;
 use quorate_commands::cluster::spawn::Attachment;
-use quorate_commands::cluster::temporary;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::kv::import::{self, ImportOptions};
 use quorate_commands::output;
@@ -109,7 +109,7 @@ impl DerefMut for Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         let members: Vec<_> = self.cluster().members.iter().collect();
-        // Any process that survives this dies when this process exits.
+        // Any process that survives the kill ends when the demo's own process exits.
         match shutdown::kill(&members) {
             Ok(left) if left.is_empty() => {}
             Ok(left) => output::note(&format!("still running: {}", left.join(", "))),
@@ -131,7 +131,7 @@ impl DemoCluster {
         let deadline = Instant::now() + Duration::from_secs(common.limit);
         let screen = Screen::new();
         let dir = DemoDir::new(name, common.keep)?;
-        let records = Records::take(common.records.as_deref(), &dir.path, common.count)?;
+        let records = Records::create(common.records.as_deref(), &dir.path, common.count)?;
         screen.println(&format!(
             "{} records; starting {} and {} in {}",
             records.keys.len(),
@@ -143,7 +143,7 @@ impl DemoCluster {
         std::fs::write(&settings, shape.store_settings).map_err(|error| {
             CliFailure::error(format!("cannot write {}: {error}", settings.display()))
         })?;
-        let (cluster, ports_lock) = temporary(shape.placements, shape.stores).await?;
+        let (cluster, ports_lock) = plan_temporary(shape.placements, shape.stores).await?;
         cluster.save(&dir.path)?;
         let mut local = Processes(LocalCluster::open(&dir.path, Attachment::ThisProcess)?);
         local.start_missing(deadline).await?;
@@ -182,7 +182,7 @@ impl DemoCluster {
     ///
     /// # Errors
     /// The load cannot be started.
-    pub(super) fn load(&self, ranges: usize) -> CliResult<CheckedLoad> {
+    pub(super) fn start_load(&self, ranges: usize) -> CliResult<CheckedLoad> {
         self.paced_load(ranges, WritePace::After(PAUSE))
     }
 
@@ -191,9 +191,10 @@ impl DemoCluster {
     /// # Errors
     /// The load cannot be started.
     pub(super) fn paced_load(&self, ranges: usize, pace: WritePace) -> CliResult<CheckedLoad> {
-        let placement = self.local.cluster().placement();
+        let placement = self.local.cluster().placement_addresses();
         let options = LoadOptions { readers: READERS, pace, keys: Keys::Same };
-        let load = CheckedLoad::start(placement, &self.records.spread(ranges), options)?;
+        let load =
+            CheckedLoad::start(placement, &self.records.evenly_spaced_keys(ranges), options)?;
         self.screen.println(&format!(
             "load: one writer in each of {ranges} key ranges, {READERS} readers; every response is checked"
         ));
@@ -202,18 +203,18 @@ impl DemoCluster {
 
     /// Starts importing the records in a background task. Returns a counter of the records written,
     /// and the task's handle.
-    pub(super) fn import(&self) -> (Arc<AtomicU64>, tokio::task::JoinHandle<CliResult>) {
-        let loading = ImportOptions {
+    pub(super) fn start_import(&self) -> (Arc<AtomicU64>, tokio::task::JoinHandle<CliResult>) {
+        let options = ImportOptions {
             file: self.records.file.clone(),
             strict: true,
             concurrency: 8,
-            retry: Duration::from_secs(60),
+            retry_timeout: Duration::from_secs(60),
         };
-        let counted = Arc::new(AtomicU64::new(0));
-        let (client, count) = (self.client.clone(), Arc::clone(&counted));
+        let record_count = Arc::new(AtomicU64::new(0));
+        let (client, count) = (self.client.clone(), Arc::clone(&record_count));
         let task =
-            tokio::spawn(async move { import::load_counted(&client, &loading, count).await });
-        (counted, task)
+            tokio::spawn(async move { import::load_counted(&client, &options, count).await });
+        (record_count, task)
     }
 
     /// Imports the records and shows the progress.
@@ -221,25 +222,25 @@ impl DemoCluster {
     /// # Errors
     /// The import fails or exceeds the time limit.
     pub(super) async fn import_all(&mut self) -> CliResult {
-        let (counted, task) = self.import();
+        let (record_count, task) = self.start_import();
         while !task.is_finished() {
-            self.screen.rows(vec![self.import_row(&counted)]);
-            if let Err(late) = self.check_deadline("the records are loaded") {
+            self.screen.set_rows(vec![self.import_row(&record_count)]);
+            if let Err(error) = self.check_deadline("the records are loaded") {
                 task.abort();
-                return Err(late);
+                return Err(error);
             }
             tokio::time::sleep(POLL).await;
         }
         task.await
             .map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
         self.screen.clear();
-        self.screen.println(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
+        self.screen.println(&format!("{} records loaded", record_count.load(Ordering::Relaxed)));
         Ok(())
     }
 
     /// Renders the import's progress bar.
-    pub(super) fn import_row(&self, counted: &AtomicU64) -> String {
-        let (done, all) = (counted.load(Ordering::Relaxed), self.records.keys.len() as u64);
+    pub(super) fn import_row(&self, record_count: &AtomicU64) -> String {
+        let (done, all) = (record_count.load(Ordering::Relaxed), self.records.keys.len() as u64);
         format!("import {} {done} of {all} records", screen::bar(done, all))
     }
 
@@ -248,10 +249,10 @@ impl DemoCluster {
     /// # Errors
     /// Records are missing or differ, or cannot be read in time.
     pub(super) async fn verify(&self) -> CliResult<u64> {
-        let counted = Arc::new(AtomicU64::new(0));
-        let compared = import::verify_counted(&self.client, &self.records.file, counted);
-        match tokio::time::timeout_at(self.deadline.into(), compared).await {
-            Ok(compared) => compared,
+        let record_count = Arc::new(AtomicU64::new(0));
+        let verification = import::verify_counted(&self.client, &self.records.file, record_count);
+        match tokio::time::timeout_at(self.deadline.into(), verification).await {
+            Ok(result) => result,
             Err(_) => Err(CliFailure::error("timed out verifying the records")),
         }
     }
@@ -267,7 +268,7 @@ impl DemoCluster {
     ) -> CliResult<CheckedLoad> {
         self.import_all().await?;
         self.split_into(regions).await?;
-        self.load(ranges)
+        self.start_load(ranges)
     }
 
     /// Splits the records into `regions` regions, and waits until they are balanced.
@@ -282,7 +283,7 @@ impl DemoCluster {
             let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
             self.placement.split_region(request).await?;
         }
-        self.balanced().await?;
+        self.wait_until_balanced().await?;
         self.screen.println(&format!("{regions} regions, spread over the stores"));
         Ok(())
     }
@@ -291,8 +292,8 @@ impl DemoCluster {
     ///
     /// # Errors
     /// The stores are not balanced in time.
-    pub(super) async fn balanced(&self) -> CliResult {
-        let ids = self.ids().await?;
+    pub(super) async fn wait_until_balanced(&self) -> CliResult {
+        let ids = self.store_ids().await?;
         loop {
             let spread = Spread::of(&self.regions().await?, &ids);
             if spread.is_even() {
@@ -372,14 +373,14 @@ impl DemoCluster {
     ) -> CliResult {
         let mut since = self.screen.elapsed();
         while self.screen.elapsed() - since < time {
-            if let Some(one) = self.placement.operators(0, false).await?.first() {
+            if let Some(operator) = self.placement.operators(0, false).await?.first() {
                 since = self.screen.elapsed();
                 self.check_deadline(&format!(
                     "no operators are running ({}: {})",
-                    one.kind, one.reason
+                    operator.kind, operator.reason
                 ))?;
             }
-            self.screen.rows(vec![load.line()]);
+            self.screen.set_rows(vec![load.progress_line()]);
             self.pause().await;
         }
         Ok(())
@@ -389,7 +390,7 @@ impl DemoCluster {
     ///
     /// # Errors
     /// Placement does not respond.
-    pub(super) async fn ids(&self) -> CliResult<Vec<StoreId>> {
+    pub(super) async fn store_ids(&self) -> CliResult<Vec<StoreId>> {
         let ids = self.local.store_ids(self.deadline).await?;
         Ok(ids.into_values().map(StoreId).collect())
     }
@@ -401,7 +402,11 @@ impl DemoCluster {
 
     /// Returns the names of the stores, in order.
     pub(super) fn stores(&self) -> Vec<String> {
-        self.local.cluster().of(ProcessRole::Store).map(|member| member.name()).collect()
+        self.local
+            .cluster()
+            .members_with_role(ProcessRole::Store)
+            .map(|member| member.name())
+            .collect()
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) struct EventFollower {
     task: JoinHandle<()>,
     printed_kinds: BTreeSet<String>,
     /// The promotions in all regions, in event order.
-    promoted: Vec<Promotion>,
+    promotions: Vec<Promotion>,
 }
 
 impl EventFollower {
@@ -33,13 +33,13 @@ impl EventFollower {
                 events::follow(&placement, request, |event| Ok(sender.send(event.clone()).is_ok()))
                     .await;
         });
-        Self { events, task, printed_kinds: BTreeSet::new(), promoted: Vec::new() }
+        Self { events, task, printed_kinds: BTreeSet::new(), promotions: Vec::new() }
     }
 
     /// Prints the member events of `region` since the last call, and records all promotions.
     pub(super) fn print_events(&mut self, cluster: &DemoCluster, region: RegionId) {
         while let Ok(event) = self.events.try_recv() {
-            self.promoted.extend(Promotion::from_event(&event));
+            self.promotions.extend(Promotion::from_event(&event));
             if event.region_id == region.get() && event.kind.starts_with("member-") {
                 cluster.screen.println(&event.text);
                 self.printed_kinds.insert(event.kind);
@@ -48,8 +48,8 @@ impl EventFollower {
     }
 
     /// Returns all promotions so far.
-    pub(super) fn promoted(&self) -> &[Promotion] {
-        &self.promoted
+    pub(super) fn promotions(&self) -> &[Promotion] {
+        &self.promotions
     }
 
     /// Returns whether an event of this kind has been printed.

@@ -67,15 +67,15 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     }
     wait_until_served(&mut cluster, &load, "the load begins").await?;
     while load.elapsed() < WARM_UP {
-        cluster.screen.rows(vec![load.line()]);
+        cluster.screen.set_rows(vec![load.progress_line()]);
         cluster.pause().await;
     }
     let baseline = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, load.elapsed()));
     cluster.screen.println(&format!(
         "undisturbed: {} writes/s, p50 {}, p99 {}",
         output::count(baseline.rate),
-        output::time(baseline.p50),
-        output::time(baseline.p99)
+        output::format_duration(baseline.p50),
+        output::format_duration(baseline.p99)
     ));
 
     let mut gaps = Vec::new();
@@ -91,12 +91,12 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
             "kill {} of {}: every region accepts writes again; the longest gap was {}",
             number + 1,
             args.kills,
-            output::time(gap)
+            output::format_duration(gap)
         ));
         cluster.local.start(&name)?;
         cluster.local.wait_ready(|member| member.name() == name, cluster.deadline).await?;
         cluster.local.wait_healthy(cluster.deadline).await?;
-        cluster.balanced().await?;
+        cluster.wait_until_balanced().await?;
         cluster.screen.println(&format!("{name} is back, has caught up, and leads its share"));
     }
     cluster.screen.clear();
@@ -108,17 +108,17 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     outcome.add_measurement(format!(
         "{} stores killed, longest gap of any region {}, median of the kills {} (wanted: under {})",
         args.kills,
-        output::time(longest),
-        output::time(median),
-        output::time(TARGET_GAP)
+        output::format_duration(longest),
+        output::format_duration(median),
+        output::format_duration(TARGET_GAP)
     ));
     let limit = Duration::from_millis(args.within);
     outcome.check(
         longest < limit,
-        format!("a region accepted no writes for {}", output::time(longest)),
+        format!("a region accepted no writes for {}", output::format_duration(longest)),
     );
-    outcome.load(&tally, Faults::Killed);
-    outcome.records(cluster.verify().await);
+    outcome.check_load(&tally, Faults::Killed);
+    outcome.check_records(cluster.verify().await);
     Ok(outcome)
 }
 
@@ -166,7 +166,10 @@ async fn wait_until_served(cluster: &mut DemoCluster, load: &CheckedLoad, what: 
         if stalled.is_empty() {
             return Ok(());
         }
-        cluster.screen.rows(vec![load.line(), format!("{} key ranges are waiting", stalled.len())]);
+        cluster.screen.set_rows(vec![
+            load.progress_line(),
+            format!("{} key ranges are waiting", stalled.len()),
+        ]);
         cluster.check_deadline(what)?;
         cluster.pause().await;
     }

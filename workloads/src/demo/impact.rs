@@ -98,14 +98,15 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
         output::plural(args.rounds, "round")
     ));
     for kind in ImpactKind::ALL {
-        let of = ratios.iter().filter(|(of, _)| *of == kind).map(|(_, ratio)| *ratio);
-        let median = median(of.collect());
+        let kind_ratios =
+            ratios.iter().filter(|(measured, _)| *measured == kind).map(|(_, ratio)| *ratio);
+        let median = median(kind_ratios.collect());
         outcome.add_measurement(format!("{} × {median:.2}", kind.name()));
         let message = format!("{}: p99 × {median:.2}", kind.name());
         outcome.check(median <= MAX_P99_RATIO, message);
     }
-    outcome.load(&tally, Faults::None);
-    outcome.records(cluster.verify().await);
+    outcome.check_load(&tally, Faults::None);
+    outcome.check_records(cluster.verify().await);
     Ok(outcome)
 }
 
@@ -128,7 +129,7 @@ impl Rounds {
         self.cluster.wait_until_idle(&self.load, IDLE_TIME).await?;
         let from = self.load.elapsed();
         while self.load.elapsed() < from + self.window {
-            self.cluster.screen.rows(vec![self.load.line()]);
+            self.cluster.screen.set_rows(vec![self.load.progress_line()]);
             self.cluster.check_deadline("the window before a change")?;
             self.cluster.pause().await;
         }
@@ -148,9 +149,9 @@ impl Rounds {
         self.cluster.screen.println(&format!(
             "round {round}, {}: p99 {} before, {} during the change ({}): × {ratio:.2}",
             kind.name(),
-            output::time(before.p99),
-            output::time(during.p99),
-            output::time(ended - started_at),
+            output::format_duration(before.p99),
+            output::format_duration(during.p99),
+            output::format_duration(ended - started_at),
         ));
         match added_store {
             Some((name, id)) => self.remove_store(&name, id).await,
@@ -166,7 +167,7 @@ impl Rounds {
                 return Ok(());
             }
             let row = format!("{what}: {} running", output::plural(busy.len() as u64, "operator"));
-            self.cluster.screen.rows(vec![row, self.load.line()]);
+            self.cluster.screen.set_rows(vec![row, self.load.progress_line()]);
             self.cluster.check_deadline(what)?;
             self.cluster.pause().await;
         }
@@ -175,16 +176,16 @@ impl Rounds {
     async fn set_replica_count(&mut self, count: usize) -> CliResult<Option<(String, StoreId)>> {
         self.cluster.change_settings(&[("replicas", &count.to_string())]).await?;
         let what = format!("every region has {count} voters");
-        let all = |regions: &[RegionInfo]| {
+        let has_target_voters = |regions: &[RegionInfo]| {
             data_regions(regions).all(|r| r.region.voters() == (count, count))
         };
-        self.until(&what, all).await?;
+        self.until(&what, has_target_voters).await?;
         Ok(None)
     }
 
     /// For several evenly spaced regions, moves one follower to a store that has no replica yet.
     async fn move_replicas(&mut self) -> CliResult<Option<(String, StoreId)>> {
-        let stores = self.cluster.ids().await?;
+        let stores = self.cluster.store_ids().await?;
         let regions = self.cluster.regions().await?;
         let all: Vec<&RegionInfo> = data_regions(&regions).collect();
         let step = (all.len() / MOVES).max(1);
@@ -215,7 +216,7 @@ impl Rounds {
     /// Adds a store and waits until it has its share of replicas and leaders.
     async fn join_store(&mut self) -> CliResult<(String, StoreId)> {
         let (name, id) = self.cluster.add_store().await?;
-        let stores = self.cluster.ids().await?;
+        let stores = self.cluster.store_ids().await?;
         let even = |regions: &[RegionInfo]| Spread::of(regions, &stores).is_even();
         self.until(&format!("{name} has its share"), even).await?;
         Ok((name, id))
@@ -235,7 +236,9 @@ impl Rounds {
             if left {
                 return self.cluster.local.forget_removed(self.cluster.deadline).await;
             }
-            self.cluster.screen.rows(vec![format!("removing {name} again"), self.load.line()]);
+            self.cluster
+                .screen
+                .set_rows(vec![format!("removing {name} again"), self.load.progress_line()]);
             self.cluster.check_deadline(&format!("{name} has left"))?;
             self.cluster.pause().await;
         }
@@ -251,7 +254,7 @@ fn pick_move(info: &RegionInfo, stores: &[StoreId], number: usize) -> Option<(St
     let from: Vec<StoreId> = followers.map(|peer| peer.store).collect();
     let free = stores.iter().copied().filter(|store| info.region.peer_on(*store).is_none());
     let to: Vec<StoreId> = free.collect();
-    let pick = |of: &[StoreId]| of.get(number % of.len().max(1)).copied();
+    let pick = |candidates: &[StoreId]| candidates.get(number % candidates.len().max(1)).copied();
     Some((pick(&from)?, pick(&to)?))
 }
 

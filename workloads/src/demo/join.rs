@@ -19,7 +19,7 @@ const REGIONS: usize = 6;
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 12;
 /// The scheduler that would move replicas to the new stores during the demo.
-const PAUSED: &str = "balance-region";
+const PAUSED_SCHEDULER: &str = "balance-region";
 
 /// Runs the demo.
 ///
@@ -35,18 +35,18 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
             ("store_limit.additions", "1000"),
         ])
         .await?;
-    cluster.placement.set_scheduler(PAUSED, true).await?;
-    cluster.screen.println(&format!("demo settings: {PAUSED} is paused"));
+    cluster.placement.set_scheduler(PAUSED_SCHEDULER, true).await?;
+    cluster.screen.println(&format!("demo settings: {PAUSED_SCHEDULER} is paused"));
     cluster.import_all().await?;
     cluster.split_into(REGIONS).await?;
     let regions = cluster.regions().await?;
     let watched = data_regions(&regions).nth(REGIONS / 2).map(|info| info.region.id);
     let watched = watched.ok_or_else(|| CliFailure::error("there are no regions"))?;
-    let load = cluster.load(KEY_RANGES)?;
+    let load = cluster.start_load(KEY_RANGES)?;
     let mut observer = JoinObserver {
         watched,
         events: EventFollower::listen(&cluster.placement),
-        even: Vec::new(),
+        even_voter_sets: Vec::new(),
     };
 
     cluster.change_settings(&[("replicas", "5")]).await?;
@@ -54,44 +54,49 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let started_at = cluster.screen.elapsed();
     cluster.add_store().await?;
     cluster.add_store().await?;
-    observer.until(&mut cluster, &load, 5, "every region has five voters").await?;
+    observer.wait_for_voters(&mut cluster, &load, 5, "every region has five voters").await?;
     let took = cluster.screen.elapsed() - started_at;
-    cluster.screen.println(&format!("all regions have five voters after {}", output::time(took)));
+    cluster
+        .screen
+        .println(&format!("all regions have five voters after {}", output::format_duration(took)));
 
     cluster.change_settings(&[("replicas", "7")]).await?;
     let (name, lone_store) = cluster.add_store().await?;
-    let standby = observer.standby(&mut cluster, &load, lone_store.get()).await?;
+    let standby = observer.wait_for_standby(&mut cluster, &load, lone_store.get()).await?;
     cluster.screen.clear();
     let tally = load.stop(cluster.deadline).await?;
 
     let mut outcome = DemoOutcome::default();
-    let promoted = observer.events.promoted();
+    let promoted = observer.events.promotions();
     let data_region_ids: BTreeSet<RegionId> =
         data_regions(&cluster.regions().await?).map(|info| info.region.id).collect();
     let pairs: BTreeSet<RegionId> = promoted
         .iter()
-        .filter(|one| one.together == 2 && one.voters == 5)
-        .map(|one| one.region)
+        .filter(|promotion| promotion.learners == 2 && promotion.voters == 5)
+        .map(|promotion| promotion.region)
         .collect();
     outcome.add_measurement(format!(
         "3→5 voters in {} regions after {}, promoted in pairs",
         REGIONS,
-        output::time(took)
+        output::format_duration(took)
     ));
     let unpaired: Vec<String> =
         data_region_ids.difference(&pairs).map(|region| region.to_string()).collect();
     outcome.check(unpaired.is_empty(), format!("not promoted as a pair: {}", unpaired.join(", ")));
     // Each event reports a configuration that was applied.
-    let even = promoted.iter().filter(|one| one.voters % 2 == 0);
-    observer.even.extend(even.map(|one| format!("{} had {} voters", one.region, one.voters)));
+    let even_promotions = promoted.iter().filter(|promotion| promotion.voters % 2 == 0);
+    observer.even_voter_sets.extend(
+        even_promotions
+            .map(|promotion| format!("{} had {} voters", promotion.region, promotion.voters)),
+    );
     outcome.add_measurement(format!("{standby} lone learners on {name} stand by"));
-    outcome.add_measurement(format!("{} even voter sets seen", observer.even.len()));
-    outcome.check(observer.even.is_empty(), observer.even.join("; "));
+    outcome.add_measurement(format!("{} even voter sets seen", observer.even_voter_sets.len()));
+    outcome.check(observer.even_voter_sets.is_empty(), observer.even_voter_sets.join("; "));
     let regions = cluster.regions().await?;
     let grown = data_regions(&regions).all(|info| info.region.voters() == (5, 5));
     outcome.check(grown, "a lone learner was promoted, or a voter lost");
-    outcome.load(&tally, Faults::None);
-    outcome.records(cluster.verify().await);
+    outcome.check_load(&tally, Faults::None);
+    outcome.check_records(cluster.verify().await);
     Ok(outcome)
 }
 
@@ -101,7 +106,7 @@ struct JoinObserver {
     events: EventFollower,
     /// Descriptions of configurations with an even number of voters. In joint consensus, both the
     /// old and the new voter set count.
-    even: Vec<String>,
+    even_voter_sets: Vec<String>,
 }
 
 impl JoinObserver {
@@ -114,7 +119,8 @@ impl JoinObserver {
         for info in data_regions(&regions) {
             let (before, after) = info.region.voters();
             if before % 2 == 0 || after % 2 == 0 {
-                self.even.push(format!("{} had {before}→{after} voters", info.region.id));
+                self.even_voter_sets
+                    .push(format!("{} had {before}→{after} voters", info.region.id));
             }
             all.push((before, after));
         }
@@ -122,7 +128,7 @@ impl JoinObserver {
     }
 
     /// Waits until every region has `wanted` voters and has left joint consensus.
-    async fn until(
+    async fn wait_for_voters(
         &mut self,
         cluster: &mut DemoCluster,
         load: &CheckedLoad,
@@ -131,12 +137,12 @@ impl JoinObserver {
     ) -> CliResult {
         loop {
             let all = self.poll(cluster).await?;
-            let done = all.iter().filter(|both| **both == (wanted, wanted)).count();
+            let done = all.iter().filter(|voters| **voters == (wanted, wanted)).count();
             if done == all.len() && self.events.has_printed("member-promoted") {
                 return Ok(());
             }
             let row = format!("{done} of {} regions have {wanted} voters", all.len());
-            cluster.screen.rows(vec![row, load.line()]);
+            cluster.screen.set_rows(vec![row, load.progress_line()]);
             cluster.check_deadline(what)?;
             cluster.pause().await;
         }
@@ -149,7 +155,7 @@ impl JoinObserver {
     }
 
     /// Waits until every region's learner on `store` is a standby learner. Returns their number.
-    async fn standby(
+    async fn wait_for_standby(
         &mut self,
         cluster: &mut DemoCluster,
         load: &CheckedLoad,
@@ -160,15 +166,16 @@ impl JoinObserver {
             let last = self.sentinel(cluster).await?;
             let request = MembersRequest { region_id: 0, placement: false };
             let members = cluster.placement.lifecycles(request).await?;
-            let lone_learners = members
-                .iter()
-                .filter(|one| one.node_id == store && one.region_id != 0 && one.region_id != last);
-            let standby_count = lone_learners.filter(|one| one.state == "StandbyLearner").count();
+            let lone_learners = members.iter().filter(|member| {
+                member.node_id == store && member.region_id != 0 && member.region_id != last
+            });
+            let standby_count =
+                lone_learners.filter(|member| member.state == "StandbyLearner").count();
             if standby_count >= regions && self.events.has_printed("member-standby") {
                 return Ok(standby_count);
             }
             let row = format!("{standby_count} of {regions} lone learners stand by");
-            cluster.screen.rows(vec![row, load.line()]);
+            cluster.screen.set_rows(vec![row, load.progress_line()]);
             cluster.check_deadline("lone learners stand by")?;
             cluster.pause().await;
         }

@@ -77,8 +77,8 @@ impl Lineage {
     fn branch(
         &self,
         id: RegionId,
-        before: &str,
-        below: &str,
+        prefix: &str,
+        child_indent: &str,
         starts: &BTreeMap<RegionId, &Bytes>,
         lines: &mut Vec<String>,
     ) {
@@ -87,13 +87,14 @@ impl Lineage {
             Some(start) => format!("from {}", key::display(start)),
             None => String::new(),
         };
-        lines.push(format!("{before}{id} {from}"));
+        lines.push(format!("{prefix}{id} {from}"));
         let children = self.children.get(&id).map_or(&[][..], Vec::as_slice);
         for (number, child) in children.iter().enumerate() {
             let last = number + 1 == children.len();
             let (branch, rest) = if last { ("└ ", "  ") } else { ("├ ", "│ ") };
-            let (before, below) = (format!("{below}{branch}"), format!("{below}{rest}"));
-            self.branch(*child, &before, &below, starts, lines);
+            let (prefix, child_indent) =
+                (format!("{child_indent}{branch}"), format!("{child_indent}{rest}"));
+            self.branch(*child, &prefix, &child_indent, starts, lines);
         }
     }
 }

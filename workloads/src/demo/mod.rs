@@ -92,13 +92,13 @@ impl DemoOutcome {
     }
     /// Checks the load's results: no write is lost, no read is wrong, and enough operations ran for
     /// that to be meaningful. Unless stores were killed, no operation may have failed either.
-    fn load(&mut self, tally: &LoadTally, faults: Faults) {
+    fn check_load(&mut self, tally: &LoadTally, faults: Faults) {
         let LoadTally {
             acknowledged,
             lost,
             reads,
-            violated,
-            violations: message,
+            violation_count: violated,
+            violations,
             undetermined,
             failures,
         } = tally;
@@ -108,18 +108,18 @@ impl DemoOutcome {
             self.add_measurement(format!("{undetermined} writes undetermined"));
         }
         self.check(*lost == 0, format!("{lost} acknowledged writes were lost"));
-        self.check(*violated == 0, message.join("; "));
+        self.check(*violated == 0, violations.join("; "));
         self.check(*acknowledged >= 500, format!("only {acknowledged} writes were acknowledged"));
         self.check(*reads >= 100, format!("only {reads} reads succeeded"));
         // Undetermined writes are reported above and allowed: a leader transfer may cause one.
         let failed = failures.iter().filter(|(kind, _)| **kind != UNDETERMINED);
-        let message: Vec<String> = failed.map(|(kind, count)| format!("{count} {kind}")).collect();
-        if !message.is_empty() {
-            self.add_measurement(format!("operations that failed: {}", message.join(", ")));
+        let counts: Vec<String> = failed.map(|(kind, count)| format!("{count} {kind}")).collect();
+        if !counts.is_empty() {
+            self.add_measurement(format!("operations that failed: {}", counts.join(", ")));
         }
         let allowed: &[&str] = match faults {
             Faults::None => &[],
-            Faults::Killed => &EXPECTED,
+            Faults::Killed => &ALLOWED_AFTER_KILLS,
         };
         for (kind, count) in failures.iter().filter(|(kind, _)| **kind != UNDETERMINED) {
             let holds = allowed.contains(kind);
@@ -128,12 +128,16 @@ impl DemoOutcome {
     }
     /// Checks that the demo finished within its time limit.
     fn check_duration(&mut self, took: Duration, limit: Duration) {
-        let message = format!("{} of {} allowed", output::time(took), output::time(limit));
+        let message = format!(
+            "{} of {} allowed",
+            output::format_duration(took),
+            output::format_duration(limit)
+        );
         self.check(took <= limit, format!("it took {message}"));
         self.add_measurement(message);
     }
     /// Records the result of reading back and comparing all records.
-    fn records(&mut self, compared: CliResult<u64>) {
+    fn check_records(&mut self, compared: CliResult<u64>) {
         match compared {
             Ok(count) => self.add_measurement(format!("{count} records equal")),
             Err(failure) => self.check(false, failure.message),
@@ -165,7 +169,7 @@ enum Faults {
 /// The failure kind of a write whose outcome is unknown.
 const UNDETERMINED: &str = "undetermined";
 /// Failure kinds that are acceptable while processes are killed.
-const EXPECTED: [&str; 3] = ["timeout", "unavailable", "without quorum"];
+const ALLOWED_AFTER_KILLS: [&str; 3] = ["timeout", "unavailable", "without quorum"];
 
 /// Runs a demo and prints its result.
 ///
@@ -208,7 +212,7 @@ pub async fn demo(demo: Demo) -> CliResult {
         outcome.check_duration(took, limit);
         outcome
     });
-    let took = output::time(took);
+    let took = output::format_duration(took);
     let (passed, message) = match result {
         Ok(outcome) if outcome.failed.is_empty() => (true, outcome.measurements.join(", ")),
         Ok(outcome) => {
@@ -233,7 +237,7 @@ mod tests {
     #[test]
     fn a_load_that_lost_nothing_passes() {
         let mut outcome = DemoOutcome::default();
-        outcome.load(&tally(), Faults::None);
+        outcome.check_load(&tally(), Faults::None);
         assert!(outcome.failed.is_empty(), "{:?}", outcome.failed);
         assert_eq!(outcome.measurements[0], "0 of 1000 acknowledged writes lost");
     }
@@ -242,13 +246,13 @@ mod tests {
     fn a_lost_write_a_wrong_read_and_an_idle_load_fail() {
         let bad = [
             LoadTally { lost: 1, ..tally() },
-            LoadTally { violated: 1, violations: vec!["went back".to_owned()], ..tally() },
+            LoadTally { violation_count: 1, violations: vec!["went back".to_owned()], ..tally() },
             LoadTally { acknowledged: 10, ..tally() },
             LoadTally { failures: [("wrong cluster", 1)].into(), ..tally() },
         ];
         for tally in bad {
             let mut outcome = DemoOutcome::default();
-            outcome.load(&tally, Faults::Killed);
+            outcome.check_load(&tally, Faults::Killed);
             assert_eq!(outcome.failed.len(), 1, "{tally:?}: {:?}", outcome.failed);
         }
     }
@@ -258,10 +262,10 @@ mod tests {
         let failures = [("timeout", 2), ("unavailable", 1), ("undetermined", 3)];
         let tally = LoadTally { failures: failures.into(), undetermined: 3, ..tally() };
         let mut killed = DemoOutcome::default();
-        killed.load(&tally, Faults::Killed);
+        killed.check_load(&tally, Faults::Killed);
         assert!(killed.failed.is_empty(), "{:?}", killed.failed);
         let mut no_faults = DemoOutcome::default();
-        no_faults.load(&tally, Faults::None);
+        no_faults.check_load(&tally, Faults::None);
         assert_eq!(no_faults.failed.len(), 2, "{:?}", no_faults.failed);
         for outcome in [killed, no_faults] {
             let measurements = outcome.measurements.join(", ");

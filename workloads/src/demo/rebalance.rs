@@ -19,7 +19,7 @@ const MAX_SKEW: f64 = 10.0;
 /// Rebalancing counts as finished after this long without an operator.
 const IDLE_TIME: Duration = Duration::from_secs(15);
 /// Maximum number of unexpected operators that are reported.
-const SHOWN: usize = 5;
+const MAX_REPORTED_OPERATORS: usize = 5;
 /// How long the load runs undisturbed before the store joins.
 const WARM_UP: Duration = Duration::from_secs(5);
 
@@ -55,9 +55,9 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     }
     cluster.import_all().await?;
     cluster.split_into(args.regions.into()).await?;
-    let load = cluster.load(KEY_RANGES)?;
+    let load = cluster.start_load(KEY_RANGES)?;
     while load.elapsed() < WARM_UP {
-        cluster.screen.rows(vec![load.line()]);
+        cluster.screen.set_rows(vec![load.progress_line()]);
         cluster.pause().await;
     }
     let baseline = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, WARM_UP));
@@ -67,39 +67,45 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     let mut outcome = DemoOutcome::default();
     let spread = wait_until_balanced(&mut cluster, &load).await?;
     let (to, took) = (load.elapsed(), cluster.screen.elapsed() - started_at);
-    cluster.screen.println(&format!("balanced after {}: {}", output::time(took), spread.summary()));
+    cluster.screen.println(&format!(
+        "balanced after {}: {}",
+        output::format_duration(took),
+        spread.summary()
+    ));
     let moving = load.with_timeline(|timeline| timeline.stats(from, to));
     cluster.wait_until_idle(&load, IDLE_TIME).await?;
     let settle_time = cluster.screen.elapsed() - started_at - IDLE_TIME;
     cluster.screen.println(&format!(
         "the last operator ended {} after the store joined",
-        output::time(settle_time)
+        output::format_duration(settle_time)
     ));
     let tally = load.stop(cluster.deadline).await?;
-    let still = Duration::from_secs(args.still);
-    let started = operators_started_within(&mut cluster, still).await?;
+    let quiet_period = Duration::from_secs(args.still);
+    let started = operators_started_within(&mut cluster, quiet_period).await?;
     cluster.screen.clear();
-    let spread = Spread::of(&cluster.regions().await?, &cluster.ids().await?);
+    let spread = Spread::of(&cluster.regions().await?, &cluster.store_ids().await?);
 
     outcome.add_measurement(format!(
         "{name} has its share after {}, skew of replicas {:.1} %, of leaders {:.1} % (wanted: at \
          most {MAX_SKEW} %)",
-        output::time(took),
+        output::format_duration(took),
         spread.replica_skew(),
         spread.leader_skew()
     ));
     if started.is_empty() {
-        outcome
-            .add_measurement(format!("then nothing moved for {}", output::time(IDLE_TIME + still)));
+        outcome.add_measurement(format!(
+            "then nothing moved for {}",
+            output::format_duration(IDLE_TIME + quiet_period)
+        ));
     }
     outcome.check(started.is_empty(), format!("unexpected operators: {}", started.join("; ")));
     outcome.check(is_balanced(&spread), format!("uneven: {}", spread.summary()));
-    outcome.load(&tally, Faults::None);
-    outcome.records(cluster.verify().await);
+    outcome.check_load(&tally, Faults::None);
+    outcome.check_records(cluster.verify().await);
     outcome.add_measurement(format!(
         "p99 of writes {} before, {} while moving",
-        output::time(baseline.p99),
-        output::time(moving.p99)
+        output::format_duration(baseline.p99),
+        output::format_duration(moving.p99)
     ));
     Ok(outcome)
 }
@@ -111,7 +117,7 @@ fn is_balanced(spread: &Spread) -> bool {
 
 /// Waits until the skew is within the limit.
 async fn wait_until_balanced(cluster: &mut DemoCluster, load: &CheckedLoad) -> CliResult<Spread> {
-    let stores = cluster.ids().await?;
+    let stores = cluster.store_ids().await?;
     loop {
         let spread = Spread::of(&cluster.regions().await?, &stores);
         if is_balanced(&spread) {
@@ -124,24 +130,30 @@ async fn wait_until_balanced(cluster: &mut DemoCluster, load: &CheckedLoad) -> C
     }
 }
 
-/// Returns the operators that start within `still`, including those that have already ended.
+/// Returns the operators that start within `quiet_period`, including those that have already ended.
 async fn operators_started_within(
     cluster: &mut DemoCluster,
-    still: Duration,
+    quiet_period: Duration,
 ) -> CliResult<Vec<String>> {
     let known: BTreeSet<u64> =
-        cluster.placement.operators(0, true).await?.iter().map(|one| one.id).collect();
+        cluster.placement.operators(0, true).await?.iter().map(|operator| operator.id).collect();
     let since = cluster.screen.elapsed();
     let mut started = BTreeMap::new();
-    while cluster.screen.elapsed() - since < still && started.len() < SHOWN {
-        for one in cluster.placement.operators(0, true).await? {
-            if !known.contains(&one.id) {
-                started
-                    .insert(one.id, format!("{} of r{} ({})", one.kind, one.region_id, one.reason));
+    while cluster.screen.elapsed() - since < quiet_period && started.len() < MAX_REPORTED_OPERATORS
+    {
+        for operator in cluster.placement.operators(0, true).await? {
+            if !known.contains(&operator.id) {
+                started.insert(
+                    operator.id,
+                    format!("{} of r{} ({})", operator.kind, operator.region_id, operator.reason),
+                );
             }
         }
-        let left = still.saturating_sub(cluster.screen.elapsed() - since);
-        cluster.screen.rows(vec![format!("no operator may start for {} more", output::time(left))]);
+        let left = quiet_period.saturating_sub(cluster.screen.elapsed() - since);
+        cluster.screen.set_rows(vec![format!(
+            "no operator may start for {} more",
+            output::format_duration(left)
+        )]);
         cluster.check_deadline("no operator has started for long enough")?;
         cluster.pause().await;
     }
@@ -150,6 +162,6 @@ async fn operators_started_within(
 
 fn show(cluster: &mut DemoCluster, load: &CheckedLoad, spread: &Spread) {
     let mut rows = spread.rows();
-    rows.push(load.line());
-    cluster.screen.update_rows(rows, || format!("{} · {}", spread.summary(), load.line()));
+    rows.push(load.progress_line());
+    cluster.screen.update_rows(rows, || format!("{} · {}", spread.summary(), load.progress_line()));
 }

@@ -23,7 +23,7 @@ impl Records {
     ///
     /// # Errors
     /// The file cannot be read or copied, or there are too few records.
-    pub(super) fn take(given: Option<&Path>, dir: &Path, limit: usize) -> CliResult<Self> {
+    pub(super) fn create(given: Option<&Path>, dir: &Path, limit: usize) -> CliResult<Self> {
         let Some(path) = given else {
             return Self::copy(generated().map(Ok), "the generated sample", dir, limit);
         };
@@ -72,7 +72,7 @@ impl Records {
     }
 
     /// Returns `count` evenly spaced keys.
-    pub(super) fn spread(&self, count: usize) -> Vec<Bytes> {
+    pub(super) fn evenly_spaced_keys(&self, count: usize) -> Vec<Bytes> {
         let step = self.keys.len() as f64 / count as f64;
         (0..count).map(|at| self.keys[((at as f64 + 0.5) * step) as usize].clone()).collect()
     }
@@ -106,11 +106,11 @@ mod tests {
         let mut text = "no tab\n".to_owned();
         (0..3_000).for_each(|number| text += &format!("{:05}\tv\n", (number * 7) % 3_000));
         std::fs::write(&given, text).unwrap();
-        let records = Records::take(Some(&given), dir.path(), 2_000).unwrap();
+        let records = Records::create(Some(&given), dir.path(), 2_000).unwrap();
         assert_eq!(records.keys.len(), 2_000);
         assert!(records.keys.is_sorted());
         assert_eq!(std::fs::read_to_string(&records.file).unwrap().lines().count(), 2_000);
-        let spread = records.spread(4);
+        let spread = records.evenly_spaced_keys(4);
         assert_eq!(spread.len(), 4);
         assert!(spread.is_sorted() && spread[0] > records.keys[0]);
     }
@@ -118,10 +118,10 @@ mod tests {
     #[test]
     fn records_are_generated_if_no_file_is_given() {
         let dir = tempfile::tempdir().unwrap();
-        let records = Records::take(None, dir.path(), 2_000).unwrap();
+        let records = Records::create(None, dir.path(), 2_000).unwrap();
         assert_eq!(records.keys.len(), 2_000);
         assert_eq!(std::fs::read_to_string(&records.file).unwrap().lines().count(), 2_000);
-        let message = Records::take(None, dir.path(), 10).unwrap_err().message;
+        let message = Records::create(None, dir.path(), 10).unwrap_err().message;
         assert!(message.ends_with("raise --count"), "{message}");
     }
 
@@ -130,7 +130,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let given = dir.path().join("given");
         std::fs::write(&given, "a\tb\n").unwrap();
-        let message = Records::take(Some(&given), dir.path(), 10).unwrap_err().message;
+        let message = Records::create(Some(&given), dir.path(), 10).unwrap_err().message;
         assert!(message.contains("has 1 record,"), "{message}");
     }
 }

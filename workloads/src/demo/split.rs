@@ -36,8 +36,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let mut lineage = Lineage::default();
     poll_splits(&mut lineage, &cluster).await?;
     let before = data_regions(&cluster.regions().await?).count();
-    let load = cluster.load(KEY_RANGES)?;
-    let (counted, import) = cluster.import();
+    let load = cluster.start_load(KEY_RANGES)?;
+    let (imported_count, import) = cluster.start_import();
     let mut last_split = cluster.screen.elapsed();
     loop {
         let splits = poll_splits(&mut lineage, &cluster).await?;
@@ -52,11 +52,11 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         }
         let regions = data_regions(&cluster.regions().await?).count();
         let rows = vec![
-            cluster.import_row(&counted),
+            cluster.import_row(&imported_count),
             output::plural(regions as u64, "region"),
-            load.line(),
+            load.progress_line(),
         ];
-        cluster.screen.rows(rows);
+        cluster.screen.set_rows(rows);
         let is_quiet = cluster.screen.elapsed().saturating_sub(last_split) > QUIET_TIME;
         if import.is_finished() && is_quiet {
             break;
@@ -68,7 +68,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         .await
         .map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
     cluster.screen.clear();
-    cluster.screen.println(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
+    cluster.screen.println(&format!("{} records loaded", imported_count.load(Ordering::Relaxed)));
     for line in lineage.tree(MAX_TREE_LINES) {
         cluster.screen.println(&line);
     }
@@ -84,13 +84,13 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     outcome.add_measurement(format!("{before}→{after} regions"));
     outcome.check(after >= before + 3, format!("only {after} regions: too few splits"));
     outcome.check(covers(&regions), "the regions do not cover the key space".to_owned());
-    outcome.load(&tally, Faults::None);
-    outcome.records(cluster.verify().await);
+    outcome.check_load(&tally, Faults::None);
+    outcome.check_records(cluster.verify().await);
     outcome.add_measurement(format!(
         "writes while splitting p50 {} p99 {}, longest gap {}",
-        output::time(stats.p50),
-        output::time(stats.p99),
-        output::time(gap)
+        output::format_duration(stats.p50),
+        output::format_duration(stats.p99),
+        output::format_duration(gap)
     ));
     Ok(outcome)
 }

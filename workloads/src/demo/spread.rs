@@ -61,8 +61,8 @@ impl Spread {
 
     /// Returns whether the stores differ by at most one, or by at most a tenth of the mean.
     pub(super) fn is_even(&self) -> bool {
-        let even = |of: fn(&StoreCounts) -> u64| {
-            let counts = self.stores.values().map(of);
+        let even = |field: fn(&StoreCounts) -> u64| {
+            let counts = self.stores.values().map(field);
             let (min, max) = (counts.clone().min(), counts.clone().max());
             let difference = max.unwrap_or(0) - min.unwrap_or(0);
             difference <= (counts.sum::<u64>() / self.stores.len().max(1) as u64 / 10).max(1)
@@ -72,7 +72,8 @@ impl Spread {
 
     /// Renders one row of bars per store.
     pub(super) fn rows(&self) -> Vec<String> {
-        let max = |of: fn(&StoreCounts) -> u64| self.stores.values().map(of).max().unwrap_or(0);
+        let max =
+            |field: fn(&StoreCounts) -> u64| self.stores.values().map(field).max().unwrap_or(0);
         let (replicas, leaders) = (max(|c| c.voters + c.learners), max(|c| c.leaders));
         self.stores
             .iter()
@@ -94,8 +95,8 @@ impl Spread {
 
     /// Returns a short summary of all counts.
     pub(super) fn summary(&self) -> String {
-        let each = |of: fn(&StoreCounts) -> u64| {
-            let counts = self.stores.values().map(|counts| of(counts).to_string());
+        let each = |field: fn(&StoreCounts) -> u64| {
+            let counts = self.stores.values().map(|counts| field(counts).to_string());
             counts.collect::<Vec<_>>().join("/")
         };
         format!("replicas {}, leaders {}", each(|c| c.voters), each(|c| c.leaders))
@@ -104,7 +105,7 @@ impl Spread {
 
 fn skew(counts: impl Iterator<Item = u64> + Clone) -> f64 {
     let (min, max) = (counts.clone().min().unwrap_or(0), counts.clone().max().unwrap_or(0));
-    let (sum, count) = counts.fold((0, 0), |(sum, count), one| (sum + one, count + 1));
+    let (sum, count) = counts.fold((0, 0), |(sum, count), value| (sum + value, count + 1));
     if sum == 0 {
         return 0.0;
     }
@@ -119,11 +120,12 @@ pub(super) fn data_regions(regions: &[RegionInfo]) -> impl Iterator<Item = &Regi
 /// Returns the indexes of the keys in `ranges` whose region `store` leads. `regions` must be in
 /// key order.
 pub(super) fn led_by(store: StoreId, regions: &[RegionInfo], ranges: &[Bytes]) -> BTreeSet<usize> {
-    let of = |range: &Bytes| {
+    let leader_of = |range: &Bytes| {
         let after = regions.partition_point(|info| info.region.range.start <= *range);
         after.checked_sub(1).and_then(|at| regions[at].leader)
     };
-    let led = |(_, range): &(usize, &Bytes)| of(range).is_some_and(|peer| peer.store == store);
+    let led =
+        |(_, range): &(usize, &Bytes)| leader_of(range).is_some_and(|peer| peer.store == store);
     ranges.iter().enumerate().filter(led).map(|(number, _)| number).collect()
 }
 

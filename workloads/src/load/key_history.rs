@@ -1,9 +1,9 @@
 //! Tracks the writes to one key and checks reads against them. Does no IO.
 //!
-//! Each key has one writer, which writes 1, 2, 3… and waits for each response. So a read must never
-//! return less than what was acknowledged, or seen by another read, before it was sent, nor more
-//! than was ever written. A write with an unknown outcome may still be applied later, so its key is
-//! not written again; the checks on that key still hold.
+//! Each key has one writer, which writes 1, 2, 3… and waits for each response. So a read must
+//! return at least the highest number that was acknowledged or read before it started, and at most
+//! the highest number written. A write with an unknown outcome may still be applied later, so its
+//! key is not written again; the checks on that key still hold.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -81,7 +81,7 @@ impl KeyHistory {
     pub(super) fn floor(&self) -> ReadFloor {
         ReadFloor(self.acknowledged.max(self.seen))
     }
-    /// Checks the result of a read. `floor` is what [`Self::floor`] returned when it started.
+    /// Checks the result of a read. `floor` is what [`Self::floor`] returned when the read started.
     pub(super) fn check_read(
         &mut self,
         floor: ReadFloor,
@@ -90,14 +90,12 @@ impl KeyHistory {
         let key = || quorate_proto::key::display(&self.key);
         let number = match found {
             None => 0,
-            Some(bytes) => {
-                read(bytes).filter(|number| *number <= self.attempted).ok_or_else(|| {
-                    ReadViolation::NeverWritten {
-                        key: key(),
-                        found: quorate_proto::key::display(&bytes[..bytes.len().min(40)]),
-                    }
-                })?
-            }
+            Some(bytes) => parse_value(bytes)
+                .filter(|number| *number <= self.attempted)
+                .ok_or_else(|| ReadViolation::NeverWritten {
+                    key: key(),
+                    found: quorate_proto::key::display(&bytes[..bytes.len().min(40)]),
+                })?,
         };
         if self.refused.contains(&number) {
             return Err(ReadViolation::Refused { key: key(), found: number });
@@ -110,7 +108,7 @@ impl KeyHistory {
     }
     /// Returns the number of acknowledged writes lost, given the key's final value.
     pub(super) fn lost(&self, found: Option<&[u8]>) -> u64 {
-        let number = found.and_then(read).unwrap_or(0);
+        let number = found.and_then(parse_value).unwrap_or(0);
         if number >= self.acknowledged {
             return 0;
         }
@@ -132,7 +130,7 @@ fn value(number: u64) -> Bytes {
     text.into()
 }
 
-fn read(bytes: &[u8]) -> Option<u64> {
+fn parse_value(bytes: &[u8]) -> Option<u64> {
     let number = std::str::from_utf8(bytes.get(..DIGITS)?).ok()?.parse().ok()?;
     (value(number) == bytes).then_some(number)
 }

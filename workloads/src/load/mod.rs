@@ -105,7 +105,7 @@ struct LoadShared {
     ranges: Vec<Bytes>,
     /// Whether each key range is being written. `since_ms` is the time of the last change, in
     /// milliseconds since `origin`.
-    busy: Vec<AtomicBool>,
+    is_active: Vec<AtomicBool>,
     since_ms: AtomicU64,
     /// The histories of each range's keys, including keys that are no longer written.
     histories: Vec<Mutex<Vec<KeyHistory>>>,
@@ -114,7 +114,7 @@ struct LoadShared {
     undetermined: AtomicU64,
     failures: Mutex<BTreeMap<&'static str, u64>>,
     violations: Mutex<Vec<ReadViolation>>,
-    violated: AtomicU64,
+    violation_count: AtomicU64,
 }
 
 /// A running load. Dropping it without [`CheckedLoad::stop`] stops it unchecked.
@@ -133,7 +133,7 @@ pub struct LoadTally {
     /// Successful reads.
     pub reads: u64,
     /// Reads that contradict the write history.
-    pub violated: u64,
+    pub violation_count: u64,
     /// Descriptions of the first few violations.
     pub violations: Vec<String>,
     /// Writes whose outcome is unknown.
@@ -177,7 +177,7 @@ impl CheckedLoad {
             origin: Instant::now(),
             options,
             ranges: ranges.to_vec(),
-            busy: ranges.iter().map(|_| AtomicBool::new(true)).collect(),
+            is_active: ranges.iter().map(|_| AtomicBool::new(true)).collect(),
             since_ms: AtomicU64::new(0),
             histories: histories.collect(),
             timeline: Mutex::new(WriteTimeline::new(ranges.len())),
@@ -185,12 +185,12 @@ impl CheckedLoad {
             undetermined: AtomicU64::new(0),
             failures: Mutex::default(),
             violations: Mutex::default(),
-            violated: AtomicU64::new(0),
+            violation_count: AtomicU64::new(0),
         });
-        let work = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("load".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(tasks::run(work, dialer, placement))
+            runtime.block_on(tasks::run(thread_shared, dialer, placement))
         })?;
         Ok(Self { shared, thread: Some(thread) })
     }
@@ -202,7 +202,7 @@ impl CheckedLoad {
 
     /// Restricts writes to the key ranges with these indexes. All ranges are still read.
     pub fn restrict_writes(&self, ranges: &BTreeSet<usize>) {
-        for (range, busy) in self.shared.busy.iter().enumerate() {
+        for (range, busy) in self.shared.is_active.iter().enumerate() {
             busy.store(ranges.contains(&range), Ordering::Relaxed);
         }
         let now = u64::try_from(self.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -211,7 +211,7 @@ impl CheckedLoad {
 
     /// Returns the indexes of the key ranges being written.
     pub fn active_ranges(&self) -> BTreeSet<usize> {
-        let busy = self.shared.busy.iter().enumerate();
+        let busy = self.shared.is_active.iter().enumerate();
         busy.filter(|(_, busy)| busy.load(Ordering::Relaxed)).map(|(range, _)| range).collect()
     }
 
@@ -225,30 +225,31 @@ impl CheckedLoad {
         inspect(&self.shared.timeline.lock())
     }
 
-    /// Returns the active key ranges with fewer than `enough` acknowledged writes after `since`.
-    pub fn stalled_ranges(&self, since: Duration, enough: usize) -> Vec<usize> {
+    /// Returns the active key ranges with fewer than `min_writes` acknowledged writes after
+    /// `since`.
+    pub fn stalled_ranges(&self, since: Duration, min_writes: usize) -> Vec<usize> {
         let written = self.with_timeline(|timeline| timeline.writes_after(since));
-        self.active_ranges().into_iter().filter(|range| written[*range] < enough).collect()
+        self.active_ranges().into_iter().filter(|range| written[*range] < min_writes).collect()
     }
 
     /// Returns a one-line progress summary. The rate and p99 cover the last second.
-    pub fn line(&self) -> String {
+    pub fn progress_line(&self) -> String {
         let now = self.elapsed();
-        let second = now.saturating_sub(Duration::from_secs(1));
+        let second_ago = now.saturating_sub(Duration::from_secs(1));
         let busy = self.active_ranges();
         let since = Duration::from_millis(self.shared.since_ms.load(Ordering::Relaxed));
         let from = since.max(now.saturating_sub(LOOK_BACK));
-        let (figures, gap) = self.with_timeline(|timeline| {
+        let (stats, gap) = self.with_timeline(|timeline| {
             let gap = timeline.longest_gap_of(|range| busy.contains(&range), from, now).0;
-            (timeline.stats(second, now), gap)
+            (timeline.stats(second_ago, now), gap)
         });
-        let violated = self.shared.violated.load(Ordering::Relaxed);
+        let violated = self.shared.violation_count.load(Ordering::Relaxed);
         format!(
             "load {} writes/s, p99 {}, {} reads, longest write gap {}, {violated} wrong reads",
-            output::count(figures.rate),
-            output::time(figures.p99),
+            output::count(stats.rate),
+            output::format_duration(stats.p99),
             output::count(self.shared.reads.load(Ordering::Relaxed) as f64),
-            output::time(gap),
+            output::format_duration(gap),
         )
     }
 
@@ -290,11 +291,11 @@ impl LoadShared {
     fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
-    fn failed(&self, error: &Error) {
+    fn record_failure(&self, error: &Error) {
         *self.failures.lock().entry(error.kind()).or_default() += 1;
     }
-    fn violation(&self, violation: ReadViolation) {
-        self.violated.fetch_add(1, Ordering::Relaxed);
+    fn record_violation(&self, violation: ReadViolation) {
+        self.violation_count.fetch_add(1, Ordering::Relaxed);
         let mut violations = self.violations.lock();
         if violations.len() < MAX_VIOLATIONS {
             violations.push(violation);

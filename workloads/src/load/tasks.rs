@@ -49,7 +49,7 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, prefix: Byte
     let mut generation = 0;
     let mut due = Instant::now();
     for turn in 0.. {
-        while !shared.busy[usize::from(range)].load(Ordering::Relaxed) && !shared.stopped() {
+        while !shared.is_active[usize::from(range)].load(Ordering::Relaxed) && !shared.stopped() {
             tokio::time::sleep(shared.options.pace.time()).await;
             due = Instant::now();
         }
@@ -69,7 +69,7 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, prefix: Byte
                 shared.timeline.lock().record(range, acknowledged_at, took);
             }
             Err(error) => {
-                shared.failed(&error);
+                shared.record_failure(&error);
                 if !error.is_undetermined() {
                     histories.lock()[index].refuse(number);
                 } else {
@@ -104,15 +104,16 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
             (at, history.key().clone(), history.floor())
         };
         // Leader and follower reads are both linearizable.
-        let from = if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
-        match client.get_with(key, from).await {
+        let read_options =
+            if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
+        match client.get_with(key, read_options).await {
             Ok(found) => {
                 shared.reads.fetch_add(1, Ordering::Relaxed);
                 if let Err(violation) = range.lock()[at].check_read(floor, found.as_deref()) {
-                    shared.violation(violation);
+                    shared.record_violation(violation);
                 }
             }
-            Err(error) => shared.failed(&error),
+            Err(error) => shared.record_failure(&error),
         }
     }
 }
@@ -131,13 +132,13 @@ async fn verify(shared: &LoadShared, client: &Client) -> Result<LoadTally, LoadE
                 tally.lost += history.lost(value.as_deref());
                 let floor = history.floor();
                 if let Err(violation) = history.check_read(floor, value.as_deref()) {
-                    shared.violation(violation);
+                    shared.record_violation(violation);
                 }
             }
         }
     }
     tally.reads = shared.reads.load(Ordering::Relaxed);
-    tally.violated = shared.violated.load(Ordering::Relaxed);
+    tally.violation_count = shared.violation_count.load(Ordering::Relaxed);
     tally.violations = shared.violations.lock().iter().map(ToString::to_string).collect();
     tally.undetermined = shared.undetermined.load(Ordering::Relaxed);
     tally.failures = shared.failures.lock().clone();

@@ -44,8 +44,8 @@ impl WriteTimeline {
         let took_micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         self.written.push(AcknowledgedWrite { range, at, took_micros });
     }
-    /// Returns the writes from `from` to `to` inclusive. Uses binary search, so that the lock is
-    /// held only briefly even in a long load.
+    /// Returns the writes from `from` to `to` inclusive. Uses binary search, so that the caller
+    /// holds the timeline's lock only briefly, even after a long run.
     fn between(&self, from: Duration, to: Duration) -> &[AcknowledgedWrite] {
         let first = self.written.partition_point(|written| written.at < from);
         let last = self.written.partition_point(|written| written.at <= to);
@@ -66,24 +66,24 @@ impl WriteTimeline {
     pub fn longest_gap(&self, from: Duration, to: Duration) -> (Duration, usize) {
         self.longest_gap_of(|_| true, from, to)
     }
-    /// Like [`Self::longest_gap`], but only for the key ranges for which `counts` returns true.
+    /// Like [`Self::longest_gap`], but only for the key ranges for which `include` returns true.
     pub fn longest_gap_of(
         &self,
-        counts: impl Fn(usize) -> bool,
+        include: impl Fn(usize) -> bool,
         from: Duration,
         to: Duration,
     ) -> (Duration, usize) {
         let mut last = vec![from; usize::from(self.ranges)];
         let mut longest = (Duration::ZERO, 0);
         let inside = self.between(from, to).iter();
-        let inside = inside.filter(|written| counts(usize::from(written.range)));
+        let inside = inside.filter(|written| include(usize::from(written.range)));
         for AcknowledgedWrite { range, at, .. } in inside {
             let range = usize::from(*range);
             let Some(last) = last.get_mut(range) else { continue };
             longest = longest.max((at.saturating_sub(*last), range));
             *last = (*last).max(*at);
         }
-        for (range, last) in last.into_iter().enumerate().filter(|(range, _)| counts(*range)) {
+        for (range, last) in last.into_iter().enumerate().filter(|(range, _)| include(*range)) {
             longest = longest.max((to.saturating_sub(last), range));
         }
         longest
@@ -100,7 +100,8 @@ impl WriteTimeline {
         }
         let seconds = to.saturating_sub(from).as_secs_f64().max(1e-9);
         let at = |quantile| {
-            let micros = histogram.as_ref().map_or(0, |all| all.value_at_quantile(quantile));
+            let micros =
+                histogram.as_ref().map_or(0, |histogram| histogram.value_at_quantile(quantile));
             Duration::from_micros(micros)
         };
         WriteStats { rate: f64::from(count) / seconds, p50: at(0.5), p99: at(0.99) }

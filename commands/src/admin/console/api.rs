@@ -57,9 +57,11 @@ struct EventsQuery {
 
 async fn events_after(State(source): Source, Query(query): Query<EventsQuery>) -> ApiResult {
     let request = EventsRequest { after: query.after, ..EventsRequest::default() };
-    let kept = events::retained(source.client().await.map_err(failed)?, request).await;
-    let kept = kept.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.message))?;
-    Ok(Json(kept.iter().map(events::to_json).collect()))
+    let retained_events =
+        events::fetch_retained(source.client().await.map_err(http_error)?, request).await;
+    let retained_events =
+        retained_events.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.message))?;
+    Ok(Json(retained_events.iter().map(events::to_json).collect()))
 }
 
 #[derive(Default, Deserialize)]
@@ -71,7 +73,7 @@ struct HeatQuery {
 
 async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResult<Response> {
     json_off_thread(move || {
-        let map = source.heat.lock().map(query.period, query.metric);
+        let map = source.heat.lock().heat_map(query.period, query.metric);
         let columns = map.columns.iter().map(|column| {
             let regions = column.regions.iter().map(|region| region.map_or(0, RegionId::get));
             json!({
@@ -107,7 +109,7 @@ struct ChartsQuery {
 }
 
 async fn charts(State(source): Source, Query(query): Query<ChartsQuery>) -> ApiResult<Response> {
-    let store = query.store.as_deref().map(id::store_id).transpose().map_err(invalid)?;
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
     json_off_thread(move || source.sampler.charts(store)).await
 }
 
@@ -122,13 +124,13 @@ async fn locks(
     ConnectInfo(caller): ConnectInfo<Caller>,
     Query(query): Query<LocksQuery>,
 ) -> ApiResult<Response> {
-    let range = KeyRange::with_prefix(&bound(&query.prefix)?[..]);
+    let range = KeyRange::with_prefix(&parse_bound(&query.prefix)?[..]);
     if !range.start.is_empty() {
         // Otherwise a caller could find a hidden key by trying prefixes.
         let allowed = caller.permissions().check_range(AccessRole::Read, &range.start, &range.end);
         allowed.map_err(|denial| (StatusCode::FORBIDDEN, denial.to_string()))?;
     }
-    let placement = source.client().await.map_err(failed)?;
+    let placement = source.client().await.map_err(http_error)?;
     let scan = async {
         let _running = source.lock_scan.lock().await;
         ScannedLocks::scan(placement, range).await
@@ -137,7 +139,7 @@ async fn locks(
     // Roles may have changed during the scan.
     let permissions = caller.permissions();
     let reason = match scanned {
-        Ok(Ok(locks)) => return json_off_thread(move || locks.document(&permissions)).await,
+        Ok(Ok(locks)) => return json_off_thread(move || locks.to_json(&permissions)).await,
         // An error message may contain a key.
         Ok(Err(error)) if permissions.has(AccessRole::Read) => error.to_string(),
         Ok(Err(_)) => {
@@ -165,11 +167,13 @@ struct RegionsQuery {
 
 async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> ApiResult {
     let order = Order::from_str_name(&query.order.as_deref().unwrap_or("key").to_uppercase())
-        .ok_or_else(|| invalid("order by key, size, read_keys, written_keys or written_bytes"))?;
-    let store = query.store.as_deref().map(id::store_id).transpose().map_err(invalid)?;
-    let range = match query.key.as_deref().map(bound).transpose()? {
+        .ok_or_else(|| {
+            bad_request("order by key, size, read_keys, written_keys or written_bytes")
+        })?;
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    let range = match query.key.as_deref().map(parse_bound).transpose()? {
         Some(key) => KeyRange::inclusive(key.clone(), &key),
-        None => KeyRange::new(bound(&query.from)?, bound(&query.to)?),
+        None => KeyRange::new(parse_bound(&query.from)?, parse_bound(&query.to)?),
     };
     let request = ListRegionsRequest {
         start_key: range.start,
@@ -180,9 +184,9 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
         offset: query.offset,
         limit: PAGE_SIZE,
     };
-    let client = source.client().await.map_err(failed)?;
-    let page = client.list_regions(request).await.map_err(failed)?;
-    let rows: Value = page.regions.into_iter().filter_map(|one| row(one, page.window_ms)).collect();
+    let client = source.client().await.map_err(http_error)?;
+    let page = client.list_regions(request).await.map_err(http_error)?;
+    let rows: Value = page.regions.into_iter().filter_map(|it| row(it, page.window_ms)).collect();
     Ok(Json(json!({ "total": page.total, "page": PAGE_SIZE, "regions": rows })))
 }
 
@@ -202,25 +206,25 @@ fn row(listed: ListedRegion, window_ms: u64) -> Option<Value> {
 }
 
 async fn explanation(State(source): Source, Path(name): Path<String>) -> ApiResult {
-    let id = id::region_id(&name).map_err(invalid)?;
+    let id = id::region_id(&name).map_err(bad_request)?;
     let response =
-        source.client().await.map_err(failed)?.explain_region(id).await.map_err(failed)?;
-    Ok(Json(region::explain::document(&response, SystemTime::now())))
+        source.client().await.map_err(http_error)?.explain_region(id).await.map_err(http_error)?;
+    Ok(Json(region::explain::to_json(&response, SystemTime::now())))
 }
 
-fn bound(text: &str) -> ApiResult<Bytes> {
-    let key = key::parse(text).map_err(invalid)?;
-    limits::check_bound(&key).map_err(invalid)?;
+fn parse_bound(text: &str) -> ApiResult<Bytes> {
+    let key = key::parse(text).map_err(bad_request)?;
+    limits::check_bound(&key).map_err(bad_request)?;
     Ok(key.into())
 }
 
-fn invalid(why: impl ToString) -> (StatusCode, String) {
+fn bad_request(why: impl ToString) -> (StatusCode, String) {
     (StatusCode::BAD_REQUEST, why.to_string())
 }
 
-fn failed(error: Error) -> (StatusCode, String) {
+fn http_error(error: Error) -> (StatusCode, String) {
     match error {
-        Error::InvalidArgument(why) => invalid(why),
+        Error::InvalidArgument(why) => bad_request(why),
         // The region does not exist, or the leader's release lacks this RPC.
         Error::Refused { reason, .. } => (StatusCode::NOT_FOUND, reason),
         error => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),

@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use crate::txn::{waiters, waits};
 
-/// Timeout for a scan, including its wait for other scans. Below the request timeout of the
-/// console's web page.
+/// Timeout for a scan, including its wait for other scans. It is shorter than the request timeout
+/// of the console's web page.
 pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Maximum locks of a scan.
+/// Maximum number of locks that a scan returns.
 const MAX_LOCKS: usize = 500;
 /// Maximum keys, and maximum waiters, that are listed for a transaction.
 const MAX_LISTED: usize = 5;
@@ -48,7 +48,7 @@ impl ScannedLocks {
     }
 
     /// Lists the transactions, oldest first, without the keys that the caller may not read.
-    pub(super) fn document(&self, caller: &Permissions) -> Value {
+    pub(super) fn to_json(&self, caller: &Permissions) -> Value {
         let mut by_start = BTreeMap::<u64, Vec<&TxnLock>>::new();
         for lock in &self.locks {
             by_start.entry(lock.start.as_u64()).or_default().push(lock);

@@ -65,14 +65,15 @@ impl ConsoleSource {
             return Ok(client);
         }
         let options = PlacementOptions { deadline: DEADLINE, ..PlacementOptions::default() };
-        let own = std::slice::from_ref(&self.member.address);
-        let client = PlacementClient::connect_with(self.dialer.clone(), 0, own, options).await?;
+        let own_address = std::slice::from_ref(&self.member.address);
+        let client =
+            PlacementClient::connect_with(self.dialer.clone(), 0, own_address, options).await?;
         Ok(self.client.get_or_init(|| client))
     }
 
     /// Returns the last known cluster state, its age, and the error of the last refresh, if any.
     pub(super) async fn overview(&self, max_age: Duration) -> Value {
-        let cached = self.refreshed(max_age).await;
+        let cached = self.refresh_if_stale(max_age).await;
         json!({
             "member": self.member.name,
             "error": cached.error,
@@ -81,13 +82,16 @@ impl ConsoleSource {
         })
     }
 
-    async fn refreshed(&self, max_age: Duration) -> tokio::sync::MutexGuard<'_, CachedOverview> {
+    async fn refresh_if_stale(
+        &self,
+        max_age: Duration,
+    ) -> tokio::sync::MutexGuard<'_, CachedOverview> {
         let mut cached = self.overview.lock().await;
         if cached.last_fetch.is_none_or(|at| at.elapsed() >= max_age) {
             // The event stream has no deadline of its own.
-            let last_fetch = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
+            let result = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
             let timed_out = |_| Err(CliFailure::unavailable("the leader stopped responding"));
-            match last_fetch.unwrap_or_else(timed_out) {
+            match result.unwrap_or_else(timed_out) {
                 Ok(cluster) => {
                     (cached.last_success, cached.error) = (Some((Instant::now(), cluster)), None)
                 }
@@ -107,9 +111,9 @@ impl ConsoleSource {
         )?;
         self.sampler.set_stores(&report.status);
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
-        let newest = events::retained(client, newest).await?;
+        let newest = events::fetch_retained(client, newest).await?;
         Ok(json!({
-            "status": status::document(&report, &health::evaluate(&report)),
+            "status": status::to_json(&report, &health::evaluate(&report)),
             "store_details": store_details(&report.status),
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::to_json).collect::<Value>(),
@@ -149,6 +153,6 @@ async fn keep_sampling(source: Weak<ConsoleSource>) {
         // The charts cannot start until an overview has listed the stores.
         let max_age =
             if source.sampler.has_stores() { IDLE_REFRESH_INTERVAL } else { SAMPLE_EVERY };
-        drop(source.refreshed(max_age).await);
+        drop(source.refresh_if_stale(max_age).await);
     }
 }

@@ -67,7 +67,7 @@ pub async fn recover(command: RecoverCommand) -> CliResult {
             if !plan.orders.is_empty() {
                 file::write(&file, &plan)?;
             }
-            show::ranges(&plan, admin.output_args.format())?;
+            show::print_ranges(&plan, admin.output_args.format())?;
             output::note(&show::advice(&plan, &file));
             Ok(())
         }
@@ -75,7 +75,7 @@ pub async fn recover(command: RecoverCommand) -> CliResult {
             let plan = file::read(&file)?;
             check_accepted(&plan, &accept_empty)?;
             apply(&plan, &admin).await?;
-            show::ranges(&plan, admin.output_args.format())?;
+            show::print_ranges(&plan, admin.output_args.format())?;
             output::note(&format!(
                 "{} recovered, with one voter each; placement adds replicas if there are enough \
                  stores: see `quorate status`",
@@ -148,7 +148,7 @@ fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
     Err(CliFailure::error(format!(
         "no store has any data of {}: to accept the loss of these keys, pass --accept-empty {}",
         keys.join(", "),
-        show::list(empty)
+        show::join_ids(empty)
     )))
 }
 

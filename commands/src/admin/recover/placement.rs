@@ -46,16 +46,16 @@ pub struct RebuildArgs {
 }
 
 fn address(text: &str) -> Result<String, &'static str> {
-    listen::dialable(text).map(|()| text.to_owned())
+    listen::check_dialable(text).map(|()| text.to_owned())
 }
 
-fn failed(error: PlacementError) -> CliFailure {
+fn to_failure(error: PlacementError) -> CliFailure {
     CliFailure::error(error.to_string())
 }
 
 pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     let former = args.from.as_ref().map(|path| {
-        MemberDataDir::open_former(path).map_err(failed)?.ok_or_else(|| {
+        MemberDataDir::open_former(path).map_err(to_failure)?.ok_or_else(|| {
             let message = "holds no placement member's state: fix --from, or use only --stores";
             CliFailure::error(format!("{} {message}", path.display()))
         })
@@ -87,13 +87,13 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     if args.from.as_ref() == Some(&args.data) {
         return Err(not_empty());
     }
-    let dir = MemberDataDir::open_empty(&args.data).map_err(failed)?.ok_or_else(not_empty)?;
+    let dir = MemberDataDir::open_empty(&args.data).map_err(to_failure)?.ok_or_else(not_empty)?;
     let lost = args.lost.iter().map(|store| store.0).collect();
     // The stores recognize the former placement group by its ids, which are below this value.
     let id_floor = rebuilt.counters.last_id;
     stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
-    former.iter().try_for_each(MemberDataDir::supersede).map_err(failed)?;
-    dir.bootstrap(rebuilt).map_err(failed)?;
+    former.iter().try_for_each(MemberDataDir::supersede).map_err(to_failure)?;
+    dir.bootstrap(rebuilt).map_err(to_failure)?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
     output::note(&format!(
         "Rebuilt. Never start a former member again. Start the new one, then let others join:\n  \
@@ -152,7 +152,7 @@ async fn check_stopped(
     members.extend(&connection.placement);
     members.insert(&args.advertise);
     let probes = members.into_iter().map(|address| async move {
-        (connection.link(address).ok()?.placement_cluster_id().await? == stores.cluster_id)
+        (connection.recovery_link(address).ok()?.placement_cluster_id().await? == stores.cluster_id)
             .then_some(address)
     });
     match join_all(probes).await.into_iter().flatten().next() {

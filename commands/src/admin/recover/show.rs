@@ -10,7 +10,7 @@ use crate::exit::CliResult;
 use crate::output::{self, Format, Table, plural};
 
 /// Prints one row for each range without a majority.
-pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
+pub(super) fn print_ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
     let mut table = Table::new(&[
         "region",
         "start",
@@ -79,7 +79,7 @@ pub(super) fn advice(plan: &RecoveryPlan, file: &Path) -> String {
     if !plan.lost.is_empty() {
         message += &format!(
             "; {} will be fenced permanently",
-            list(plan.lost.iter().copied().map(StoreId))
+            join_ids(plan.lost.iter().copied().map(StoreId))
         );
     }
     let file = file.to_string_lossy();
@@ -87,8 +87,10 @@ pub(super) fn advice(plan: &RecoveryPlan, file: &Path) -> String {
     message +=
         &format!("\nNothing has changed yet. To apply the plan:\n  quorate recover apply {file}");
     if lost_ranges(plan).next().is_some() {
-        message +=
-            &format!(" --accept-empty {}", list(lost_ranges(plan).map(RecoveredRange::region_id)));
+        message += &format!(
+            " --accept-empty {}",
+            join_ids(lost_ranges(plan).map(RecoveredRange::region_id))
+        );
     }
     message
 }
@@ -99,6 +101,6 @@ pub(super) fn lost_ranges(plan: &RecoveryPlan) -> impl Iterator<Item = &Recovere
 }
 
 /// Joins ids with commas, as flags expect them.
-pub(super) fn list(ids: impl IntoIterator<Item = impl ToString>) -> String {
+pub(super) fn join_ids(ids: impl IntoIterator<Item = impl ToString>) -> String {
     ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(",")
 }

@@ -9,7 +9,7 @@ use quorate_client::placement::{PlacementOptions, RecoveryLink};
 use quorate_proto::StoreId;
 use quorate_proto::wire::recovery::{FenceRequest, PrepareResponse, RecoveryOrder, StoreSurvey};
 
-use super::show::list;
+use super::show::join_ids;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 
@@ -47,7 +47,7 @@ impl SurveyedStores {
         connection: &ConnectArgs,
     ) {
         let responses = addresses.iter().map(|address| async move {
-            let link = connection.link(address).map_err(|failure| failure.message)?;
+            let link = connection.recovery_link(address).map_err(|failure| failure.message)?;
             link.survey().await.map(|survey| (link, survey))
         });
         for (response, address) in join_all(responses).await.into_iter().zip(addresses) {
@@ -89,9 +89,9 @@ impl SurveyedStores {
         Err(CliFailure::unavailable(format!(
             "no response from {} ({first} at {address}: {}); restart them if possible, which loses \
              no data; if they are permanently lost, plan with --lost {}",
-            list(silent.clone()),
+            join_ids(silent.clone()),
             why.unwrap_or("another store has this address"),
-            list(lost.iter().chain(silent))
+            join_ids(lost.iter().chain(silent))
         )))
     }
 
@@ -114,7 +114,7 @@ impl SurveyedStores {
 
 impl ConnectArgs {
     /// Returns a recovery client for the process at `address`.
-    pub(super) fn link(&self, address: &str) -> CliResult<RecoveryLink> {
+    pub(super) fn recovery_link(&self, address: &str) -> CliResult<RecoveryLink> {
         let deadline = Duration::from_secs(self.timeout);
         Ok(RecoveryLink::new(
             &self.dialer()?,

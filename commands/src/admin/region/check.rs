@@ -91,11 +91,11 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
     let (mut degraded, mut unavailable) = (0, 0);
     for (group, result) in groups.iter().zip(&outcomes) {
         let name = json!(CheckHistory::group_name(*group));
-        let unchecked = |outcome: &str, note: &str| {
+        let unchecked = |verdict: &str, note: &str| {
             let (none, empty) = (|| Value::Null, || json!([]));
             vec![
                 name.clone(),
-                json!(outcome),
+                json!(verdict),
                 none(),
                 none(),
                 none(),
@@ -179,14 +179,14 @@ async fn check_group(
 }
 
 fn row(report: &CheckReport) -> Vec<Value> {
-    let (group, outcome) = (RegionId(report.region_id), judge(report));
+    let (group, verdict) = (RegionId(report.region_id), judge(report));
     let name = |replica: &CheckedReplica| match group {
         PLACEMENT_GROUP => format!("placement/{}", replica.node_id),
         _ => StoreId(replica.node_id).to_string(),
     };
     let checksums = || report.replicas.iter().filter_map(|it| Some((name(it), it.checksum?)));
     let (mut shown, mut divergent, mut notes) = (checksums().next().map(|it| it.1), vec![], vec![]);
-    match &outcome {
+    match &verdict {
         ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => {}
         ConsistencyVerdict::Divergent { majority, .. } => {
             shown = Some(*majority);
@@ -211,7 +211,7 @@ fn row(report: &CheckReport) -> Vec<Value> {
     notes.extend(missing.map(|it| format!("{} has no checksum: {}", name(it), it.error)));
     vec![
         json!(CheckHistory::group_name(group)),
-        json!(outcome.name()),
+        json!(verdict.name()),
         json!(shown.map(|sum| sum.index)),
         json!(shown.map(|sum| sum.entries)),
         json!(shown.map(|sum| sum.bytes)),

@@ -14,7 +14,7 @@ use crate::output::{self, Format, Table};
 /// Formats the response in the given output format.
 pub(super) fn render(response: &ExplainRegionResponse, format: Format, now: SystemTime) -> String {
     match format {
-        Format::Json => format!("{}\n", document(response, now)),
+        Format::Json => format!("{}\n", to_json(response, now)),
         Format::Table => page(response, now),
         Format::Plain => lines(response, now),
     }
@@ -24,7 +24,7 @@ pub(super) fn render(response: &ExplainRegionResponse, format: Format, now: Syst
 fn properties(response: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
     let region = response.region.clone().unwrap_or_default();
     let epoch = region.region_epoch.unwrap_or_default();
-    let leader = response.replicas.iter().find(|replica| replica.leader).and_then(|one| one.peer);
+    let leader = response.replicas.iter().find(|replica| replica.leader).and_then(|it| it.peer);
     let voters = region.peers.iter().filter(|peer| peer.role == 0).count();
     let rate =
         |bytes, keys| format!("{}/s, {} keys/s", output::bytes(bytes), output::count(keys as f64));
@@ -46,7 +46,7 @@ fn properties(response: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
         ),
         ("written", rate(response.written_bytes_per_second, response.written_keys_per_second)),
         ("read", format!("{} keys/s", output::count(response.read_keys_per_second as f64))),
-        // Reported only while the region is changing, so later writes are not reflected.
+        // Stores report the last index only while the region is changing, so it may be stale.
         (
             "last entry",
             if response.last_index == 0 { String::new() } else { response.last_index.to_string() },
@@ -64,7 +64,7 @@ fn page(response: &ExplainRegionResponse, now: SystemTime) -> String {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{line}");
     }
-    let _ = write!(text, "\n{}", replicas::peers(response).render(Format::Table));
+    let _ = write!(text, "\n{}", replicas::peer_table(response).render(Format::Table));
     let _ = match &response.operator {
         Some(operator) => write!(text, "\n{}", operator::format_steps(operator, now)),
         None => writeln!(text, "\nno operator is running"),
@@ -90,7 +90,7 @@ fn lines(response: &ExplainRegionResponse, now: SystemTime) -> String {
             let _ = writeln!(text, "{kind}\t{line}");
         }
     };
-    add("replica", &replicas::peers(response));
+    add("replica", &replicas::peer_table(response));
     add("operator", &operator::table(response.operator.as_slice(), now));
     add("member", &member::table(&response.lifecycles, now));
     add("decision", &decisions(&response.decisions));
@@ -98,12 +98,12 @@ fn lines(response: &ExplainRegionResponse, now: SystemTime) -> String {
 }
 
 /// Converts the response to JSON.
-pub(in crate::admin) fn document(response: &ExplainRegionResponse, now: SystemTime) -> Value {
+pub(in crate::admin) fn to_json(response: &ExplainRegionResponse, now: SystemTime) -> Value {
     let property_rows = properties(response).into_iter();
     let mut document: serde_json::Map<String, Value> =
         property_rows.map(|(name, value)| (name.replace(' ', "_"), json!(value))).collect();
-    document.insert("replicas".to_owned(), replicas::peers(response).to_json());
-    document.insert("snapshots".to_owned(), replicas::snapshots(response).to_json());
+    document.insert("replicas".to_owned(), replicas::peer_table(response).to_json());
+    document.insert("snapshots".to_owned(), replicas::snapshot_table(response).to_json());
     let operator = response.operator.as_ref().map(operator::to_json);
     document.insert("operator".to_owned(), operator.unwrap_or(Value::Null));
     document.insert("members".to_owned(), member::table(&response.lifecycles, now).to_json());

@@ -47,14 +47,14 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     let (id, target) = placement.merge_region(source, into).await?;
     let format = common.output_args.format();
     if no_wait {
-        return operator::accepted(id, &format!("merging {source} into {target}"), format);
+        return operator::report_accepted(id, &format!("merging {source} into {target}"), format);
     }
     output::note(&format!("merging {source} into {target} (operator {id})"));
-    let ended = follow(&placement, id, source).await?;
-    let merged = match &ended {
+    let final_status = follow(&placement, id, source).await?;
+    let merged = match &final_status {
         None => true,
-        Some(ended) => match ended.kind.as_str() {
-            "merge" => ended.ended == "done",
+        Some(status) => match status.kind.as_str() {
+            "merge" => status.ended == "done",
             // The operator became a rollback. If the source is gone, the merge committed first.
             _ => placement.get_region_by_id(source).await?.is_none(),
         },
@@ -71,7 +71,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
             }
         };
     }
-    let why = ended.map(|ended| ended.reason).unwrap_or_default();
+    let why = final_status.map(|status| status.reason).unwrap_or_default();
     Err(CliFailure::error(format!(
         "failed to merge {source} into {target} ({why}); see `quorate region explain {source}`"
     )))

@@ -180,12 +180,12 @@ pub async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::Peers { region, common } => {
             let placement = common.connection.placement_client().await?;
             let response = placement.explain_region(region).await?;
-            output::emit(&replicas::peers(&response).render(common.output_args.format()))
+            output::emit(&replicas::peer_table(&response).render(common.output_args.format()))
         }
         RegionCommand::SnapshotInfo { region, common } => {
             let placement = common.connection.placement_client().await?;
             let response = placement.explain_region(region).await?;
-            let snapshots = replicas::snapshots(&response);
+            let snapshots = replicas::snapshot_table(&response);
             if snapshots.is_empty() {
                 output::note(&format!("no snapshot is being sent to a replica of {region}"));
             }
@@ -224,7 +224,7 @@ async fn change(
     };
     let placement = common.connection.placement_client().await?;
     let operator = placement.change_replica(request).await?;
-    super::operator::accepted(operator, &message, common.output_args.format())
+    super::operator::report_accepted(operator, &message, common.output_args.format())
 }
 
 async fn find(

@@ -11,7 +11,7 @@ use super::role_name;
 use crate::output::{self, Table};
 
 /// Returns a table of the replicas with their roles and replication progress.
-pub(super) fn peers(response: &ExplainRegionResponse) -> Table {
+pub(super) fn peer_table(response: &ExplainRegionResponse) -> Table {
     let mut table = Table::new(&[
         "replica",
         "store",
@@ -37,14 +37,14 @@ pub(super) fn peers(response: &ExplainRegionResponse) -> Table {
                 index => json!(response.last_index.saturating_sub(index)),
             },
             index_or_null(replica.unapplied),
-            json!(output::time(Duration::from_millis(replica.silent_ms))),
+            json!(output::format_duration(Duration::from_millis(replica.silent_ms))),
         ]);
     }
     table
 }
 
 /// Returns a table of the snapshots in flight.
-pub(super) fn snapshots(response: &ExplainRegionResponse) -> Table {
+pub(super) fn snapshot_table(response: &ExplainRegionResponse) -> Table {
     let mut table = Table::new(&["replica", "store", "sent", "of", "share"]);
     for replica in response.replicas.iter().filter(|replica| replica.snapshot_total_bytes > 0) {
         let peer = replica.peer.unwrap_or_default();
@@ -102,9 +102,12 @@ mod tests {
             ..ExplainRegionResponse::default()
         };
         assert_eq!(
-            peers(&response).render(Format::Plain),
+            peer_table(&response).render(Format::Plain),
             "p7\ts1\tvoter\tleader\tup\t50\t2\t-\t0 µs\np9\ts4\tlearner\t-\tup\t-\t-\t1200\t40 ms\n"
         );
-        assert_eq!(snapshots(&response).render(Format::Plain), "p9\ts4\t512 B\t2.0 KiB\t25 %\n");
+        assert_eq!(
+            snapshot_table(&response).render(Format::Plain),
+            "p9\ts4\t512 B\t2.0 KiB\t25 %\n"
+        );
     }
 }

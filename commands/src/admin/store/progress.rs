@@ -13,7 +13,7 @@ pub(super) struct RemovalSample {
     /// Time since the watch started.
     pub(super) at: Duration,
     /// Number of remaining replicas.
-    pub(super) left: u64,
+    pub(super) remaining_replicas: u64,
     /// Regions that the store still leads.
     pub(super) leaders: u64,
 }
@@ -35,8 +35,12 @@ impl RemovalProgress {
 
     /// Records a sample.
     pub(super) fn sample(&mut self, sample: RemovalSample) {
-        self.total = self.total.max(sample.left);
-        if self.last.as_ref().is_none_or(|last| last.left != sample.left) {
+        self.total = self.total.max(sample.remaining_replicas);
+        if self
+            .last
+            .as_ref()
+            .is_none_or(|last| last.remaining_replicas != sample.remaining_replicas)
+        {
             self.moved_at = sample.at;
         }
         self.first.get_or_insert_with(|| sample.clone());
@@ -51,15 +55,18 @@ impl RemovalProgress {
     /// Estimates the remaining time from the rate so far. Returns `None` until a replica has moved.
     pub(super) fn eta(&self) -> Option<Duration> {
         let (first, last) = (self.first.as_ref()?, self.last.as_ref()?);
-        let moved = first.left.checked_sub(last.left).filter(|moved| *moved > 0)?;
+        let moved = first
+            .remaining_replicas
+            .checked_sub(last.remaining_replicas)
+            .filter(|moved| *moved > 0)?;
         let took = last.at.saturating_sub(first.at);
-        Some(took.mul_f64(last.left as f64 / moved as f64))
+        Some(took.mul_f64(last.remaining_replicas as f64 / moved as f64))
     }
 
     /// Formats a progress bar with the replica count and the ETA.
     pub(super) fn line(&self) -> String {
         let Some(last) = &self.last else { return "waiting for placement".to_owned() };
-        let gone = self.total.saturating_sub(last.left);
+        let gone = self.total.saturating_sub(last.remaining_replicas);
         let mut line = format!(
             "{} {gone} of {} gone",
             screen::bar(gone, self.total),
@@ -69,7 +76,7 @@ impl RemovalProgress {
             line += &format!(", still leads {}", output::plural(last.leaders, "region"));
         }
         if let Some(eta) = self.eta() {
-            line += &format!(", ETA {}", output::time(eta));
+            line += &format!(", ETA {}", output::format_duration(eta));
         }
         line
     }
@@ -96,23 +103,27 @@ mod tests {
     use super::*;
 
     fn sample(at: u64, left: u64) -> RemovalSample {
-        RemovalSample { at: Duration::from_secs(at), left, leaders: left / 3 }
+        RemovalSample { at: Duration::from_secs(at), remaining_replicas: left, leaders: left / 3 }
     }
 
     #[test]
     fn eta_is_estimated_from_the_rate_so_far() {
-        let mut leaving = RemovalProgress::new(24);
-        assert_eq!(leaving.eta(), None);
-        leaving.sample(sample(0, 24));
-        assert_eq!(leaving.eta(), None, "nothing has moved");
-        leaving.sample(sample(10, 18));
-        assert_eq!(leaving.eta(), Some(Duration::from_secs(30)));
-        let line = leaving.line();
+        let mut progress = RemovalProgress::new(24);
+        assert_eq!(progress.eta(), None);
+        progress.sample(sample(0, 24));
+        assert_eq!(progress.eta(), None, "nothing has moved");
+        progress.sample(sample(10, 18));
+        assert_eq!(progress.eta(), Some(Duration::from_secs(30)));
+        let line = progress.line();
         assert!(line.ends_with("6 of 24 replicas gone, still leads 6 regions, ETA 30 s"), "{line}");
-        leaving.sample(sample(40, 18));
-        assert_eq!(leaving.stalled_for(), Duration::from_secs(30));
-        leaving.sample(sample(41, 0));
-        assert!(leaving.line().ends_with("24 of 24 replicas gone, ETA 0 µs"), "{}", leaving.line());
+        progress.sample(sample(40, 18));
+        assert_eq!(progress.stalled_for(), Duration::from_secs(30));
+        progress.sample(sample(41, 0));
+        assert!(
+            progress.line().ends_with("24 of 24 replicas gone, ETA 0 µs"),
+            "{}",
+            progress.line()
+        );
     }
 
     #[test]

@@ -141,7 +141,7 @@ fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<Strin
              while it still serves"
         )));
     }
-    Ok(output::time(std::time::Duration::from_millis(old_store.silent_ms)))
+    Ok(output::format_duration(std::time::Duration::from_millis(old_store.silent_ms)))
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
             }
             Ok(Some(rows)) => {
                 failures = 0;
-                screen.rows(rows);
+                screen.set_rows(rows);
             }
             Err(failure) if failures >= MAX_FAILED_POLLS => return Err(failure),
             Err(_) => failures += 1,
@@ -83,12 +83,13 @@ impl RemovalWatcher {
             _ => {}
         }
         let regions = placement.scan_regions(Bytes::new(), Bytes::new(), MAX_REGIONS).await?;
-        let hosted: Vec<&RegionInfo> = regions.iter().filter(|info| hosts(info, store)).collect();
+        let hosted: Vec<&RegionInfo> =
+            regions.iter().filter(|info| has_replica_on(info, store)).collect();
         let leads =
             hosted.iter().filter(|info| info.leader.is_some_and(|peer| peer.store == store));
         self.progress.sample(RemovalSample {
             at: self.started_at.elapsed(),
-            left: hosted.len() as u64,
+            remaining_replicas: hosted.len() as u64,
             leaders: leads.count() as u64,
         });
         let mut rows = vec![self.progress.line()];
@@ -129,7 +130,7 @@ impl RemovalWatcher {
     }
 }
 
-fn hosts(info: &RegionInfo, store: StoreId) -> bool {
+fn has_replica_on(info: &RegionInfo, store: StoreId) -> bool {
     info.region.peers.iter().any(|peer| peer.store == store)
 }
 

@@ -63,14 +63,14 @@ pub async fn top(args: &TopArgs) -> CliResult {
         tokio::time::sleep(Duration::from_secs(args.interval)).await;
         Some((sampler.sample(REGIONS_PER_REFRESH).await, sampler))
     }));
-    let mut ended = pin!(terminal::exit_signal()?);
+    let mut exit_signal = pin!(terminal::exit_signal()?);
     let _guard = TerminalGuard::full_screen().map_err(terminal::failure)?;
     let (sender, mut events) = mpsc::channel(16);
     std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
     loop {
         draw(&mut view).map_err(terminal::failure)?;
         tokio::select! {
-            () = &mut ended => return Ok(()),
+            () = &mut exit_signal => return Ok(()),
             Some(sample) = samples.next() => view.update(sample.map_err(|error| error.to_string())),
             Some(event) = events.recv() => {
                 let Event::Key(key) = event.map_err(terminal::failure)? else { continue };

@@ -1,5 +1,5 @@
 //! Samples the cluster for `top`. Each region's load needs its own RPC, so in a large cluster the
-//! regions are sampled round-robin, and only the busiest ones on every refresh.
+//! regions are sampled round-robin, and only the busiest ones are sampled on every refresh.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,14 +76,14 @@ impl TopOrder {
 /// Samples region load round-robin and keeps each region's latest figures.
 pub(super) struct TopSampler {
     placement: PlacementClient,
-    known: BTreeMap<RegionId, TopRegion>,
+    known_regions: BTreeMap<RegionId, TopRegion>,
     /// Regions not yet sampled in the current pass over all regions.
-    waiting: Vec<TopRegion>,
+    unsampled_regions: Vec<TopRegion>,
 }
 
 impl TopSampler {
     pub(super) fn new(placement: PlacementClient) -> Self {
-        Self { placement, known: BTreeMap::new(), waiting: Vec::new() }
+        Self { placement, known_regions: BTreeMap::new(), unsampled_regions: Vec::new() }
     }
 
     /// Samples the busiest regions and the next `count` regions in round-robin order.
@@ -91,15 +91,16 @@ impl TopSampler {
         let placement = &self.placement;
         let (report, operators) =
             tokio::try_join!(ClusterReport::fetch(placement), placement.operators(0, false))?;
-        if self.waiting.is_empty() && report.status.bootstrapped {
+        if self.unsampled_regions.is_empty() && report.status.bootstrapped {
             let regions = placement.scan_regions("", "", 0).await?;
             let ids: BTreeSet<RegionId> = regions.iter().map(|info| info.region.id).collect();
-            self.known.retain(|id, _| ids.contains(id));
-            self.waiting = regions.into_iter().rev().map(TopRegion::unmeasured).collect();
+            self.known_regions.retain(|id, _| ids.contains(id));
+            self.unsampled_regions = regions.into_iter().rev().map(TopRegion::unmeasured).collect();
         }
-        let mut busiest: Vec<TopRegion> = self.known.values().cloned().collect();
+        let mut busiest: Vec<TopRegion> = self.known_regions.values().cloned().collect();
         TopOrder::Load.sort(&mut busiest);
-        let next_regions = self.waiting.split_off(self.waiting.len().saturating_sub(count));
+        let next_regions =
+            self.unsampled_regions.split_off(self.unsampled_regions.len().saturating_sub(count));
         let selected = busiest.into_iter().take(BUSIEST).chain(next_regions);
         let selected: BTreeMap<_, _> = selected.map(|region| (region.id, region)).collect();
         let mut responses = stream::iter(selected)
@@ -111,15 +112,16 @@ impl TopSampler {
                     let (reads, writes) =
                         (response.read_keys_per_second, response.written_keys_per_second);
                     let (bytes, keys) = (response.approximate_bytes, response.approximate_keys);
-                    self.known.insert(region.id, TopRegion { reads, writes, bytes, keys, ..region })
+                    self.known_regions
+                        .insert(region.id, TopRegion { reads, writes, bytes, keys, ..region })
                 }
                 // The region was merged after it was listed.
                 Err(Error::Refused { .. } | Error::InvalidArgument(_)) => {
-                    self.known.remove(&region.id)
+                    self.known_regions.remove(&region.id)
                 }
                 Err(error) => return Err(error),
             };
         }
-        Ok(TopSample { report, operators, regions: self.known.values().cloned().collect() })
+        Ok(TopSample { report, operators, regions: self.known_regions.values().cloned().collect() })
     }
 }

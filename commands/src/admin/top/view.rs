@@ -27,14 +27,15 @@ pub(super) struct TopView {
     /// The error of the last refresh, if the sample is stale.
     refresh_error: Option<String>,
     order: TopOrder,
-    /// Number of regions scrolled off the top; `page` is the number of visible ones.
-    scrolled: usize,
-    page: usize,
+    /// Number of regions scrolled off the top.
+    scroll_offset: usize,
+    /// Number of visible regions.
+    page_rows: usize,
 }
 
 impl TopView {
     pub(super) fn new(sample: TopSample, order: TopOrder) -> Self {
-        Self { sample, refresh_error: None, order, scrolled: 0, page: 0 }
+        Self { sample, refresh_error: None, order, scroll_offset: 0, page_rows: 0 }
     }
 
     pub(super) fn update(&mut self, sample: Result<TopSample, String>) {
@@ -42,16 +43,18 @@ impl TopView {
     }
 
     pub(super) fn on_key(&mut self, key: KeyCode) {
-        (self.order, self.scrolled) = match key {
+        (self.order, self.scroll_offset) = match key {
             KeyCode::Char('l') => (TopOrder::Load, 0),
             KeyCode::Char('r') => (TopOrder::Reads, 0),
             KeyCode::Char('w') => (TopOrder::Writes, 0),
             KeyCode::Char('s') => (TopOrder::Size, 0),
             KeyCode::Char('k') => (TopOrder::Key, 0),
-            KeyCode::Up => (self.order, self.scrolled.saturating_sub(1)),
-            KeyCode::Down => (self.order, self.scrolled + 1),
-            KeyCode::PageUp => (self.order, self.scrolled.saturating_sub(self.page)),
-            KeyCode::PageDown | KeyCode::Char(' ') => (self.order, self.scrolled + self.page),
+            KeyCode::Up => (self.order, self.scroll_offset.saturating_sub(1)),
+            KeyCode::Down => (self.order, self.scroll_offset + 1),
+            KeyCode::PageUp => (self.order, self.scroll_offset.saturating_sub(self.page_rows)),
+            KeyCode::PageDown | KeyCode::Char(' ') => {
+                (self.order, self.scroll_offset + self.page_rows)
+            }
             KeyCode::Home => (self.order, 0),
             KeyCode::End => (self.order, self.sample.regions.len()),
             _ => return,
@@ -69,12 +72,12 @@ impl TopView {
         ];
         match format {
             Format::Table => {
-                let filled = tables.iter().filter(|(_, table)| !table.is_empty());
-                let texts: Vec<String> = filled.map(|(_, table)| table.render(format)).collect();
-                format!("{}\n\n{}", output::folded(&health.to_string()), texts.join("\n"))
+                let non_empty = tables.iter().filter(|(_, table)| !table.is_empty());
+                let texts: Vec<String> = non_empty.map(|(_, table)| table.render(format)).collect();
+                format!("{}\n\n{}", output::fold_to_terminal(&health.to_string()), texts.join("\n"))
             }
             Format::Plain => {
-                let texts = tables.map(|(name, table)| table.labelled(name));
+                let texts = tables.map(|(name, table)| table.render_labelled(name));
                 format!("health\t{health}\n{}", texts.concat())
             }
             Format::Json => {
@@ -109,25 +112,31 @@ impl TopView {
         let mut lines: Vec<_> = headline.map(|line| line.to_owned().with(colour)).collect();
 
         let stores = self.stores(Format::Table);
-        lines.extend(section(&stores.without(dropped(&stores, width)), (height / 4).max(3), width));
+        lines.extend(section(
+            &stores.without(columns_to_drop(&stores, width)),
+            (height / 4).max(3),
+            width,
+        ));
         if !self.sample.operators.is_empty() && height >= 20 {
             lines.extend(section(&operator::table(&self.sample.operators, now), height / 8, width));
         }
 
         let all = &self.sample.regions;
         // Reserve three lines: a blank one, the header and the help line.
-        self.page = height.saturating_sub(lines.len() + 3).min(all.len());
-        self.scrolled = self.scrolled.min(all.len() - self.page);
-        let table =
-            |key_width| self.regions(&all[self.scrolled..][..self.page], Format::Table, key_width);
-        let dropped = dropped(&table(KEY_WIDTH), width);
+        self.page_rows = height.saturating_sub(lines.len() + 3).min(all.len());
+        self.scroll_offset = self.scroll_offset.min(all.len() - self.page_rows);
+        let table = |key_width| {
+            self.regions(&all[self.scroll_offset..][..self.page_rows], Format::Table, key_width)
+        };
+        let dropped = columns_to_drop(&table(KEY_WIDTH), width);
         let fitted = |key_width| table(key_width).without(dropped);
         let widths: Vec<usize> = (1..=output::MAX_WIDTH).collect();
         let key_width = widths.partition_point(|key_width| fits(&fitted(*key_width), width));
-        lines.extend(section(&fitted(key_width.max(1)), self.page, width));
+        lines.extend(section(&fitted(key_width.max(1)), self.page_rows, width));
 
         let order = format!("{:?}", self.order).to_lowercase();
-        let (first, last) = (self.scrolled + self.page.min(1), self.scrolled + self.page);
+        let (first, last) =
+            (self.scroll_offset + self.page_rows.min(1), self.scroll_offset + self.page_rows);
         let help = format!(
             "q quit · {first}-{last} of {} by {order} · ↑↓ · l load, r reads, w writes, s size, k key",
             all.len()
@@ -216,18 +225,18 @@ fn size(bytes: u64, format: Format) -> Value {
 }
 
 fn fits(table: &Table, width: usize) -> bool {
-    table.aligned().lines().all(|line| line.width() <= width)
+    table.render_aligned().lines().all(|line| line.width() <= width)
 }
 
 /// Returns the fewest columns that must be dropped for the table to fit.
-fn dropped(table: &Table, width: usize) -> &'static [&'static str] {
+fn columns_to_drop(table: &Table, width: usize) -> &'static [&'static str] {
     let mut choices = (0..OPTIONAL_COLUMNS.len()).map(|count| &OPTIONAL_COLUMNS[..count]);
     choices.find(|columns| fits(&table.without(columns), width)).unwrap_or(&OPTIONAL_COLUMNS)
 }
 
 /// Renders a blank line, the header, and up to `max_rows` rows.
 fn section(table: &Table, max_rows: usize, width: usize) -> Vec<StyledContent<String>> {
-    let text = table.aligned();
+    let text = table.render_aligned();
     let (header, rows) = text.split_once('\n').unwrap_or_default();
     let mut rows: Vec<_> = rows.lines().map(|row| row.to_owned().stylize()).collect();
     if rows.len() > max_rows {
@@ -244,8 +253,8 @@ fn truncate(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text;
     }
-    let starts = text.char_indices().map(|(end, _)| &text[..end]);
-    starts.take_while(|start| start.width() < width).last().unwrap_or_default().to_owned() + "…"
+    let prefixes = text.char_indices().map(|(end, _)| &text[..end]);
+    prefixes.take_while(|prefix| prefix.width() < width).last().unwrap_or_default().to_owned() + "…"
 }
 
 #[cfg(test)]

@@ -114,8 +114,8 @@ impl Hinter for ShellHinter {
         if !colours {
             return names();
         }
-        let history_hinter = self.history_hinter.handle(line, at, history, false, cwd);
-        if history_hinter.is_empty() { names() } else { history_hinter }.dim().to_string()
+        let history_hint = self.history_hinter.handle(line, at, history, false, cwd);
+        if history_hint.is_empty() { names() } else { history_hint }.dim().to_string()
     }
     fn complete_hint(&self) -> String {
         self.history_hinter.complete_hint()
@@ -155,7 +155,7 @@ impl ShellCompleter {
         let mut completions: Vec<String> = if words.is_empty() || words == ["help"] {
             self.grammar.get_subcommands().map(|command| command.get_name().to_owned()).collect()
         } else {
-            let (command, arguments) = syntax::expected(&self.grammar, &words)?;
+            let (command, arguments) = syntax::expected_arguments(&self.grammar, &words)?;
             match arguments.first().filter(|_| !partial.starts_with('-')) {
                 Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
                     let is_txn = words.iter().any(|word| word == "--txn");
@@ -173,7 +173,7 @@ impl ShellCompleter {
                 }
             }
         };
-        completions.retain(|offer| offer.starts_with(partial));
+        completions.retain(|completion| completion.starts_with(partial));
         Some(completions)
     }
 
@@ -185,13 +185,13 @@ impl ShellCompleter {
             let at = key.iter().skip(partial.len()).position(is_separator)?;
             Some(key.slice(..=partial.len() + at))
         };
-        let offer = |key: &Bytes| syntax::word(dir(key).as_ref().unwrap_or(key));
+        let completion = |key: &Bytes| syntax::escape_key(dir(key).as_ref().unwrap_or(key));
         let mut completions = Vec::new();
         while completions.len() < MAX_COMPLETIONS - 1 {
             let Some(key) = view.first_key(KeyRange { start, end: end.clone() }).await? else {
                 return Ok(completions);
             };
-            completions.push(offer(&key));
+            completions.push(completion(&key));
             start = match dir(&key) {
                 Some(dir) => prefix(dir).into_key_range().end,
                 None => [key.as_ref(), &[0]].concat().into(),
@@ -200,7 +200,10 @@ impl ShellCompleter {
         // Tab inserts the common prefix of the completions. Include the last matching key, so that
         // this prefix is shared by all matching keys even though the list is truncated.
         completions.extend(
-            view.scan(KeyRange { start, end }, 1, true).await?.iter().map(|(key, _)| offer(key)),
+            view.scan(KeyRange { start, end }, 1, true)
+                .await?
+                .iter()
+                .map(|(key, _)| completion(key)),
         );
         Ok(completions)
     }

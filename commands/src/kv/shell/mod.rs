@@ -28,9 +28,9 @@ pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
     cluster.client().await?;
     let mut shell = KvShell { cluster, grammar: syntax::grammar() };
     if terminal::is_interactive() && io::stderr().is_terminal() {
-        until(terminal::signalled(terminal::TERMINATE)?, shell.interactive()).await
+        until(terminal::wait_for_signal(terminal::TERMINATE)?, shell.run_interactive()).await
     } else {
-        until(terminal::exit_signal()?, shell.script(keep_going)).await
+        until(terminal::exit_signal()?, shell.run_script(keep_going)).await
     }
 }
 
@@ -53,13 +53,15 @@ struct KvShell<'a> {
 }
 
 impl KvShell<'_> {
-    async fn interactive(&mut self) -> CliResult {
+    async fn run_interactive(&mut self) -> CliResult {
         let _guard = TerminalGuard;
         let mut editor = editor::new(self.cluster.client().await?.clone());
-        output::note(&output::folded("help lists commands · Tab completes · Ctrl-D exits"));
+        output::note(&output::fold_to_terminal(
+            "help lists commands · Tab completes · Ctrl-D exits",
+        ));
         loop {
             let read;
-            (read, editor) = terminal::blocking(|| (editor::read(&mut editor), editor)).await?;
+            (read, editor) = terminal::run_blocking(|| (editor::read(&mut editor), editor)).await?;
             let text = match read.map_err(terminal::failure)? {
                 Signal::Success(text) => text,
                 Signal::CtrlD => return Ok(()),
@@ -67,7 +69,9 @@ impl KvShell<'_> {
             };
             // Pasted lines arrive together; stop at the first failure, as a script does.
             for line in text.lines() {
-                match until(terminal::signalled(terminal::INTERRUPT)?, self.execute(line)).await {
+                match until(terminal::wait_for_signal(terminal::INTERRUPT)?, self.execute(line))
+                    .await
+                {
                     Ok(ControlFlow::Continue(())) => {}
                     Ok(ControlFlow::Break(())) => return Ok(()),
                     Err(failure) => {
@@ -81,7 +85,7 @@ impl KvShell<'_> {
         }
     }
 
-    async fn script(&mut self, keep_going: bool) -> CliResult {
+    async fn run_script(&mut self, keep_going: bool) -> CliResult {
         let is_terminal_input = io::stdin().is_terminal();
         let mut outcome = Ok(());
         for number in 1_u64.. {
@@ -91,7 +95,7 @@ impl KvShell<'_> {
                 // Ignore a closed stderr.
                 let _ = write!(io::stderr(), "quorate> ");
             }
-            let line = terminal::blocking(read_line).await?.map_err(|error| {
+            let line = terminal::run_blocking(read_line).await?.map_err(|error| {
                 CliFailure::error(format!("line {number} cannot be read: {error}"))
             })?;
             if line.is_empty() {

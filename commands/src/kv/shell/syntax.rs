@@ -28,14 +28,15 @@ pub(super) fn grammar() -> Command {
 /// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. Returns `None` if a
 /// quote is not closed.
 pub(super) fn words(line: &str) -> Option<Vec<String>> {
-    // Temporarily replace each backslash that does not escape a double quote with a zero byte.
+    // Hide backslashes from `shlex` by replacing them with zero bytes, except for those that escape
+    // a double quote.
     let line = line.trim_end_matches(['\r', '\n']).replace('\0', r"\x00").replace(r"\\", "\0\0");
     let parts: Vec<String> = line.split("\\\"").map(|part| part.replace('\\', "\0")).collect();
     Some(shlex::split(&parts.join("\\\""))?.iter().map(|word| word.replace('\0', "\\")).collect())
 }
 
 /// Escapes a key as a single word that needs no quotes.
-pub(super) fn word(key: &[u8]) -> String {
+pub(super) fn escape_key(key: &[u8]) -> String {
     let escaped = |(at, c): (usize, char)| match (at, c) {
         (_, ' ' | '"' | '\'') | (0, '-' | '#') => format!("\\x{:02x}", u32::from(c)),
         _ => c.to_string(),
@@ -43,8 +44,9 @@ pub(super) fn word(key: &[u8]) -> String {
     key::display(key).char_indices().map(escaped).collect()
 }
 
-/// Returns the command that `words` start, and its remaining arguments in order.
-pub(super) fn expected<'a>(
+/// Returns the command that the first word names, and the arguments that it still expects, in
+/// order.
+pub(super) fn expected_arguments<'a>(
     grammar: &'a Command,
     words: &[String],
 ) -> Option<(&'a Command, Vec<&'a Arg>)> {
@@ -71,7 +73,7 @@ pub(super) fn expected<'a>(
 
 /// Returns the names of the remaining arguments, if the line ends with a space.
 pub(super) fn hint(grammar: &Command, line: &str) -> Option<String> {
-    let (_, arguments) = expected(grammar, &words(line.strip_suffix(' ')?)?)?;
+    let (_, arguments) = expected_arguments(grammar, &words(line.strip_suffix(' ')?)?)?;
     let names = arguments.iter().filter_map(|arg| arg.get_value_names()?.first());
     Some(names.map(|name| format!("<{name}>")).collect::<Vec<_>>().join(" "))
 }
@@ -92,7 +94,7 @@ mod tests {
     #[test]
     fn a_completed_key_is_read_back_unchanged() {
         for key in (0..=255).map(|byte| [byte, b'\\', byte]) {
-            let words = words(&word(&key)).unwrap();
+            let words = words(&escape_key(&key)).unwrap();
             assert_eq!((words.len(), key::parse(&words[0]).unwrap()), (1, key.to_vec()));
         }
     }

@@ -35,7 +35,7 @@ impl ConsistencyService {
     /// # Errors
     /// `FAILED_PRECONDITION` if the cluster version is too low. `UNAVAILABLE` if the group is not
     /// led here, or changed before the marker was applied.
-    pub async fn lead(&self, group: RegionId) -> Result<CheckReport, Status> {
+    pub async fn run_check(&self, group: RegionId) -> Result<CheckReport, Status> {
         let name = CheckHistory::group_name(group);
         let Some(members) = self.host.led_members(group) else {
             return Err(Status::unavailable(format!(
@@ -54,9 +54,9 @@ impl ConsistencyService {
         }
         // Random, so that the marker of an earlier check or process is never mistaken for this one.
         let id = CheckId(NonZeroU64::MIN | RandomState::new().hash_one(group));
-        let invite =
+        let open_stream =
             |member| with_timeout(CALL_TIMEOUT, self.open_replica_stream(group, member, id));
-        let mut sessions = join_all(members.iter().map(invite)).await;
+        let mut sessions = join_all(members.iter().map(open_stream)).await;
 
         let proposed = timeout(MARKER_TIMEOUT, self.host.propose_marker(group, id)).await;
         let proposed = proposed

@@ -56,7 +56,8 @@ impl Default for LocalChecks {
 }
 
 impl LocalChecks {
-    /// Starts watching for a check's marker. The returned receiver gets the snapshot taken at it.
+    /// Starts watching for a check's marker. The returned receiver gets the snapshot that is taken
+    /// when the marker is applied.
     pub(super) fn open(
         self: &Arc<Self>,
         PendingCheck { group, id }: PendingCheck,
@@ -88,10 +89,10 @@ impl LocalChecks {
         let mut family =
             page.labeled_counter(name, "Consistency checks that this process led, by verdict.");
         for outcome in ConsistencyVerdict::NAMES {
-            family.sample(&[("verdict", outcome)], history.counted(outcome));
+            family.sample(&[("verdict", outcome)], history.verdict_count(outcome));
         }
         let help = "Local replicas of groups whose replicas differ without a majority.";
-        page.gauge("quorate_consistency_unresolved", help, history.unresolved());
+        page.gauge("quorate_consistency_unresolved", help, history.unresolved_count());
     }
 
     fn pending(&self) -> Vec<PendingCheck> {
@@ -152,8 +153,11 @@ impl<M: StateMachine> StateMachine for CheckedMachine<M> {
         self.machine.install(install)
     }
 
-    fn merged(&mut self, notice: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
-        self.machine.merged(notice)
+    fn on_merge_notice(
+        &mut self,
+        notice: MergeNotice,
+    ) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+        self.machine.on_merge_notice(notice)
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {

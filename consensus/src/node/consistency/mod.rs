@@ -2,8 +2,8 @@
 //!
 //! [`CheckedMachine`] wraps the state machine and takes a snapshot when it applies a check's marker
 //! entry. [`ConsistencyService`] leads checks (`leader`) and takes part in them (`replica`). A
-//! replica's part lasts as long as one gRPC stream, so a leader that fails leaves no snapshot and
-//! no thread behind.
+//! replica's participation lasts as long as one gRPC stream, so a leader that fails leaves no
+//! snapshot and no thread behind.
 
 mod leader;
 mod machine;
@@ -68,7 +68,7 @@ pub trait CheckHost: Send + Sync + 'static {
 
     /// Takes the local replica out of service, because it differs from the majority. Must not
     /// block.
-    fn diverged(&self, group: RegionId, peer: PeerId, reason: String);
+    fn on_diverged(&self, group: RegionId, peer: PeerId, reason: String);
 }
 
 /// The gRPC service of consistency checks.
@@ -117,7 +117,7 @@ impl Consistency for ConsistencyService {
     type ParticipateStream = ChecksumStream;
 
     async fn check(&self, request: Request<CheckRequest>) -> Result<Response<CheckReport>, Status> {
-        self.lead(RegionId(request.into_inner().region_id)).await.map(Response::new)
+        self.run_check(RegionId(request.into_inner().region_id)).await.map(Response::new)
     }
 
     async fn check_scheduled(

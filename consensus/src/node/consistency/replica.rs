@@ -121,7 +121,7 @@ impl ConsistencyService {
             let reason = format!("differs from the majority at index {index} ({parts})");
             let text = format!("has a replica of {name} that {reason}");
             self.monitor.record_event(Level::Critical, "replica-diverged", text);
-            self.host.diverged(group, peer, format!("the replica {reason}"));
+            self.host.on_diverged(group, peer, format!("the replica {reason}"));
         }
     }
 }

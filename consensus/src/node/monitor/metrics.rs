@@ -31,7 +31,7 @@ impl Monitor {
         let help = "1 while the condition is active: disk-full, disk-stalled, descriptors-low, data-damaged.";
         let mut family = page.labeled_gauge(name, help);
         for kind in ConditionKind::ALL {
-            family.sample(&[("kind", kind.name())], u8::from(detector.holds(kind)));
+            family.sample(&[("kind", kind.name())], u8::from(detector.is_active(kind)));
         }
         let space = detector.last().space.unwrap_or_default();
         let descriptors = detector.last().descriptors.unwrap_or_default();
@@ -41,7 +41,7 @@ impl Monitor {
             (
                 "quorate_disk_reserve_bytes",
                 "Free space below which the disk is full.",
-                detector.reserve(),
+                detector.reserved_bytes(),
             ),
             ("process_open_fds", "File descriptors in use.", descriptors.open),
             ("process_max_fds", "Limit on open file descriptors.", descriptors.limit),

@@ -31,7 +31,7 @@ pub struct Monitor {
     dir: OnceLock<PathBuf>,
     checks: OnceLock<Arc<LocalChecks>>,
     detector: Mutex<FaultDetector>,
-    full: Mutex<FullDisks>,
+    full_disks: Mutex<FullDisks>,
     pressures: Mutex<NodePressures>,
     /// Cached flags, so that the request path takes no lock on a healthy node.
     any_full: AtomicBool,
@@ -48,7 +48,7 @@ impl Monitor {
             dir: OnceLock::new(),
             checks: OnceLock::new(),
             detector: Mutex::default(),
-            full: Mutex::default(),
+            full_disks: Mutex::default(),
             pressures: Mutex::default(),
             any_full: AtomicBool::new(false),
             any_pressure: AtomicBool::new(false),
@@ -71,7 +71,7 @@ impl Monitor {
     /// Returns the nodes with a full disk, among this one and those that share a group with it.
     pub fn full_nodes(&self) -> Vec<NodeId> {
         match self.any_full.load(Ordering::Relaxed) {
-            true => self.full.lock().nodes(),
+            true => self.full_disks.lock().nodes(),
             false => Vec::new(),
         }
     }
@@ -80,7 +80,7 @@ impl Monitor {
     ///
     /// # Errors
     /// Fails if there is not enough space. The message is returned to the sender.
-    pub fn admit(&self, bytes: u64) -> Result<(), String> {
+    pub fn check_space(&self, bytes: u64) -> Result<(), String> {
         if self.detector.lock().has_space_for(bytes) {
             return Ok(());
         }
@@ -113,7 +113,7 @@ impl Monitor {
 
     /// Records whether a node reports its disk as full.
     pub(super) fn update_disk_full(&self, node: NodeId, is_full: bool, now: Instant) {
-        let mut full = self.full.lock();
+        let mut full = self.full_disks.lock();
         full.update(node, is_full, now);
         self.any_full.store(!full.is_empty(), Ordering::Relaxed);
     }
@@ -121,10 +121,10 @@ impl Monitor {
     fn observe(&self, sample: MachineSample) {
         let mut detector = self.detector.lock();
         detector.observe(sample);
-        self.stalled.store(detector.holds(ConditionKind::DiskStalled), Ordering::Relaxed);
+        self.stalled.store(detector.is_active(ConditionKind::DiskStalled), Ordering::Relaxed);
         self.update_disk_full(
             self.identity.node,
-            detector.holds(ConditionKind::DiskFull),
+            detector.is_active(ConditionKind::DiskFull),
             sample.now,
         );
     }

@@ -38,8 +38,8 @@ impl StallMetrics {
 }
 
 impl Monitor {
-    /// Samples the engine's pressure until the engine is dropped. This takes a thread, because the
-    /// engine may hold its lock during IO.
+    /// Samples the engine's pressure until the engine is dropped. Sampling runs on its own thread,
+    /// because it can block while the engine holds its lock for IO.
     ///
     /// # Errors
     /// The thread cannot be started.

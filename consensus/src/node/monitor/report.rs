@@ -41,7 +41,7 @@ impl Monitor {
         send: impl Fn(ConditionReport) -> F,
     ) {
         let reason = error.to_string();
-        self.detector.lock().failed(&reason);
+        self.detector.lock().record_failure(&reason);
         if matches!(error, EngineError::OlderCopy { .. }) {
             self.detector.lock().refused_as_older_copy(true);
         }
@@ -92,7 +92,7 @@ impl Monitor {
             ConditionReport { node_id, incarnation, conditions, incidents, ..Default::default() };
         let is_accepted = send(report).await;
         if is_accepted {
-            self.detector.lock().confirmed(last);
+            self.detector.lock().acknowledge_incidents(last);
         }
         is_accepted
     }

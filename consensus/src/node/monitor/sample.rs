@@ -48,7 +48,7 @@ impl<T> Node<T> {
         // Take the first sample before any request is served.
         let first = probe(&dir, 0);
         monitor.observe(with_clocks(first));
-        let (probes, probed) = watch::channel(first);
+        let (probes, latest_probe) = watch::channel(first);
         let thread = std::thread::Builder::new().name("monitor".to_owned());
         thread.spawn(move || probe_loop(dir, &probes))?;
         let (scrub_monitor, scrub_engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
@@ -56,7 +56,7 @@ impl<T> Node<T> {
         let (shared, engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
         let thread = std::thread::Builder::new().name("reclaim".to_owned());
         thread.spawn(move || maintenance_loop(&shared, &engine))?;
-        let (worker_statuses, workers) = (self.worker_statuses.clone(), self.failed.clone());
+        let (worker_statuses, workers) = (self.worker_statuses.clone(), self.failure.clone());
         tokio::spawn(async move {
             // The channel closes once all workers have stopped.
             while workers.has_changed().is_ok() {
@@ -66,7 +66,7 @@ impl<T> Node<T> {
                 let last_progress = started_workers
                     .map(|it| Instant(it.last_progress.load(Ordering::Relaxed)))
                     .min();
-                let sample = MachineSample { last_progress, ..*probed.borrow() };
+                let sample = MachineSample { last_progress, ..*latest_probe.borrow() };
                 monitor.observe(with_clocks(sample));
             }
         });
@@ -98,8 +98,9 @@ fn with_clocks(sample: MachineSample) -> MachineSample {
     MachineSample { now, wall_offset_ms, ..sample }
 }
 
-/// Runs the engine's periodic work until the engine is dropped. Deletions free nothing until they
-/// are compacted, and without writes RocksDB starts no compaction.
+/// Runs the engine's periodic work until the engine is dropped. On a full disk it also forces
+/// compactions, because deletions free nothing until they are compacted, and without writes RocksDB
+/// starts no compaction.
 fn maintenance_loop(monitor: &Monitor, engine: &Weak<dyn Engine>) {
     background::lower_priority();
     let free_bytes = || monitor.detector.lock().last().space.map_or(0, |space| space.available);

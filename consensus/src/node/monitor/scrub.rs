@@ -52,15 +52,15 @@ pub(super) fn run(monitor: &Arc<Monitor>, engine: &Weak<dyn Engine>) {
 #[derive(Debug, Default)]
 struct ScrubPace {
     /// Duration of the current pass so far, at the rate limit.
-    pass: Duration,
+    pass_duration: Duration,
 }
 
 impl ScrubPace {
     fn pause_after(&mut self, step: &ScrubStep) -> Duration {
         let pause = Duration::from_secs_f64(step.bytes as f64 / BYTES_PER_SECOND as f64);
-        self.pass += pause;
+        self.pass_duration += pause;
         if step.pass_complete {
-            (std::mem::take(&mut self.pass) * PAUSE_FACTOR).max(MIN_PAUSE)
+            (std::mem::take(&mut self.pass_duration) * PAUSE_FACTOR).max(MIN_PAUSE)
         } else {
             pause
         }

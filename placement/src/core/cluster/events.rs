@@ -111,7 +111,7 @@ pub struct EventBatch {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EventLog {
     /// Keyed by sequence number.
-    kept: BTreeMap<u64, ClusterEvent>,
+    by_sequence: BTreeMap<u64, ClusterEvent>,
     /// The sequence number of the last event.
     last: u64,
 }
@@ -120,7 +120,7 @@ impl EventLog {
     /// Restores an event from storage. Must be called in sequence order.
     pub(crate) fn load(&mut self, event: ClusterEvent) {
         self.last = event.sequence;
-        self.kept.insert(event.sequence, event);
+        self.by_sequence.insert(event.sequence, event);
     }
 
     /// Appends a batch. Returns the new events and the sequence numbers of evicted ones.
@@ -133,25 +133,26 @@ impl EventLog {
             }
             self.last += 1;
             let event = ClusterEvent { sequence: self.last, content, term: batch.term, number };
-            self.kept.insert(event.sequence, event.clone());
+            self.by_sequence.insert(event.sequence, event.clone());
             added.push(event);
         }
         let mut dropped = Vec::new();
         for (severe, max) in [(false, MAX_INFO_EVENTS), (true, MAX_SEVERE_EVENTS)] {
-            let matching = self.kept.values().filter(|event| event.content.is_severe() == severe);
+            let matching =
+                self.by_sequence.values().filter(|event| event.content.is_severe() == severe);
             let surplus = matching.clone().count().saturating_sub(max);
             dropped.extend(matching.take(surplus).map(|event| event.sequence));
         }
         dropped.sort_unstable();
         for sequence in &dropped {
-            self.kept.remove(sequence);
+            self.by_sequence.remove(sequence);
         }
         (added, dropped)
     }
 
     /// Returns the events after `sequence`, oldest first; only the last `limit` unless that is 0.
     pub fn after(&self, sequence: u64, limit: usize) -> Vec<ClusterEvent> {
-        let later = self.kept.range(sequence.saturating_add(1)..).map(|(_, event)| event);
+        let later = self.by_sequence.range(sequence.saturating_add(1)..).map(|(_, event)| event);
         let skip = match limit {
             0 => 0,
             limit => later.clone().count().saturating_sub(limit),
@@ -161,7 +162,7 @@ impl EventLog {
 
     /// Returns how many events the leader of `term` has replicated, judging by the last event.
     pub fn replicated_in(&self, term: Term) -> u64 {
-        let last = self.kept.last_key_value().map(|(_, last)| last);
+        let last = self.by_sequence.last_key_value().map(|(_, last)| last);
         last.filter(|last| last.term == term).map_or(0, |last| last.number)
     }
 

@@ -1,6 +1,6 @@
 //! The registry of named keyspaces (ADR 0062).
 //!
-//! Invariants: an id belongs to one name forever, also after its keyspace is removed. A name has
+//! Invariants: an id belongs to one name forever, even after its keyspace is removed. A name has
 //! at most one keyspace that is not removed. Repeating a change has no effect.
 
 use std::collections::BTreeMap;
@@ -45,7 +45,7 @@ impl KeyspaceRegistry {
     ///
     /// # Errors
     /// The reason why the change is refused, as a user-visible message.
-    pub fn changed(&self, change: &KeyspaceChange) -> Result<KeyspaceEntry, String> {
+    pub fn validate_change(&self, change: &KeyspaceChange) -> Result<KeyspaceEntry, String> {
         let &KeyspaceChange { id, ref name, state, at_ms } = change;
         check_name(name)?;
         if !(1..=MAX_ID).contains(&id) {

@@ -6,10 +6,10 @@
 //! narrower levels. A store without a label could be anywhere, so it counts as co-located.
 //!
 //! A region's isolation is the number of separated replica pairs, widest level first. Three
-//! replicas have three pairs separated by zone in three zones, two in two zones, and none in one.
-//! One more pair at a wider level outweighs any number at narrower levels, so replicas spread over
-//! zones before racks. Counting pairs also places five replicas in three zones as 2 + 2 + 1, which
-//! survives the loss of any zone, rather than as 3 + 1 + 1.
+//! replicas form three zone-separated pairs if they span three zones, two if they span two zones,
+//! and none if they share a zone. One more pair at a wider level outweighs any number at narrower
+//! levels, so replicas spread over zones before racks. Counting pairs also places five replicas in
+//! three zones as 2 + 2 + 1, which survives the loss of any zone, rather than as 3 + 1 + 1.
 
 use std::collections::BTreeMap;
 use std::fmt;

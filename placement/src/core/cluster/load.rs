@@ -71,13 +71,13 @@ impl RegionLoad {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct KnownLoad {
+struct LoadEstimate {
     leader: StoreId,
     at: Instant,
     load: RegionLoad,
 }
 
-impl KnownLoad {
+impl LoadEstimate {
     fn load_at(&self, now: Instant) -> RegionLoad {
         self.load.scaled(decay_factor(now.since(self.at)))
     }
@@ -86,7 +86,7 @@ impl KnownLoad {
 /// The rates of all regions.
 #[derive(Clone, Debug, Default)]
 struct RegionLoads {
-    by_id: BTreeMap<RegionId, KnownLoad>,
+    by_id: BTreeMap<RegionId, LoadEstimate>,
     /// The regions that have any load, by the [`rank`] of their work.
     by_work: BTreeSet<(i64, RegionId)>,
     /// The sum of all rates at `total_at`.
@@ -96,12 +96,12 @@ struct RegionLoads {
 
 impl RegionLoads {
     /// Sets or removes a region's rates.
-    fn set(&mut self, region: RegionId, new: Option<KnownLoad>) {
+    fn set(&mut self, region: RegionId, new: Option<LoadEstimate>) {
         let old = match new {
             Some(new) => self.by_id.insert(region, new),
             None => self.by_id.remove(&region),
         };
-        let has_load = |known: &KnownLoad| known.load.work() > 0.0;
+        let has_load = |known: &LoadEstimate| known.load.work() > 0.0;
         if let Some(old) = old.filter(has_load) {
             self.by_work.remove(&(rank(old.load.work(), old.at), region));
             self.add_to_total(&old, -1.0);
@@ -112,7 +112,7 @@ impl RegionLoads {
         }
     }
 
-    fn add_to_total(&mut self, known: &KnownLoad, sign: f64) {
+    fn add_to_total(&mut self, known: &LoadEstimate, sign: f64) {
         let at = self.total_at.max(known.at);
         let (total, load) = (self.total(at), known.load_at(at));
         // Rounding must not make a rate negative.
@@ -164,14 +164,14 @@ fn decay_factor(elapsed: Duration) -> f64 {
 
 impl Loads {
     /// Records a store's report.
-    pub fn report(&mut self, report: &ReceivedReport, now: Instant) {
-        self.cpu(report.store, report.incarnation, report.stats.cpu_us, now);
+    pub fn record_report(&mut self, report: &ReceivedReport, now: Instant) {
+        self.record_cpu(report.store, report.incarnation, report.stats.cpu_us, now);
         for info in &report.regions {
-            self.region(report.store, info, now);
+            self.record_region(report.store, info, now);
         }
     }
 
-    fn cpu(&mut self, store: StoreId, incarnation: u64, used_us: u64, now: Instant) {
+    fn record_cpu(&mut self, store: StoreId, incarnation: u64, used_us: u64, now: Instant) {
         let fresh = CpuUsage { incarnation, at: now, used_us, rate: 0.0 };
         let known = self.cpu_usage.entry(store).or_insert(fresh);
         if known.incarnation != incarnation || used_us < known.used_us {
@@ -189,13 +189,13 @@ impl Loads {
             CpuUsage { at: now, used_us, rate: known.rate * decay + rate * (1.0 - decay), ..fresh };
     }
 
-    fn region(&mut self, store: StoreId, info: &RegionStatus, now: Instant) {
-        let fresh = KnownLoad { leader: store, at: now, load: RegionLoad::default() };
+    fn record_region(&mut self, store: StoreId, info: &RegionStatus, now: Instant) {
+        let fresh = LoadEstimate { leader: store, at: now, load: RegionLoad::default() };
         let (id, regions) = (info.region.id, Arc::make_mut(&mut self.regions));
         let known = regions.by_id.get(&id).copied().unwrap_or(fresh);
         let elapsed = now.since(known.at);
         if known.leader != store || elapsed.is_zero() {
-            return regions.set(id, Some(KnownLoad { load: known.load, ..fresh }));
+            return regions.set(id, Some(LoadEstimate { load: known.load, ..fresh }));
         }
         let decay = decay_factor(elapsed);
         let seconds = elapsed.as_secs_f64();
@@ -206,14 +206,14 @@ impl Loads {
             written_keys: mean(known.load.written_keys, info.stats.written_keys),
             read_keys: mean(known.load.read_keys, info.stats.read_keys),
         };
-        regions.set(id, Some(KnownLoad { load, ..fresh }));
+        regions.set(id, Some(LoadEstimate { load, ..fresh }));
     }
 
     /// Replaces the rates of a known region with a better estimate.
     pub fn set(&mut self, region: RegionId, load: RegionLoad, now: Instant) {
         if let Some(known) = self.regions.by_id.get(&region).copied() {
             Arc::make_mut(&mut self.regions)
-                .set(region, Some(KnownLoad { load, at: now, ..known }));
+                .set(region, Some(LoadEstimate { load, at: now, ..known }));
         }
     }
 
@@ -240,7 +240,7 @@ impl Loads {
     }
 
     /// Returns the CPU usage of a store's process, in cores.
-    pub fn cores(&self, store: StoreId) -> f64 {
+    pub fn cpu_usage(&self, store: StoreId) -> f64 {
         self.cpu_usage.get(&store).map_or(0.0, |cpu| cpu.rate)
     }
 

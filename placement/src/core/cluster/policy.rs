@@ -70,7 +70,7 @@ impl Default for Tolerances {
 impl Tolerances {
     /// Returns the tolerated difference between two stores whose average count is `mean`. It is at
     /// least one, because no move can remove a difference of one.
-    pub fn counts(ratio: f64, mean: f64) -> usize {
+    pub fn tolerated_difference(ratio: f64, mean: f64) -> usize {
         ((mean * ratio) as usize).max(1)
     }
 }
@@ -150,7 +150,7 @@ impl Default for HotSettings {
 pub struct SlowStoreSettings {
     /// Whether slow stores are detected.
     pub enabled: bool,
-    /// A shorter fsync is never slow, however fast the other stores are.
+    /// An fsync shorter than this never counts as slow, however fast the other stores are.
     pub min_fsync: Duration,
     /// The factor by which a store's fsyncs must be slower than those of a majority of the stores.
     pub ratio: u32,

@@ -1,12 +1,12 @@
 //! Measures the load that each store has served in the last few seconds, by region.
 //!
 //! The moving averages in [`load`](super::load) take minutes to follow a change, and start from
-//! zero on a new placement leader. These rates come from the traffic counts in every regular store
-//! report, so they are known within seconds. They include reads that followers serve. *Work* is the
-//! combined read and write load, in writes per second.
+//! zero on a new placement leader. The rates in this module come from the traffic counts in every
+//! regular store report, so they are known within seconds. They include reads that followers serve.
+//! *Work* is the combined read and write load, in writes per second.
 //!
 //! Each store's reports are summed over a window, and the last two complete windows are kept. A
-//! window runs from one report to another, so its rates do not depend on the phase of the reports.
+//! window runs from one report to another, so its rates do not depend on when the reports arrive.
 //! Memory is proportional to the number of replicas that had traffic in those windows.
 
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ pub struct RecentLoads(BTreeMap<StoreId, StoreWindows>);
 
 impl RecentLoads {
     /// Records a store's report. A window lasts at least `window`.
-    pub fn report(&mut self, report: &ReceivedReport, window: Duration, now: Instant) {
+    pub fn record_report(&mut self, report: &ReceivedReport, window: Duration, now: Instant) {
         let store = self.0.entry(report.store).or_insert_with(|| StoreWindows {
             first_report: now,
             last_report: now,

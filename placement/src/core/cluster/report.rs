@@ -164,7 +164,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
         });
         let traffic = wire.traffic.into_iter();
         let traffic =
-            traffic.map(|one| (RegionId(one.region_id), one.counts.unwrap_or_default().into()));
+            traffic.map(|it| (RegionId(it.region_id), it.counts.unwrap_or_default().into()));
         Ok(Self {
             store,
             incarnation: wire.incarnation,
@@ -235,8 +235,8 @@ fn region_from_wire(wire: wire::RegionReport) -> Result<RegionStatus, BadReport>
             written_keys: wire.written_keys,
             read_keys: wire.read_keys,
             commit: LogIndex(wire.commit_index),
-            collected: Tso(wire.collected_safe_point),
-            resolved: Tso(wire.resolved_safe_point),
+            collected_ts: Tso(wire.collected_safe_point),
+            resolved_ts: Tso(wire.resolved_safe_point),
         },
         leader_reported: true,
     })
@@ -251,7 +251,7 @@ fn merging_from_wire(
         Some(target_epoch) => Ok(ReportedMerge {
             target: RegionId(wire.target_id),
             target_epoch,
-            frozen: LogIndex(wire.frozen_index),
+            frozen_index: LogIndex(wire.frozen_index),
             replicated_to_all: wire.everywhere,
         }),
         None => Err(BadReport::Merging(region)),
@@ -265,9 +265,9 @@ fn progress_from_wire(wire: wire::PeerProgress) -> ReplicaProgress {
         matched: LogIndex(wire.match_index),
         // 0 means not reported; log indexes start at 1.
         applied: Some(LogIndex(wire.applied_index)).filter(|index| index.0 != 0),
-        snapshot: (sent != 0 || total != 0).then_some((sent, total)),
-        queue: wire.snapshot_queue,
-        silent: Duration::from_millis(wire.silent_ms),
+        snapshot_progress: (sent != 0 || total != 0).then_some((sent, total)),
+        queue_progress: wire.snapshot_queue,
+        silent_for: Duration::from_millis(wire.silent_ms),
     }
 }
 

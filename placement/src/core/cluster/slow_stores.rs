@@ -15,7 +15,7 @@ pub type SlowStores = BTreeMap<StoreId, SlowStore>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlowStore {
     /// Its fsync latency when it was found to be slow.
-    pub fsync: Duration,
+    pub fsync_latency: Duration,
     /// The fsync latency that a majority of the stores stayed within at that time.
     pub peers_fsync: Duration,
     /// How many times in a row it became slow again soon after a recovery.
@@ -25,7 +25,7 @@ pub struct SlowStore {
 /// Formats a description that follows the store's name.
 impl fmt::Display for SlowStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [own, peers] = [self.fsync, self.peers_fsync].map(|it| it.as_secs_f64() * 1e3);
+        let [own, peers] = [self.fsync_latency, self.peers_fsync].map(|it| it.as_secs_f64() * 1e3);
         write!(f, "has a slow disk (fsync took {own:.0} ms, {peers:.1} ms on other stores)")
     }
 }

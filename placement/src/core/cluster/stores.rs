@@ -137,7 +137,7 @@ pub struct StoreContact {
     /// Its latest statistics.
     pub stats: StoreStats,
     /// Whether it has reported all the regions that it leads.
-    pub complete: bool,
+    pub has_full_report: bool,
     /// Operations per second between its last two reports.
     pub operations_per_second: u64,
     /// False if its stream has ended and no new one has started.
@@ -147,9 +147,9 @@ pub struct StoreContact {
     acked: Option<u64>,
     /// Reports up to this sequence number (or this time, for stores on an older release) are out of
     /// date.
-    outdated: (u64, Instant),
+    outdated_up_to: (u64, Instant),
     /// How long the leader was paused since `at`.
-    paused: Duration,
+    paused_for: Duration,
 }
 
 impl StoreContact {
@@ -157,7 +157,7 @@ impl StoreContact {
     /// [`StoreContacts::mark_outdated`]. A report can be delayed arbitrarily, so its arrival time
     /// proves nothing; it must acknowledge a response that placement sent after that call.
     pub fn is_current(&self) -> bool {
-        let (sequence, at) = self.outdated;
+        let (sequence, at) = self.outdated_up_to;
         match self.acked {
             Some(acked) => acked > sequence,
             // An older version sends no acknowledgement.
@@ -208,7 +208,7 @@ impl StoreContacts {
         if pause >= PAUSE {
             self.since = self.since + pause;
             for last_seen in self.last_seen.values_mut() {
-                last_seen.paused += pause.min(now.since(last_seen.at));
+                last_seen.paused_for += pause.min(now.since(last_seen.at));
             }
         }
     }
@@ -223,7 +223,7 @@ impl StoreContacts {
         }
         let before =
             self.last_seen.get(&store).filter(|last_seen| last_seen.incarnation == incarnation);
-        let complete = full || before.is_some_and(|last_seen| last_seen.complete);
+        let complete = full || before.is_some_and(|last_seen| last_seen.has_full_report);
         let operations_per_second = before.map_or(0, |last_seen| {
             let new_operations = stats.operations.saturating_sub(last_seen.stats.operations);
             match u64::try_from(now.since(last_seen.at).as_millis()).unwrap_or(u64::MAX) {
@@ -235,39 +235,39 @@ impl StoreContacts {
         // Treat the reports before the first one that this leader receives as out of date, so that
         // acknowledging another leader's response does not make a report current.
         let first = (sequence.saturating_sub(1), Instant::default());
-        let outdated = before.map_or(first, |last_seen| last_seen.outdated);
+        let outdated = before.map_or(first, |last_seen| last_seen.outdated_up_to);
         // A report from an older stream may arrive out of order.
         let sequence = before.map_or(sequence, |last_seen| last_seen.sequence.max(sequence));
         let last_seen = StoreContact {
             incarnation,
             at: now,
             stats,
-            complete,
+            has_full_report: complete,
             operations_per_second,
             connected: true,
             sequence,
             acked,
-            outdated,
-            paused: Duration::ZERO,
+            outdated_up_to: outdated,
+            paused_for: Duration::ZERO,
         };
         self.last_seen.insert(store, last_seen);
     }
     /// Marks all of a store's reports so far as out of date, including those in flight.
     pub fn mark_outdated(&mut self, store: StoreId, now: Instant) {
         if let Some(last_seen) = self.last_seen.get_mut(&store) {
-            last_seen.outdated = (last_seen.sequence, now);
+            last_seen.outdated_up_to = (last_seen.sequence, now);
         }
     }
 
     /// Records that a store's stream ended. It may have stopped, or may be reconnecting.
-    pub fn disconnected(&mut self, store: StoreId) {
+    pub fn record_disconnect(&mut self, store: StoreId) {
         if let Some(last_seen) = self.last_seen.get_mut(&store) {
             last_seen.connected = false;
         }
     }
 
     /// Records that a store process was refused because its data directory is out of date.
-    pub fn refused_as_older_copy(&mut self, store: StoreId, incarnation: u64) {
+    pub fn record_older_copy(&mut self, store: StoreId, incarnation: u64) {
         self.older_copies.insert(store, incarnation);
     }
 
@@ -281,7 +281,7 @@ impl StoreContacts {
         now.since(
             self.last_seen
                 .get(&store)
-                .map_or(self.since, |last_seen| last_seen.at + last_seen.paused),
+                .map_or(self.since, |last_seen| last_seen.at + last_seen.paused_for),
         )
     }
 
@@ -305,7 +305,7 @@ impl StoreContacts {
     }
 
     /// Returns whether the store is serving: neither suspect nor lost.
-    pub fn serves(&self, store: &StoreInfo, now: Instant) -> bool {
+    pub fn is_serving(&self, store: &StoreInfo, now: Instant) -> bool {
         !self.is_lost(store, now) && self.silence(store.id, now) < self.suspect_after
     }
 

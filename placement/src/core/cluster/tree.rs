@@ -63,9 +63,9 @@ pub struct RegionStats {
     /// Its commit index.
     pub commit: LogIndex,
     /// No transaction that started at or before this timestamp has or can acquire a lock here.
-    pub resolved: Tso,
+    pub resolved_ts: Tso,
     /// The timestamp up to which its old versions have been garbage-collected.
-    pub collected: Tso,
+    pub collected_ts: Tso,
 }
 
 /// The replication progress of a follower or learner, as reported by the region's leader.
@@ -78,11 +78,11 @@ pub struct ReplicaProgress {
     /// Its last reported applied index; `None` if it runs a version that reports none.
     pub applied: Option<LogIndex>,
     /// The bytes sent and the total bytes of a snapshot in flight to it.
-    pub snapshot: Option<(u64, u64)>,
+    pub snapshot_progress: Option<(u64, u64)>,
     /// A counter that changes whenever the queue in which its snapshot waits advances.
-    pub queue: u64,
+    pub queue_progress: u64,
     /// Time since the last contact with it or its process.
-    pub silent: Duration,
+    pub silent_for: Duration,
 }
 
 /// The merge state of a source region that is frozen, which means it has applied `PrepareMerge`.
@@ -93,7 +93,7 @@ pub struct ReportedMerge {
     /// The merge commits only at exactly this epoch of the target.
     pub target_epoch: Epoch,
     /// The index of the log entry that froze the source.
-    pub frozen: LogIndex,
+    pub frozen_index: LogIndex,
     /// Whether every replica, including learners, has durably stored the log up to that entry.
     pub replicated_to_all: bool,
 }
@@ -210,7 +210,7 @@ impl RegionStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InsertResult {
     /// Whether the route changed: its range, epoch, leader or term.
-    pub routes: bool,
+    pub route_changed: bool,
     /// The regions that it replaced.
     pub evicted: Vec<RegionId>,
 }
@@ -275,7 +275,7 @@ impl RegionTree {
             routes = !same_epoch || info.leader != known.leader || info.term != known.term;
             if same_epoch && info.region == known.region {
                 self.replace(info);
-                return Ok(InsertResult { routes, evicted: Vec::new() });
+                return Ok(InsertResult { route_changed: routes, evicted: Vec::new() });
             }
         }
         let others: Vec<&Region> = self
@@ -302,12 +302,12 @@ impl RegionTree {
         let is_free = self.overlapping(&info.region.range).next().is_none();
         assert!(is_free, "{id} {} overlaps another region", info.region.range);
         self.add(info);
-        Ok(InsertResult { routes, evicted })
+        Ok(InsertResult { route_changed: routes, evicted })
     }
 
     /// Inserts a leaderless region as reported by one of its replicas. Returns false and changes
     /// nothing if its id or any of its keys is known, since such a replica may be very stale.
-    pub fn learn(&mut self, info: RegionStatus) -> bool {
+    pub fn insert_leaderless(&mut self, info: RegionStatus) -> bool {
         let id = info.region.id;
         if self.by_id.contains_key(&id) || self.overlapping(&info.region.range).next().is_some() {
             return false;
@@ -365,7 +365,7 @@ impl RegionTree {
     }
 
     /// Returns the left neighbour of the region that contains `key`.
-    pub fn before(&self, key: &[u8]) -> Option<&Arc<RegionStatus>> {
+    pub fn left_neighbour(&self, key: &[u8]) -> Option<&Arc<RegionStatus>> {
         let start = &self.find(key)?.region.range.start;
         let below = (Bound::Unbounded, Bound::Excluded(start.as_ref()));
         let (_, id) = self.by_start.range::<[u8], _>(below).next_back()?;
@@ -399,7 +399,7 @@ impl RegionTree {
     pub fn holes(&self) -> Vec<KeyRange> {
         let mut holes = Vec::new();
         let mut hole_start = self.find(b"").is_none().then(Bytes::new);
-        for edge in &self.index.edges {
+        for edge in &self.index.hole_boundaries {
             match hole_start.take() {
                 Some(start) => holes.push(KeyRange { start, end: edge.clone() }),
                 None => hole_start = Some(edge.clone()),
@@ -411,7 +411,7 @@ impl RegionTree {
 
     /// Returns whether known regions cover the whole key space.
     pub fn is_complete(&self) -> bool {
-        !self.is_empty() && self.index.edges.is_empty()
+        !self.is_empty() && self.index.hole_boundaries.is_empty()
     }
 
     /// Returns the sentinel (the empty last region), if it is known.
@@ -448,7 +448,7 @@ impl RegionTree {
     /// Iterates over the regions that `store` has reported leading, including the sentinel.
     pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &Arc<RegionStatus>> {
         let sentinel = self.sentinel().filter(|info| info.reported_leader() == Some(store));
-        let ids = self.store(store).map_or(&[][..], |regions| &regions.leads);
+        let ids = self.store(store).map_or(&[][..], |regions| &regions.led_regions);
         ids.iter().filter_map(move |id| self.get(*id)).chain(sentinel)
     }
 
@@ -459,7 +459,7 @@ impl RegionTree {
 
     /// Returns the number of [steady](RegionStatus::is_steady) regions, by their number of voters.
     pub fn steady_by_voters(&self) -> &BTreeMap<usize, usize> {
-        &self.index.steady
+        &self.index.steady_counts
     }
 
     /// Iterates over all regions in id order.
@@ -468,7 +468,7 @@ impl RegionTree {
     }
 
     /// Iterates over the regions with ids greater than `id`, in id order.
-    pub fn after(&self, id: RegionId) -> impl Iterator<Item = &Arc<RegionStatus>> {
+    pub fn iter_after(&self, id: RegionId) -> impl Iterator<Item = &Arc<RegionStatus>> {
         self.by_id.range((Bound::Excluded(id), Bound::Unbounded)).map(|(_, info)| info)
     }
 
@@ -478,13 +478,13 @@ impl RegionTree {
         if !self.is_complete() {
             return None;
         }
-        let mut resolved = self.iter().map(|info| info.stats.resolved);
-        resolved.try_fold(Tso::MAX, |min, one| (one > known).then_some(min.min(one)))
+        let mut resolved = self.iter().map(|info| info.stats.resolved_ts);
+        resolved.try_fold(Tso::MAX, |min, ts| (ts > known).then_some(min.min(ts)))
     }
 
     /// Returns the timestamp up to which all known regions are garbage-collected.
-    pub fn collected(&self) -> Tso {
-        self.index.collected.keys().next().copied().unwrap_or_default()
+    pub fn min_collected_ts(&self) -> Tso {
+        self.index.counts_by_gc_timestamp.keys().next().copied().unwrap_or_default()
     }
 
     /// Returns the number of regions.

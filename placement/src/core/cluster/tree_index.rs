@@ -14,7 +14,7 @@ use super::tree::RegionStatus;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreRegions {
     /// The regions that it has reported leading, in id order.
-    pub leads: Vec<RegionId>,
+    pub led_regions: Vec<RegionId>,
     /// The regions that it has a replica of, in id order.
     pub replicas: Vec<RegionId>,
     /// The total size of those replicas.
@@ -38,11 +38,11 @@ pub(super) struct TreeIndex {
     /// The regions that are not [steady](RegionStatus::is_steady).
     pub(super) unsteady: BTreeSet<RegionId>,
     /// The number of steady regions, by their number of voters.
-    pub(super) steady: BTreeMap<usize, usize>,
+    pub(super) steady_counts: BTreeMap<usize, usize>,
     /// The number of regions, by the timestamp up to which they are garbage-collected.
-    pub(super) collected: BTreeMap<Tso, usize>,
+    pub(super) counts_by_gc_timestamp: BTreeMap<Tso, usize>,
     /// The boundaries that have a region on one side and a hole on the other.
-    pub(super) edges: BTreeSet<Bytes>,
+    pub(super) hole_boundaries: BTreeSet<Bytes>,
 }
 
 /// Whether a region enters or leaves the indexes.
@@ -59,15 +59,15 @@ impl TreeIndex {
         self.update_leader(info, update);
         for peer in info.region.peers.iter().filter(|_| !info.is_sentinel()) {
             let store = self.stores.entry(peer.store).or_default();
-            update.list(&mut store.replicas, info.region.id);
+            update.apply_to_list(&mut store.replicas, info.region.id);
             if store.replicas.is_empty() {
                 self.stores.remove(&peer.store);
             }
         }
         let range = &info.region.range;
         for boundary in [&range.start, &range.end].into_iter().filter(|key| !key.is_empty()) {
-            if !self.edges.remove(boundary) {
-                self.edges.insert(boundary.clone());
+            if !self.hole_boundaries.remove(boundary) {
+                self.hole_boundaries.insert(boundary.clone());
             }
         }
     }
@@ -83,9 +83,9 @@ impl TreeIndex {
     }
 
     fn update_status(&mut self, info: &RegionStatus, update: Update) {
-        update.count(&mut self.collected, info.stats.collected);
+        update.count(&mut self.counts_by_gc_timestamp, info.stats.collected_ts);
         match (info.is_steady(), update) {
-            (true, _) => update.count(&mut self.steady, info.voter_count()),
+            (true, _) => update.count(&mut self.steady_counts, info.voter_count()),
             (false, Update::Add) => _ = self.unsteady.insert(info.region.id),
             (false, Update::Remove) => _ = self.unsteady.remove(&info.region.id),
         }
@@ -102,7 +102,7 @@ impl TreeIndex {
     fn update_leader(&mut self, info: &RegionStatus, update: Update) {
         let Some(leader) = info.reported_leader().filter(|_| !info.is_sentinel()) else { return };
         let store = self.stores.entry(leader).or_default();
-        update.list(&mut store.leads, info.region.id);
+        update.apply_to_list(&mut store.led_regions, info.region.id);
         for peer in &info.region.peers {
             update.count(&mut store.led_replicas_by_store, peer.store);
         }
@@ -111,7 +111,7 @@ impl TreeIndex {
 
 impl Update {
     /// Applies the update to a sorted list.
-    fn list(self, list: &mut Vec<RegionId>, id: RegionId) {
+    fn apply_to_list(self, list: &mut Vec<RegionId>, id: RegionId) {
         match (self, list.binary_search(&id)) {
             (Update::Add, Err(at)) => list.insert(at, id),
             (Update::Remove, Ok(at)) => _ = list.remove(at),

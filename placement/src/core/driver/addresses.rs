@@ -23,19 +23,26 @@ impl PlacementDriver {
 
     /// Records a member's announced address. If several processes claim to be that member, the most
     /// recently confirmed one wins.
-    pub(super) fn announced(&mut self, member: NodeId, at: Whereabouts) {
+    pub(super) fn record_announced_address(&mut self, member: NodeId, announcement: Whereabouts) {
         let applied = self.view().applied().0;
-        self.announced.retain(|_, known| known.as_of > applied);
-        if self.announced.get(&member).is_none_or(|known| known.as_of <= at.as_of) {
-            self.announced.insert(member, at);
+        self.announced_addresses.retain(|_, known| known.as_of > applied);
+        if self
+            .announced_addresses
+            .get(&member)
+            .is_none_or(|known| known.as_of <= announcement.as_of)
+        {
+            self.announced_addresses.insert(member, announcement);
         }
     }
 
     /// Returns a member's `HOST:PORT`. An announced address takes precedence until this member has
     /// applied the log up to the index at which it was confirmed.
     pub fn address<'a>(&'a self, member: NodeId, state: &'a ClusterState) -> Option<&'a str> {
-        let announced = self.announced.get(&member).filter(|at| at.as_of > self.view().applied().0);
+        let announced = self
+            .announced_addresses
+            .get(&member)
+            .filter(|announcement| announcement.as_of > self.view().applied().0);
         let known = || self.local.member(member, state).map(|member| &member.address);
-        announced.map(|at| &at.address).or_else(known).map(String::as_str)
+        announced.map(|announcement| &announcement.address).or_else(known).map(String::as_str)
     }
 }

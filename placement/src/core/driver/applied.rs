@@ -49,9 +49,9 @@ pub struct AppliedChanges<T> {
 }
 
 impl<T> AppliedChanges<T> {
-    /// Writes the batch. It is fsynced only if it changes the membership, because the log can
-    /// replay it. Otherwise, a crash could put the member back in a joint configuration, where it
-    /// would wait for outgoing voters that may be gone.
+    /// Writes the batch. It normally needs no fsync, because the log is replayed after a crash. A
+    /// membership change is fsynced, or a crash could put the member back in a joint configuration,
+    /// where it would wait for outgoing voters that may be gone.
     ///
     /// # Errors
     /// If the engine cannot be written. The process must then stop.
@@ -91,8 +91,8 @@ impl AppliedStatus {
         let Some(bytes) = engine.get(Cf::Meta, APPLIED)? else { return Ok(None) };
         let applied = Self::from_wire(decode("the applied state", bytes)?)?;
         match ClusterState::load(engine) {
-            // Report damage as fatal corruption: a member that cannot load its state cannot run
-            // until a snapshot repairs it.
+            // Report damage as fatal corruption: a member that cannot load its state cannot start,
+            // so it cannot receive the snapshot that would repair it.
             Err(EngineError::Damaged { reason, .. }) => Err(corrupt("placement's state", reason)),
             state => Ok(Some((applied, state?))),
         }
@@ -104,8 +104,8 @@ impl AppliedStatus {
     }
 
     /// Returns the members as Raft group members.
-    pub fn raft(&self) -> Vec<multi_raft::GroupMember> {
-        self.members.iter().map(PlacementMember::raft).collect()
+    pub fn raft_members(&self) -> Vec<multi_raft::GroupMember> {
+        self.members.iter().map(PlacementMember::to_raft_member).collect()
     }
 
     /// Applies committed entries.
@@ -140,7 +140,7 @@ impl AppliedStatus {
                     self.members = state.members().values().cloned().collect();
                 }
                 if response == CommandOutcome::MembersChanged {
-                    let change = Reconfigured { group: GROUP, members: self.raft() };
+                    let change = Reconfigured { group: GROUP, members: self.raft_members() };
                     changes.outcome.reconfigured.push(change);
                 }
                 changes.responses.extend(tokens.next().map(|token| (token, response)));
@@ -160,7 +160,7 @@ impl AppliedStatus {
         SnapshotSource {
             index: self.index,
             term: self.term,
-            members: self.raft(),
+            members: self.raft_members(),
             start: Bytes::new(),
             end: Bytes::new(),
             state: wire::SnapshotState { version, members }.encode_to_vec().into(),
@@ -178,19 +178,19 @@ impl AppliedStatus {
         engine: &dyn Engine,
         install: SnapshotInstall,
     ) -> Result<ClusterState, EngineError> {
-        let bad = |reason: String| EngineError::Fatal {
+        let fatal = |reason: String| EngineError::Fatal {
             during: "installing a snapshot of placement's state".to_owned(),
             reason,
         };
         let state =
-            wire::SnapshotState::decode(install.state).map_err(|error| bad(error.to_string()))?;
+            wire::SnapshotState::decode(install.state).map_err(|error| fatal(error.to_string()))?;
         if state.version > CLUSTER_VERSION {
-            return Err(bad(format!(
+            return Err(fatal(format!(
                 "it has version {}, this binary supports up to {CLUSTER_VERSION}: upgrade it",
                 state.version
             )));
         }
-        let members = members(state.members).map_err(|error| bad(error.to_string()))?;
+        let members = members(state.members).map_err(|error| fatal(error.to_string()))?;
         let applied = Self { index: install.index, term: install.term, members };
         let (file, marker) = (install.id.clone(), Some(applied.to_wire()));
         let mut batch = install.batch;

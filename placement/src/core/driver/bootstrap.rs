@@ -87,7 +87,7 @@ impl BootstrapMember {
 }
 
 fn parse_dir_ids(dir_ids: &[FoundingFolder]) -> DataDirIds {
-    dir_ids.iter().map(|one| (NodeId(one.member_id), one.number)).collect()
+    dir_ids.iter().map(|dir| (NodeId(dir.member_id), dir.number)).collect()
 }
 
 /// Builds this member's response to another member's poll.
@@ -97,9 +97,9 @@ pub(crate) fn response(
     bootstrapped: bool,
     dir_ids: &DataDirIds,
 ) -> FoundingResponse {
-    let one =
+    let to_wire =
         |(member, number): (&NodeId, &u64)| FoundingFolder { member_id: member.0, number: *number };
-    let dir_ids = dir_ids.iter().map(one).collect();
+    let dir_ids = dir_ids.iter().map(to_wire).collect();
     let known_version = crate::core::replicated::command::CLUSTER_VERSION;
     FoundingResponse {
         member_id: me.0,

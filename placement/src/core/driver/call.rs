@@ -34,7 +34,7 @@ pub trait LeaderRequest {
     ///
     /// # Errors
     /// If the request is refused.
-    fn response(
+    fn evaluate(
         &mut self,
         ctx: &mut LeaderContext<'_>,
     ) -> Result<RequestStep<Self::Response>, PlacementRefusal>;
@@ -43,12 +43,12 @@ pub trait LeaderRequest {
     ///
     /// # Errors
     /// As [`LeaderRequest::response`].
-    fn applied(
+    fn on_applied(
         &mut self,
         _outcome: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> Result<RequestStep<Self::Response>, PlacementRefusal> {
-        self.response(ctx)
+        self.evaluate(ctx)
     }
 
     /// Handles the request on a member that is not, or is no longer, the leader.
@@ -57,9 +57,9 @@ pub trait LeaderRequest {
     /// By default, the not-leader error.
     fn on_not_leader(
         &mut self,
-        on_not_leader: NotLeaderContext<'_>,
+        ctx: NotLeaderContext<'_>,
     ) -> Result<RequestStep<Self::Response>, PlacementRefusal> {
-        Err(on_not_leader.refusal)
+        Err(ctx.refusal)
     }
 
     /// Returns whether the request needs proof of leadership.
@@ -72,7 +72,7 @@ pub trait LeaderRequest {
 #[derive(Debug)]
 pub struct NotLeaderContext<'a> {
     /// This member.
-    pub member: &'a PlacementDriver,
+    pub driver: &'a PlacementDriver,
     /// This member's applied state.
     pub state: &'a ClusterState,
     /// How long the request has waited.
@@ -210,7 +210,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
                 let waited = at.now.since(self.started);
                 match driver.leader_context(state, at, waited, &mut self.side_effect_id) {
                     Some(mut ctx) => {
-                        let next = self.request.response(&mut ctx);
+                        let next = self.request.evaluate(&mut ctx);
                         self.proceed(next, lease)
                     }
                     None => self.on_not_leader(driver, state, at.now),
@@ -223,8 +223,8 @@ impl<R: LeaderRequest> LeaderCall<R> {
             CallPhase::RaftCompleted(RaftOutcome::Refused(refusal), _) => {
                 CallStep::Done(Err(driver.refusal(refusal, state)))
             }
-            CallPhase::RaftCompleted(RaftOutcome::Applied(response), response_on_success) => {
-                self.applied(&response, response_on_success, driver, state, at)
+            CallPhase::RaftCompleted(RaftOutcome::Applied(outcome), response_on_success) => {
+                self.on_applied(&outcome, response_on_success, driver, state, at)
             }
             CallPhase::ResponseReady(response, lease)
                 if driver.view().still_holds(lease, at.now) =>
@@ -274,15 +274,15 @@ impl<R: LeaderRequest> LeaderCall<R> {
         }
     }
 
-    fn applied(
+    fn on_applied(
         &mut self,
-        response: &CommandOutcome,
+        outcome: &CommandOutcome,
         response_on_success: Option<R::Response>,
         driver: &mut PlacementDriver,
         state: &ClusterState,
         at: ClockReading,
     ) -> CallStep<R::Response> {
-        if let Some(refusal) = refusal_of(response) {
+        if let Some(refusal) = refusal_of(outcome) {
             return CallStep::Done(Err(refusal));
         }
         if let Some(response_on_success) = response_on_success {
@@ -293,11 +293,11 @@ impl<R: LeaderRequest> LeaderCall<R> {
         else {
             return self.on_not_leader(driver, state, at.now);
         };
-        if let CommandOutcome::Ids { first, count } = response {
+        if let CommandOutcome::Ids { first, count } = outcome {
             ctx.ids.refill(IdRange::new(*first, *count));
         }
         // The commit of the proposal proves that this member was leader after the request arrived.
-        let next = self.request.applied(response, &mut ctx);
+        let next = self.request.on_applied(outcome, &mut ctx);
         self.proceed(next, None)
     }
 
@@ -339,7 +339,8 @@ impl<R: LeaderRequest> LeaderCall<R> {
             None => member.not_leader(state),
         };
         let waited = now.since(self.started);
-        let next = self.request.on_not_leader(NotLeaderContext { member, state, waited, refusal });
+        let next =
+            self.request.on_not_leader(NotLeaderContext { driver: member, state, waited, refusal });
         self.proceed(next, None)
     }
 }

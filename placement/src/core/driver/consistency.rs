@@ -17,8 +17,8 @@ use quorate_proto::wire::consistency::StateChecksum;
 
 /// Maximum number of scans of the region list per interval.
 const SCANS: u64 = 1_000;
-/// Maximum delay that a late scan catches up on, so that a clock jump does not make every region
-/// due at once.
+/// A late scan covers at most this much of the time that it missed, so that a clock jump does not
+/// make every region due at once.
 const MAX_DELAY_MS: u64 = 60_000;
 /// 2^64 divided by the golden ratio: multiples of it are spread evenly (Fibonacci hashing).
 const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;

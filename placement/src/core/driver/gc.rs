@@ -1,9 +1,10 @@
 //! Advances the safe points for MVCC garbage collection.
 //!
-//! The leader raises both safe points to the current time minus the retention, as far as service
-//! safe points allow, and sends them to stores in heartbeat responses. Deletion starts only after
-//! all regions have resolved their locks: a leftover lock may belong to a committed transaction,
-//! and GC could otherwise delete that transaction's commit record in another region.
+//! The leader raises both safe points (transaction and GC) to the current time minus the retention,
+//! as far as service safe points allow, and sends them to stores in heartbeat responses. Deletion
+//! starts only after all regions have resolved their locks: a leftover lock may belong to a
+//! committed transaction, and GC could otherwise delete that transaction's commit record in another
+//! region.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The safe points advance at most this many times per retention period (but see
 /// [`MAX_STEP_MS`]), because every advance causes work in every region.
 const STEPS_PER_RETENTION: u64 = 10;
-/// Upper bound on the size of one safe point step, in milliseconds.
+/// Caps the interval between two advances of the safe points if the retention is long.
 const MAX_STEP_MS: u64 = 600_000;
 
 /// The periodic task that advances the safe points. Returns the time until its next run.
@@ -32,14 +33,14 @@ pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
     if !ctx.state.has_safe_points() || !is_used {
         return INTERVAL;
     }
-    if ctx.leader.resolved < current.gc
-        && let Some(resolved) = ctx.leader.tree().resolved_beyond(ctx.leader.resolved)
+    if ctx.leader.resolved_ts < current.gc
+        && let Some(resolved) = ctx.leader.tree().resolved_beyond(ctx.leader.resolved_ts)
     {
-        ctx.leader.resolved = resolved;
+        ctx.leader.resolved_ts = resolved;
     }
     let (now_ms, retention_ms) = (ctx.clock_ms(), ctx.state.settings().number(RETENTION));
     let retention_cutoff = Tso::of_ms(now_ms.saturating_sub(retention_ms));
-    let oldest_service = ctx.state.services().oldest(now_ms);
+    let oldest_service = ctx.state.service_safe_points().oldest(now_ms);
     let to = oldest_service
         .map_or(retention_cutoff, |(_, service)| service.safe_point.min(retention_cutoff));
     let step_ms = (retention_ms / STEPS_PER_RETENTION).min(MAX_STEP_MS);
@@ -57,7 +58,7 @@ impl LeaderContext<'_> {
         let SafePoints { txn, gc } = self.state.safe_points();
         // Older versions accepted any safe point, and one in the future would block all reads.
         let may_send = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
-        may_send.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved).0 })
+        may_send.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved_ts).0 })
     }
 
     /// Returns the user-visible status of garbage collection.
@@ -65,16 +66,16 @@ impl LeaderContext<'_> {
         let (now_ms, retention_ms) = (self.clock_ms(), self.state.settings().number(RETENTION));
         let SafePoints { txn, gc } = self.state.safe_points();
         let retention_cutoff = Tso::of_ms(now_ms.saturating_sub(retention_ms));
-        let oldest = self.state.services().oldest(now_ms);
+        let oldest = self.state.service_safe_points().oldest(now_ms);
         let blocking_service = oldest.filter(|(_, service)| service.safe_point < retention_cutoff);
         let until_ms = blocking_service.map_or(0, |(_, service)| service.until_ms);
         wire::CollectionStatus {
             now_ms,
-            collected_ms: self.leader.tree().collected().physical_ms(),
+            collected_ms: self.leader.tree().min_collected_ts().physical_ms(),
             retention_ms,
             txn_safe_point_ms: txn.physical_ms(),
             gc_safe_point_ms: gc.physical_ms(),
-            resolved_ms: gc.min(self.leader.resolved).physical_ms(),
+            resolved_ms: gc.min(self.leader.resolved_ts).physical_ms(),
             held_by: blocking_service.map(|(name, _)| name.to_owned()).unwrap_or_default(),
             held_until_ms: if until_ms == u64::MAX { 0 } else { until_ms },
         }

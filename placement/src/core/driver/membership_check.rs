@@ -6,10 +6,10 @@
 //! address and be voting there. The leader's response is final.
 //!
 //! There may be no leader, because all members were stopped and this one is needed for an election.
-//! The member may then start if enough voters to form a majority with it confirm its address. An
-//! address change is committed by a majority that excludes this member, so one of those voters has
-//! it in its log. That voter may not have applied it yet, so the member keeps checking until there
-//! is a leader.
+//! The member may then start if it forms a majority together with the voters that confirm its
+//! address. An address change is committed by a majority that excludes this member, so one of those
+//! voters would have the change in its log. That voter may not have applied it yet, so the member
+//! keeps checking until there is a leader.
 //!
 //! Later, a member repeats the check whenever it has no leader. That is the only way for it to
 //! learn that it was removed while it was down.
@@ -53,7 +53,7 @@ pub struct KnownGroup {
     /// The number of membership changes so far.
     pub version: u64,
     /// Whether the responding member is a voter.
-    pub votes: bool,
+    pub is_voter: bool,
     /// How many voters must confirm the requester's address.
     pub required_confirmations: usize,
 }
@@ -72,24 +72,31 @@ struct FollowerResponse {
 /// any member's address, because a follower redirects to the leader.
 #[derive(Debug)]
 pub struct LeaderSearch {
-    next: VecDeque<String>,
+    to_query: VecDeque<String>,
     queried: Vec<String>,
     /// The responses of members that are not the leader.
     followers: Vec<FollowerResponse>,
     /// The last error, with the address that it came from.
-    last: String,
+    last_error: String,
 }
 
 impl LeaderSearch {
     /// Starts a round with these addresses.
     pub fn new(seeds: impl IntoIterator<Item = String>) -> Self {
         let last = "no member address is known".to_owned();
-        Self { next: seeds.into_iter().collect(), queried: Vec::new(), followers: Vec::new(), last }
+        Self {
+            to_query: seeds.into_iter().collect(),
+            queried: Vec::new(),
+            followers: Vec::new(),
+            last_error: last,
+        }
     }
 
     /// Returns the next address to ask, or `None` if the round is over.
     pub fn next_address(&mut self) -> Option<String> {
-        while let Some(address) = self.next.pop_front().filter(|_| self.queried.len() < MAX_HOPS) {
+        while let Some(address) =
+            self.to_query.pop_front().filter(|_| self.queried.len() < MAX_HOPS)
+        {
             if !self.queried.contains(&address) {
                 self.queried.push(address.clone());
                 return Some(address);
@@ -109,7 +116,7 @@ impl LeaderSearch {
             MemberResponse::Refused(refusal) if refusal.is_final() => return Some(Err(refusal)),
             MemberResponse::Refused(refusal) => {
                 if let Some(leader) = refusal.leader {
-                    self.next.push_front(leader);
+                    self.to_query.push_front(leader);
                 }
                 let group = refusal.known_group;
                 let follower = |recorded_address| FollowerResponse {
@@ -122,13 +129,13 @@ impl LeaderSearch {
             }
             MemberResponse::NoResponse(message) => message,
         };
-        self.last = format!("{address}: {message}");
+        self.last_error = format!("{address}: {message}");
         None
     }
 
     /// Returns why the round reached no leader.
     pub fn last_error(&self) -> &str {
-        &self.last
+        &self.last_error
     }
 
     /// Returns whether enough voters confirm `me`'s address and no member reports a different one.
@@ -143,11 +150,11 @@ impl LeaderSearch {
         let groups = self.followers.iter().filter_map(|follower| follower.group);
         let newest = groups.chain([own]).max_by_key(|group| group.version).unwrap_or(own);
         let is_from_voter = |follower: &FollowerResponse| match follower.group {
-            Some(group) if group.version >= own.version => group.votes,
+            Some(group) if group.version >= own.version => group.is_voter,
             // A member that has not yet applied its own promotion still votes.
             Some(_) | None => voters.iter().any(|voter| voter.address == follower.address),
         };
-        let agree = self
+        let confirmations = self
             .followers
             .iter()
             .filter(|it| it.recorded_address == me.address && is_from_voter(it))
@@ -156,7 +163,7 @@ impl LeaderSearch {
         let is_elsewhere = |it: &FollowerResponse| {
             !it.recorded_address.is_empty() && it.recorded_address != me.address
         };
-        agree >= newest.required_confirmations && !self.followers.iter().any(is_elsewhere)
+        confirmations >= newest.required_confirmations && !self.followers.iter().any(is_elsewhere)
     }
 }
 
@@ -183,7 +190,7 @@ impl LocalMember {
         };
         KnownGroup {
             version: state.counters().members_version,
-            votes: is_voter(self.me.id),
+            is_voter: is_voter(self.me.id),
             required_confirmations,
         }
     }
@@ -209,13 +216,18 @@ pub(super) struct MembershipCheck {
     /// The current round, with the number and start time of its request in flight.
     search: Option<(LeaderSearch, u64, Instant)>,
     /// The earliest time at which the next round may start.
-    next: Instant,
+    next_round_at: Instant,
     logged_error: String,
 }
 
 impl MembershipCheck {
     pub(super) fn new(membership: MembershipStatus) -> Self {
-        Self { membership, search: None, next: Instant::default(), logged_error: String::new() }
+        Self {
+            membership,
+            search: None,
+            next_round_at: Instant::default(),
+            logged_error: String::new(),
+        }
     }
 }
 
@@ -240,7 +252,7 @@ impl PlacementDriver {
                     now,
                 );
             }
-        } else if needs_check && now >= self.membership_check.next {
+        } else if needs_check && now >= self.membership_check.next_round_at {
             let me = self.local.me.id;
             let others: Vec<&PlacementMember> =
                 self.local.members(state).filter(|member| member.id != me).collect();
@@ -266,19 +278,19 @@ impl PlacementDriver {
                 known_address: self.local.known_address.clone(),
                 known_version: quorate_proto::limits::KNOWN_VERSION,
             };
-            self.work.last += 1;
+            self.work.last_number += 1;
             self.work.effects.push(DriverEffect::CheckMembership(
-                self.work.last,
+                self.work.last_number,
                 address,
                 Box::new(request),
             ));
-            self.membership_check.search = Some((search, self.work.last, now));
+            self.membership_check.search = Some((search, self.work.last_number, now));
             return;
         }
         let is_unchecked = self.membership_check.membership == MembershipStatus::Unchecked;
         let unconfirmed =
             is_unchecked || self.membership_check.membership == MembershipStatus::ConfirmedByVoters;
-        self.membership_check.next =
+        self.membership_check.next_round_at =
             now + if unconfirmed { UNCONFIRMED_INTERVAL } else { RECHECK_INTERVAL };
         let (own, voters) =
             (self.local.known_group(self.local.me.id, state), self.local.voters(state));
@@ -327,7 +339,7 @@ impl PlacementDriver {
                 }
             }
         }
-        self.membership_check.next = now + RECHECK_INTERVAL;
+        self.membership_check.next_round_at = now + RECHECK_INTERVAL;
     }
 
     fn confirm_membership(&mut self, membership: MembershipStatus) {

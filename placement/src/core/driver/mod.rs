@@ -88,7 +88,7 @@ pub enum DriverEffect {
     ChangeMembers(u64, Vec<multi_raft::GroupMember>, Bytes),
     /// Renew the lease, which is in use and about to expire.
     RenewLease,
-    /// Transfer leadership to this member.
+    /// Transfer leadership to the given member.
     TransferLeader(NodeId),
     /// Send orders to a store. Orders that do not fit into its stream are resent later.
     Push(StoreId, wire::StoreOrders),
@@ -144,7 +144,7 @@ pub struct LocalMember {
     /// Additional addresses to contact, in case those of the members are stale.
     pub seeds: Vec<String>,
     /// The members to use until the replicated state lists any: the initial members, or those in
-    /// its join response.
+    /// this member's join response.
     pub initial_members: Vec<PlacementMember>,
     /// The group's Raft state, as published by the Raft worker.
     pub view: Arc<GroupView>,
@@ -160,7 +160,7 @@ pub struct PlacementDriver {
     work: DriverWork,
     membership_check: MembershipCheck,
     /// The addresses that other members have announced.
-    announced: BTreeMap<NodeId, Whereabouts>,
+    announced_addresses: BTreeMap<NodeId, Whereabouts>,
 }
 
 impl PlacementDriver {
@@ -173,7 +173,7 @@ impl PlacementDriver {
             session: None,
             work: DriverWork::default(),
             membership_check,
-            announced: BTreeMap::new(),
+            announced_addresses: BTreeMap::new(),
         }
     }
 
@@ -187,7 +187,7 @@ impl PlacementDriver {
         self.sync_leadership();
         match event {
             DriverEvent::Tick(sending) => {
-                self.work.sending = sending;
+                self.work.snapshot_progress = sending;
                 self.check_membership(state, at.now);
                 self.run_leader_tasks(state, at);
             }
@@ -202,20 +202,20 @@ impl PlacementDriver {
                 self.handle_member_response(number, reply, state, at.now)
             }
             DriverEvent::AddressAnnounced(member, whereabouts) => {
-                self.announced(member, whereabouts)
+                self.record_announced_address(member, whereabouts)
             }
-            DriverEvent::Disconnected(store, number) => self.disconnected(store, number),
+            DriverEvent::Disconnected(store, number) => self.on_disconnected(store, number),
             DriverEvent::Removed => {
                 let message =
                     format!("{} was removed from its placement group", self.local.me.name);
                 self.work.effects.push(DriverEffect::Exit(ExitReason::Removed(message)));
             }
         }
-        self.effects()
+        self.take_effects()
     }
 
     /// Takes the pending effects. Call it after [`LeaderCall::step`], which may queue effects.
-    pub fn effects(&mut self) -> Vec<DriverEffect> {
+    pub fn take_effects(&mut self) -> Vec<DriverEffect> {
         std::mem::take(&mut self.work.effects)
     }
 
@@ -251,7 +251,7 @@ impl PlacementDriver {
         if is_stalled {
             tracing::warn!(%term, "Raft log is stalled: fsync hangs or there is no quorum");
             for store in std::mem::take(&mut session.streams).into_keys() {
-                session.leader.disconnected(store);
+                session.leader.on_disconnected(store);
             }
         }
         let serving_term = (!is_stalled).then_some(term);
@@ -260,12 +260,12 @@ impl PlacementDriver {
             .extend([DriverEffect::LeadershipChanged(serving_term), DriverEffect::WakeCalls]);
     }
 
-    fn disconnected(&mut self, store: StoreId, number: u64) {
+    fn on_disconnected(&mut self, store: StoreId, number: u64) {
         if let Some(session) = &mut self.session
             && session.streams.get(&store).is_some_and(|stream| stream.number == number)
         {
             session.streams.remove(&store);
-            session.leader.disconnected(store);
+            session.leader.on_disconnected(store);
         }
     }
 
@@ -300,7 +300,7 @@ impl PlacementDriver {
     /// Returns the lease if it is valid at `now`, and requests its renewal if that is due.
     pub fn lease(&mut self, now: Instant) -> Option<Lease> {
         let lease = self.local.view.lease(now)?;
-        if lease.renew {
+        if lease.should_renew {
             self.work.effects.push(DriverEffect::RenewLease);
         }
         Some(lease)
@@ -328,8 +328,10 @@ impl PlacementDriver {
         }
         match self.leader(state).filter(|leader| leader.id != me.id) {
             Some(PlacementMember { address, .. }) => {
-                let message =
-                    format!("not leader: {} is not the placement leader, it is {address}", me.name);
+                let message = format!(
+                    "not leader: {} is not the placement leader; the leader is {address}",
+                    me.name
+                );
                 PlacementRefusal {
                     leader: Some(address),
                     ..PlacementRefusal::new(RefusalKind::Unavailable, message)

@@ -180,8 +180,8 @@ impl From<SplitRefusal> for PlacementRefusal {
 }
 
 impl From<OperatorError> for PlacementRefusal {
-    fn from(refused: OperatorError) -> Self {
-        let kind = match refused {
+    fn from(error: OperatorError) -> Self {
+        let kind = match error {
             OperatorError::Busy { .. } | OperatorError::Full => RefusalKind::ResourceExhausted,
             OperatorError::UnknownRegion(_)
             | OperatorError::UnknownOperator(_)
@@ -199,7 +199,7 @@ impl From<OperatorError> for PlacementRefusal {
             | OperatorError::NotCancellable(..) => RefusalKind::FailedPrecondition,
         };
         let lacks_majority = matches!(
-            refused,
+            error,
             OperatorError::NoLeader(_)
                 | OperatorError::Rule(MemberChangeError::Unsafe(UnsafeChange::OldQuorum { .. }))
         );
@@ -207,7 +207,7 @@ impl From<OperatorError> for PlacementRefusal {
             true => "; if most of its voters are permanently lost, see `quorate recover plan`",
             false => "",
         };
-        Self::new(kind, format!("{refused}{advice}"))
+        Self::new(kind, format!("{error}{advice}"))
     }
 }
 
@@ -215,7 +215,7 @@ impl From<RemoveRefusal> for PlacementRefusal {
     fn from(refusal: RemoveRefusal) -> Self {
         let kind = match refusal {
             RemoveRefusal::Unknown(_) => RefusalKind::NotFound,
-            RemoveRefusal::Operator(refused) => return refused.into(),
+            RemoveRefusal::Operator(error) => return error.into(),
             RemoveRefusal::Left(_)
             | RemoveRefusal::NotLeaving(_)
             | RemoveRefusal::TooFewStores { .. }
@@ -238,7 +238,7 @@ impl From<TransferRefusal> for PlacementRefusal {
             TransferRefusal::NoEligibleVoter { .. } | TransferRefusal::SlowStore(_) => {
                 RefusalKind::FailedPrecondition
             }
-            TransferRefusal::Operator(refused) => return refused.into(),
+            TransferRefusal::Operator(error) => return error.into(),
         };
         Self::new(kind, refusal.to_string())
     }

@@ -23,13 +23,13 @@ pub(super) struct Session {
     pub(super) oracle: TimestampOracle,
     pub(super) ids: IdRange,
     pub(super) streams: BTreeMap<StoreId, SessionStream>,
-    pub(super) stalls: StallDetector,
+    pub(super) stall_detector: StallDetector,
     /// Members that lag and make no progress.
     pub(super) stalled: BTreeSet<NodeId>,
     /// When each background task runs next.
-    pub(super) due: [Instant; tasks::TASK_COUNT],
+    pub(super) task_due_at: [Instant; tasks::TASK_COUNT],
     /// A description of the leader transfer in progress, if any.
-    pub(super) transferring: Option<String>,
+    pub(super) leader_transfer: Option<String>,
 }
 
 /// A store's heartbeat stream.
@@ -38,7 +38,7 @@ pub(super) struct SessionStream {
     /// The stream's number; a newer stream has a higher one.
     pub(super) number: u64,
     /// The generation of the store list last sent on this stream.
-    pub(super) stores: u64,
+    pub(super) store_list_generation: u64,
 }
 
 /// The driver's proposals in flight and its pending effects.
@@ -49,14 +49,14 @@ pub(super) struct DriverWork {
     /// The background proposals in flight, by number.
     pub(super) pending: BTreeMap<u64, PendingProposal>,
     /// The last number assigned to a proposal or to a membership check request.
-    pub(super) last: u64,
+    pub(super) last_number: u64,
     /// Whether the log is stalled: proposals are no longer being applied.
     pub(super) log_stalled: bool,
     /// The end of the backoff after a proposal failed while this newly elected leader was preparing
     /// to serve.
     pub(super) backoff_until: Instant,
     /// The progress of snapshot transfers, as of the last tick.
-    pub(super) sending: Vec<SnapshotProgress>,
+    pub(super) snapshot_progress: Vec<SnapshotProgress>,
     pub(super) effects: Vec<DriverEffect>,
 }
 
@@ -78,9 +78,9 @@ pub struct LeaderContext<'a> {
     /// How long the request has waited.
     pub waited: Duration,
     pub(super) streams: &'a mut BTreeMap<StoreId, SessionStream>,
-    pub(super) stalls: &'a mut StallDetector,
+    pub(super) stall_detector: &'a mut StallDetector,
     pub(super) stalled: &'a mut BTreeSet<NodeId>,
-    pub(super) transferring: &'a mut Option<String>,
+    pub(super) leader_transfer: &'a mut Option<String>,
     /// Set once the request has started its side effect, so that evaluating it again does not
     /// repeat that. Holds the operator id or event number, if there is one.
     pub(super) side_effect_id: &'a mut Option<u64>,
@@ -102,8 +102,16 @@ impl PlacementDriver {
         if self.work.log_stalled {
             return None;
         }
-        let Session { leader, oracle, ids, streams, stalls, stalled, transferring, .. } =
-            self.session.as_mut()?;
+        let Session {
+            leader,
+            oracle,
+            ids,
+            streams,
+            stall_detector: stalls,
+            stalled,
+            leader_transfer: transferring,
+            ..
+        } = self.session.as_mut()?;
         if leader.tree().is_empty() && !state.saved_regions().is_empty() {
             leader.load_saved_regions(state);
             tracing::info!(stores = state.stores().len(), "cluster bootstrapped");
@@ -119,9 +127,9 @@ impl PlacementDriver {
             at,
             waited,
             streams,
-            stalls,
+            stall_detector: stalls,
             stalled,
-            transferring,
+            leader_transfer: transferring,
             side_effect_id,
             work,
             task: None,
@@ -133,7 +141,7 @@ impl LeaderContext<'_> {
     /// Returns the Raft replication progress of the other members.
     pub fn raft_progress(&self) -> RaftProgress {
         let sent = |peer| {
-            let sending = self.work.sending.iter();
+            let sending = self.work.snapshot_progress.iter();
             let mut in_flight = sending.filter(|it| it.sending && it.peer == peer);
             in_flight.next().map(|snapshot| (snapshot.bytes, snapshot.total_bytes))
         };
@@ -142,15 +150,15 @@ impl LeaderContext<'_> {
 
     pub(super) fn propose(&mut self, proposal: LeaderProposal, command: &Command) {
         let pending = PendingProposal { proposal, task: self.task, since: self.at.now };
-        let number = self.work.begin(pending);
+        let number = self.work.register_proposal(pending);
         self.work.effects.push(DriverEffect::Propose(number, command.encode()));
     }
 }
 
 impl DriverWork {
-    pub(super) fn begin(&mut self, pending: PendingProposal) -> u64 {
-        self.last += 1;
-        self.pending.insert(self.last, pending);
-        self.last
+    pub(super) fn register_proposal(&mut self, pending: PendingProposal) -> u64 {
+        self.last_number += 1;
+        self.pending.insert(self.last_number, pending);
+        self.last_number
     }
 }

@@ -27,9 +27,9 @@ impl StallDetector {
         now: Instant,
     ) -> BTreeSet<NodeId> {
         let lagging =
-            raft_progress.others.iter().filter(|other| other.matched < raft_progress.last);
+            raft_progress.others.iter().filter(|other| other.matched < raft_progress.last_index);
         let seen = lagging.map(|other| {
-            let progress = (other.matched, other.snapshot.map_or(0, |(sent, _)| sent));
+            let progress = (other.matched, other.snapshot_progress.map_or(0, |(sent, _)| sent));
             let known = self.0.get(&other.member).filter(|(known, _)| *known == progress);
             (other.member, known.copied().unwrap_or((progress, now)))
         });
@@ -48,18 +48,22 @@ mod tests {
         Instant::from_millis(1_000 * seconds)
     }
 
-    fn raft_progress(last: u64, matched: u64, snapshot: Option<(u64, u64)>) -> RaftProgress {
+    fn raft_progress(
+        last: u64,
+        matched: u64,
+        snapshot_progress: Option<(u64, u64)>,
+    ) -> RaftProgress {
         let (member, matched) = (NodeId(2), LogIndex(matched));
         let others = vec![MemberProgress {
             member,
             matched,
-            snapshot,
+            snapshot_progress,
             applied: None,
             stalled: false,
             silent_ms: 0,
         }];
         let last = LogIndex(last);
-        RaftProgress { me: NodeId(1), last, committed: last, others }
+        RaftProgress { me: NodeId(1), last_index: last, committed: last, others }
     }
 
     #[test]

@@ -141,7 +141,7 @@ impl AppliedStatus {
     /// Returns the membership status of a member that starts from this state; `None` if removed.
     pub fn membership(&self, member: NodeId, origin: MemberOrigin) -> Option<MembershipStatus> {
         // A joining member has no member list until its first snapshot.
-        let is_member = self.index.0 == 0 || self.members.iter().any(|one| one.id == member);
+        let is_member = self.index.0 == 0 || self.members.iter().any(|it| it.id == member);
         is_member.then_some(match origin {
             MemberOrigin::Initial | MemberOrigin::JustJoined => MembershipStatus::NoCheckNeeded,
             MemberOrigin::JoinedBefore => MembershipStatus::Unchecked,
@@ -153,7 +153,7 @@ impl AppliedStatus {
         NewGroup {
             group: GROUP,
             peer: PeerId(local.me.id.0),
-            members: self.raft(),
+            members: self.raft_members(),
             applied: (self.index, self.term),
             view: Arc::clone(&local.view),
             campaign: false,

@@ -95,7 +95,7 @@ impl PlacementDriver {
             return self.take_over(state, at);
         }
         for (number, task) in TASKS.iter().enumerate() {
-            let is_due = |session: &Session| at.now >= session.due[number];
+            let is_due = |session: &Session| at.now >= session.task_due_at[number];
             let has_pending_proposal =
                 self.work.pending.values().any(|pending| pending.task == Some(number));
             if has_pending_proposal || !self.session.as_ref().is_some_and(is_due) {
@@ -109,7 +109,7 @@ impl PlacementDriver {
             ctx.task = Some(number);
             let next = at.now + task(&mut ctx);
             if let Some(session) = &mut self.session {
-                session.due[number] = next;
+                session.task_due_at[number] = next;
             }
         }
     }
@@ -138,7 +138,8 @@ impl PlacementDriver {
                 (LeaderProposal::FirstCeiling, Command::ExtendTime { ceiling_ms })
             }
         };
-        let number = self.work.begin(PendingProposal { proposal, task: None, since: at.now });
+        let number =
+            self.work.register_proposal(PendingProposal { proposal, task: None, since: at.now });
         self.work.effects.push(DriverEffect::Propose(number, command.encode()));
     }
 
@@ -179,7 +180,7 @@ impl PlacementDriver {
             (_, Err(reason)) => {
                 tracing::debug!(?proposal, reason, "a proposal of the leader failed");
                 if let (Some(session), Some(task)) = (&mut self.session, task) {
-                    session.due[task] = at.now + RETRY_BACKOFF;
+                    session.task_due_at[task] = at.now + RETRY_BACKOFF;
                 }
             }
         }
@@ -197,10 +198,10 @@ impl PlacementDriver {
             oracle,
             ids: IdRange::default(),
             streams: Default::default(),
-            stalls: StallDetector::default(),
+            stall_detector: StallDetector::default(),
             stalled: Default::default(),
-            due: [now; TASK_COUNT],
-            transferring: None,
+            task_due_at: [now; TASK_COUNT],
+            leader_transfer: None,
         });
         self.work
             .effects
@@ -263,7 +264,7 @@ impl LeaderContext<'_> {
     }
 
     /// Returns the orders that are due for a store, and marks them as sent.
-    pub(super) fn orders(&mut self, store: StoreId) -> wire::StoreOrders {
+    pub(super) fn take_due_orders(&mut self, store: StoreId) -> wire::StoreOrders {
         let orders = self.leader.orders_for(store, MAX_ORDERS, self.at.now);
         for order in &orders {
             let (region, reason): (RegionId, _) = (order.region, &order.reason);
@@ -297,7 +298,7 @@ fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
     ctx.leader.record_running(ctx.at.now);
     for store in ctx.leader.tick(ctx.state, ctx.at.now) {
         if ctx.streams.contains_key(&store) {
-            let orders = ctx.orders(store);
+            let orders = ctx.take_due_orders(store);
             if !orders.orders.is_empty() {
                 ctx.work.effects.push(DriverEffect::Push(store, orders));
             }
@@ -331,8 +332,8 @@ fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
     if data_id != 0 && known.is_some_and(|known| known.address != me.address) {
         let PlacementMember { id, name, address, .. } = me.clone();
         let cluster_id = ctx.state.cluster().map_or(0, |cluster| cluster.id);
-        let joining = MemberJoinRequest { cluster_id, id: Some(id), name, address, data_id };
-        ctx.propose(LeaderProposal::OwnAddress, &Command::JoinMember(joining));
+        let request = MemberJoinRequest { cluster_id, id: Some(id), name, address, data_id };
+        ctx.propose(LeaderProposal::OwnAddress, &Command::JoinMember(request));
     }
     GROUP_CHECK_INTERVAL
 }
@@ -340,8 +341,8 @@ fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
 /// Advances the placement group's membership change.
 fn change_group(ctx: &mut LeaderContext<'_>) -> Duration {
     let (raft_progress, now) = (ctx.raft_progress(), ctx.at.now);
-    *ctx.stalled = ctx.stalls.update(&raft_progress, now);
-    if let Some(what) = ctx.transferring.take() {
+    *ctx.stalled = ctx.stall_detector.update(&raft_progress, now);
+    if let Some(what) = ctx.leader_transfer.take() {
         ctx.leader.on_placement_step_refused(&what, "the target did not take over", now);
     }
     match ctx.leader.advance_placement_group(ctx.state, &raft_progress, now) {
@@ -349,14 +350,14 @@ fn change_group(ctx: &mut LeaderContext<'_>) -> Duration {
         Some(PlacementGroupStep::Transfer { to, why }) => {
             tracing::info!(to = to.0, %why, "transferring placement leadership");
             ctx.work.effects.push(DriverEffect::TransferLeader(to));
-            *ctx.transferring = Some(format!("transfer leadership to placement-{}", to.0));
+            *ctx.leader_transfer = Some(format!("transfer leadership to placement-{}", to.0));
             return TRANSFER_TIMEOUT;
         }
         Some(PlacementGroupStep::Change { members, command, what }) => {
             let members =
                 members.iter().map(|(id, role)| PlacementMember::peer(*id, *role)).collect();
             let (proposal, task) = (LeaderProposal::Members(what), ctx.task);
-            let number = ctx.work.begin(PendingProposal { proposal, task, since: now });
+            let number = ctx.work.register_proposal(PendingProposal { proposal, task, since: now });
             ctx.work.effects.push(DriverEffect::ChangeMembers(number, members, command.encode()));
         }
     }

@@ -27,7 +27,7 @@ pub struct ChangeDetector {
     /// Regions with a new leader since the last scan, by the leader's store.
     elected: BTreeMap<StoreId, BTreeMap<RegionId, Term>>,
     /// The store and term of each region's last reported leader.
-    led: BTreeMap<RegionId, (StoreId, Term)>,
+    last_leaders: BTreeMap<RegionId, (StoreId, Term)>,
     leaderless: BTreeSet<RegionId>,
     no_quorum: BTreeSet<RegionId>,
     /// When each region was last seen without a leader or without a live majority.
@@ -92,7 +92,7 @@ impl ChangeDetector {
     }
 
     /// Observes whether the placement member `name` responds. Returns an event if that changed.
-    pub fn member(
+    pub fn observe_member(
         &mut self,
         (member, name): (NodeId, &str),
         silent: bool,
@@ -109,7 +109,7 @@ impl ChangeDetector {
 
     /// Returns an event for each newly unsatisfiable rule, or one when all are satisfiable again. A
     /// new leader repeats the warning, because its predecessor may not have replicated it.
-    pub fn rules(&mut self, unmet: Vec<String>, at_ms: u64) -> Vec<PendingEvent> {
+    pub fn observe_unmet_rules(&mut self, unmet: Vec<String>, at_ms: u64) -> Vec<PendingEvent> {
         let before = std::mem::replace(&mut self.unmet_rules, unmet);
         if self.unmet_rules.is_empty() && !before.is_empty() {
             let text = "all placement rules can be satisfied again".to_owned();
@@ -129,7 +129,7 @@ impl ChangeDetector {
 
     /// Observes a region's reported leader. A change becomes an event at the next scan.
     pub fn leader(&mut self, region: RegionId, store: StoreId, term: Term) {
-        let before = self.led.insert(region, (store, term));
+        let before = self.last_leaders.insert(region, (store, term));
         let was_leaderless = self.leaderless.remove(&region);
         if let Some((last, _)) = before.filter(|before| was_leaderless || *before != (store, term))
         {
@@ -141,9 +141,9 @@ impl ChangeDetector {
     }
 
     /// Returns one event per store for the leaders elected since the last scan.
-    pub fn leaders(&mut self, at_ms: u64) -> Vec<PendingEvent> {
+    pub fn take_election_events(&mut self, at_ms: u64) -> Vec<PendingEvent> {
         let elected = std::mem::take(&mut self.elected).into_iter();
-        let events = |(store, regions): (StoreId, BTreeMap<RegionId, Term>)| {
+        let to_event = |(store, regions): (StoreId, BTreeMap<RegionId, Term>)| {
             let (first, term) = regions.first_key_value()?;
             let (text, region) = match regions.len() {
                 1 => (format!("{first} is led by {store} in {term}"), *first),
@@ -152,10 +152,10 @@ impl ChangeDetector {
                     (format!("{many} regions are led by {store}: {region_list}"), RegionId(0))
                 }
             };
-            let events = PendingEvent::new(Severity::Info, "leader-elected", text, at_ms);
-            Some(events.with_region(region).with_node(store))
+            let event = PendingEvent::new(Severity::Info, "leader-elected", text, at_ms);
+            Some(event.with_region(region).with_node(store))
         };
-        elected.filter_map(events).collect()
+        elected.filter_map(to_event).collect()
     }
 
     /// Observes whether a region has a live leader and how many of its voters are alive. Returns
@@ -163,7 +163,7 @@ impl ChangeDetector {
     pub fn region(
         &mut self,
         region: RegionId,
-        led: bool,
+        has_leader: bool,
         (alive, voters): (usize, usize),
         at_ms: u64,
     ) -> Vec<PendingEvent> {
@@ -171,12 +171,13 @@ impl ChangeDetector {
         let mut emit = |severity, kind, text| {
             events.push(PendingEvent::new(severity, kind, text, at_ms).with_region(region));
         };
-        if !led || alive * 2 <= voters {
+        if !has_leader || alive * 2 <= voters {
             self.last_unavailable.insert(region, at_ms);
         }
-        // A leader can be lost only if this placement leader has seen one.
-        if !led && self.led.contains_key(&region) && self.leaderless.insert(region) {
-            let last = self.led[&region].0;
+        // Report a lost leader only if this placement leader has seen the region with a leader.
+        if !has_leader && self.last_leaders.contains_key(&region) && self.leaderless.insert(region)
+        {
+            let last = self.last_leaders[&region].0;
             emit(
                 Severity::Warning,
                 "leader-lost",
@@ -202,7 +203,12 @@ impl ChangeDetector {
     }
 
     /// Observes whether a region is in a joint configuration. Returns an event if it is stuck.
-    pub fn joint(&mut self, region: RegionId, is_joint: bool, at_ms: u64) -> Option<PendingEvent> {
+    pub fn observe_joint(
+        &mut self,
+        region: RegionId,
+        is_joint: bool,
+        at_ms: u64,
+    ) -> Option<PendingEvent> {
         if !is_joint {
             self.joint.remove(&region);
             return None;
@@ -220,7 +226,7 @@ impl ChangeDetector {
 
     /// Drops the state of a region that no longer exists.
     pub fn forget(&mut self, region: RegionId) {
-        self.led.remove(&region);
+        self.last_leaders.remove(&region);
         for regions in self.elected.values_mut() {
             regions.remove(&region);
         }
@@ -232,7 +238,7 @@ impl ChangeDetector {
     }
 
     /// Observes whether a region is frozen for a merge.
-    pub fn frozen(&mut self, region: RegionId, is_frozen: bool, at_ms: u64) {
+    pub fn observe_frozen(&mut self, region: RegionId, is_frozen: bool, at_ms: u64) {
         match is_frozen {
             true => {
                 self.frozen.entry(region).or_insert(at_ms);

@@ -43,7 +43,7 @@ struct ProcessConditions {
 
 impl ClusterConditions {
     /// Records a report from the named process. Returns an event for each new incident.
-    pub fn reported(
+    pub fn record_report(
         &mut self,
         process: &str,
         report: &ConditionReport,
@@ -112,7 +112,7 @@ mod tests {
                 incidents: numbers.iter().map(incident).collect(),
                 ..ConditionReport::default()
             };
-            all.reported("s1", &report, now, 0).into_iter().map(|events| events.text).collect()
+            all.record_report("s1", &report, now, 0).into_iter().map(|event| event.text).collect()
         };
         assert_eq!(report_incidents(7, &[1]), ["s1 says 1"]);
         assert_eq!(report_incidents(7, &[1, 2]), ["s1 says 2"]);

@@ -37,12 +37,12 @@ pub struct Partitions {
 
 impl Partitions {
     /// Returns the number of broken links that were announced in an event.
-    pub fn announced(&self) -> usize {
+    pub fn announced_count(&self) -> usize {
         self.links.values().filter(|link| link.announced).count()
     }
 
     /// Records the peers that a store reports as unreachable.
-    pub fn reported(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
+    pub fn record_unreachable(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
         let healed = &mut self.healed;
         self.links.retain(|pair, link| {
             let is_healed = pair.0 == store && !unreachable.contains(&pair.1);
@@ -67,10 +67,11 @@ impl Partitions {
         let mut found: BTreeMap<StoreId, Vec<StoreId>> = BTreeMap::new();
         self.links.retain(|(store, other), link| {
             // If either store is down, that is reported instead of a partition.
-            let (Some(one), Some(two)) = (last_seen(*store), last_seen(*other)) else {
+            let (Some(store_seen), Some(other_seen)) = (last_seen(*store), last_seen(*other))
+            else {
                 return false;
             };
-            let is_confirmed = one.min(two) >= link.since + CONFIRM_AFTER;
+            let is_confirmed = store_seen.min(other_seen) >= link.since + CONFIRM_AFTER;
             if is_confirmed && !link.announced {
                 link.announced = true;
                 found.entry(*store).or_default().push(*other);
@@ -82,15 +83,15 @@ impl Partitions {
             healed.entry(store).or_default().push(other);
         }
         let mut events =
-            to_events(found, Severity::Critical, "partition-found", at_ms, |one, others| {
-                format!("{one} cannot reach {others}, though placement reaches both")
+            to_events(found, Severity::Critical, "partition-found", at_ms, |store, others| {
+                format!("{store} cannot reach {others}, though placement reaches both")
             });
         events.extend(to_events(
             healed,
             Severity::Info,
             "partition-healed",
             at_ms,
-            |one, others| format!("{one} can reach {others} again"),
+            |store, others| format!("{store} can reach {others} again"),
         ));
         events
     }
@@ -103,14 +104,14 @@ fn to_events(
     at_ms: u64,
     describe: impl Fn(&str, &str) -> String,
 ) -> Vec<PendingEvent> {
-    let events = |text| PendingEvent::new(severity, kind, text, at_ms);
+    let new_event = |text| PendingEvent::new(severity, kind, text, at_ms);
     if pairs.len() > MAX_EVENTS {
         let others: BTreeSet<StoreId> = pairs.values().flatten().copied().collect();
         let all = format_list(pairs.keys().copied());
-        return vec![events(describe(&all, &format_list(others.into_iter())))];
+        return vec![new_event(describe(&all, &format_list(others.into_iter())))];
     }
     let store_event = |(store, others): (StoreId, Vec<StoreId>)| {
-        events(describe(&store.to_string(), &format_list(others.into_iter()))).with_node(store)
+        new_event(describe(&store.to_string(), &format_list(others.into_iter()))).with_node(store)
     };
     pairs.into_iter().map(store_event).collect()
 }
@@ -120,7 +121,7 @@ pub(super) fn format_list<T: ToString>(all: impl ExactSizeIterator<Item = T>) ->
     /// Maximum number of items listed.
     const MAX_LISTED: usize = 8;
     let more = all.len().saturating_sub(MAX_LISTED);
-    let mut text = all.take(MAX_LISTED).map(|one| one.to_string()).collect::<Vec<_>>().join(", ");
+    let mut text = all.take(MAX_LISTED).map(|item| item.to_string()).collect::<Vec<_>>().join(", ");
     if more > 0 {
         text.push_str(&format!(" and {more} more"));
     }

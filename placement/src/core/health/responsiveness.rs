@@ -40,8 +40,9 @@ pub struct FailureDetector {
     tick: (Instant, Duration),
     stores: BTreeMap<StoreId, LastReport>,
     /// Since when each replica has been pending or unreachable without interruption.
-    behind: BTreeMap<RegionId, BTreeMap<PeerId, Instant>>,
-    /// The commit index of each region with uncommitted entries, and since when (in running time).
+    behind_since: BTreeMap<RegionId, BTreeMap<PeerId, Instant>>,
+    /// The commit index of each region with uncommitted entries, and the running time at which that
+    /// index was first reported.
     uncommitted: BTreeMap<RegionId, (LogIndex, Duration)>,
 }
 
@@ -60,7 +61,7 @@ impl FailureDetector {
         Self {
             tick: (now, Duration::ZERO),
             stores: BTreeMap::new(),
-            behind: BTreeMap::new(),
+            behind_since: BTreeMap::new(),
             uncommitted: BTreeMap::new(),
         }
     }
@@ -81,7 +82,7 @@ impl FailureDetector {
     }
 
     /// Records the end of a store's report stream.
-    pub fn disconnected(&mut self, store: StoreId) {
+    pub fn record_disconnect(&mut self, store: StoreId) {
         if let Some(last) = self.stores.get_mut(&store) {
             last.connected = false;
         }
@@ -90,7 +91,7 @@ impl FailureDetector {
     /// Records a region's report. In the first report of a stream (`full`), it is unknown how long
     /// a replica has been behind, so it counts as lagging at once.
     pub fn region_reported(&mut self, info: &RegionStatus, full: bool, now: Instant) {
-        let before = self.behind.remove(&info.region.id).unwrap_or_default();
+        let before = self.behind_since.remove(&info.region.id).unwrap_or_default();
         let is_behind =
             |peer: &&Peer| info.pending.contains(&peer.id) || is_unreachable(info, peer);
         let since = |peer: &Peer| match full {
@@ -100,7 +101,7 @@ impl FailureDetector {
         let behind = info.region.peers.iter().filter(is_behind).map(|peer| (peer.id, since(peer)));
         let behind: BTreeMap<_, _> = behind.collect();
         if !behind.is_empty() {
-            self.behind.insert(info.region.id, behind);
+            self.behind_since.insert(info.region.id, behind);
         }
         let commit = info.stats.commit;
         let unchanged = self.uncommitted.remove(&info.region.id).filter(|it| it.0 == commit);
@@ -112,7 +113,7 @@ impl FailureDetector {
 
     /// Forgets a region that no longer exists.
     pub fn forget(&mut self, region: RegionId) {
-        self.behind.remove(&region);
+        self.behind_since.remove(&region);
         self.uncommitted.remove(&region);
     }
 
@@ -153,9 +154,9 @@ impl FailureDetector {
 
     /// Returns whether a replica needs a snapshot or has been behind for `LAGGING_AFTER`.
     pub fn is_lagging(&self, info: &RegionStatus, peer: PeerId, now: Instant) -> bool {
-        let since = self.behind.get(&info.region.id).and_then(|peers| peers.get(&peer));
+        let since = self.behind_since.get(&info.region.id).and_then(|peers| peers.get(&peer));
         since.is_some_and(|since| now.since(*since) >= LAGGING_AFTER)
-            || info.progress.iter().any(|it| it.peer == peer && it.snapshot.is_some())
+            || info.progress.iter().any(|it| it.peer == peer && it.snapshot_progress.is_some())
     }
 
     /// Returns whether a region has uncommitted entries and has not committed any for a while. A
@@ -179,5 +180,5 @@ impl FailureDetector {
 /// Returns whether the region's leader reported that it cannot reach the replica.
 pub fn is_unreachable(info: &RegionStatus, peer: &Peer) -> bool {
     info.down.contains(&peer.id)
-        || info.progress.iter().any(|it| it.peer == peer.id && it.silent >= UNREACHABLE_AFTER)
+        || info.progress.iter().any(|it| it.peer == peer.id && it.silent_for >= UNREACHABLE_AFTER)
 }

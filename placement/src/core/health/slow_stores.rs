@@ -7,9 +7,10 @@
 //! have reported the same period: a stall that all of them share then yields no outlier, not even
 //! at its start or end.
 //!
-//! A store becomes slow once its recent outliers reach a score, and recovers after a longer run of
-//! good samples. A disk that hangs completes no fsync and yields no outlier: elections and the
-//! `disk-stalled` condition handle that. `docs/adr/0065-slow-stores.md` gives the reasons.
+//! A store counts as slow once the scores of its recent outliers add up to a threshold, and
+//! recovers after a longer run of good samples. A disk that hangs completes no fsync and yields no
+//! outlier: elections and the `disk-stalled` condition handle that. `docs/adr/0065-slow-stores.md`
+//! gives the reasons.
 //!
 //! Only the list of slow stores is replicated. A new leader starts all counts from zero.
 
@@ -83,7 +84,7 @@ struct Sample {
     /// The mean duration of the completed fsyncs, if there were any.
     mean: Option<Duration>,
     /// The age of the fsync that was still running.
-    running: Duration,
+    running_fsync_age: Duration,
 }
 
 impl SlowStoreDetector {
@@ -98,7 +99,7 @@ impl SlowStoreDetector {
     }
 
     /// Records a store's report.
-    pub fn reported(&mut self, report: &DiskLatencyReport, now: Instant) {
+    pub fn record_report(&mut self, report: &DiskLatencyReport, now: Instant) {
         let latency = |micros: &u64| Duration::from_micros(*micros).min(MAX_LATENCY);
         let (mean, running) =
             (mean(report.fsync_us.iter().map(latency)), latency(&report.running_us));
@@ -110,7 +111,7 @@ impl SlowStoreDetector {
         if samples.len() == MAX_SAMPLES {
             samples.pop_front();
         }
-        samples.push_back(Sample { at: now, mean, running });
+        samples.push_back(Sample { at: now, mean, running_fsync_age: running });
     }
 
     /// Judges the samples that are due, and returns an event for each store that became slow or
@@ -144,16 +145,20 @@ impl SlowStoreDetector {
                     // The 50 % margin adds hysteresis. The store must also have become faster
                     // itself, so that it does not recover merely because the others stall too.
                     let is_good = !is_outlier(latency + latency / 2)
-                        && latency < settings.min_fsync.max(slow.fsync / 2);
+                        && latency < settings.min_fsync.max(slow.fsync_latency / 2);
                     if history.count_towards_recovery(is_good, slow.relapses, settings, now) {
                         self.slow.remove(id);
-                        events.push(ended(*id, "its fsyncs are fast again", now_ms));
+                        events.push(slow_ended_event(*id, "its fsyncs are fast again", now_ms));
                     }
                 } else if is_outlier(latency)
                     && let Some(peers_fsync) = baseline
                     && let Some(fsync) = history.count_outlier(latency, settings, now)
                 {
-                    let slow = SlowStore { fsync, peers_fsync, relapses: history.relapses(now) };
+                    let slow = SlowStore {
+                        fsync_latency: fsync,
+                        peers_fsync,
+                        relapses: history.relapses(now),
+                    };
                     self.slow.insert(*id, slow);
                     let text = format!("{id} {slow}, so its leaders move away; check the disk");
                     let event = PendingEvent::new(Severity::Warning, STORE_SLOW, text, now_ms);
@@ -170,7 +175,8 @@ impl SlowStoreDetector {
         reason: impl Fn(StoreId) -> Option<&'static str>,
         now_ms: u64,
     ) -> Vec<PendingEvent> {
-        let events = self.slow.keys().filter_map(|id| Some(ended(*id, reason(*id)?, now_ms)));
+        let events =
+            self.slow.keys().filter_map(|id| Some(slow_ended_event(*id, reason(*id)?, now_ms)));
         let events = events.collect();
         self.slow.retain(|id, _| reason(*id).is_none());
         self.histories.retain(|id, _| reason(*id).is_none());
@@ -182,7 +188,9 @@ impl SlowStoreDetector {
     fn baseline(&self, stores: &BTreeSet<StoreId>) -> Option<Duration> {
         let worst = |id: &StoreId| {
             let samples = self.histories.get(id)?.samples.iter();
-            samples.map(|sample| sample.mean.unwrap_or_default().max(sample.running)).max()
+            samples
+                .map(|sample| sample.mean.unwrap_or_default().max(sample.running_fsync_age))
+                .max()
         };
         let others = stores.iter().filter(|id| !self.slow.contains_key(id));
         let mut latencies: Vec<Duration> = others.filter_map(worst).collect();
@@ -234,7 +242,7 @@ impl History {
     }
 }
 
-fn ended(store: StoreId, reason: &str, now_ms: u64) -> PendingEvent {
+fn slow_ended_event(store: StoreId, reason: &str, now_ms: u64) -> PendingEvent {
     let text = format!("{store} no longer counts as slow: {reason}");
     PendingEvent::new(Severity::Info, STORE_SLOW_ENDED, text, now_ms).with_node(store)
 }

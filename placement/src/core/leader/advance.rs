@@ -57,25 +57,25 @@ impl Leader {
             if self.is_gone(region) {
                 // The region was merged or split into regions with other ids. `expire` ends its
                 // operator.
-                self.members.put(region, Vec::new());
+                self.lifecycles.put(region, Vec::new());
             }
             return;
         };
         let is_idle = info.voter_count() == info.region.peers.len()
-            && self.members.of(region).is_empty()
+            && self.lifecycles.of(region).is_empty()
             && self.operators.of(region).is_none();
         if is_idle || !Self::supports_plans(state) {
             return;
         }
         let group = self.group(state, &info, now);
-        self.members.sync_peer_ids(region, state);
-        let mut records = self.members.of(region).to_vec();
+        self.lifecycles.sync_peer_ids(region, state);
+        let mut records = self.lifecycles.of(region).to_vec();
         self.adopt_learners(&info, &group, &mut records, now_ms);
         if records.is_empty() && !group.is_joint() && self.operators.of(region).is_none() {
             return;
         }
         let limits = state.settings().limits();
-        if records.iter().any(|record| record.seen > group.conf_ver) {
+        if records.iter().any(|record| record.first_conf_ver > group.conf_ver) {
             // A lifecycle record has seen a newer `conf_ver`, so the report is stale: it shows
             // neither the next step nor the operator's outcome.
             if self.operators.of(region).is_some_and(|operator| operator.goal.changes_members()) {
@@ -85,17 +85,17 @@ impl Leader {
             }
             return;
         }
-        let stepped = lifecycle::step(&group, &records, &limits, now_ms);
-        self.emit_lifecycle_events(stepped.events);
-        self.members.put(region, stepped.records);
+        let step_result = lifecycle::step(&group, &records, &limits, now_ms);
+        self.emit_lifecycle_events(step_result.events);
+        self.lifecycles.put(region, step_result.records);
         self.destroy_removed(&info, &group);
         match self.operators.of(region).cloned() {
             Some(operator) if operator.goal.changes_members() => {
-                self.drive_operator(state, &info, &group, &operator, stepped.next, now_ms);
+                self.drive_operator(state, &info, &group, &operator, step_result.next, now_ms);
             }
             // Wait for the running leader transfer or split, which ends soon.
             Some(_) => {}
-            None => self.start_lifecycle_operator(&info, &group, stepped.next, now_ms),
+            None => self.start_lifecycle_operator(&info, &group, step_result.next, now_ms),
         }
     }
 
@@ -128,21 +128,21 @@ impl Leader {
                 self.tree
                     .find(&info.region.range.end)
                     .filter(|_| !info.region.range.end.is_empty()),
-                self.tree.before(&info.region.range.start),
+                self.tree.left_neighbour(&info.region.range.start),
             ];
-            let known = neighbours
+            let neighbour_record = neighbours
                 .into_iter()
                 .flatten()
-                .flat_map(|other| self.members.of(other.region.id))
+                .flat_map(|other| self.lifecycles.of(other.region.id))
                 .find(|record| record.node == learner.node);
-            let intent = match known.map(|record| record.intent) {
+            let intent = match neighbour_record.map(|record| record.intent) {
                 Some(MemberIntent::Learn) => MemberIntent::Learn,
                 Some(MemberIntent::Vote { replacing: Some(old) })
-                    if group.on(old).is_some_and(|member| member.role == Role::Voter) =>
+                    if group.member_on(old).is_some_and(|member| member.role == Role::Voter) =>
                 {
                     let leave = MemberIntent::Leave { replaced_by: Some(learner.node) };
                     records.retain(|record| record.node != old);
-                    if let Some(voter) = group.on(old) {
+                    if let Some(voter) = group.member_on(old) {
                         records.push(MemberRecord::for_existing(
                             group,
                             voter,
@@ -171,13 +171,13 @@ impl Leader {
     /// replica that was never seen in a configuration, because it may still appear in one.
     fn destroy_removed(&mut self, info: &RegionStatus, group: &Group) {
         let region = info.region.id;
-        let records = self.members.of(region).to_vec();
+        let records = self.lifecycles.of(region).to_vec();
         for record in records.iter().filter(|record| record.state == MemberState::Removed) {
             let key = (region, record.peer);
             if group.peer(record.peer).is_some() {
                 self.destroyed.remove(&key);
-            } else if record.seen != 0
-                && info.region.epoch.conf_ver > record.seen
+            } else if record.first_conf_ver != 0
+                && info.region.epoch.conf_ver > record.first_conf_ver
                 && !self.destroyed.contains_key(&key)
             {
                 let epoch = info.region.epoch;
@@ -189,7 +189,7 @@ impl Leader {
                     reason: format!("removed: {}", record.reason),
                     step: OperatorStep::Destroy { peer: record.peer },
                 };
-                self.operators.destroy(StoreId::from(record.node), order);
+                self.operators.queue_destroy(StoreId::from(record.node), order);
             }
         }
     }
@@ -210,7 +210,7 @@ impl Leader {
             let wait_reason = "the region has no reporting leader".to_owned();
             return self.operators.set_step(region, None, wait_reason);
         }
-        match outcome(&operator.goal, group, self.members.of(region), &next) {
+        match outcome(&operator.goal, group, self.lifecycles.of(region), &next) {
             Some(Ok(())) => return self.finish(operator, now_ms),
             Some(Err(why)) => {
                 return self.abort_operator(region, OperatorOutcome::Failed(why), now_ms);
@@ -220,7 +220,7 @@ impl Leader {
         if self.has_timed_out(group, operator, now_ms) {
             return self.abort_operator(region, OperatorOutcome::TimedOut, now_ms);
         }
-        let is_durable = self.members.is_durable(region, state)
+        let is_durable = self.lifecycles.is_durable(region, state)
             && state.operators().get(&operator.id) == self.operators.of(region);
         if !is_durable {
             let wait_reason = "the change is being replicated".to_owned();
@@ -254,14 +254,15 @@ impl Leader {
     /// the whole timeout. There is no timeout in a joint configuration, which must be completed.
     fn has_timed_out(&mut self, group: &Group, operator: &Operator, now_ms: u64) -> bool {
         let timeout_ms = operator.goal.timeout_ms();
-        let records = self.members.of(operator.region).iter();
+        let records = self.lifecycles.of(operator.region).iter();
         let syncing = records.filter(|record| {
             record.operator == operator.id && record.state == MemberState::Syncing
         });
-        let progressed = syncing.map(|record| record.catch_up.progressed_ms()).max().unwrap_or(0);
+        let last_progress_ms =
+            syncing.map(|record| record.catch_up.progressed_ms()).max().unwrap_or(0);
         // Extend the deadline rarely, since each extension is replicated.
-        if progressed + timeout_ms / 2 > operator.deadline_ms
-            && self.operators.extend(operator.region, now_ms)
+        if last_progress_ms + timeout_ms / 2 > operator.deadline_ms
+            && self.operators.extend_deadline(operator.region, now_ms)
         {
             return false;
         }
@@ -270,15 +271,15 @@ impl Leader {
 
     fn finish(&mut self, operator: &Operator, now_ms: u64) {
         let region = operator.region;
-        let mut records = self.members.of(region).to_vec();
+        let mut records = self.lifecycles.of(region).to_vec();
         for record in &mut records {
             if record.operator == operator.id {
                 record.operator = 0;
             }
         }
-        self.members.put(region, records);
+        self.lifecycles.put(region, records);
         self.operators.end(region, OperatorOutcome::Done, now_ms);
-        self.history.record(region, &operator.by, format!("{}: done", operator.goal), now_ms);
+        self.history.record(region, &operator.proposer, format!("{}: done", operator.goal), now_ms);
     }
 
     /// Aborts an operator and rolls back the changes that it started.
@@ -289,9 +290,9 @@ impl Leader {
             && operator.goal.changes_members()
         {
             let records = self.records_after_abort(info, &operator, &end, now_ms);
-            self.members.put(region, records);
+            self.lifecycles.put(region, records);
         }
-        self.history.record(region, &operator.by, what.clone(), now_ms);
+        self.history.record(region, &operator.proposer, what.clone(), now_ms);
         if end != OperatorOutcome::Cancelled {
             let text = format!("{region} {what}");
             self.emit(Severity::Warning, "operator-failed", text, region, now_ms);
@@ -327,7 +328,7 @@ impl Leader {
         let is_voter = |node: NodeId| {
             info.region.peer_on(node.into()).is_some_and(|peer| peer.role != Role::Learner)
         };
-        let mut records = self.members.of(info.region.id).to_vec();
+        let mut records = self.lifecycles.of(info.region.id).to_vec();
         records.iter_mut().filter(|record| is_kept(record)).for_each(|record| record.operator = 0);
         let why = format!("operator {} was aborted: {end}", operator.id);
         lifecycle::cancel(&records, is_voter, operator.id, &why, now_ms)
@@ -347,7 +348,7 @@ impl Leader {
         let nodes = |peers: &[PeerId]| -> Vec<NodeId> {
             peers.iter().filter_map(|peer| group.peer(*peer)).map(|member| member.node).collect()
         };
-        let record = |node: NodeId| self.members.of(region).iter().find(|it| it.node == node);
+        let record = |node: NodeId| self.lifecycles.of(region).iter().find(|it| it.node == node);
         let default_reason = || "continuing the member's lifecycle".to_owned();
         let (goal, reason) = match next {
             ConfStep::Nothing => return,
@@ -371,7 +372,7 @@ impl Leader {
                     ([], demote) => MemberChange::Demote { nodes: demote.to_vec() },
                     (promote, _) => MemberChange::Promote { nodes: promote.to_vec() },
                 };
-                (OperatorGoal::Members(change), format!("ready (target {})", group.target))
+                (OperatorGoal::Members(change), format!("ready (target {})", group.target_voters))
             }
             ConfStep::Change(ConfChange::RemoveLearner { peer }) => {
                 let Some(from) = nodes(&[peer]).first().copied() else { return };
@@ -388,12 +389,13 @@ impl Leader {
             return;
         }
         let by = if is_leave_joint { "joint-checker" } else { "learner-checker" };
-        let candidate = OperatorCandidate { region, epoch: info.region.epoch, goal, by, reason };
+        let candidate =
+            OperatorCandidate { region, epoch: info.region.epoch, goal, proposer: by, reason };
         let what = format!("{}: {}", candidate.goal, candidate.reason);
         match self.operators.start(candidate, now_ms) {
             Ok(_) => {
                 self.history.record(region, by, what, now_ms);
-                self.touched.insert(region);
+                self.regions_to_advance.insert(region);
             }
             Err(refused) => {
                 self.history.record(region, by, format!("{what}; not started: {refused}"), now_ms);
@@ -425,7 +427,7 @@ fn outcome(
         | OperatorGoal::MergeInto { .. }
         | OperatorGoal::RollBackMerge { .. } => return None,
     };
-    let role = |node: &NodeId| group.on(*node).map(|member| member.role);
+    let role = |node: &NodeId| group.member_on(*node).map(|member| member.role);
     let record = |node: &NodeId| records.iter().find(|record| record.node == *node);
     let no_record_error =
         |node: &NodeId| Err(format!("{} no longer has a change in progress", group.name(*node)));
@@ -445,7 +447,9 @@ fn outcome(
         MemberChange::Remove { from } => {
             let operator = record(from).map_or(0, |record| record.operator);
             let leaving = records.iter().any(|record| {
-                operator != 0 && record.operator == operator && group.on(record.node).is_some()
+                operator != 0
+                    && record.operator == operator
+                    && group.member_on(record.node).is_some()
             });
             done(role(from).is_none() && !leaving)
         }

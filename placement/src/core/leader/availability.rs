@@ -40,7 +40,7 @@ const ELECTION_GRACE: Duration = Duration::from_secs(3);
 pub(super) struct LiveStores {
     /// Stores that are in service, respond, and whose disk does not hang.
     pub(super) live: BTreeSet<StoreId>,
-    /// The live stores that have not yet reported to this leader which regions they lead.
+    /// The live stores that have not yet reported to this placement leader which regions they lead.
     pub(super) unreported: BTreeSet<StoreId>,
     /// The live stores that are shutting down.
     stopping: BTreeSet<StoreId>,
@@ -90,10 +90,11 @@ impl Leader {
                 it.kind == ConditionKind::DiskStalled.name() && it.process == store.to_string()
             })
         };
-        let mut live = self.serving(state, now);
+        let mut live = self.serving_stores(state, now);
         live.retain(|store| !self.responsiveness.is_silent(*store, now) && !is_stalled(store));
-        let is_unreported =
-            |store: &&StoreId| self.stores.last(**store).is_none_or(|contact| !contact.complete);
+        let is_unreported = |store: &&StoreId| {
+            self.stores.last(**store).is_none_or(|contact| !contact.has_full_report)
+        };
         let unreported = live.iter().filter(is_unreported).copied().collect();
         let is_stopping =
             |store: &&StoreId| self.stores.last(**store).is_some_and(|it| it.stats.stopping);
@@ -213,7 +214,7 @@ impl Leader {
         health: impl Fn(&Peer) -> ReplicaHealth,
     ) -> bool {
         let is_healthy = |peer: &&Peer| health(peer) > ReplicaHealth::Lagging;
-        let target = self.target(info);
+        let target = self.target_voters(info);
         voter_sets(info).into_iter().any(|half| half.filter(is_healthy).count() < target)
     }
 
@@ -235,7 +236,8 @@ impl Leader {
             let is_silent = match self.stores.state(store, now) {
                 StoreState::Up => self.is_silent(id, now),
                 StoreState::Leaving => {
-                    is_hosting(id) && (self.is_silent(id, now) || !self.stores.serves(store, now))
+                    is_hosting(id)
+                        && (self.is_silent(id, now) || !self.stores.is_serving(store, now))
                 }
                 // The store's state already shows the problem.
                 StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {

@@ -26,7 +26,7 @@ pub struct DeadlockDetector(BTreeMap<(u64, u64), (Bytes, Instant)>);
 impl DeadlockDetector {
     /// Records a wait. If it would close a cycle, drops it instead and returns the chain of waits
     /// from its holder to its waiter.
-    pub fn wait(&mut self, wait: &LockWait, now: Instant) -> Vec<LockWait> {
+    pub fn add_wait(&mut self, wait: &LockWait, now: Instant) -> Vec<LockWait> {
         if self.0.len() >= MAX_WAITS {
             self.0.retain(|_, (_, until)| *until > now);
         }
@@ -86,23 +86,26 @@ mod tests {
 
     #[test]
     fn the_wait_that_closes_a_cycle_is_aborted() {
-        let (mut all, start) = (DeadlockDetector::default(), Instant::from_millis(1_000));
-        for open in [wait(1, 2), wait(2, 3), wait(2, 4), wait(4, 5), wait(5, 4)] {
-            let closes = open.waiter == 5;
-            assert_eq!(all.wait(&open, start).is_empty(), !closes, "{open:?}");
+        let (mut detector, start) = (DeadlockDetector::default(), Instant::from_millis(1_000));
+        for edge in [wait(1, 2), wait(2, 3), wait(2, 4), wait(4, 5), wait(5, 4)] {
+            let closes = edge.waiter == 5;
+            assert_eq!(detector.add_wait(&edge, start).is_empty(), !closes, "{edge:?}");
         }
-        assert_eq!(all.wait(&wait(3, 1), start), [wait(1, 2), wait(2, 3)]);
-        assert!(all.wait(&wait(2, 3), start).is_empty(), "3 has aborted");
+        assert_eq!(detector.add_wait(&wait(3, 1), start), [wait(1, 2), wait(2, 3)]);
+        assert!(detector.add_wait(&wait(2, 3), start).is_empty(), "transaction 3 has aborted");
     }
 
     #[test]
     fn waits_expire_unless_reported_again() {
-        let (mut all, start) = (DeadlockDetector::default(), Instant::from_millis(1_000));
-        all.wait(&wait(1, 2), start);
-        assert_eq!(all.waits(start), [wait(1, 2)]);
+        let (mut detector, start) = (DeadlockDetector::default(), Instant::from_millis(1_000));
+        detector.add_wait(&wait(1, 2), start);
+        assert_eq!(detector.waits(start), [wait(1, 2)]);
         let later = start + WAIT_TTL;
-        assert!(all.waits(later).is_empty());
-        assert!(all.wait(&wait(2, 1), later).is_empty(), "1 does not wait any more");
-        assert_eq!(all.wait(&wait(1, 2), later), [wait(2, 1)]);
+        assert!(detector.waits(later).is_empty());
+        assert!(
+            detector.add_wait(&wait(2, 1), later).is_empty(),
+            "the wait of transaction 1 has expired"
+        );
+        assert_eq!(detector.add_wait(&wait(1, 2), later), [wait(2, 1)]);
     }
 }

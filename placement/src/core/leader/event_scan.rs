@@ -21,12 +21,12 @@ impl Leader {
         let mut events = Vec::new();
         for store in state.stores().values() {
             let store_state = self.stores.state(store, now);
-            events.extend(self.changes.store(store.id, store_state, now_ms));
+            events.extend(self.change_detector.store(store.id, store_state, now_ms));
         }
-        events.extend(self.changes.leaders(now_ms));
+        events.extend(self.change_detector.take_election_events(now_ms));
         let unmet = self.rule_conditions(state, now).into_iter();
         let unmet = unmet.map(|rule| format!("{} {}", rule.process, rule.text)).collect();
-        events.extend(self.changes.rules(unmet, now_ms));
+        events.extend(self.change_detector.observe_unmet_rules(unmet, now_ms));
         let mut last_seen = BTreeMap::new();
         for store in state.stores().values() {
             let up = match self.stores.state(store, now) {
@@ -41,28 +41,39 @@ impl Leader {
         }
         let last_seen = |store: StoreId| last_seen.get(&store).copied();
         events.extend(self.partitions.scan(last_seen, now_ms));
-        let serving = self.serving(state, now);
+        let serving = self.serving_stores(state, now);
         let mut regions: Vec<_> =
-            self.tree.after(self.scan_cursor).take(REGIONS_PER_SCAN).collect();
+            self.tree.iter_after(self.scan_cursor).take(REGIONS_PER_SCAN).collect();
         let last = regions.get(REGIONS_PER_SCAN - 1).map(|info| info.region.id);
         self.scan_cursor = last.unwrap_or(RegionId(0));
         if regions.len() < self.tree.len() {
-            // Timeouts depend on the state of these regions, so it must be current.
-            let changing = self.members.groups(|_| true).chain(self.changes.frozen_regions());
+            // Always include the regions with lifecycle records or frozen for a merge, because
+            // timeouts depend on their current state.
+            let changing =
+                self.lifecycles.groups(|_| true).chain(self.change_detector.frozen_regions());
             regions.extend(changing.filter_map(|region| self.tree.get(region)));
         }
         for info in regions {
-            let led = info.leader_reported
+            let has_leader = info.leader_reported
                 && info.leader.is_some_and(|leader| serving.contains(&leader.store));
             let voter_counts = live_voters(info, &serving);
-            events.extend(self.changes.region(info.region.id, led, voter_counts, now_ms));
-            events.extend(self.changes.joint(info.region.id, info.is_joint(), now_ms));
-            self.changes.frozen(info.region.id, info.merging.is_some(), now_ms);
+            events.extend(self.change_detector.region(
+                info.region.id,
+                has_leader,
+                voter_counts,
+                now_ms,
+            ));
+            events.extend(self.change_detector.observe_joint(
+                info.region.id,
+                info.is_joint(),
+                now_ms,
+            ));
+            self.change_detector.observe_frozen(info.region.id, info.merging.is_some(), now_ms);
         }
         // Before bootstrap there are no regions, so holes are expected.
         if state.initial_regions().is_some() {
             self.holes.scan(&self.tree, now);
         }
-        events.into_iter().for_each(|events| self.batcher.emit(events));
+        events.into_iter().for_each(|event| self.batcher.emit(event));
     }
 }

@@ -1,8 +1,9 @@
 //! Measures the health of all regions, for the status, the metrics and `quorate may-stop`.
 //!
-//! Usually the tree's indexes rule out all but a few regions, and one step examines the rest. After
-//! a failover or the loss of a zone, every region must be examined. The scan then takes many steps
-//! of bounded size, between which the leader serves timestamps and other requests.
+//! Usually the region tree's indexes show that only a few regions can be unhealthy, and one step
+//! examines those. After a failover or the loss of a zone, every region must be examined. The scan
+//! then takes many steps of bounded size, between which the leader serves timestamps and other
+//! requests.
 //!
 //! Nothing is cached: each caller runs its own scan. A region that is unhealthy throughout the scan
 //! is always counted, and one that changes meanwhile counts as it was when the scan reached it.
@@ -51,8 +52,9 @@ pub struct HealthScan {
 }
 
 impl Leader {
-    /// Runs one step of a scan, and returns the result if it was the last. A scan that is complete
-    /// starts again, and so does one during which the leader changed or a store failed.
+    /// Runs one step of a scan, and returns the result after the last step. The scan restarts from
+    /// the beginning if it was complete, or if the leader changed or a store failed since the
+    /// previous step.
     pub fn scan_health(
         &self,
         scan: &mut HealthScan,
@@ -74,7 +76,7 @@ impl Leader {
                 scan.record_spare_voters(voters.saturating_sub(majority(*voters)));
             }
         } else {
-            let mut rest = self.tree.after(cursor.map_or(RegionId(0), |(_, region)| region));
+            let mut rest = self.tree.iter_after(cursor.map_or(RegionId(0), |(_, region)| region));
             for info in rest.by_ref().take(REGIONS_PER_STEP) {
                 scan.examine(self, info, &stores);
                 scan.cursor = Some((self.term, info.region.id));
@@ -103,8 +105,8 @@ impl Leader {
                 reporting_stores: number(stores.live.len()),
                 reported_stores: number(stores.live.len() - stores.unreported.len()),
                 tolerated_failures: number(spare_voters.unwrap_or(0)),
-                partitions: self.partitions.announced() as u64,
-                stopped: self.changes.long_frozen_count(self.time_ms(now)) as u64,
+                partitions: self.partitions.announced_count() as u64,
+                long_frozen: self.change_detector.long_frozen_count(self.time_ms(now)) as u64,
                 operations_per_second: contacts.map(|it| it.operations_per_second).sum(),
                 ..scan.counts
             },

@@ -22,9 +22,9 @@ pub struct Decision {
     /// When the decision was last made, in placement time.
     pub at_ms: u64,
     /// The checker, scheduler or user that made it.
-    pub by: String,
+    pub decided_by: String,
     /// A readable description, including the reason.
-    pub what: String,
+    pub description: String,
 }
 
 /// The recent decisions, by region.
@@ -40,14 +40,14 @@ impl DecisionHistory {
         let from_events = events.map(|event| (event.at_ms, event.region, event.kind, event.text));
         let start_decision = |operator: &Operator| {
             let what = format!("{}: {}", operator.goal, operator.reason);
-            (operator.began_ms, operator.region, operator.by.clone(), what)
+            (operator.began_ms, operator.region, operator.proposer.clone(), what)
         };
         let to_decision = |ended: &EndedOperator| {
-            let EndedOperator { operator, end, at_ms } = ended;
+            let EndedOperator { operator, outcome: end, at_ms } = ended;
             let what = format!("{}: {end}", operator.goal);
-            [start_decision(operator), (*at_ms, operator.region, operator.by.clone(), what)]
+            [start_decision(operator), (*at_ms, operator.region, operator.proposer.clone(), what)]
         };
-        let ended = state.ended().iter().flat_map(to_decision);
+        let ended = state.ended_operators().iter().flat_map(to_decision);
         let running = state.operators().values().map(start_decision);
         let mut all: Vec<_> = from_events.chain(ended).chain(running).collect();
         all.sort_by_key(|(at_ms, ..)| *at_ms);
@@ -74,8 +74,8 @@ impl DecisionHistory {
         }
         let decisions = self.regions.entry(region).or_default();
         if let Some(last) = decisions.back_mut()
-            && last.by == by
-            && last.what == what
+            && last.decided_by == by
+            && last.description == what
         {
             last.at_ms = at_ms;
             return;
@@ -83,7 +83,7 @@ impl DecisionHistory {
         if decisions.len() == MAX_PER_REGION {
             decisions.pop_front();
         }
-        decisions.push_back(Decision { at_ms, by: by.to_owned(), what });
+        decisions.push_back(Decision { at_ms, decided_by: by.to_owned(), description: what });
     }
 
     /// Iterates over a region's decisions, oldest first.

@@ -1,4 +1,4 @@
-//! The range of ids reserved for this leader.
+//! The range of ids reserved for this placement leader.
 //!
 //! The replicated state records only the last reserved id. A leader reserves a range and allocates
 //! from it locally; the remainder is never used after it steps down. An id is therefore unique over

@@ -21,14 +21,16 @@ pub struct Lifecycles {
 impl Lifecycles {
     /// Copies the replicated records. Catch-up progress is measured from scratch.
     pub fn new(state: &ClusterState, now_ms: u64) -> Self {
-        let restarted = |record: &MemberRecord| MemberRecord {
+        let with_fresh_progress = |record: &MemberRecord| MemberRecord {
             catch_up: CatchUpProgress::new(now_ms),
             ..record.clone()
         };
         let groups = state.lifecycles().iter();
         Self {
             groups: groups
-                .map(|(region, records)| (*region, records.iter().map(restarted).collect()))
+                .map(|(region, records)| {
+                    (*region, records.iter().map(with_fresh_progress).collect())
+                })
                 .collect(),
             dirty: BTreeSet::new(),
         }
@@ -71,13 +73,13 @@ impl Lifecycles {
     /// Copies in the peer ids that were allocated when the new records were replicated.
     pub fn sync_peer_ids(&mut self, region: RegionId, state: &ClusterState) {
         let Some(records) = self.groups.get_mut(&region) else { return };
-        let known = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
+        let replicated = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
         for record in records.iter_mut().filter(|record| record.peer == PeerId(0)) {
-            let is_same_member = |known: &&MemberRecord| {
-                known.node == record.node && known.joined_ms == record.joined_ms
+            let is_same_member = |replicated: &&MemberRecord| {
+                replicated.node == record.node && replicated.joined_ms == record.joined_ms
             };
-            if let Some(known) = known.iter().find(is_same_member) {
-                record.peer = known.peer;
+            if let Some(replicated) = replicated.iter().find(is_same_member) {
+                record.peer = replicated.peer;
             }
         }
     }

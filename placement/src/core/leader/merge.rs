@@ -32,12 +32,12 @@ impl Leader {
     /// older store would apply the commands as no-ops. A store that has not reported is ignored,
     /// because it takes part in no merge.
     pub(super) fn may_merge(&self, state: &ClusterState) -> bool {
-        let is_older = |store: &StoreId| {
+        let lacks_merge_support = |store: &StoreId| {
             self.stores
                 .last(*store)
                 .is_some_and(|contact| contact.stats.known_version < MERGES_SINCE)
         };
-        Self::supports_merges(state) && !state.stores().keys().any(is_older)
+        Self::supports_merges(state) && !state.stores().keys().any(lacks_merge_support)
     }
 
     /// Advances a region's merge, or starts its rollback. Returns false if the region is not the
@@ -58,7 +58,7 @@ impl Leader {
             (Some(_), Some(merging)) => {
                 let why = format!("{region} is frozen for a merge into {}", merging.target);
                 self.abort_operator(region, OperatorOutcome::Failed(why), now_ms);
-                self.touched.insert(region);
+                self.regions_to_advance.insert(region);
             }
             (None, Some(merging)) => self.start_rollback(region, &merging, now_ms),
             (Some(_) | None, None) => return false,
@@ -69,8 +69,8 @@ impl Leader {
     fn drive_merge(&mut self, state: &ClusterState, operator: &Operator, now_ms: u64) {
         let region = operator.region;
         match merge::next(&self.tree, operator, now_ms) {
-            MergeStep::Finished(end) => return self.end_merge(operator, end, now_ms),
-            MergeStep::Abort(end) => return self.abort_merge(region, end, now_ms),
+            MergeStep::Finished(outcome) => return self.end_merge(operator, outcome, now_ms),
+            MergeStep::Abort(outcome) => return self.abort_merge(region, outcome, now_ms),
             MergeStep::Wait(why) => self.operators.set_step(region, None, why),
             MergeStep::Order { at, epoch, step } => {
                 self.check_merge_step(operator, at, &step);
@@ -90,7 +90,7 @@ impl Leader {
         }
         // Only a rollback can still be running at the deadline.
         if now_ms >= operator.deadline_ms {
-            self.operators.extend(region, now_ms);
+            self.operators.extend_deadline(region, now_ms);
             let text = format!(
                 "{region} missed the deadline to {}: it resumes once both regions' leaders respond",
                 operator.goal
@@ -108,7 +108,7 @@ impl Leader {
                 matches!(operator.goal, OperatorGoal::MergeInto { target, .. } if target == at);
             assert!(is_expected_target, "{region} is merged into {at}, which is not its target");
             let is_fully_replicated =
-                frozen_merge.is_some_and(|it| it.replicated_to_all && it.frozen == *frozen);
+                frozen_merge.is_some_and(|it| it.replicated_to_all && it.frozen_index == *frozen);
             assert!(
                 is_fully_replicated,
                 "{region} is merged before all of its replicas have its log"
@@ -129,41 +129,41 @@ impl Leader {
             region,
             epoch: info.region.epoch,
             goal: OperatorGoal::RollBackMerge { target, start: info.region.range.start.clone() },
-            by: PROPOSER,
+            proposer: PROPOSER,
             reason: "the region is frozen but no merge is running".to_owned(),
         };
         let what = format!("{}: {}", candidate.goal, candidate.reason);
         // Only an existing operator could block this one, and the region has none.
         if self.operators.start(candidate, now_ms).is_ok() {
             self.history.record(region, PROPOSER, what, now_ms);
-            self.touched.insert(region);
+            self.regions_to_advance.insert(region);
         }
     }
 
-    fn end_merge(&mut self, operator: &Operator, end: OperatorOutcome, now_ms: u64) {
+    fn end_merge(&mut self, operator: &Operator, outcome: OperatorOutcome, now_ms: u64) {
         let region = operator.region;
-        self.touched.insert(region);
+        self.regions_to_advance.insert(region);
         let Some(target) = operator.goal.merge_target() else { return };
         // A rollback operator also ends here if the merge committed before it could roll back.
         let (at, kind, text) = if merge::is_merged(&self.tree, operator) {
             (target, "merged", format!("{target} absorbed {region}"))
-        } else if end == OperatorOutcome::Done {
+        } else if outcome == OperatorOutcome::Done {
             let text = format!("{region} resumed: {target} did not merge it");
             (region, "merge-rolled-back", text)
         } else {
-            (region, "merge-overtaken", format!("{region} {}: {end}", operator.goal))
+            (region, "merge-overtaken", format!("{region} {}: {outcome}", operator.goal))
         };
-        self.history.record(at, &operator.by, text.clone(), now_ms);
+        self.history.record(at, &operator.proposer, text.clone(), now_ms);
         self.emit(Severity::Info, kind, text, region, now_ms);
-        self.operators.end(region, end, now_ms);
+        self.operators.end(region, outcome, now_ms);
     }
 
     /// Aborts a merge. If one of its orders was already sent, the operator ends only once that
     /// order can no longer take effect.
     pub(super) fn abort_merge(&mut self, region: RegionId, why: OperatorOutcome, now_ms: u64) {
-        self.touched.insert(region);
+        self.regions_to_advance.insert(region);
         let Some(operator) = self.operators.of(region) else { return };
-        let (id, by, what) = (operator.id, operator.by.clone(), operator.goal.to_string());
+        let (id, by, what) = (operator.id, operator.proposer.clone(), operator.goal.to_string());
         let target = self.tree.get(region).and_then(|info| info.merging).map(|it| it.target);
         if !self.operators.convert_to_rollback(region, &why, target, now_ms) {
             return self.abort_operator(region, why, now_ms);
@@ -190,7 +190,7 @@ impl Leader {
         let text = format!("{region} will {}: {}", candidate.goal, candidate.reason);
         let id = self.operators.start(candidate, now_ms)?;
         self.emit(Severity::Info, "merge-begun", text, region, now_ms);
-        self.touched.insert(region);
+        self.regions_to_advance.insert(region);
         Ok(id)
     }
 
@@ -222,7 +222,7 @@ impl Leader {
             region,
             epoch: source.region.epoch,
             goal: OperatorGoal::MergeInto { target, start: source.region.range.start.clone() },
-            by: BY_REQUEST,
+            proposer: BY_REQUEST,
             reason: "on request".to_owned(),
         };
         let what = format!("{}: {}", candidate.goal, candidate.reason);
@@ -272,7 +272,8 @@ impl Leader {
                 Err(why) => first_error = first_error.or(Some(why)),
             }
         }
-        let best = eligible.into_iter().min_by_key(|target| checker::preference(source, target));
+        let best =
+            eligible.into_iter().min_by_key(|target| checker::target_sort_key(source, target));
         match (best, first_error) {
             (Some(best), _) => Ok(best.region.id),
             (None, Some(why)) => Err(why),
@@ -285,7 +286,7 @@ impl Leader {
     /// Returns whether one of the region's replicas is joining, leaving or waiting to be promoted
     /// together with a second learner.
     pub(super) fn has_pending_change(&self, region: RegionId) -> bool {
-        self.members.of(region).iter().any(|record| record.has_pending_change())
+        self.lifecycles.of(region).iter().any(|record| record.has_pending_change())
     }
 
     /// Describes the merge checker's finding for a region; `None` if it is too large to merge.

@@ -123,10 +123,10 @@ pub struct Leader {
     responsiveness: FailureDetector,
     slow_stores: SlowStoreDetector,
     operators: OperatorController,
-    members: Lifecycles,
+    lifecycles: Lifecycles,
     batcher: PlanBatcher,
     history: DecisionHistory,
-    changes: ChangeDetector,
+    change_detector: ChangeDetector,
     holes: Holes,
     partitions: Partitions,
     schedulers: Schedulers,
@@ -139,9 +139,9 @@ pub struct Leader {
     /// The settings and replica count from which `policy` and `limits` were built.
     applied_settings: Option<(ClusterSettings, u32)>,
     /// Regions whose changed routes have yet to be proposed.
-    unsaved: BTreeSet<RegionId>,
+    unsaved_routes: BTreeSet<RegionId>,
     /// Regions to advance on the next tick.
-    touched: BTreeSet<RegionId>,
+    regions_to_advance: BTreeSet<RegionId>,
     /// Replicas whose stores were ordered to destroy them, with the epoch that excludes them.
     destroyed: BTreeMap<(RegionId, PeerId), Epoch>,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
@@ -149,7 +149,7 @@ pub struct Leader {
     /// A description of what the placement group's own membership change is waiting for.
     placement_wait_reason: String,
     /// The timestamp up to which all regions have resolved their locks, as of the last check.
-    pub(super) resolved: Tso,
+    pub(super) resolved_ts: Tso,
     /// Whether a client has requested a timestamp from this leader.
     pub(super) issued_timestamps: bool,
     /// The wait-for graph of transactions.
@@ -187,13 +187,13 @@ impl Leader {
             operators: OperatorController::new(
                 term,
                 state.operators().values(),
-                state.ended().iter(),
+                state.ended_operators().iter(),
                 now_ms,
             ),
-            members: Lifecycles::new(state, now_ms),
+            lifecycles: Lifecycles::new(state, now_ms),
             batcher: PlanBatcher::new(term),
             history: DecisionHistory::from_state(state),
-            changes: ChangeDetector::new(state),
+            change_detector: ChangeDetector::new(state),
             holes: Holes::default(),
             partitions: Partitions::default(),
             schedulers: Schedulers::default(),
@@ -204,12 +204,12 @@ impl Leader {
             limits: StoreLimits::new(LimitRates::default()),
             policy: Arc::new(Policy::of_replicas(3).expect("three is odd")),
             applied_settings: None,
-            unsaved: BTreeSet::new(),
-            touched: BTreeSet::new(),
+            unsaved_routes: BTreeSet::new(),
+            regions_to_advance: BTreeSet::new(),
             destroyed: BTreeMap::new(),
             approved_removals: BTreeMap::new(),
             placement_wait_reason: String::new(),
-            resolved: Tso::ZERO,
+            resolved_ts: Tso::ZERO,
             issued_timestamps: false,
             deadlocks: DeadlockDetector::default(),
             conditions: ClusterConditions::default(),
@@ -237,8 +237,8 @@ impl Leader {
         &self.operators
     }
     /// Returns the member lifecycle records.
-    pub fn members(&self) -> &Lifecycles {
-        &self.members
+    pub fn lifecycles(&self) -> &Lifecycles {
+        &self.lifecycles
     }
     /// Returns the recent scheduling decisions.
     pub fn history(&self) -> &DecisionHistory {
@@ -280,13 +280,13 @@ impl Leader {
         let regions = self.operators.iter().map(|operator| operator.region);
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
         self.operators.expire(|region| gone.contains(&region), now_ms);
-        let mut due = std::mem::take(&mut self.touched);
+        let mut due = std::mem::take(&mut self.regions_to_advance);
         let is_round_due = now >= self.next_plan;
         if is_round_due {
             // Lifecycle records without a pending change are only revisited with the periodic event
             // scan.
             let all = now >= self.next_scan;
-            let groups = self.members.groups(|record| all || record.has_pending_change());
+            let groups = self.lifecycles.groups(|record| all || record.has_pending_change());
             due.extend(groups.filter(|group| *group != PLACEMENT_GROUP));
             due.extend(self.operators.iter().map(|operator| operator.region));
         }
@@ -305,7 +305,7 @@ impl Leader {
             self.scan_for_events(state, now);
             self.scan_for_slow_stores(state, now);
         }
-        self.operators.due(&self.tree, now_ms)
+        self.operators.stores_with_due_orders(&self.tree, now_ms)
     }
 
     /// Applies changed settings.
@@ -324,9 +324,9 @@ impl Leader {
         self.limits.set_rates(settings.limit_rates());
         // Settings were validated when they were set. A cluster created with an even number of
         // replicas uses the next lower odd number.
-        let odd =
+        let odd_replicas =
             if replicas.is_multiple_of(2) { replicas.saturating_sub(1).max(1) } else { replicas };
-        if let Ok(policy) = settings.policy(odd.min(7)) {
+        if let Ok(policy) = settings.policy(odd_replicas.min(7)) {
             self.policy = Arc::new(policy);
         }
         let paused = settings.paused_schedulers();
@@ -354,7 +354,7 @@ impl Leader {
     /// Returns at most `limit` orders for a store and marks them as sent.
     pub fn orders_for(&mut self, store: StoreId, limit: usize, now: Instant) -> Vec<Order> {
         let now_ms = self.time_ms(now);
-        self.operators.send(store, &self.tree, limit, now_ms)
+        self.operators.take_due_orders(store, &self.tree, limit, now_ms)
     }
 
     /// Returns the commands to propose now: changes to operators, lifecycles and events (a
@@ -366,7 +366,8 @@ impl Leader {
         }
         let now_ms = self.time_ms(now);
         let slow = self.slow_stores.slow();
-        let plan = self.batcher.to_save(state, &self.operators, &mut self.members, slow, now_ms);
+        let plan =
+            self.batcher.next_plan(state, &self.operators, &mut self.lifecycles, slow, now_ms);
         let mut commands = Vec::new();
         if let Some(plan) = plan {
             commands = self.routes_of(&plan, state);
@@ -399,7 +400,7 @@ impl Leader {
 
     /// Records that one of the leader's proposals failed, so that it can be retried at once.
     pub fn on_proposal_failed(&mut self) {
-        self.batcher.failed();
+        self.batcher.on_rejected();
     }
 
     /// Returns at most `limit` regions whose routes changed, and marks them as saved. If saving
@@ -407,7 +408,7 @@ impl Leader {
     pub fn to_save(&mut self, limit: usize) -> Vec<SavedRegion> {
         let (mut saved, mut key_bytes) = (Vec::new(), 0);
         while saved.len() < limit && key_bytes < SAVED_KEY_BYTES {
-            let Some(id) = self.unsaved.pop_first() else { break };
+            let Some(id) = self.unsaved_routes.pop_first() else { break };
             // Include removed regions: the next leader needs their last configuration.
             if let Some(info) = self.tree.get(id).or_else(|| self.tree.former(id)) {
                 key_bytes += info.region.range.start.len() + info.region.range.end.len();
@@ -419,6 +420,6 @@ impl Leader {
 
     /// Marks regions as unsaved again after a failed proposal.
     pub fn mark_unsaved(&mut self, regions: &[SavedRegion]) {
-        self.unsaved.extend(regions.iter().map(|saved| saved.region.id));
+        self.unsaved_routes.extend(regions.iter().map(|saved| saved.region.id));
     }
 }

@@ -76,15 +76,15 @@ pub struct TimestampOracle {
     /// Exclusive upper bound of the physical part.
     ceiling_ms: u64,
     /// The reference point from which the physical part advances while the wall clock is behind.
-    from: (u64, Instant),
+    anchor: (u64, Instant),
 }
 
 impl TimestampOracle {
     /// Creates the oracle for a leader that has raised the ceiling from `previous_ms` to
     /// `ceiling_ms` in its own term. Any timestamp below `previous_ms` may have been issued.
     pub fn new(previous_ms: u64, ceiling_ms: u64, at: ClockReading) -> Self {
-        let from = (previous_ms, at.now);
-        let mut oracle = Self { physical_ms: previous_ms, logical: 0, ceiling_ms, from };
+        let anchor = (previous_ms, at.now);
+        let mut oracle = Self { physical_ms: previous_ms, logical: 0, ceiling_ms, anchor };
         oracle.advance(at);
         oracle
     }
@@ -145,7 +145,7 @@ impl TimestampOracle {
 
     /// Returns the physical part at `at`, ignoring the ceiling.
     fn physical_at(&self, at: ClockReading) -> u64 {
-        let (from_ms, since) = self.from;
+        let (from_ms, since) = self.anchor;
         let passed = at.now.since(since);
         let monotonic_ms = from_ms + (passed - passed / SLOWDOWN_DIVISOR).as_millis() as u64;
         at.wall_ms.max(monotonic_ms).max(self.physical_ms)
@@ -161,7 +161,7 @@ impl TimestampOracle {
         // The next leader starts at the ceiling, so this one must not pass it.
         assert!(self.physical_ms <= self.ceiling_ms, "the clock has passed its ceiling");
         if now == at.wall_ms {
-            self.from = (self.physical_ms, at.now);
+            self.anchor = (self.physical_ms, at.now);
         }
     }
 }

@@ -43,19 +43,19 @@ impl Leader {
     pub fn view(&self, state: &ClusterState, now: Instant) -> ClusterView {
         let sources = Sources {
             tree: &self.tree,
-            known: state.stores(),
-            alive: &self.stores,
+            stores: state.stores(),
+            contacts: &self.stores,
             loads: &self.loads,
             limits: &self.limits,
             policy: &self.policy,
         };
         let running = self.operators.iter().map(|operator| (operator.region, &operator.goal));
         let now_ms = self.time_ms(now);
-        let mut view = ClusterView::of(sources, running, self.operators.busy(now_ms), now);
+        let mut view = ClusterView::of(sources, running, self.operators.busy_regions(now_ms), now);
         for (id, store) in &mut view.stores {
             store.slow = self.slow_stores().get(id).copied();
         }
-        view.failed = self.operators.failed(now_ms);
+        view.add_backoffs = self.operators.failed_additions(now_ms);
         view.may_move = Self::supports_plans(state);
         view.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
         view
@@ -69,16 +69,21 @@ impl Leader {
         candidate: OperatorCandidate,
         now: Instant,
     ) -> bool {
-        let (region, by, goal) = (candidate.region, candidate.by, candidate.goal.clone());
-        let what = format!("{goal}: {}", candidate.reason);
+        let (region, by, goal) = (candidate.region, candidate.proposer, candidate.goal.clone());
+        let description = format!("{goal}: {}", candidate.reason);
         let now_ms = self.time_ms(now);
         match self.start_operator(state, candidate, false, now) {
             Ok(_) => {
-                self.history.record(region, by, what, now_ms);
+                self.history.record(region, by, description, now_ms);
                 true
             }
             Err(refused) => {
-                self.history.record(region, by, format!("{what}; not started: {refused}"), now_ms);
+                self.history.record(
+                    region,
+                    by,
+                    format!("{description}; not started: {refused}"),
+                    now_ms,
+                );
                 false
             }
         }
@@ -101,7 +106,7 @@ impl Leader {
         let evicting = self.stores_being_evicted(view, &leaving);
         let regions = self
             .tree
-            .after(self.patrol_cursor)
+            .iter_after(self.patrol_cursor)
             .take(REGIONS_PER_ROUND)
             .cloned()
             .collect::<Vec<_>>();
@@ -131,7 +136,7 @@ impl Leader {
                 lost: &lost,
                 leaving: &leaving,
                 evicting: &evicting,
-                records: records.as_deref().unwrap_or(self.members.of(region)),
+                records: records.as_deref().unwrap_or(self.lifecycles.of(region)),
             };
             let has_pending_change = |region| self.has_pending_change(region);
             let merging = merge::MergeContext {
@@ -161,15 +166,15 @@ impl Leader {
                 CheckResult::Repair(candidate) => {
                     if busy {
                         let why = "replacing a voter on a lost store has priority".to_owned();
-                        self.history.record(region, candidate.by, why, now_ms);
+                        self.history.record(region, candidate.proposer, why, now_ms);
                         self.abort_operator(region, OperatorOutcome::Superseded, now_ms);
                     }
                     if self.operators.free_slots() == 0 {
                         return;
                     }
-                    let what = format!("{region} {}: {}", candidate.goal, candidate.reason);
+                    let description = format!("{region} {}: {}", candidate.goal, candidate.reason);
                     let started = self.start_candidate(state, candidate.clone(), now);
-                    self.checkers.record_action(checker, what, started);
+                    self.checkers.record_action(checker, description, started);
                     if started {
                         if merge::is_colocating_move(&candidate) {
                             self.ages.record_move(&info);
@@ -189,7 +194,8 @@ impl Leader {
         let region = info.region.id;
         let Some(operator) = self.operators.of(region) else { return false };
         let is_lost = |store: StoreId| lost.contains(&store);
-        // With two lost voters, the second would preempt the first's repair at every patrol.
+        // A move off a lost store is a repair and is not preempted. Otherwise, with two lost
+        // voters, each repair would abort the other at every patrol.
         let from = operator.goal.moves_replica().0;
         let only_improves = !operator.is_requested() && from.is_some_and(|from| !is_lost(from));
         let adds_or_promotes = matches!(
@@ -197,7 +203,7 @@ impl Leader {
             OperatorGoal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. })
         );
         let is_being_removed = |store: StoreId| {
-            let records = self.members.of(region).iter();
+            let records = self.lifecycles.of(region).iter();
             let mut on_store = records.filter(|record| StoreId::from(record.node) == store);
             on_store.any(|record| matches!(record.intent, MemberIntent::Leave { .. }))
         };

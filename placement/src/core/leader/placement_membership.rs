@@ -55,7 +55,7 @@ pub enum PlacementGroupStep {
 impl Leader {
     /// Builds the lifecycle's view of the placement group.
     pub fn placement_group(&self, state: &ClusterState, raft_progress: &RaftProgress) -> Group {
-        group(state, raft_progress, self.members.of(PLACEMENT_GROUP), &state.settings().limits())
+        group(state, raft_progress, self.lifecycles.of(PLACEMENT_GROUP), &state.settings().limits())
     }
 
     /// Describes what the placement group's membership change is waiting for; empty if nothing.
@@ -75,10 +75,10 @@ impl Leader {
         }
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
         self.watch_members(state, raft_progress, now_ms);
-        let mut records = self.members.of(PLACEMENT_GROUP).to_vec();
-        for candidate in state.waiting() {
+        let mut records = self.lifecycles.of(PLACEMENT_GROUP).to_vec();
+        for candidate in state.pending_candidates() {
             if records.iter().all(|record| record.node != candidate.id) {
-                records.push(joining(candidate, &limits, now_ms));
+                records.push(joining_record(candidate, &limits, now_ms));
             }
         }
         let group_view = group(state, raft_progress, &records, &limits);
@@ -90,15 +90,15 @@ impl Leader {
             self.placement_wait_reason.clear();
             return None;
         }
-        let stepped = lifecycle::step(&group_view, &records, &limits, now_ms);
-        self.emit_lifecycle_events(stepped.events);
-        self.members.put(PLACEMENT_GROUP, stepped.records);
-        if !self.members.is_durable(PLACEMENT_GROUP, state) {
+        let outcome = lifecycle::step(&group_view, &records, &limits, now_ms);
+        self.emit_lifecycle_events(outcome.events);
+        self.lifecycles.put(PLACEMENT_GROUP, outcome.records);
+        if !self.lifecycles.is_durable(PLACEMENT_GROUP, state) {
             "the change is being replicated".clone_into(&mut self.placement_wait_reason);
             return None;
         }
         self.placement_wait_reason.clear();
-        match stepped.next {
+        match outcome.next {
             ConfStep::Nothing => None,
             ConfStep::Wait(why) => {
                 self.placement_wait_reason = why;
@@ -124,10 +124,11 @@ impl Leader {
         let group_view = self.placement_group(state, raft_progress);
         for member in &group_view.members {
             let name = group_view.name(member.node);
-            let event = self.changes.member((member.node, &name), !member.alive, now_ms);
+            let event =
+                self.change_detector.observe_member((member.node, &name), !member.alive, now_ms);
             event.into_iter().for_each(|event| self.batcher.emit(event));
         }
-        self.changes.retain_members(|member| group_view.on(member).is_some());
+        self.change_detector.retain_members(|member| group_view.member_on(member).is_some());
     }
 
     /// Records that a step was refused.
@@ -160,7 +161,7 @@ impl Leader {
             record.intent == (MemberIntent::Vote { replacing: None })
                 && !record.held
                 && !record.stale
-                && group.on(record.node).is_some_and(|member| member.alive)
+                && group.member_on(record.node).is_some_and(|member| member.alive)
                 && matches!(
                     record.state,
                     MemberState::Ready { .. }
@@ -174,10 +175,12 @@ impl Leader {
         lifecycle::begin(group, records, &change, false, 0, limits, now_ms).ok()
     }
 
-    /// Checks that a joining or moving member may use its address. A dead member's address is free.
+    /// Checks that a member that joins or changes its address may use the requested address. A dead
+    /// member's address is free.
     ///
     /// # Errors
-    /// If a live member has the address, or the moving member is still running at its old one.
+    /// If a live member has the address, or the requesting member is still running at its old
+    /// address.
     pub fn may_use_member_address(
         &self,
         state: &ClusterState,
@@ -187,7 +190,7 @@ impl Leader {
     ) -> Result<(), MemberRefusal> {
         let group = self.placement_group(state, raft_progress);
         if let Some(PlacementMember { id, address, .. }) = state.readdressed_member(joining)
-            && group.on(*id).is_some_and(|member| member.alive)
+            && group.member_on(*id).is_some_and(|member| member.alive)
         {
             return Err(MemberRefusal::StillRunning { member: *id, address: address.clone() });
         }
@@ -197,7 +200,7 @@ impl Leader {
                 && member.address == joining.address
         });
         for other in others {
-            if group.on(other.id).is_some_and(|member| member.alive) {
+            if group.member_on(other.id).is_some_and(|member| member.alive) {
                 let address = other.address.clone();
                 return Err(MemberRefusal::AddressInUse { member: other.id, address });
             }
@@ -207,17 +210,20 @@ impl Leader {
 
     /// Handles a repeated join request: retries a join that was rolled back.
     pub fn retry_join(&mut self, state: &ClusterState, id: NodeId, now: Instant) {
-        let Some(candidate) = state.waiting().find(|candidate| candidate.id == id) else { return };
+        let Some(candidate) = state.pending_candidates().find(|candidate| candidate.id == id)
+        else {
+            return;
+        };
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
-        let mut records = self.members.of(PLACEMENT_GROUP).to_vec();
+        let mut records = self.lifecycles.of(PLACEMENT_GROUP).to_vec();
         // A join that a user cancelled is not retried until `quorate member release` clears `held`.
         let rolled_back = records.iter().any(|record| {
             record.node == id && record.state == MemberState::Removed && !record.held
         });
         if rolled_back {
             records.retain(|record| record.node != id);
-            records.push(joining(candidate, &limits, now_ms));
-            self.members.put(PLACEMENT_GROUP, records);
+            records.push(joining_record(candidate, &limits, now_ms));
+            self.lifecycles.put(PLACEMENT_GROUP, records);
         }
     }
 
@@ -239,26 +245,27 @@ impl Leader {
         }
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
         let group_view = self.placement_group(state, raft_progress);
-        let records = self.members.of(PLACEMENT_GROUP).to_vec();
-        if group_view.on(node).is_none() && records.iter().all(|record| record.node != node) {
+        let records = self.lifecycles.of(PLACEMENT_GROUP).to_vec();
+        if group_view.member_on(node).is_none() && records.iter().all(|record| record.node != node)
+        {
             return Err(OperatorError::NoMember(node));
         }
         let change = match action {
-            MemberAction::Hold => return self.hold(PLACEMENT_GROUP, node, true, now),
-            MemberAction::Release => return self.hold(PLACEMENT_GROUP, node, false, now),
+            MemberAction::Hold => return self.set_held(PLACEMENT_GROUP, node, true, now),
+            MemberAction::Release => return self.set_held(PLACEMENT_GROUP, node, false, now),
             MemberAction::Cancel => {
                 return self.cancel_placement_change(&group_view, records, node, now_ms);
             }
             MemberAction::Change(change) => change,
         };
         let mut others = change.nodes().into_iter().filter(|other| *other != node);
-        if let Some(unknown) = others.find(|other| group_view.on(*other).is_none()) {
+        if let Some(unknown) = others.find(|other| group_view.member_on(*other).is_none()) {
             return Err(OperatorError::NoMember(unknown));
         }
         let id = self.operators.allocate_id();
         let mut what = change.describe(|node| group_view.name(node));
         if let Ok(partners) =
-            lifecycle::partners(&group_view, &records, &change, force, &limits, now_ms)
+            lifecycle::voters_leaving_with(&group_view, &records, &change, force, &limits, now_ms)
             && !partners.is_empty()
         {
             what = format!(
@@ -269,7 +276,7 @@ impl Leader {
         match lifecycle::begin(&group_view, &records, &change, force, id, &limits, now_ms) {
             Ok(records) => {
                 self.history.record(PLACEMENT_GROUP, BY_REQUEST, what, now_ms);
-                self.members.put(PLACEMENT_GROUP, records);
+                self.lifecycles.put(PLACEMENT_GROUP, records);
                 Ok(())
             }
             Err(why) => {
@@ -302,8 +309,8 @@ impl Leader {
     ) -> Result<Vec<NodeId>, OperatorError> {
         let (group_view, limits) =
             (self.placement_group(state, raft_progress), state.settings().limits());
-        let (records, now_ms) = (self.members.of(PLACEMENT_GROUP), self.time_ms(now));
-        Ok(lifecycle::partners(&group_view, records, change, force, &limits, now_ms)?)
+        let (records, now_ms) = (self.lifecycles.of(PLACEMENT_GROUP), self.time_ms(now));
+        Ok(lifecycle::voters_leaving_with(&group_view, records, change, force, &limits, now_ms)?)
     }
 
     /// Cancels a member's pending change, including that of its partners (the members that change
@@ -342,7 +349,7 @@ impl Leader {
         for record in records.iter_mut().filter(|record| record.node == node) {
             record.held = record.state == MemberState::Removed;
         }
-        self.members.put(PLACEMENT_GROUP, records);
+        self.lifecycles.put(PLACEMENT_GROUP, records);
         Ok(())
     }
 }
@@ -363,7 +370,11 @@ fn check_voters(before: &Group, change: &ConfChange, after: &[(NodeId, Role)]) {
     }
 }
 
-fn joining(candidate: &MemberCandidate, limits: &LifecycleLimits, now_ms: u64) -> MemberRecord {
+fn joining_record(
+    candidate: &MemberCandidate,
+    limits: &LifecycleLimits,
+    now_ms: u64,
+) -> MemberRecord {
     let intent = MemberIntent::Vote { replacing: None };
     // A member's peer id equals its node id.
     let peer = PeerId(candidate.id.0);
@@ -383,8 +394,8 @@ fn group(
         let silent_ms = other.map_or(0, |other| other.silent_ms);
         let alive = is_leader || silent_ms < limits.contact_ms;
         let is_caught_up = other.is_none_or(|other| {
-            other.snapshot.is_none()
-                && other.matched.0 + MAX_BEHIND >= raft_progress.last.0
+            other.snapshot_progress.is_none()
+                && other.matched.0 + MAX_BEHIND >= raft_progress.last_index.0
                 && unapplied(raft_progress.committed, other.applied) <= MAX_BEHIND
         });
         let host = member.address.rsplit_once(':').map_or("", |(host, _)| host);
@@ -393,18 +404,18 @@ fn group(
             peer: PeerId(member.id.0),
             role: member.role,
             matched: match is_leader {
-                true => Some(raft_progress.last),
+                true => Some(raft_progress.last_index),
                 false => other.map(|other| other.matched),
             },
             applied: other.and_then(|other| other.applied),
-            snapshot: other.and_then(|other| other.snapshot),
+            snapshot_progress: other.and_then(|other| other.snapshot_progress),
             // Placement has only one group, so a snapshot never queues for long.
-            queue: 0,
+            queue_progress: 0,
             silent_ms,
             alive,
             can_lead: alive && is_caught_up && member.votes(),
-            leaves: false,
-            leaders: 0,
+            is_leaving: false,
+            leader_count: 0,
             domain: vec![format!("host={host}")],
         }
     });
@@ -414,9 +425,9 @@ fn group(
         // Starts at 1, because lifecycle records use 0 for "not seen in any configuration".
         conf_ver: state.counters().members_version + 1,
         leader: Some(PeerId(raft_progress.me.0)),
-        last_index: raft_progress.last,
+        last_index: raft_progress.last_index,
         committed: raft_progress.committed,
-        target: target_voters(&members, records),
+        target_voters: target_voters(&members, records),
         members,
     }
 }

@@ -30,7 +30,7 @@ pub struct PlanBatcher {
     /// The events that are not yet replicated, in order.
     pending: VecDeque<PendingEvent>,
     /// The number of the first queued event.
-    first: u64,
+    first_event_number: u64,
     /// The value of [`ClusterState::plans_generation`] and the time, both as of when the batch in
     /// flight was built.
     in_flight: Option<(u64, u64)>,
@@ -39,25 +39,25 @@ pub struct PlanBatcher {
 impl PlanBatcher {
     /// Creates the batcher for the leader of `term`.
     pub fn new(term: Term) -> Self {
-        Self { term, pending: VecDeque::new(), first: 1, in_flight: None }
+        Self { term, pending: VecDeque::new(), first_event_number: 1, in_flight: None }
     }
 
     /// Queues an event for replication.
     pub fn emit(&mut self, pending: PendingEvent) {
         if self.pending.len() == MAX_QUEUED_EVENTS {
             self.pending.pop_front();
-            self.first += 1;
+            self.first_event_number += 1;
         }
         self.pending.push_back(pending);
     }
 
     /// Returns the number of the last event in this term.
-    pub fn last(&self) -> u64 {
-        self.first + self.pending.len() as u64 - 1
+    pub fn last_event_number(&self) -> u64 {
+        self.first_event_number + self.pending.len() as u64 - 1
     }
 
     /// Returns the next plan to propose, if anything changed and no batch is in flight.
-    pub fn to_save(
+    pub fn next_plan(
         &mut self,
         state: &ClusterState,
         operators: &OperatorController,
@@ -73,8 +73,8 @@ impl PlanBatcher {
             self.in_flight = None;
         }
         let replicated = state.events().replicated_in(self.term);
-        while self.first <= replicated && self.pending.pop_front().is_some() {
-            self.first += 1;
+        while self.first_event_number <= replicated && self.pending.pop_front().is_some() {
+            self.first_event_number += 1;
         }
         let stored = state.operators();
         let changed = |operator: &&Operator| stored.get(&operator.id) != Some(*operator);
@@ -85,7 +85,7 @@ impl PlanBatcher {
             lifecycles: members.to_save(state, GROUPS_PER_BATCH),
             events: EventBatch {
                 term: self.term,
-                first: self.first,
+                first: self.first_event_number,
                 content: self.pending.iter().take(MAX_BATCH).cloned().collect(),
             },
             outcomes: new_outcomes(state, operators),
@@ -99,7 +99,7 @@ impl PlanBatcher {
     }
 
     /// Records that the batch in flight was rejected, so that another can be built at once.
-    pub fn failed(&mut self) {
+    pub fn on_rejected(&mut self) {
         self.in_flight = None;
     }
 }
@@ -110,7 +110,7 @@ fn new_outcomes(state: &ClusterState, operators: &OperatorController) -> Vec<End
     if !state.supports_outcomes() {
         return Vec::new();
     }
-    let known = state.ended();
+    let known = state.ended_operators();
     let unreplicated = operators.ended().rev().take_while(|ended| !known.has(ended.operator.id));
     let mut outcomes: Vec<EndedOperator> = unreplicated.cloned().collect();
     outcomes.reverse();

@@ -12,7 +12,7 @@ pub struct RaftProgress {
     /// This leader.
     pub me: NodeId,
     /// The last index in the leader's log.
-    pub last: LogIndex,
+    pub last_index: LogIndex,
     /// The leader's commit index.
     pub committed: LogIndex,
     /// The progress of the other members. A member that is not listed is up to date.
@@ -29,7 +29,7 @@ pub struct MemberProgress {
     /// The member's last reported applied index; `None` if it runs a version that reports none.
     pub applied: Option<LogIndex>,
     /// The bytes sent and the total bytes of a snapshot in flight to the member.
-    pub snapshot: Option<(u64, u64)>,
+    pub snapshot_progress: Option<(u64, u64)>,
     /// Whether the member lacks entries and has stopped accepting them.
     pub stalled: bool,
     /// Time since the member last responded.
@@ -47,26 +47,31 @@ impl RaftProgress {
     ) -> Self {
         let replication = view.replication();
         let committed = view.committed();
-        let (last, committed) = replication
-            .as_ref()
-            .map_or((committed, committed), |known| (known.last, known.committed));
-        let other = |peer: &PeerProgress| {
+        let (last, committed) =
+            replication.as_ref().map_or((committed, committed), |replication| {
+                (replication.last_index, replication.committed)
+            });
+        let member_progress = |peer: &PeerProgress| {
             let silence = |since| u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);
             MemberProgress {
                 member: NodeId(peer.peer.0),
                 matched: peer.matched,
                 applied: peer.applied,
-                snapshot: peer.snapshot.then(|| sent(peer.peer).unwrap_or_default()),
+                snapshot_progress: peer.needs_snapshot.then(|| sent(peer.peer).unwrap_or_default()),
                 stalled: peer.stalled,
                 silent_ms: peer.unresponsive_since.map_or(0, silence),
             }
         };
-        let others = replication.iter().flat_map(|known| &known.peers).map(other).collect();
-        Self { me, last, committed, others }
+        let others = replication
+            .iter()
+            .flat_map(|replication| &replication.peers)
+            .map(member_progress)
+            .collect();
+        Self { me, last_index: last, committed, others }
     }
 
     /// Returns the members that have stopped responding to the leader.
-    pub fn silent(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn silent_members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let is_silent =
             |other: &&MemberProgress| u128::from(other.silent_ms) >= UNREACHABLE_AFTER.as_millis();
         self.others.iter().filter(is_silent).map(|other| other.member)

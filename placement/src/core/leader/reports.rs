@@ -29,18 +29,18 @@ use crate::core::replicated::state::ClusterState;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReportEffects {
     /// Whether any route changed.
-    pub routes: bool,
+    pub routes_changed: bool,
     /// Number of regions that were rejected as stale.
     pub stale: usize,
     /// Whether the store is still joining, so that the caller must propose `ActivateStore`.
-    pub activate: bool,
+    pub needs_activation: bool,
 }
 
 impl Leader {
     /// Returns the newest active cluster version that every store supports. Stores are sent this
-    /// version, so that none sends another a format that it would reject. Returns `None` while a
-    /// store that may have replicas has not reported to this leader and may run an older binary;
-    /// stores then keep the version that they last received.
+    /// version, so that no store sends a format that the receiving store would reject. Returns
+    /// `None` while a store that may have replicas has not reported to this leader and may run an
+    /// older binary; stores then keep the version that they last received.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
         // From `ROLES_AND_RESTORE_SINCE` on, older binaries cannot join, so there is no need to
@@ -57,26 +57,26 @@ impl Leader {
     }
 
     /// Processes a store's report.
-    pub fn report(
+    pub fn handle_report(
         &mut self,
         store: &StoreInfo,
         report: ReceivedReport,
         now: Instant,
     ) -> ReportEffects {
         let now_ms = self.time_ms(now);
-        self.loads.report(&report, now);
-        self.schedulers.load_split.report(&report, &self.policy.hot, now);
+        self.loads.record_report(&report, now);
+        self.schedulers.load_split.record_report(&report, &self.policy.hot, now);
         self.stores.record_report(&report, now);
         let ReceivedReport { regions, full, refusals, leaderless, hosted, unreachable, .. } =
             report;
-        self.partitions.reported(store.id, &unreachable, now);
+        self.partitions.record_unreachable(store.id, &unreachable, now);
         self.responsiveness.store_reported(store.id, &unreachable, now);
-        let mut reported = ReportEffects {
-            activate: store.persisted_state == PersistedStoreState::Joining,
+        let mut effects = ReportEffects {
+            needs_activation: store.persisted_state == PersistedStoreState::Joining,
             ..ReportEffects::default()
         };
         if full {
-            self.operators.resend(store.id);
+            self.operators.mark_for_resend(store.id);
             let reported_ids: BTreeSet<RegionId> =
                 regions.iter().map(|info| info.region.id).collect();
             let led = self.tree.led_by(store.id).map(|info| info.region.id);
@@ -91,49 +91,49 @@ impl Leader {
             match self.tree.insert(info) {
                 Ok(insertion) => {
                     for evicted in insertion.evicted {
-                        self.changes.forget(evicted);
+                        self.change_detector.forget(evicted);
                         self.loads.mark_departed(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
                         self.responsiveness.forget(evicted);
-                        self.touched.insert(evicted);
+                        self.regions_to_advance.insert(evicted);
                     }
-                    if insertion.routes {
-                        reported.routes = true;
-                        self.unsaved.insert(id);
+                    if insertion.route_changed {
+                        effects.routes_changed = true;
+                        self.unsaved_routes.insert(id);
                     }
                     if let Some(info) = self.tree.get(id) {
                         self.ages.observe(info, now_ms);
                         self.responsiveness.region_reported(info, full, now);
                         self.operators.observe(info, now_ms);
                         if let Some(leader) = info.leader {
-                            self.changes.leader(id, leader.store, info.term);
+                            self.change_detector.leader(id, leader.store, info.term);
                         }
                     }
-                    self.touched.insert(id);
-                    self.touched.extend(self.operators.sources_of(id));
+                    self.regions_to_advance.insert(id);
+                    self.regions_to_advance.extend(self.operators.sources_of(id));
                 }
                 Err(_) => {
                     self.loads.mark_departed(id);
-                    reported.stale += 1;
+                    effects.stale += 1;
                 }
             }
         }
         self.traffic.record(&report.traffic, &self.tree, now_ms);
         while self.tree.evict_oldest_former().is_some() {}
-        reported.routes |= self.learn_leaderless_regions(store.id, leaderless, now_ms);
+        effects.routes_changed |= self.learn_leaderless_regions(store.id, leaderless, now_ms);
         self.destroy_stale_replicas(store.id, &hosted);
         for refusal in refusals {
             self.on_order_refused(&refusal, store.id, now_ms);
         }
-        reported
+        effects
     }
 
     fn on_order_refused(&mut self, refusal: &OrderRefusal, store: StoreId, now_ms: u64) {
         let OrderRefusal { operator, region, reason } = refusal;
         let what = format!("{store} did not carry out operator {operator}: {reason}");
         self.history.record(*region, "store", what, now_ms);
-        if let Some(region) = self.operators.refused(*operator, reason, &self.tree, now_ms) {
+        if let Some(region) = self.operators.record_refusal(*operator, reason, &self.tree, now_ms) {
             let is_merging =
                 self.operators.of(region).is_some_and(|it| it.goal.merge_target().is_some());
             if is_merging {
@@ -152,11 +152,11 @@ impl Leader {
         now: Instant,
     ) -> u64 {
         if !report.placement && report.incidents.iter().any(|it| it.kind == DATA_LOST) {
-            self.stores.refused_as_older_copy(StoreId(report.node_id), report.incarnation);
+            self.stores.record_older_copy(StoreId(report.node_id), report.incarnation);
         }
-        let events = self.conditions.reported(process, report, now, self.time_ms(now));
-        events.into_iter().for_each(|events| self.batcher.emit(events));
-        self.batcher.last()
+        let events = self.conditions.record_report(process, report, now, self.time_ms(now));
+        events.into_iter().for_each(|event| self.batcher.emit(event));
+        self.batcher.last_event_number()
     }
 
     /// Records that the leader is running, so that its own pauses do not count as store silence.
@@ -165,9 +165,9 @@ impl Leader {
     }
 
     /// Records that a store's report stream has ended.
-    pub fn disconnected(&mut self, store: StoreId) {
-        self.stores.disconnected(store);
-        self.responsiveness.disconnected(store);
+    pub fn on_disconnected(&mut self, store: StoreId) {
+        self.stores.record_disconnect(store);
+        self.responsiveness.record_disconnect(store);
     }
 
     /// Adds the leaderless regions that are not yet known. Returns whether any was added.
@@ -177,20 +177,20 @@ impl Leader {
         leaderless: Vec<RegionStatus>,
         now_ms: u64,
     ) -> bool {
-        let mut routes = false;
+        let mut any_added = false;
         for info in leaderless {
             let id = info.region.id;
-            if !self.tree.learn(info) {
+            if !self.tree.insert_leaderless(info) {
                 continue;
             }
-            routes = true;
-            self.unsaved.insert(id);
-            self.touched.insert(id);
+            any_added = true;
+            self.unsaved_routes.insert(id);
+            self.regions_to_advance.insert(id);
             let text = format!("{id} was unknown to placement: {store} has a leaderless replica");
             self.history.record(id, "report", text.clone(), now_ms);
             self.emit(Severity::Warning, "region-found", text, id, now_ms);
         }
-        routes
+        any_added
     }
 
     /// Orders the store to destroy its replicas that are absent from a newer configuration of their
@@ -211,7 +211,7 @@ impl Leader {
                 reason: format!("{peer} is no longer in {region} and missed its removal"),
                 step: OperatorStep::Destroy { peer: *peer },
             };
-            self.operators.destroy(store, order);
+            self.operators.queue_destroy(store, order);
         }
     }
 }

@@ -50,7 +50,7 @@ impl Leader {
     /// Records an audit event. Returns its number in this term.
     pub fn audit(&mut self, text: String, now: Instant) -> u64 {
         self.emit(Severity::Info, "audit", text, RegionId(0), self.time_ms(now));
-        self.batcher.last()
+        self.batcher.last_event_number()
     }
 
     /// Starts a split on request.
@@ -106,13 +106,13 @@ impl Leader {
             region,
             epoch: info.region.epoch,
             goal: OperatorGoal::TransferLeader { from, to },
-            by: BY_REQUEST,
+            proposer: BY_REQUEST,
             reason: format!("transfer to {to} on request"),
         };
         let now_ms = self.time_ms(now);
         self.preempt_load_split(region, now_ms);
-        let busy = self.operators.of(region).map(|operator| &operator.goal);
-        if matches!(busy, Some(OperatorGoal::TransferLeader { .. })) {
+        let running_goal = self.operators.of(region).map(|operator| &operator.goal);
+        if matches!(running_goal, Some(OperatorGoal::TransferLeader { .. })) {
             self.operators.end(region, OperatorOutcome::Superseded, now_ms);
         }
         Ok(Some(self.operators.start(candidate, now_ms)?))
@@ -131,7 +131,7 @@ impl Leader {
         now: Instant,
     ) -> Result<u64, OperatorError> {
         let (region, now_ms) = (candidate.region, self.time_ms(now));
-        if candidate.by == BY_REQUEST {
+        if candidate.proposer == BY_REQUEST {
             for region in [region].into_iter().chain(candidate.goal.merge_target()) {
                 self.preempt_load_split(region, now_ms);
             }
@@ -153,15 +153,16 @@ impl Leader {
         if group.leader.is_none() {
             return Err(OperatorError::NoLeader(region));
         }
-        let (limits, records) = (state.settings().limits(), self.members.of(region));
-        let records = |id| lifecycle::begin(&group, records, change, force, id, &limits, now_ms);
+        let (limits, records) = (state.settings().limits(), self.lifecycles.of(region));
+        let new_records =
+            |id| lifecycle::begin(&group, records, change, force, id, &limits, now_ms);
         // Validate with a dummy id: the real id exists only once the operator has started.
-        records(0)?;
+        new_records(0)?;
         let id = self.operators.start(candidate, now_ms)?;
-        let records = records(id)?;
-        self.members.put(region, records);
+        let records = new_records(id)?;
+        self.lifecycles.put(region, records);
         self.limits.consume(&goal, info.stats.bytes, now);
-        self.touched.insert(region);
+        self.regions_to_advance.insert(region);
         Ok(id)
     }
 
@@ -178,7 +179,8 @@ impl Leader {
         now: Instant,
     ) -> Result<u64, OperatorError> {
         let info = self.tree.get(region).cloned().ok_or(OperatorError::UnknownRegion(region))?;
-        let partners = self.partners(state, region, &change, force, now).unwrap_or_default();
+        let partners =
+            self.voters_leaving_with(state, region, &change, force, now).unwrap_or_default();
         let goal = OperatorGoal::Members(change);
         if let (_, Some(to)) = goal.moves_replica() {
             match state.stores().get(&to).map(|store| self.stores.state(store, now)) {
@@ -198,15 +200,20 @@ impl Leader {
                 )
             }
         };
-        let what = format!("{goal}: {reason}");
-        let candidate =
-            OperatorCandidate { region, epoch: info.region.epoch, goal, by: BY_REQUEST, reason };
-        let started = self.start_operator(state, candidate, force, now);
-        let what = match &started {
-            Ok(_) => what,
-            Err(why) => format!("{what}; refused: {why}"),
+        let description = format!("{goal}: {reason}");
+        let candidate = OperatorCandidate {
+            region,
+            epoch: info.region.epoch,
+            goal,
+            proposer: BY_REQUEST,
+            reason,
         };
-        self.history.record(region, BY_REQUEST, what, self.time_ms(now));
+        let started = self.start_operator(state, candidate, force, now);
+        let description = match &started {
+            Ok(_) => description,
+            Err(why) => format!("{description}; refused: {why}"),
+        };
+        self.history.record(region, BY_REQUEST, description, self.time_ms(now));
         started
     }
 
@@ -215,7 +222,7 @@ impl Leader {
     ///
     /// # Errors
     /// If a rule forbids the change.
-    pub fn partners(
+    pub fn voters_leaving_with(
         &self,
         state: &ClusterState,
         region: RegionId,
@@ -226,8 +233,8 @@ impl Leader {
         let info = self.tree.get(region).ok_or(OperatorError::UnknownRegion(region))?;
         let group = self.group(state, info, now);
         let (limits, now_ms) = (state.settings().limits(), self.time_ms(now));
-        let records = self.members.of(region);
-        Ok(lifecycle::partners(&group, records, change, force, &limits, now_ms)?)
+        let records = self.lifecycles.of(region);
+        Ok(lifecycle::voters_leaving_with(&group, records, change, force, &limits, now_ms)?)
     }
 
     /// Applies an administrative action to one replica. Returns the operator id, or 0 for none.
@@ -245,8 +252,8 @@ impl Leader {
     ) -> Result<u64, OperatorError> {
         match action {
             MemberAction::Change(change) => self.change_replica(state, region, change, force, now),
-            MemberAction::Hold => self.hold(region, store.into(), true, now).map(|()| 0),
-            MemberAction::Release => self.hold(region, store.into(), false, now).map(|()| 0),
+            MemberAction::Hold => self.set_held(region, store.into(), true, now).map(|()| 0),
+            MemberAction::Release => self.set_held(region, store.into(), false, now).map(|()| 0),
             MemberAction::Cancel => self.cancel_member(region, store, now),
         }
     }
@@ -260,7 +267,7 @@ impl Leader {
         let operator = self.operators.of(region).ok_or(OperatorError::NoOperator(region))?;
         let (id, node) = (operator.id, NodeId::from(store));
         // Check the records too: voters are removed in pairs, and the goal names only one of them.
-        let records = self.members.of(region).iter();
+        let records = self.lifecycles.of(region).iter();
         let mut operator_records = records.filter(|record| record.operator == id);
         if !operator.goal.involves(store) && !operator_records.any(|record| record.node == node) {
             let what = operator.goal.to_string();
@@ -271,7 +278,7 @@ impl Leader {
     }
 
     /// Pauses a member's lifecycle if `held` is set, and resumes it otherwise.
-    pub(super) fn hold(
+    pub(super) fn set_held(
         &mut self,
         region: RegionId,
         node: NodeId,
@@ -279,7 +286,7 @@ impl Leader {
         now: Instant,
     ) -> Result<(), OperatorError> {
         let now_ms = self.time_ms(now);
-        let mut records = self.members.of(region).to_vec();
+        let mut records = self.lifecycles.of(region).to_vec();
         let record = records.iter_mut().find(|record| record.node == node);
         let Some(record) = record else {
             let name = lifecycle::name(region, node);
@@ -291,14 +298,14 @@ impl Leader {
             .into());
         };
         record.held = held;
-        self.members.put(region, records);
-        let what = format!(
+        self.lifecycles.put(region, records);
+        let description = format!(
             "{} is {}",
             lifecycle::name(region, node),
             if held { "held" } else { "released" }
         );
-        self.history.record(region, BY_REQUEST, what, now_ms);
-        self.touched.insert(region);
+        self.history.record(region, BY_REQUEST, description, now_ms);
+        self.regions_to_advance.insert(region);
         Ok(())
     }
 
@@ -342,11 +349,11 @@ impl Leader {
             | OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint => {}
         }
-        if operator.by == scatter::NAME {
+        if operator.proposer == scatter::NAME {
             self.schedulers.scatter.cancel(region, now);
         }
         self.abort_operator(region, OperatorOutcome::Cancelled, now_ms);
-        self.touched.insert(region);
+        self.regions_to_advance.insert(region);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use crate::core::replicated::state::ClusterState;
 impl Leader {
     /// Records the results of a store's disk probe.
     pub fn report_disk_latency(&mut self, report: &DiskLatencyReport, now: Instant) {
-        self.slow_stores.reported(report, now);
+        self.slow_stores.record_report(report, now);
     }
 
     /// Returns the stores that must not lead regions because their disks are slow.
@@ -37,7 +37,7 @@ impl Leader {
             return;
         }
         let (settings, now_ms) = (state.settings().slow_stores(), self.time_ms(now));
-        let mut compared = self.serving(state, now);
+        let mut compared = self.serving_stores(state, now);
         let exemption = |id: StoreId| {
             let store = state.stores().get(&id).filter(|store| !self.stores.is_lost(store, now));
             match store {

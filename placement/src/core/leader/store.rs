@@ -82,7 +82,7 @@ pub struct Replacement {
     /// Number of replicas that must move.
     pub replicas: u64,
     /// Regions whose voter cannot move to the replacement store, with the reason.
-    pub elsewhere: Vec<(RegionId, FilterReason)>,
+    pub ineligible_regions: Vec<(RegionId, FilterReason)>,
 }
 
 impl Leader {
@@ -137,8 +137,7 @@ impl Leader {
             return Err(OperatorError::ReplicaChangesUnsupported.into());
         }
         let store = state.stores().get(&id).ok_or(RemoveRefusal::Unknown(id))?;
-        let change_state =
-            |change_state| Command::ChangeStore { store: id, persisted_state: change_state };
+        let change_state = |persisted_state| Command::ChangeStore { store: id, persisted_state };
         let replicas = self.tree.hosted_by(id).count() as u64;
         match (store.persisted_state, cancel) {
             (PersistedStoreState::Left, _) => return Err(RemoveRefusal::Left(id)),
@@ -187,7 +186,7 @@ impl Leader {
         // Replicas on other leaving or down stores need a target too, and this store may be their
         // only one. A dead store cannot be a target, so the check does not apply to it.
         if !dead {
-            let including_store: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
+            let with_this_store: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
             for other in departing {
                 let Err(
                     RemoveRefusal::TooFewStores { region, .. }
@@ -196,7 +195,7 @@ impl Leader {
                 else {
                     continue;
                 };
-                if self.check_targets(&view, other, &including_store).is_ok() {
+                if self.check_targets(&view, other, &with_this_store).is_ok() {
                     return Err(RemoveRefusal::NeededAsTarget { store: id, other, region });
                 }
             }
@@ -216,7 +215,7 @@ impl Leader {
         now: Instant,
     ) -> Result<(), RemoveRefusal> {
         let is_live = |peer: &Peer| {
-            state.stores().get(&peer.store).is_some_and(|it| self.stores.serves(it, now))
+            state.stores().get(&peer.store).is_some_and(|it| self.stores.is_serving(it, now))
                 && !(dead && (peer.store == store || self.is_silent(peer.store, now)))
         };
         match self.tree.hosted_by(store).find(|info| !has_majority(info, is_live)) {
@@ -240,12 +239,12 @@ impl Leader {
             };
             let votes_on = |store| info.region.peer_on(store).is_some_and(will_vote);
             let voters = info.region.peers.iter().filter(|peer| will_vote(peer)).count();
-            let is_needed = voters <= self.target(info);
+            let is_needed = voters <= self.target_voters(info);
             if !votes_on(from) || !is_needed {
                 continue;
             }
-            let has_capacity = others.iter().any(|other| !votes_on(*other));
-            if !has_capacity || others.len() < voters {
+            let has_store_without_voter = others.iter().any(|other| !votes_on(*other));
+            if !has_store_without_voter || others.len() < voters {
                 let region = info.region.id;
                 return Err(RemoveRefusal::TooFewStores { store: from, region, voters });
             }
@@ -274,8 +273,8 @@ impl Leader {
             return Err(RemoveRefusal::ReplaceUnsupported);
         }
         let (_, replicas) = self.remove_store(state, id, false, true, now)?;
-        let change_state = PersistedStoreState::Leaving { dead: true, to: Some(with) };
-        let command = Command::ChangeStore { store: id, persisted_state: change_state };
+        let persisted_state = PersistedStoreState::Leaving { dead: true, to: Some(with) };
+        let command = Command::ChangeStore { store: id, persisted_state };
         let mut view = self.view(state, now);
         let mut elsewhere = Vec::new();
         for info in self.tree.hosted_by(id) {
@@ -295,7 +294,7 @@ impl Leader {
                 }
             }
         }
-        Ok(Replacement { command, replicas, elsewhere })
+        Ok(Replacement { command, replicas, ineligible_regions: elsewhere })
     }
 
     /// Checks that the voter on `from` could eventually move to one of `others`, after running
@@ -307,12 +306,12 @@ impl Leader {
         from: StoreId,
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
-        let records = self.members.of(info.region.id);
+        let records = self.lifecycles.of(info.region.id);
         let is_permanent_learner = |peer: &Peer| {
             let node = NodeId::from(peer.store);
             records.iter().any(|record| record.node == node && record.intent == MemberIntent::Learn)
         };
-        // A learner that will be promoted or removed does not block a store.
+        // A learner that will be promoted or removed does not rule out its store as a target.
         let mut after_changes = info.clone();
         after_changes.region.peers.retain(|peer| match peer.role {
             Role::Voter | Role::IncomingVoter => true,
@@ -344,19 +343,19 @@ impl Leader {
         let is_leaving = |store: &&Arc<StoreInfo>| {
             matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
         };
-        let mut left = Vec::new();
+        let mut commands = Vec::new();
         for store in state.stores().values().filter(is_leaving) {
             if self.remaining_replica(state, store.id, now).is_some() {
                 // Require a fresh report: earlier ones predate the removal of the last replica.
                 self.stores.mark_outdated(store.id, now);
             } else if self.why_not_known_empty(store, now).is_none() {
-                left.push(Command::ChangeStore {
+                commands.push(Command::ChangeStore {
                     store: store.id,
                     persisted_state: PersistedStoreState::Left,
                 });
             }
         }
-        left
+        commands
     }
 
     /// Returns why a leaving store's removal is not complete. Returns `None` if the store is not
@@ -395,7 +394,7 @@ impl Leader {
             return Some("a region has not reported yet, and may have a replica there".to_owned());
         }
         // A region leader may have been ordered to add a replica that no report shows yet.
-        let mut records = self.members.iter();
+        let mut records = self.lifecycles.iter();
         records.find_map(|(region, record)| {
             if region == PLACEMENT_GROUP || StoreId::from(record.node) != store {
                 return None;
@@ -427,7 +426,7 @@ impl Leader {
         }
         // A live store must itself confirm that it is empty.
         let contact = self.stores.last(store.id);
-        match contact.filter(|contact| contact.complete && contact.is_current()) {
+        match contact.filter(|contact| contact.has_full_report && contact.is_current()) {
             Some(contact) if contact.stats.regions == 0 => None,
             Some(contact) => Some(format!(
                 "it still has {} that no region lists",
@@ -442,8 +441,8 @@ impl Leader {
     ///
     /// That is ruled out once the region has had a leader and a quorum for a whole join timeout,
     /// and its leader has reported since. Without a quorum, the change can stay in the region's log
-    /// indefinitely. A new placement leader counts only time in its own term, because placement
-    /// time jumps forward at a failover.
+    /// indefinitely. A new placement leader counts only time in its own term, because placement's
+    /// clock jumps forward at a failover.
     fn addition_may_still_apply(
         &self,
         state: &ClusterState,
@@ -453,7 +452,7 @@ impl Leader {
     ) -> bool {
         // The addition has applied already (a configuration listed the replica), or it was never
         // ordered (the replica has no peer id).
-        if record.seen != 0 || record.peer.0 == 0 {
+        if record.first_conf_ver != 0 || record.peer.0 == 0 {
             return false;
         }
         let Some(info) = self.tree.get(region) else { return true };
@@ -461,7 +460,8 @@ impl Leader {
         let Some(contact) = leader.and_then(|leader| self.stores.last(leader.store)) else {
             return true;
         };
-        let last_unavailable_ms = self.changes.last_unavailable_ms(region).unwrap_or_default();
+        let last_unavailable_ms =
+            self.change_detector.last_unavailable_ms(region).unwrap_or_default();
         let from_ms = record.since_ms.max(self.started.1).max(last_unavailable_ms);
         let available_for = Duration::from_millis(self.time_ms(now).saturating_sub(from_ms));
         let join_timeout = Duration::from_millis(state.settings().limits().join_ms);

@@ -35,7 +35,7 @@ pub struct StatusCounts {
     /// Store failures that the weakest region can survive with a quorum of live, caught-up voters.
     pub tolerated_failures: u32,
     /// Regions that a merge has frozen for longer than a merge normally takes.
-    pub stopped: u64,
+    pub long_frozen: u64,
     /// Pairs of stores that cannot reach each other.
     pub partitions: u64,
     /// Regions that may be led by a store that has not yet reported; not counted in `leaderless`.
@@ -54,7 +54,7 @@ const MAX_LISTED: u32 = 200;
 
 impl Leader {
     /// Returns the number of voters that the rules require for a region.
-    pub fn target(&self, info: &RegionStatus) -> usize {
+    pub fn target_voters(&self, info: &RegionStatus) -> usize {
         self.policy.rules.voters_at(&info.region.range.start) as usize
     }
 
@@ -62,20 +62,20 @@ impl Leader {
     pub fn group(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> Group {
         let leader = info.leader.filter(|leader| {
             let store = state.stores().get(&leader.store);
-            info.leader_reported && store.is_some_and(|store| self.stores.serves(store, now))
+            info.leader_reported && store.is_some_and(|store| self.stores.is_serving(store, now))
         });
         let members = info.region.peers.iter().map(|peer| {
             let store = state.stores().get(&peer.store);
             let progress = info.progress.iter().find(|progress| progress.peer == peer.id);
             let leads = leader.is_some_and(|leader| leader.id == peer.id);
-            let alive = store.is_some_and(|store| self.stores.serves(store, now))
+            let alive = store.is_some_and(|store| self.stores.is_serving(store, now))
                 && !info.down.contains(&peer.id);
             let millis = |duration: std::time::Duration| {
                 u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
             };
             let store_silent_ms = millis(self.stores.silence(peer.store, now));
             let silent_ms =
-                progress.map_or(0, |progress| millis(progress.silent)).max(store_silent_ms);
+                progress.map_or(0, |progress| millis(progress.silent_for)).max(store_silent_ms);
             let state = store.map(|store| self.stores.state(store, now));
             let leaves = state == Some(StoreState::Leaving);
             let up = leaves || state == Some(StoreState::Up);
@@ -91,13 +91,13 @@ impl Leader {
                     false => progress.map(|progress| progress.matched),
                 },
                 applied: progress.and_then(|progress| progress.applied),
-                snapshot: progress.and_then(|progress| progress.snapshot),
-                queue: progress.map_or(0, |progress| progress.queue),
+                snapshot_progress: progress.and_then(|progress| progress.snapshot_progress),
+                queue_progress: progress.map_or(0, |progress| progress.queue_progress),
                 silent_ms,
                 alive,
                 can_lead: alive && up && !stopping && !info.pending.contains(&peer.id),
-                leaves,
-                leaders: self.leaders_of(info.region.id, peer.store),
+                is_leaving: leaves,
+                leader_count: self.leaders_of(info.region.id, peer.store),
                 domain: store.map_or(Vec::new(), |store| store.labels.iter().map(label).collect()),
             }
         });
@@ -110,7 +110,7 @@ impl Leader {
                 last => last,
             },
             committed: info.stats.commit,
-            target: self.target(info),
+            target_voters: self.target_voters(info),
             members: members.collect(),
         }
     }
@@ -125,14 +125,15 @@ impl Leader {
         if self.slow_stores().contains_key(&store) {
             return usize::MAX;
         }
-        let leads = self.stores.last(store).map_or(0, |contact| contact.stats.leaders as usize);
-        leads + self.operators.transfers_to(store).count()
+        let leader_count =
+            self.stores.last(store).map_or(0, |contact| contact.stats.leaders as usize);
+        leader_count + self.operators.transfers_to(store).count()
     }
 
     /// Describes a region's health.
     pub fn health(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> String {
         let group = self.group(state, info, now);
-        let (voters, target) = (group.voters().count(), group.target);
+        let (voters, target) = (group.voters().count(), group.target_voters);
         let stores = self.live_stores(state, now);
         let with_health = |health: ReplicaHealth| {
             let peers = group.voters().filter_map(|member| info.region.peer(member.peer));
@@ -184,10 +185,10 @@ impl Leader {
     }
 
     /// Returns the stores that have reported and are not suspect, down or removed.
-    pub(super) fn serving(&self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
+    pub(super) fn serving_stores(&self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
         let serves = |store: &&Arc<StoreInfo>| match self.stores.state(store, now) {
             StoreState::Up => true,
-            StoreState::Leaving => self.stores.serves(store, now),
+            StoreState::Leaving => self.stores.is_serving(store, now),
             StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {
                 false
             }

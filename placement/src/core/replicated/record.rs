@@ -38,7 +38,7 @@ pub(crate) enum StoredRecord {
     Cluster(ClusterInfo),
     Counters(ClusterCounters),
     /// The regions that were created at bootstrap.
-    Initial(Vec<Region>),
+    InitialRegions(Vec<Region>),
     Member(PlacementMember),
     /// A process that asked to join the placement group, or a former member.
     Candidate(MemberCandidate),
@@ -46,9 +46,9 @@ pub(crate) enum StoredRecord {
     Region(SavedRegion),
     /// The last known state of a region that no longer exists. An older version reads it as a stale
     /// route and drops it.
-    Former(SavedRegion),
+    FormerRegion(SavedRegion),
     Operator(Operator),
-    Ended(u64, EndedOperator),
+    EndedOperator(u64, EndedOperator),
     Lifecycle(RegionId, Vec<MemberRecord>),
     Event(ClusterEvent),
     Roles(AccessRules),
@@ -64,15 +64,15 @@ impl StoredRecord {
         match self {
             StoredRecord::Cluster(_) => Bytes::from_static(b"cluster"),
             StoredRecord::Counters(_) => Bytes::from_static(b"counters"),
-            StoredRecord::Initial(_) => Bytes::from_static(b"initial"),
+            StoredRecord::InitialRegions(_) => Bytes::from_static(b"initial"),
             StoredRecord::Member(member) => member_key(member.id),
             StoredRecord::Candidate(candidate) => candidate_key(candidate.id),
             StoredRecord::Store(store) => store_key(store.id),
-            StoredRecord::Region(saved) | StoredRecord::Former(saved) => {
+            StoredRecord::Region(saved) | StoredRecord::FormerRegion(saved) => {
                 region_key(saved.region.id)
             }
             StoredRecord::Operator(operator) => operator_key(operator.id),
-            StoredRecord::Ended(number, _) => ended_key(*number),
+            StoredRecord::EndedOperator(number, _) => ended_key(*number),
             StoredRecord::Lifecycle(region, _) => lifecycle_key(*region),
             StoredRecord::Event(event) => event_key(event.sequence),
             StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
@@ -94,9 +94,9 @@ impl StoredRecord {
                 cluster.version
             }
             StoredRecord::Cluster(_)
-            | StoredRecord::Initial(_)
+            | StoredRecord::InitialRegions(_)
             | StoredRecord::Region(_)
-            | StoredRecord::Former(_) => 1,
+            | StoredRecord::FormerRegion(_) => 1,
             StoredRecord::Counters(counters) => match counters.members_version {
                 0 => 1,
                 _ => MEMBERS_SINCE,
@@ -113,7 +113,7 @@ impl StoredRecord {
             StoredRecord::Roles(_) => quorate_proto::limits::ROLES_AND_RESTORE_SINCE,
             StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             StoredRecord::SlowStores(_) => quorate_proto::limits::SLOW_STORES_SINCE,
-            StoredRecord::Ended(..) => OUTCOMES_SINCE,
+            StoredRecord::EndedOperator(..) => OUTCOMES_SINCE,
             StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_min_version(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
             StoredRecord::SafePoints(..) => SAFE_POINTS_SINCE,
@@ -135,18 +135,18 @@ impl StoredRecord {
                 safe_point: counters.safe_point,
                 members_version: counters.members_version,
             }),
-            StoredRecord::Initial(regions) => {
+            StoredRecord::InitialRegions(regions) => {
                 Kind::Initial(wire::Initial { regions: regions.iter().map(Into::into).collect() })
             }
             StoredRecord::Member(member) => Kind::Member(member.into()),
             StoredRecord::Candidate(candidate) => Kind::Candidate(candidate.into()),
             StoredRecord::Store(store) => Kind::Store(store_to_wire(store)),
             StoredRecord::Region(saved) => Kind::Region(saved.into()),
-            StoredRecord::Former(saved) => {
+            StoredRecord::FormerRegion(saved) => {
                 Kind::Region(wire::SavedRegion { gone: true, ..saved.into() })
             }
             StoredRecord::Operator(operator) => Kind::Operator(operator.into()),
-            StoredRecord::Ended(number, ended) => {
+            StoredRecord::EndedOperator(number, ended) => {
                 Kind::Ended(v5_encoding::ended_to_wire(ended, *number))
             }
             StoredRecord::Lifecycle(region, records) => {
@@ -157,7 +157,7 @@ impl StoredRecord {
             StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
             StoredRecord::SlowStores(stores) => Kind::SlowStores(plan::slow_stores_to_wire(stores)),
             StoredRecord::Settings(settings) => {
-                let settings = settings.changed().iter().map(plan::setting_to_wire).collect();
+                let settings = settings.overrides().iter().map(plan::setting_to_wire).collect();
                 Kind::Settings(wire::ChangedSettings { settings })
             }
             StoredRecord::SafePoints(txn, services) => {
@@ -187,7 +187,7 @@ impl StoredRecord {
                 safe_point: wire.safe_point,
                 members_version: wire.members_version,
             }),
-            Kind::Initial(wire) => StoredRecord::Initial(
+            Kind::Initial(wire) => StoredRecord::InitialRegions(
                 wire.regions.into_iter().map(Region::try_from).collect::<Result<_, _>>()?,
             ),
             Kind::Member(wire) => StoredRecord::Member(wire.try_into()?),
@@ -196,12 +196,16 @@ impl StoredRecord {
             Kind::Region(wire) => {
                 let is_gone = wire.gone;
                 let saved = wire.try_into()?;
-                if is_gone { StoredRecord::Former(saved) } else { StoredRecord::Region(saved) }
+                if is_gone {
+                    StoredRecord::FormerRegion(saved)
+                } else {
+                    StoredRecord::Region(saved)
+                }
             }
             Kind::Operator(wire) => StoredRecord::Operator(wire.try_into()?),
             Kind::Ended(wire) => {
                 let (number, ended) = v5_encoding::ended_from_wire(wire)?;
-                StoredRecord::Ended(number, ended)
+                StoredRecord::EndedOperator(number, ended)
             }
             Kind::Lifecycle(wire) => {
                 let (region, records) = plan::lifecycle_from_wire(wire)?;

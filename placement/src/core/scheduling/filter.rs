@@ -157,7 +157,7 @@ pub fn filter_target(
     if store.state != StoreState::Up {
         return Some(FilterReason::State(store.state));
     }
-    if !store.complete {
+    if !store.fully_reported {
         return Some(FilterReason::Unreported);
     }
     if store.stopping {
@@ -175,7 +175,7 @@ pub fn filter_target(
     if expected.incoming >= view.rates.max_incoming {
         return Some(FilterReason::TooManyIncoming(expected.incoming));
     }
-    if expected.additions <= 0.0 {
+    if expected.addition_tokens <= 0.0 {
         return Some(FilterReason::AddLimit { per_minute: view.rates.additions });
     }
     None
@@ -189,11 +189,11 @@ pub fn filter_source(
 ) -> Option<FilterReason> {
     if store.state != StoreState::Up {
         Some(FilterReason::State(store.state))
-    } else if !store.complete {
+    } else if !store.fully_reported {
         Some(FilterReason::Unreported)
     } else if store.stopping {
         Some(FilterReason::Stopping)
-    } else if expected.removals <= 0.0 {
+    } else if expected.removal_tokens <= 0.0 {
         Some(FilterReason::RemoveLimit { per_minute: view.rates.removals })
     } else {
         None
@@ -213,7 +213,7 @@ pub fn filter_placement(
     if info.region.peer_on(store).is_some() {
         return Some(FilterReason::HasReplica);
     }
-    if let Some((times, backoff_ms)) = view.failed.get(&(info.region.id, store)).copied() {
+    if let Some((times, backoff_ms)) = view.add_backoffs.get(&(info.region.id, store)).copied() {
         return Some(FilterReason::Failed { times, backoff_ms });
     }
     let others = info.region.peers.iter().filter(|peer| Some(peer.store) != replacing);
@@ -233,8 +233,8 @@ pub fn isolation_on(
     let others = info.region.peers.iter().filter(|peer| {
         role_of(peer) == role && peer.store != store && Some(peer.store) != replacing
     });
-    let places = others.map(|peer| view.location(peer.store));
-    Isolation::of(&view.location(store), places)
+    let locations = others.map(|peer| view.location(peer.store));
+    Isolation::of(&view.location(store), locations)
 }
 
 /// Returns a reason if moving the replica from `from` to `to` would reduce the region's isolation.
@@ -245,18 +245,18 @@ pub fn filter_isolation(
     to: StoreId,
     role: RuleRole,
 ) -> Option<FilterReason> {
-    let now = isolation_on(view, info, from, role, None);
+    let current = isolation_on(view, info, from, role, None);
     let after = isolation_on(view, info, to, role, Some(from));
-    isolation_loss(view, &after, &now)
+    isolation_loss(view, &after, &current)
 }
 
-/// Returns a reason if the isolation `after` is worse than `now`.
+/// Returns a reason if the isolation `after` is worse than `current`.
 pub(crate) fn isolation_loss(
     view: &ClusterView,
     after: &Isolation,
-    now: &Isolation,
+    current: &Isolation,
 ) -> Option<FilterReason> {
-    let level = after.worse_at(now)?;
+    let level = after.worse_at(current)?;
     let level = view.policy.levels.names().get(level).cloned().unwrap_or_default();
     Some(FilterReason::Isolation { level })
 }
@@ -334,22 +334,22 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
     let mut best: Option<(Isolation, StoreId, StoreId)> = None;
     for peer in info.region.peers.iter().filter(|peer| role_of(peer) == role) {
         let from = peer.store;
-        let now = isolation_on(view, info, from, role, None);
+        let current = isolation_on(view, info, from, role, None);
         let isolation_at = |to: StoreId| isolation_on(view, info, to, role, Some(from));
         let others = info.region.peers.iter().filter(|it| role_of(it) == role && it.store != from);
         let others: Vec<Location> = others.map(|it| view.location(it.store)).collect();
         let could_improve = |(to, store): (&StoreId, &StoreView)| {
-            Isolation::of(&store.location, others.iter().copied()) > now
+            Isolation::of(&store.location, others.iter().copied()) > current
                 && info.region.peer_on(*to).is_none()
         };
-        if now >= Isolation::best(view.widest_level, others.len())
+        if current >= Isolation::best(view.widest_level, others.len())
             || !view.stores.iter().any(could_improve)
         {
             continue;
         }
         let Ok(to) = select_target(view, info, Some(from)) else { continue };
         let after = isolation_at(to);
-        if after > now && best.is_none_or(|(max, ..)| after > max) {
+        if after > current && best.is_none_or(|(max, ..)| after > max) {
             best = Some((after, from, to));
         }
     }
@@ -361,7 +361,7 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
 /// then the one on the store with the most replicas. Returns `None` if there is no surplus.
 pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId> {
     let rules = view.rules_of(info);
-    if fit(rules, &info.region.peers, view).surplus.is_empty() {
+    if fit(rules, &info.region.peers, view).surplus_voters.is_empty() {
         return None;
     }
     let voters = info.region.peers.iter().filter(|peer| role_of(peer) == RuleRole::Voters);

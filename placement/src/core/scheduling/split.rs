@@ -63,16 +63,16 @@ pub fn plan(
     tree: &RegionTree,
     keys: &BTreeSet<Bytes>,
 ) -> Result<Vec<OperatorCandidate>, SplitRefusal> {
-    let mut cuts: BTreeMap<RegionId, (&RegionStatus, Vec<Bytes>)> = BTreeMap::new();
+    let mut splits: BTreeMap<RegionId, (&RegionStatus, Vec<Bytes>)> = BTreeMap::new();
     for split_key in keys {
         let info =
             tree.find(split_key).ok_or_else(|| SplitRefusal::NoRegion(key::display(split_key)))?;
         if info.region.range.start == *split_key {
             continue;
         }
-        let (_, cut) = cuts.entry(info.region.id).or_insert((info, Vec::new()));
-        if cut.len() < MAX_KEYS_PER_SPLIT {
-            cut.push(split_key.clone());
+        let (_, region_keys) = splits.entry(info.region.id).or_insert((info, Vec::new()));
+        if region_keys.len() < MAX_KEYS_PER_SPLIT {
+            region_keys.push(split_key.clone());
         }
     }
     let candidate = |(info, keys): (&RegionStatus, Vec<Bytes>)| OperatorCandidate {
@@ -80,9 +80,9 @@ pub fn plan(
         epoch: info.region.epoch,
         reason: format!("split at {} on request", plural(keys.len(), "key")),
         goal: OperatorGoal::Split { keys },
-        by: BY_REQUEST,
+        proposer: BY_REQUEST,
     };
-    Ok(cuts.into_values().map(candidate).collect())
+    Ok(splits.into_values().map(candidate).collect())
 }
 
 /// Returns a split of one region in half by size.
@@ -95,7 +95,7 @@ pub fn halve(tree: &RegionTree, region: RegionId) -> Result<OperatorCandidate, S
         region,
         epoch: info.region.epoch,
         goal: OperatorGoal::Split { keys: Vec::new() },
-        by: BY_REQUEST,
+        proposer: BY_REQUEST,
         reason: "split in half on request".to_owned(),
     })
 }

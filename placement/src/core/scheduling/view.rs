@@ -46,7 +46,7 @@ pub struct StoreView {
     /// Its current state.
     pub state: StoreState,
     /// Whether it has reported all regions that it leads. Until then its leader count is unknown.
-    pub complete: bool,
+    pub fully_reported: bool,
     /// Whether it is shutting down and transferring its leaders away by itself.
     pub stopping: bool,
     /// Set if its disk is much slower than its peers'. It then keeps its replicas but no leaders.
@@ -54,7 +54,7 @@ pub struct StoreView {
     /// Its latest statistics; zeros if it has sent none.
     pub stats: StoreStats,
     /// The CPU usage of its process, in cores.
-    pub cores: f64,
+    pub cpu_cores_used: f64,
     /// Its location among the failure domains.
     pub location: Location,
 }
@@ -62,7 +62,7 @@ pub struct StoreView {
 impl StoreView {
     /// Returns whether leaders and replicas may be moved to and from this store.
     pub fn is_eligible(&self) -> bool {
-        self.state == StoreState::Up && self.complete && !self.stopping
+        self.state == StoreState::Up && self.fully_reported && !self.stopping
     }
 }
 
@@ -78,9 +78,9 @@ pub struct ExpectedCounts {
     /// Number of running operators that add a replica to it.
     pub incoming: usize,
     /// Store limit tokens left for adding replicas; a full-size region costs one.
-    pub additions: f64,
+    pub addition_tokens: f64,
     /// Store limit tokens left for removing replicas.
-    pub removals: f64,
+    pub removal_tokens: f64,
 }
 
 /// The expected counts of all stores.
@@ -172,10 +172,10 @@ impl ExpectedStoreCounts {
         let cost = cost(info.stats.bytes);
         let (from, to) = goal.moves_replica();
         if let Some(from) = from {
-            self.change(from, |expected| expected.removals -= cost);
+            self.change(from, |expected| expected.removal_tokens -= cost);
         }
         if let Some(to) = to {
-            self.change(to, |expected| expected.additions -= cost);
+            self.change(to, |expected| expected.addition_tokens -= cost);
         }
     }
 
@@ -202,7 +202,7 @@ pub struct ClusterView {
     pub busy: BTreeSet<RegionId>,
     /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
     /// number of consecutive failures and the remaining milliseconds.
-    pub failed: BTreeMap<(RegionId, StoreId), (u32, u64)>,
+    pub add_backoffs: BTreeMap<(RegionId, StoreId), (u32, u64)>,
     /// Number of running leader transfers.
     pub transfers: usize,
     /// Number of running replica moves.
@@ -225,9 +225,9 @@ pub struct Sources<'a> {
     /// The region tree.
     pub tree: &'a RegionTree,
     /// The replicated records of all stores.
-    pub known: &'a BTreeMap<StoreId, Arc<StoreInfo>>,
+    pub stores: &'a BTreeMap<StoreId, Arc<StoreInfo>>,
     /// The liveness of the stores.
-    pub alive: &'a StoreContacts,
+    pub contacts: &'a StoreContacts,
     /// The load of the regions.
     pub loads: &'a Loads,
     /// The stores' token buckets for adding and removing replicas.
@@ -253,7 +253,7 @@ impl ClusterView {
             loads: sources.loads.clone(),
             now,
             busy,
-            failed: BTreeMap::new(),
+            add_backoffs: BTreeMap::new(),
             transfers: 0,
             moves: 0,
             merges: 0,
@@ -277,29 +277,29 @@ impl ClusterView {
 
     fn add_stores(&mut self, sources: &Sources<'_>, now: Instant) {
         let mut map = LocationInterner::new(&sources.policy.levels);
-        for store in sources.known.values() {
-            let contact = sources.alive.last(store.id);
+        for store in sources.stores.values() {
+            let contact = sources.contacts.last(store.id);
             let stats = contact.map(|contact| contact.stats).unwrap_or_default();
             let regions = sources.tree.store(store.id);
             let expected = ExpectedCounts {
-                leaders: regions.map_or(0, |regions| regions.leads.len()),
+                leaders: regions.map_or(0, |regions| regions.led_regions.len()),
                 replicas: regions.map_or(0, |regions| regions.replicas.len()),
                 bytes: regions.map_or(0, |regions| regions.bytes),
                 incoming: 0,
-                additions: sources.limits.tokens(store.id, LimitKind::Addition, now),
-                removals: sources.limits.tokens(store.id, LimitKind::Removal, now),
+                addition_tokens: sources.limits.tokens(store.id, LimitKind::Addition, now),
+                removal_tokens: sources.limits.tokens(store.id, LimitKind::Removal, now),
             };
             self.expected_counts.0.insert(store.id, expected);
             self.stores.insert(
                 store.id,
                 StoreView {
                     store: Arc::clone(store),
-                    state: sources.alive.state(store, now),
-                    complete: contact.is_some_and(|contact| contact.complete),
+                    state: sources.contacts.state(store, now),
+                    fully_reported: contact.is_some_and(|contact| contact.has_full_report),
                     stopping: stats.stopping,
                     slow: None,
                     stats,
-                    cores: sources.loads.cores(store.id),
+                    cpu_cores_used: sources.loads.cpu_usage(store.id),
                     location: map.locate(&store.labels),
                 },
             );
@@ -317,7 +317,8 @@ impl ClusterView {
         self.with_load(self.tree.get(id)?)
     }
 
-    /// Iterates over all regions in id order. A scheduling round must not do this.
+    /// Iterates over all regions in id order. This takes linear time, so a scheduling round must
+    /// not call it.
     pub fn regions(&self) -> impl Iterator<Item = RegionView<'_>> {
         self.tree.iter().filter_map(|info| self.with_load(info))
     }

@@ -35,11 +35,11 @@ fn joining_member_persists_its_identity_before_the_request() {
         address: "127.0.0.1:44".to_owned(),
     };
     init_joining(engine.as_ref(), dir, &member).unwrap();
-    assert_eq!(identity(engine.as_ref(), dir).unwrap().unwrap().member, NodeId(0));
-    joined(engine.as_ref(), NodeId(7), &member, &group()).unwrap();
+    assert_eq!(read_identity(engine.as_ref(), dir).unwrap().unwrap().member, NodeId(0));
+    save_joined(engine.as_ref(), NodeId(7), &member, &group()).unwrap();
     let engine: Arc<dyn Engine> = Arc::new(memory.crash(|_| 0));
     assert_eq!(load(&engine, dir).unwrap().0, AppliedStatus::empty());
-    let again = identity(engine.as_ref(), dir).unwrap().unwrap();
-    assert_eq!((again.member, again.joined.unwrap().data_id), (NodeId(7), 8));
-    assert_eq!(again.initial_members, group());
+    let reloaded = read_identity(engine.as_ref(), dir).unwrap().unwrap();
+    assert_eq!((reloaded.member, reloaded.joined.unwrap().data_id), (NodeId(7), 8));
+    assert_eq!(reloaded.initial_members, group());
 }

@@ -27,9 +27,12 @@ fn refusals_suggest_a_remedy() {
         assert!(refused.starts_with(message), "{refused}");
     }
     assert_eq!(cluster.leader.operators().iter().count(), 0);
-    let why = cluster.decisions(FIRST);
+    let decisions = cluster.decisions(FIRST);
     assert!(
-        why.last().unwrap().starts_with("request: remove the replica on s2: on request; refused")
+        decisions
+            .last()
+            .unwrap()
+            .starts_with("request: remove the replica on s2: on request; refused")
     );
     let id = move_replica(&mut cluster, 2, 4);
     let busy = request(&mut cluster, adds(4)).unwrap_err();
@@ -41,22 +44,22 @@ fn an_operator_can_be_cancelled_until_its_joint_change() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     let id = move_replica(&mut cluster, 2, 4);
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
     cluster.leader.cancel(id, cluster.now).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
     let cancelled = cluster.leader.operators().ended().find(|ended| ended.operator.id == id);
-    assert_eq!(cancelled.unwrap().end, OperatorOutcome::Cancelled);
+    assert_eq!(cancelled.unwrap().outcome, OperatorOutcome::Cancelled);
     let gone = cluster.leader.cancel(id, cluster.now).unwrap_err().to_string();
     assert_eq!(gone, format!("operator {id} is not running"));
 
     cluster.stores.get_mut(&4).unwrap().stuck = false;
     let id = move_replica(&mut cluster, 2, 4);
-    cluster.until("r100 enter +1 -1");
+    cluster.run_until("r100 enter +1 -1");
     let refused = cluster.leader.cancel(id, cluster.now).unwrap_err().to_string();
     assert!(refused.ends_with("a joint configuration is always completed"), "{refused}");
-    cluster.seconds(10);
+    cluster.run_seconds(10);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
 }
 
@@ -67,20 +70,20 @@ fn members_are_held_promoted_and_demoted() {
     assert_eq!(refused, "s2 is not a member with a pending change of r100");
     for store in [4, 5] {
         request(&mut cluster, adds(store)).unwrap();
-        cluster.seconds(10);
+        cluster.run_seconds(10);
         member_action(&mut cluster, store, MemberAction::Hold).unwrap();
     }
     cluster.set("replicas", "5");
-    cluster.seconds(600);
+    cluster.run_seconds(600);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4, 5]));
     member_action(&mut cluster, 4, MemberAction::Release).unwrap();
     member_action(&mut cluster, 5, MemberAction::Release).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3, 4, 5]);
     // Shrink again with a manual demotion.
     cluster.set("replicas", "3");
     request(&mut cluster, demotes([4])).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST).len(), 3);
     assert!(cluster.learners(FIRST).contains(&4));
 }
@@ -94,10 +97,10 @@ fn an_operator_reports_its_progress_as_steps() {
         cluster.tick();
         let Some(running) = cluster.leader.operator(id) else { continue };
         let info = cluster.leader.tree().get(FIRST).unwrap();
-        let records = cluster.leader.members().of(FIRST);
+        let records = cluster.leader.lifecycles().of(FIRST);
         let operator_progress = progress(&running.operator.goal, &info.region, records);
-        if seen.last() != Some(&operator_progress.done) {
-            seen.push(operator_progress.done);
+        if seen.last() != Some(&operator_progress.steps_done) {
+            seen.push(operator_progress.steps_done);
         }
         assert_eq!(operator_progress.steps.len(), 6, "{:?}", operator_progress.steps);
     }
@@ -114,10 +117,10 @@ fn region_health_is_described() {
     };
     assert_eq!(health(&cluster), "healthy");
     cluster.stores.get_mut(&3).unwrap().dead = true;
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     assert_eq!(health(&cluster), "2 of 3 voters are alive");
     cluster.set("replicas", "5");
-    cluster.seconds(1);
+    cluster.run_seconds(1);
     assert_eq!(health(&cluster), "2 of 3 voters are alive; 3 voters, 5 required");
     let counts = support::health(&cluster.leader, &cluster.machine.state, cluster.now).counts;
     assert_eq!((counts.regions, counts.under_replicated), (2, 2));
@@ -149,27 +152,28 @@ fn settings_are_checked_before_they_are_changed() {
     assert_eq!(cluster.machine.reloaded().settings().limits().pairing_ms, 5_000);
     cluster.set("lifecycle.pairing_ms", "120000");
     cluster.set("schedule.paused", "");
-    assert!(cluster.machine.state.settings().changed().is_empty(), "a default is not kept");
+    assert!(cluster.machine.state.settings().overrides().is_empty(), "a default is not kept");
 }
 
 #[test]
 fn a_forced_removal_names_the_second_removed_voter_in_preview_and_reason() {
     let mut cluster = Cluster::settled(3, 1);
     let (state, now) = (&cluster.machine.state, cluster.now);
-    let partners =
-        |leader: &Leader, change, force| leader.partners(state, FIRST, &change, force, now);
-    let along = partners(&cluster.leader, removes(2), true).unwrap();
-    let [partner] = along[..] else { panic!("{along:?} are the partners") };
+    let partners = |leader: &Leader, change, force| {
+        leader.voters_leaving_with(state, FIRST, &change, force, now)
+    };
+    let also_removed = partners(&cluster.leader, removes(2), true).unwrap();
+    let [partner] = also_removed[..] else { panic!("{also_removed:?} are the partners") };
     let partner = StoreId::from(partner);
     assert_ne!(partner, StoreId(2));
     assert_eq!(cluster.leader.operators().iter().count(), 0, "no operator has started");
     assert!(partners(&cluster.leader, removes(2), false).is_err());
-    assert_eq!(partners(&cluster.leader, demotes([2]), true).unwrap(), along);
+    assert_eq!(partners(&cluster.leader, demotes([2]), true).unwrap(), also_removed);
     cluster.leader.change_replica(state, FIRST, removes(2), true, now).unwrap();
     let operator = cluster.leader.operators().iter().next().unwrap();
     let reason = format!("on request, together with {partner}: voters change in pairs");
     assert_eq!(operator.reason, reason);
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     // Both are removed as previewed. The missing replicas are repaired afterwards.
     let events = cluster.events();
     for gone in [StoreId(2), partner] {
@@ -184,19 +188,23 @@ fn checkers_are_listed_and_a_paused_one_repairs_nothing() {
     cluster.set("store.down_ms", "30000");
     cluster.set("schedule.paused", "replica-checker,balance-region");
     cluster.stores.get_mut(&2).unwrap().dead = true;
-    cluster.seconds(90);
+    cluster.run_seconds(90);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
     let status = |cluster: &Cluster| cluster.leader.checkers().list()[0].clone();
     let paused = status(&cluster);
-    assert_eq!((paused.name, paused.paused, paused.started), ("replica-checker", true, 0));
-    assert_eq!(paused.last, "is paused");
+    assert_eq!(
+        (paused.name, paused.paused, paused.operators_started),
+        ("replica-checker", true, 0)
+    );
+    assert_eq!(paused.last_summary, "is paused");
     cluster.set("schedule.paused", "balance-region");
-    cluster.seconds(90);
+    cluster.run_seconds(90);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     let resumed = status(&cluster);
-    assert!(!resumed.paused && resumed.started >= 1, "{resumed:?}");
-    assert!(resumed.last.contains("r10"), "{}", resumed.last);
-    let names: Vec<&str> = cluster.leader.checkers().list().iter().map(|one| one.name).collect();
+    assert!(!resumed.paused && resumed.operators_started >= 1, "{resumed:?}");
+    assert!(resumed.last_summary.contains("r10"), "{}", resumed.last_summary);
+    let names: Vec<&str> =
+        cluster.leader.checkers().list().iter().map(|checker| checker.name).collect();
     assert_eq!(names, ["replica-checker", "split-checker", "merge-checker"]);
 }
 

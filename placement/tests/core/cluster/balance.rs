@@ -42,9 +42,9 @@ fn skews(cluster: &Cluster) -> (f64, f64) {
 fn assert_balanced_and_stable(cluster: &mut Cluster) {
     let (replicas, leaders) = skews(cluster);
     assert!(replicas <= 0.10 && leaders <= 0.10, "{:?}", counts(cluster));
-    let done = cluster.done.len();
-    cluster.seconds(300);
-    assert_eq!(cluster.done.len(), done, "{:?}", &cluster.done[done..]);
+    let done = cluster.executed.len();
+    cluster.run_seconds(300);
+    assert_eq!(cluster.executed.len(), done, "{:?}", &cluster.executed[done..]);
     assert_eq!(cluster.leader.operators().iter().count(), 0);
 }
 
@@ -52,19 +52,24 @@ fn assert_balanced_and_stable(cluster: &mut Cluster) {
 fn a_fourth_store_gets_its_share_of_two_hundred_regions() {
     let mut cluster = Cluster::new(3, 200);
     cluster.set("schedule.paused", "");
-    cluster.seconds(20);
-    assert_eq!(cluster.done.len(), 0);
+    cluster.run_seconds(20);
+    assert_eq!(cluster.executed.len(), 0);
     let new = cluster.join(4);
-    cluster.seconds(240);
+    cluster.run_seconds(240);
     assert_balanced_and_stable(&mut cluster);
-    let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
+    let adds = cluster.executed.iter().filter(|step| step.contains("add")).count();
     assert!(counts(&cluster)[&new].0 >= 140 && adds <= 150, "{adds} replicas were copied");
-    let moves = cluster.leader.schedulers().list().iter().find(|one| one.name == "balance-region");
-    assert_eq!(moves.unwrap().started, adds as u64);
-    let transfers = cluster.done.iter().filter(|step| step.contains("leader")).count();
+    let moves = cluster
+        .leader
+        .schedulers()
+        .list()
+        .iter()
+        .find(|scheduler| scheduler.name == "balance-region");
+    assert_eq!(moves.unwrap().operators_started, adds as u64);
+    let transfers = cluster.executed.iter().filter(|step| step.contains("leader")).count();
     assert!(transfers <= 120, "{transfers} transfers, but the optimum is 50");
     let (last, _) = cluster.regions.last_key_value().unwrap();
-    assert_eq!(cluster.voters(*last), [1, 2, 3], "the last region stays");
+    assert_eq!(cluster.voters(*last), [1, 2, 3], "the sentinel region does not move");
 }
 
 #[test]
@@ -72,12 +77,12 @@ fn balancing_continues_across_failovers() {
     let mut cluster = Cluster::new(4, 60);
     cluster.set("schedule.paused", "");
     for _ in 0..6 {
-        cluster.seconds(3);
+        cluster.run_seconds(3);
         cluster.failover();
     }
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     assert_balanced_and_stable(&mut cluster);
-    let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
+    let adds = cluster.executed.iter().filter(|step| step.contains("add")).count();
     assert!(adds <= 47, "{adds} replicas were copied, but the optimum is 45");
 }
 
@@ -85,19 +90,20 @@ fn balancing_continues_across_failovers() {
 fn replicas_of_a_leaving_store_are_spread_over_the_others() {
     let mut cluster = Cluster::new(5, 80);
     cluster.set("schedule.paused", "");
-    cluster.seconds(150);
+    cluster.run_seconds(150);
     assert_balanced_and_stable(&mut cluster);
-    let before = cluster.done.len();
+    let before = cluster.executed.len();
     let hosted = counts(&cluster)[&2].0 as u64;
     let last = *cluster.regions.last_key_value().unwrap().0;
     let sentinel = u64::from(cluster.voters(last).contains(&2));
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(hosted + sentinel));
-    cluster.seconds(150);
+    cluster.run_seconds(150);
     assert_eq!(state(&cluster, 2), StoreState::Left);
     assert_balanced_and_stable(&mut cluster);
     assert!(!counts(&cluster).contains_key(&2));
-    // No replica moved to the removed store, and the number of copies barely exceeds its replicas.
-    let adds = cluster.done[before..].iter().filter(|step| step.contains("add"));
+    // No replica moved to the removed store, and barely more replicas were copied than that store
+    // hosted.
+    let adds = cluster.executed[before..].iter().filter(|step| step.contains("add"));
     assert!(adds.clone().all(|step| !step.ends_with("add s2")));
     assert!(adds.count() as u64 <= hosted + sentinel + 12);
     let known = &cluster.machine.state.stores()[&StoreId(2)];
@@ -131,11 +137,11 @@ fn stores_with_orders(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
 #[test]
 fn a_hundred_leaders_on_one_store_are_balanced_quickly_and_then_stop_moving() {
     let mut cluster = led_by(&[1; 100]);
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(leaders(&cluster), [33, 33, 34]);
-    assert_eq!(cluster.done.len(), 66, "no region moved twice");
+    assert_eq!(cluster.executed.len(), 66, "no region moved twice");
     let (_, sentinel) = cluster.regions.last_key_value().unwrap();
-    assert_eq!(sentinel.leader, StoreId(1), "the last region is left alone");
+    assert_eq!(sentinel.leader, StoreId(1), "the sentinel region keeps its leader");
     assert_balanced_and_stable(&mut cluster);
 }
 
@@ -176,7 +182,7 @@ fn a_lagging_peer_receives_no_leadership() {
         info.pending = vec![info.region.peer_on(StoreId(2)).unwrap().id];
         info.down = vec![info.region.peer_on(StoreId(3)).unwrap().id];
     }
-    cluster.take_report(report);
+    cluster.deliver_report(report);
     assert_eq!(stores_with_orders(&mut cluster, 500), []);
 }
 
@@ -188,12 +194,12 @@ proptest! {
     ) {
         let mut cluster = led_by(&led);
         let tolerated = (led.len() as f64 / 3.0 * 0.04) as usize;
-        cluster.seconds(15);
+        cluster.run_seconds(15);
         let counts = leaders(&cluster);
         prop_assert!(counts[2] - counts[0] <= tolerated.max(1), "{counts:?}");
-        let moves = cluster.done.len();
+        let moves = cluster.executed.len();
         prop_assert!(moves <= led.len(), "no region moved twice");
-        cluster.seconds(30);
-        prop_assert_eq!(cluster.done.len(), moves, "scheduling has converged");
+        cluster.run_seconds(30);
+        prop_assert_eq!(cluster.executed.len(), moves, "scheduling has converged");
     }
 }

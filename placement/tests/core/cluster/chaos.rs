@@ -1,5 +1,5 @@
-//! Randomized test of merges under faults. The store model panics if a source resumes without
-//! proof that the merge cannot commit, or is merged at an unexpected epoch.
+//! Randomized test of merges under faults. The store model panics if the source region of a merge
+//! resumes serving without proof that the merge cannot commit, or is merged at an unexpected epoch.
 
 use quorate_proto::{RegionId, Role, StoreId};
 
@@ -33,7 +33,7 @@ fn inject(cluster: &mut Cluster, rng: &mut Rng) {
         let _ = cluster.leader.merge(&cluster.machine.state, source, into, now);
     }
     if rng.one_in(40) {
-        let ids: Vec<u64> = cluster.leader.operators().iter().map(|one| one.id).collect();
+        let ids: Vec<u64> = cluster.leader.operators().iter().map(|operator| operator.id).collect();
         if let Some(id) = ids.first() {
             let _ = cluster.leader.cancel(*id, cluster.now);
         }
@@ -71,8 +71,8 @@ fn inject(cluster: &mut Cluster, rng: &mut Rng) {
         let id = 1 + rng.below(3);
         let store = cluster.stores.get_mut(&id).unwrap();
         store.delays_all_orders = true;
-        match (store.held.take(), store.dead) {
-            (None, _) => store.held = Some(Vec::new()),
+        match (store.held_merge_orders.take(), store.dead) {
+            (None, _) => store.held_merge_orders = Some(Vec::new()),
             (Some(_), true) => {}
             (Some(late), false) => {
                 late.into_iter().for_each(|order| cluster.deliver(StoreId(id), order))
@@ -89,7 +89,7 @@ fn heal(cluster: &mut Cluster) {
     for id in 1..=3 {
         let store = cluster.stores.get_mut(&id).unwrap();
         store.dead = false;
-        for order in store.held.take().into_iter().flatten() {
+        for order in store.held_merge_orders.take().into_iter().flatten() {
             cluster.deliver(StoreId(id), order);
         }
     }
@@ -106,22 +106,22 @@ fn no_region_stays_frozen_and_no_key_has_two_owners() {
             cluster.tick();
         }
         heal(&mut cluster);
-        cluster.seconds(90);
-        let context = format!("seed {seed}: {:?}", cluster.done);
+        cluster.run_seconds(90);
+        let context = format!("seed {seed}: {:?}", cluster.executed);
         let running: Vec<_> = cluster.leader.operators().running().collect();
         assert!(running.is_empty(), "{context}: {running:?}");
         let mut regions: Vec<_> = cluster.regions.values().collect();
         regions.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
-        assert!(regions.iter().all(|one| one.merging.is_none()), "{context}");
+        assert!(regions.iter().all(|hosted| hosted.merging.is_none()), "{context}");
         for pair in regions.windows(2) {
             assert_eq!(pair[0].region.range.end, pair[1].region.range.start, "{context}");
         }
-        for one in regions {
-            let known = cluster.leader.tree().get(one.region.id).map(|info| &info.region);
-            assert_eq!(known, Some(&one.region), "{context}");
+        for hosted in regions {
+            let known = cluster.leader.tree().get(hosted.region.id).map(|info| &info.region);
+            assert_eq!(known, Some(&hosted.region), "{context}");
         }
-        merges += cluster.done.iter().filter(|step| step.contains("absorbs")).count();
-        rolled_back += cluster.done.iter().filter(|step| step.contains("resumes")).count();
+        merges += cluster.executed.iter().filter(|step| step.contains("absorbs")).count();
+        rolled_back += cluster.executed.iter().filter(|step| step.contains("resumes")).count();
     }
     assert!(merges > 150 && rolled_back > 15, "{merges} merges, {rolled_back} rolled back");
 }

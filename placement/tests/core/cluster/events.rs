@@ -18,14 +18,14 @@ fn recorded(cluster: &Cluster, kind: &str) -> Vec<String> {
 fn a_partition_and_its_end_raise_one_event_each() {
     let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     assert_eq!(recorded(&cluster, "partition-found"), [""; 0], "the partition may be transient");
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     let found = ["s1 cannot reach s3, though placement reaches both"];
     assert_eq!(recorded(&cluster, "partition-found"), found);
     assert_eq!(recorded(&cluster, "partition-healed"), [""; 0]);
     cluster.stores.get_mut(&1).unwrap().unreachable_stores.clear();
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(recorded(&cluster, "partition-found"), found);
     assert_eq!(recorded(&cluster, "partition-healed"), ["s1 can reach s3 again"]);
 }
@@ -35,12 +35,12 @@ fn an_unsatisfiable_rule_raises_one_event_and_so_does_its_end() {
     let mut cluster = Cluster::settled(3, 1);
     assert_eq!(recorded(&cluster, "rule-unsatisfiable"), [""; 0]);
     cluster.set("placement.rules", "3 voters where zone=nowhere");
-    cluster.seconds(10);
+    cluster.run_seconds(10);
     let raised = recorded(&cluster, "rule-unsatisfiable");
     assert!(matches!(&raised[..], [text] if text.contains("zone=nowhere")), "{raised:?}");
     assert_eq!(recorded(&cluster, "rules-satisfiable"), [""; 0]);
     cluster.set("placement.rules", "3 voters");
-    cluster.seconds(10);
+    cluster.run_seconds(10);
     assert_eq!(recorded(&cluster, "rule-unsatisfiable"), raised);
     assert_eq!(recorded(&cluster, "rules-satisfiable").len(), 1);
 }
@@ -52,7 +52,7 @@ fn a_dead_store_is_not_reported_as_a_partition() {
     for store in [1, 2] {
         cluster.stores.get_mut(&store).unwrap().unreachable_stores = vec![StoreId(3)];
     }
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(recorded(&cluster, "partition-found"), [""; 0]);
     assert_eq!(recorded(&cluster, "store-suspect").len(), 1);
 }
@@ -60,13 +60,13 @@ fn a_dead_store_is_not_reported_as_a_partition() {
 #[test]
 fn only_new_stores_raise_a_joined_event() {
     let mut cluster = Cluster::new(3, 1);
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     assert_eq!(recorded(&cluster, "store-joined"), [""; 0]);
     // The store is up before the first event scan sees it.
     let id = cluster.join(9);
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     cluster.failover();
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     assert_eq!(recorded(&cluster, "store-joined"), [format!("s{id} has joined the cluster")]);
     assert_eq!(recorded(&cluster, "store-up"), [""; 0]);
 }
@@ -74,9 +74,9 @@ fn only_new_stores_raise_a_joined_event() {
 #[test]
 fn elections_are_summarized_per_store() {
     let mut cluster = Cluster::new(3, 30);
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     cluster.stores.get_mut(&1).unwrap().dead = true;
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     let elected = recorded(&cluster, "leader-elected");
     assert!(elected.len() <= 2, "{elected:?}");
     assert!(elected[0].starts_with("11 regions are led by s2: r100, r103"), "{elected:?}");
@@ -104,15 +104,18 @@ fn record(cluster: &mut Cluster, severity: Severity, recorded: u64, count: u64) 
 fn info_events_do_not_evict_warnings() {
     let mut cluster = Cluster::new(3, 1);
     record(&mut cluster, Severity::Critical, 0, 1);
-    let many = MAX_INFO_EVENTS as u64 + 500;
-    record(&mut cluster, Severity::Info, 1, many);
+    let info_count = MAX_INFO_EVENTS as u64 + 500;
+    record(&mut cluster, Severity::Info, 1, info_count);
     let kept = cluster.events();
     assert_eq!(kept.len(), MAX_INFO_EVENTS + 1);
     assert_eq!((kept[0].as_str(), kept[1].as_str()), ("number 0", "number 501"));
     assert_eq!(cluster.machine.reloaded().events(), cluster.machine.state.events());
     // Warnings are bounded, too.
-    let more = MAX_SEVERE_EVENTS as u64 + 5;
-    record(&mut cluster, Severity::Warning, 1 + many, more);
+    let warning_count = MAX_SEVERE_EVENTS as u64 + 5;
+    record(&mut cluster, Severity::Warning, 1 + info_count, warning_count);
     assert_eq!(cluster.events().len(), MAX_INFO_EVENTS + MAX_SEVERE_EVENTS);
-    assert_eq!(cluster.machine.state.events().replicated_in(Term(9)), 1 + many + more);
+    assert_eq!(
+        cluster.machine.state.events().replicated_in(Term(9)),
+        1 + info_count + warning_count
+    );
 }

@@ -10,7 +10,7 @@ use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 use super::moves::{move_replica, request};
 use super::stores::{remove, state};
 use super::{Cluster, FIRST, ModelRegion, ModelStore};
-use crate::support::{TestState, joining, moves};
+use crate::support::{TestState, moves, store_join_request};
 
 #[test]
 fn whenever_placement_fails_over_a_move_is_finished_once() {
@@ -18,7 +18,7 @@ fn whenever_placement_fails_over_a_move_is_finished_once() {
         let mut cluster = Cluster::new(4, 1);
         move_replica(&mut cluster, 1, 4);
         cluster.run_with_failover(250, at);
-        let context = format!("failover at tick {at}: {:?}", cluster.done);
+        let context = format!("failover at tick {at}: {:?}", cluster.executed);
         if at == 0 {
             // The operator was not replicated yet, so it is lost.
             assert_eq!(cluster.voters(FIRST), [1, 2, 3], "{context}");
@@ -26,7 +26,7 @@ fn whenever_placement_fails_over_a_move_is_finished_once() {
         }
         assert_eq!(cluster.voters(FIRST), [2, 3, 4], "{context}");
         assert_eq!(cluster.regions[&FIRST].region.peers.len(), 3, "{context}");
-        let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
+        let adds = cluster.executed.iter().filter(|step| step.contains("add")).count();
         assert_eq!(adds, 1, "{context}");
         assert!(cluster.stores[&1].destroyed.contains(&PeerId(1_001)), "{context}");
         assert!(cluster.machine.state.operators().is_empty(), "{context}");
@@ -48,7 +48,7 @@ fn events_are_consecutive_and_recorded_once() {
     let mut cluster = Cluster::new(4, 1);
     move_replica(&mut cluster, 2, 4);
     for _ in 0..10 {
-        cluster.seconds(5);
+        cluster.run_seconds(5);
         cluster.failover();
     }
     let events = cluster.machine.state.events().after(0, 0);
@@ -63,14 +63,15 @@ fn events_are_consecutive_and_recorded_once() {
 fn decision_history_survives_a_failover() {
     let mut cluster = Cluster::new(4, 1);
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     move_replica(&mut cluster, 4, 2);
-    cluster.seconds(1);
+    cluster.run_seconds(1);
     cluster.failover();
     let decisions: Vec<_> = cluster.leader.history().of(FIRST).collect();
     assert!(decisions.is_sorted_by_key(|decision| decision.at_ms), "{decisions:?}");
-    let has_decision = |what: &str| decisions.iter().any(|decision| decision.what.contains(what));
+    let has_decision =
+        |what: &str| decisions.iter().any(|decision| decision.description.contains(what));
     assert!(has_decision("s4 promoted in place of s2, voters 3"), "{decisions:?}");
     assert!(has_decision("move a replica from s4 to s2: on request"), "{decisions:?}");
 }
@@ -92,7 +93,7 @@ fn a_move_completes_despite_frequent_leader_changes() {
         }
         cluster.tick();
     }
-    assert_eq!(cluster.voters(FIRST), [1, 3, 4], "{:?}", cluster.done);
+    assert_eq!(cluster.voters(FIRST), [1, 3, 4], "{:?}", cluster.executed);
 }
 
 #[test]
@@ -105,9 +106,9 @@ fn a_joint_configuration_without_an_operator_is_completed() {
     hosted.region.epoch.conf_ver += 2;
     hosted.matched.insert(PeerId(9_999), 1_000);
     cluster.report_all(true);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-    assert_eq!(cluster.done[0], "r100 leave");
+    assert_eq!(cluster.executed[0], "r100 leave");
     // The demoted voter has no lifecycle record and was replaced, so it is removed.
     assert_eq!(cluster.learners(FIRST), [0; 0]);
     let context = cluster.decisions(FIRST);
@@ -119,17 +120,17 @@ fn a_split_during_a_stalled_move_does_not_block_store_removal() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     remove(&mut cluster, 2, false, false).unwrap();
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
     let id = split_off(&mut cluster);
     // The learners of both regions become stale, and later make progress again.
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     for region in [FIRST, id] {
         let stale = format!("{region} s4 is stale");
         assert!(cluster.events().iter().any(|event| event.starts_with(&stale)), "{stale}");
     }
     cluster.stores.get_mut(&4).unwrap().stuck = false;
-    cluster.seconds(200);
+    cluster.run_seconds(200);
     for region in [FIRST, id] {
         assert_eq!((cluster.voters(region), cluster.learners(region)), (vec![1, 3, 4], vec![]));
     }
@@ -139,7 +140,7 @@ fn a_split_during_a_stalled_move_does_not_block_store_removal() {
 /// Splits the first region. The new region has a very short log.
 fn split_off(cluster: &mut Cluster) -> RegionId {
     let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("h", 0);
-    let child = ModelRegion { term: 5, last: 10, ..child };
+    let child = ModelRegion { term: 5, last_index: 10, ..child };
     let id = child.region.id;
     cluster.regions.insert(id, child);
     cluster.report_all(false);
@@ -151,11 +152,11 @@ fn a_split_in_the_middle_of_a_move_moves_both_halves() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
     let id = split_off(&mut cluster);
     cluster.stores.get_mut(&4).unwrap().stuck = false;
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 3, 4], vec![]));
     assert_eq!((cluster.voters(id), cluster.learners(id)), (vec![1, 3, 4], vec![]));
 }
@@ -163,15 +164,15 @@ fn a_split_in_the_middle_of_a_move_moves_both_halves() {
 #[test]
 fn moves_are_refused_until_the_cluster_version_is_raised() {
     let mut cluster = Cluster::new(4, 1);
-    cluster.machine = TestState::older(1, 4);
+    cluster.machine = TestState::at_version(1, 4);
     cluster.failover();
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     let refused = request(&mut cluster, moves(2, 4)).unwrap_err();
     assert!(refused.starts_with("replica changes require cluster_version 2"), "{refused}");
     assert_eq!(cluster.machine.state.events().last(), 0);
     cluster.set("cluster_version", "2");
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     let downgrade = vec![("cluster_version".to_owned(), "1".to_owned())];
     let bad = cluster.machine.state.check_settings(&downgrade).unwrap_err().to_string();
@@ -182,18 +183,18 @@ fn moves_are_refused_until_the_cluster_version_is_raised() {
 fn stale_saved_routes_destroy_no_replica() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     // The saved route predates the learner.
     let saved = cluster.leader.to_save(100);
     cluster.machine.apply(Command::SaveRegions(saved));
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
     failover_in_silence(&mut cluster);
     cluster.stores.get_mut(&4).unwrap().stuck = false;
     cluster.report_all(true);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert!(cluster.stores[&4].destroyed.is_empty());
 }
@@ -229,9 +230,9 @@ fn routes_saved_before_a_joint_change_undo_nothing() {
         cluster.replicate();
         failover_in_silence(&mut cluster);
         cluster.report_all(true);
-        cluster.seconds(20);
+        cluster.run_seconds(20);
         assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-        assert!(cluster.learners(FIRST).is_empty(), "{:?}", cluster.done);
+        assert!(cluster.learners(FIRST).is_empty(), "{:?}", cluster.executed);
         let events = cluster.events();
         let promoted = events.iter().filter(|text| text.contains("promoted")).count();
         assert_eq!(promoted, 1, "{events:?}");
@@ -242,9 +243,9 @@ fn routes_saved_before_a_joint_change_undo_nothing() {
 #[test]
 fn a_rolled_back_join_is_not_destroyed_while_it_may_still_apply() {
     let mut cluster = Cluster::new(4, 1);
-    cluster.stores.get_mut(&1).unwrap().refuses = Some("busy".to_owned());
+    cluster.stores.get_mut(&1).unwrap().refusal_reason = Some("busy".to_owned());
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
     assert!(cluster.stores[&4].destroyed.is_empty(), "the peer was never in a configuration");
 }
@@ -259,10 +260,10 @@ fn stores_get_the_newest_version_that_all_support() {
     let mut cluster = Cluster::new(4, 2);
     cluster.report_all(true);
     assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
-    cluster.stores.get_mut(&4).unwrap().old = true;
+    cluster.stores.get_mut(&4).unwrap().runs_old_binary = true;
     cluster.report_all(true);
     assert_eq!(store_version(&cluster), Some(0));
-    cluster.stores.get_mut(&4).unwrap().old = false;
+    cluster.stores.get_mut(&4).unwrap().runs_old_binary = false;
     cluster.report_all(true);
     assert_eq!(store_version(&cluster), Some(CLUSTER_VERSION));
 }
@@ -270,25 +271,25 @@ fn stores_get_the_newest_version_that_all_support() {
 #[test]
 fn no_version_is_sent_until_all_stores_have_reported() {
     let version = ROLES_AND_RESTORE_SINCE - 1;
-    let mut machine = TestState::older(version, 4);
+    let mut machine = TestState::at_version(version, 4);
     machine.apply(Command::Bootstrap);
-    let mut cluster = Cluster::on(machine, 4, 2);
+    let mut cluster = Cluster::from_state(machine, 4, 2);
     cluster.set("store.down_ms", "60000");
     *cluster.stores.get_mut(&4).unwrap() =
-        ModelStore { dead: true, old: true, ..ModelStore::default() };
+        ModelStore { dead: true, runs_old_binary: true, ..ModelStore::default() };
     cluster.failover();
     assert_eq!(store_version(&cluster), None);
     // A joining store has no replicas, so it does not block the version.
-    cluster.machine.apply(Command::JoinStore(joining(5)));
+    cluster.machine.apply(Command::JoinStore(store_join_request(5)));
     cluster.stores.get_mut(&4).unwrap().dead = false;
     cluster.report_all(true);
     assert_eq!(store_version(&cluster), Some(0));
     // A store that is down no longer blocks the version.
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.failover();
-    cluster.seconds(59);
+    cluster.run_seconds(59);
     assert_eq!(store_version(&cluster), None);
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     assert_eq!(store_version(&cluster), Some(version));
 }
 

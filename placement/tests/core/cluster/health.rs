@@ -11,12 +11,12 @@ use quorate_proto::{LogIndex, PeerId, StoreId};
 use super::moves::move_replica;
 use super::stores::{remove, state};
 use super::{Cluster, FIRST};
-use crate::support::{health, joining, led, report};
+use crate::support::{health, report, status_led_by, store_join_request};
 
 impl Cluster {
     /// Returns the numbers of regions without a quorum, of under-replicated regions, and of
     /// tolerated failures.
-    fn measured(&self) -> (u64, u64, u32) {
+    fn health_counts(&self) -> (u64, u64, u32) {
         let counts = health(&self.leader, &self.machine.state, self.now).counts;
         (counts.without_quorum, counts.under_replicated, counts.tolerated_failures)
     }
@@ -28,7 +28,7 @@ impl Cluster {
     }
 
     /// Returns the stores without which some region has no majority of caught-up voters.
-    fn needed(&self) -> Vec<u64> {
+    fn quorum_critical_stores(&self) -> Vec<u64> {
         let needed = health(&self.leader, &self.machine.state, self.now).needed_stores;
         needed.iter().map(|it| it.store_id).collect()
     }
@@ -41,31 +41,34 @@ impl Cluster {
         }
         for store in reporting {
             let report = self.make_report(*store, &[], false, Vec::new());
-            self.take_report(report);
+            self.deliver_report(report);
         }
     }
 
     /// Reports the first region with these peers as lagging behind its leader.
     fn report_pending(&mut self, pending: &[PeerId]) {
-        let region = led(&self.regions[&FIRST].region, 1, 6);
+        let region = status_led_by(&self.regions[&FIRST].region, 1, 6);
         let region = RegionStatus { pending: pending.to_vec(), ..region };
-        self.take_report(report(1, false, vec![region]));
+        self.deliver_report(report(1, false, vec![region]));
     }
 }
 
 #[test]
 fn killed_stores_count_as_soon_as_their_streams_end() {
     let mut cluster = Cluster::settled(3, 1);
-    assert_eq!((cluster.measured(), cluster.needed()), ((0, 0, 1), vec![]));
-    cluster.leader.disconnected(StoreId(1));
-    assert_eq!((cluster.measured(), cluster.needed()), ((0, 2, 0), vec![2, 3]));
+    assert_eq!((cluster.health_counts(), cluster.quorum_critical_stores()), ((0, 0, 1), vec![]));
+    cluster.leader.on_disconnected(StoreId(1));
+    assert_eq!(
+        (cluster.health_counts(), cluster.quorum_critical_stores()),
+        ((0, 2, 0), vec![2, 3])
+    );
     let leaderless = health(&cluster.leader, &cluster.machine.state, cluster.now).counts.leaderless;
     assert_eq!(leaderless, 0, "a region is not counted as leaderless during an election");
-    cluster.leader.disconnected(StoreId(2));
-    assert_eq!(cluster.measured(), (2, 2, 0));
+    cluster.leader.on_disconnected(StoreId(2));
+    assert_eq!(cluster.health_counts(), (2, 2, 0));
     assert_eq!(cluster.conditions(), ["s1 store-silent", "s2 store-silent"]);
     cluster.idle_second(&[1, 2, 3]);
-    assert_eq!(cluster.measured(), (0, 0, 1));
+    assert_eq!(cluster.health_counts(), (0, 0, 1));
 }
 
 #[test]
@@ -73,9 +76,9 @@ fn paused_stores_count_within_three_seconds_and_one_late_report_does_not() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.idle_second(&[1]);
     cluster.idle_second(&[1]);
-    assert_eq!(cluster.measured(), (0, 0, 1));
+    assert_eq!(cluster.health_counts(), (0, 0, 1));
     cluster.idle_second(&[1]);
-    assert_eq!(cluster.measured(), (2, 2, 0));
+    assert_eq!(cluster.health_counts(), (2, 2, 0));
 }
 
 #[test]
@@ -92,7 +95,7 @@ fn a_store_that_peers_cannot_reach_is_silent_sooner() {
 fn placement_leader_pause_does_not_mark_stores_silent() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.now = cluster.now + std::time::Duration::from_secs(4);
-    assert_eq!(cluster.measured(), (0, 0, 1));
+    assert_eq!(cluster.health_counts(), (0, 0, 1));
 }
 
 #[test]
@@ -100,9 +103,12 @@ fn a_voter_that_is_cut_off_from_its_leader_does_not_count() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
     cluster.idle_second(&[1, 2, 3]);
-    assert_eq!(cluster.measured(), (0, 0, 1), "a single report is not enough");
+    assert_eq!(cluster.health_counts(), (0, 0, 1), "a single report is not enough");
     cluster.idle_second(&[1, 2, 3]);
-    assert_eq!((cluster.measured(), cluster.needed()), ((0, 1, 0), vec![1, 2]));
+    assert_eq!(
+        (cluster.health_counts(), cluster.quorum_critical_stores()),
+        ((0, 1, 0), vec![1, 2])
+    );
     assert_eq!(cluster.conditions(), ["s3 voters-unreachable"]);
 }
 
@@ -111,14 +117,17 @@ fn a_lagging_voter_lowers_fault_tolerance_before_its_region_is_under_replicated(
     let mut cluster = Cluster::settled(3, 1);
     let peer = cluster.regions[&FIRST].region.peer_on(StoreId(2)).unwrap().id;
     cluster.report_pending(&[peer]);
-    assert_eq!((cluster.measured(), cluster.needed()), ((0, 0, 0), vec![1, 3]));
+    assert_eq!(
+        (cluster.health_counts(), cluster.quorum_critical_stores()),
+        ((0, 0, 0), vec![1, 3])
+    );
     cluster.idle_second(&[1, 2, 3]);
     cluster.report_pending(&[peer]);
     cluster.idle_second(&[1, 2, 3]);
-    assert_eq!(cluster.measured(), (0, 1, 0));
+    assert_eq!(cluster.health_counts(), (0, 1, 0));
     assert_eq!(cluster.conditions(), ["s2 voters-lagging"]);
     cluster.report_pending(&[]);
-    assert_eq!(cluster.measured(), (0, 0, 1));
+    assert_eq!(cluster.health_counts(), (0, 0, 1));
 }
 
 #[test]
@@ -129,13 +138,13 @@ fn a_region_is_unavailable_if_its_followers_lag_and_it_commits_nothing() {
     // Reports these commit indexes a second apart. Returns the regions without a quorum.
     let mut run = |pending: &[PeerId], commits: &[u64]| {
         for commit in commits {
-            let mut info = led(&region, 1, 6);
+            let mut info = status_led_by(&region, 1, 6);
             info.pending = pending.to_vec();
             (info.stats.commit, info.last_index) = (LogIndex(*commit), LogIndex(100));
-            cluster.take_report(report(1, false, vec![info]));
+            cluster.deliver_report(report(1, false, vec![info]));
             cluster.idle_second(&[1, 2, 3]);
         }
-        cluster.measured().0
+        cluster.health_counts().0
     };
     assert_eq!(
         run(&followers, &[10, 11, 12, 13, 14]),
@@ -151,15 +160,18 @@ fn a_region_is_unavailable_if_its_followers_lag_and_it_commits_nothing() {
 #[test]
 fn fault_tolerance_is_that_of_the_worst_region() {
     let mut cluster = Cluster::settled(6, 1);
-    cluster.leader.disconnected(StoreId(6));
-    assert_eq!(cluster.measured().2, 1, "s6 has no replica");
+    cluster.leader.on_disconnected(StoreId(6));
+    assert_eq!(cluster.health_counts().2, 1, "s6 has no replica");
     cluster.set("replicas", "5");
-    assert_eq!(cluster.measured().2, 1);
-    cluster.seconds(60);
-    assert_eq!(cluster.measured(), (0, 0, 2));
+    assert_eq!(cluster.health_counts().2, 1);
+    cluster.run_seconds(60);
+    assert_eq!(cluster.health_counts(), (0, 0, 2));
     cluster.set("placement.rules", "1 voter to \"\\xff\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\xf8\"");
-    cluster.seconds(120);
-    assert_eq!((cluster.measured(), cluster.needed()), ((0, 0, 0), cluster.voters(FIRST)));
+    cluster.run_seconds(120);
+    assert_eq!(
+        (cluster.health_counts(), cluster.quorum_critical_stores()),
+        ((0, 0, 0), cluster.voters(FIRST))
+    );
 }
 
 #[test]
@@ -168,7 +180,7 @@ fn a_move_raises_no_alarm_at_any_step() {
     move_replica(&mut cluster, 1, 4);
     for _ in 0..200 {
         cluster.tick();
-        assert_eq!(cluster.measured(), (0, 0, 1), "{:?}", cluster.done);
+        assert_eq!(cluster.health_counts(), (0, 0, 1), "{:?}", cluster.executed);
     }
     assert_eq!(cluster.voters(FIRST), [2, 3, 4]);
 }
@@ -177,8 +189,8 @@ fn a_move_raises_no_alarm_at_any_step() {
 fn a_store_that_returns_with_an_empty_disk_is_repaired_at_once() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.stores.get_mut(&3).unwrap().dead = true;
-    cluster.leader.disconnected(StoreId(3));
-    let wiped = StoreJoinRequest { data_id: 9_999, ..joining(3) };
+    cluster.leader.on_disconnected(StoreId(3));
+    let wiped = StoreJoinRequest { data_id: 9_999, ..store_join_request(3) };
     let CommandOutcome::Joined(id) = cluster.machine.apply(Command::JoinStore(wiped)) else {
         panic!("the store was refused")
     };
@@ -186,10 +198,10 @@ fn a_store_that_returns_with_an_empty_disk_is_repaired_at_once() {
     cluster.stores.insert(id.0, Default::default());
     cluster.report_led(id.0, true);
     assert_eq!(cluster.conditions(), ["s3 store-data-lost"]);
-    assert_eq!(cluster.measured(), (0, 2, 0));
-    cluster.seconds(15);
+    assert_eq!(cluster.health_counts(), (0, 2, 0));
+    cluster.run_seconds(15);
     cluster.assert_all_on([1, 2, id.0]);
-    assert_eq!((cluster.measured(), cluster.conditions()), ((0, 0, 1), vec![]));
+    assert_eq!((cluster.health_counts(), cluster.conditions()), ((0, 0, 1), vec![]));
 }
 
 /// Reports that a process with this id was refused as an older copy.
@@ -210,24 +222,24 @@ fn a_store_that_is_refused_as_an_older_copy_is_repaired_at_once() {
     // The refused process reports once more before it exits.
     cluster.report_led(3, true);
     cluster.stores.get_mut(&3).unwrap().dead = true;
-    cluster.leader.disconnected(StoreId(3));
+    cluster.leader.on_disconnected(StoreId(3));
     assert_eq!(cluster.conditions(), ["s3 store-data-lost"]);
-    cluster.seconds(15);
+    cluster.run_seconds(15);
     assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
 }
 
 #[test]
 fn a_refused_copy_of_a_data_directory_does_not_mark_the_running_store_down() {
     let mut cluster = Cluster::settled(4, 1);
-    let copy = cluster.leader.stores().last(StoreId(3)).unwrap().incarnation + 1;
-    report_older_copy(&mut cluster, false, 3, copy);
+    let copy_incarnation = cluster.leader.stores().last(StoreId(3)).unwrap().incarnation + 1;
+    report_older_copy(&mut cluster, false, 3, copy_incarnation);
     assert_eq!(state(&cluster, 3), StoreState::Up, "the original is connected");
-    cluster.leader.disconnected(StoreId(3));
+    cluster.leader.on_disconnected(StoreId(3));
     assert_eq!(state(&cluster, 3), StoreState::Down);
     cluster.report_led(3, true);
-    cluster.leader.disconnected(StoreId(3));
+    cluster.leader.on_disconnected(StoreId(3));
     assert_eq!(state(&cluster, 3), StoreState::Up, "the original has reported since");
-    report_older_copy(&mut cluster, true, 3, copy);
+    report_older_copy(&mut cluster, true, 3, copy_incarnation);
     assert_eq!(state(&cluster, 3), StoreState::Up, "member 3 is not store 3");
 }
 
@@ -252,11 +264,11 @@ fn a_store_is_not_removed_without_a_majority() {
     let mut cluster = Cluster::settled(5, 1);
     for store in [2, 3] {
         cluster.stores.get_mut(&store).unwrap().dead = true;
-        cluster.leader.disconnected(StoreId(store));
+        cluster.leader.on_disconnected(StoreId(store));
     }
     let refused = remove(&mut cluster, 2, false, true).unwrap_err();
     assert!(refused.contains("`quorate recover plan`"), "{refused}");
-    cluster.seconds(25);
+    cluster.run_seconds(25);
     let refused = remove(&mut cluster, 1, false, false).unwrap_err();
     assert!(refused.contains("`quorate recover plan`"), "{refused}");
 }
@@ -265,8 +277,8 @@ fn a_store_is_not_removed_without_a_majority() {
 fn many_unhealthy_regions_are_counted_in_steps_and_a_failure_restarts_the_scan() {
     let regions = REGIONS_PER_STEP as u64 + 1;
     let mut cluster = Cluster::new(3, regions - 1);
-    let steady = cluster.regions.values().map(|it| led(&it.region, 1, 6)).collect();
-    cluster.take_report(report(1, true, steady));
+    let steady = cluster.regions.values().map(|it| status_led_by(&it.region, 1, 6)).collect();
+    cluster.deliver_report(report(1, true, steady));
     let mut scan = HealthScan::default();
     let mut step = |cluster: &Cluster| {
         let health = cluster.leader.scan_health(&mut scan, &cluster.machine.state, cluster.now)?;
@@ -274,16 +286,16 @@ fn many_unhealthy_regions_are_counted_in_steps_and_a_failure_restarts_the_scan()
         Some((counts.under_replicated, counts.without_quorum, health.needed_stores.len()))
     };
     assert_eq!(step(&cluster), Some((0, 0, 0)), "a healthy cluster takes one step");
-    cluster.leader.disconnected(StoreId(1));
+    cluster.leader.on_disconnected(StoreId(1));
     assert_eq!([step(&cluster), step(&cluster)], [None, Some((regions, 0, 2))]);
 
     assert_eq!(step(&cluster), None);
-    cluster.leader.disconnected(StoreId(2));
+    cluster.leader.on_disconnected(StoreId(2));
     assert_eq!([step(&cluster), step(&cluster)], [None, Some((regions, regions, 3))]);
 
     assert_eq!(step(&cluster), None);
     cluster.failover();
-    cluster.leader.disconnected(StoreId(1));
-    cluster.leader.disconnected(StoreId(2));
+    cluster.leader.on_disconnected(StoreId(1));
+    cluster.leader.on_disconnected(StoreId(2));
     assert_eq!([step(&cluster), step(&cluster)], [None, Some((regions, regions, 3))]);
 }

@@ -42,7 +42,7 @@ impl Cluster {
         let region = order.region;
         let keys = self.writes_in(&self.regions[&region].region);
         if keys.len() < parts {
-            self.done.push(format!("{region} declines"));
+            self.executed.push(format!("{region} declines"));
             let refusal =
                 OrderRefusal { operator: order.operator, region, reason: "one key".into() };
             return self.report(store.0, &[], false, vec![refusal]);
@@ -50,7 +50,7 @@ impl Cluster {
         self.regions.get_mut(&region).unwrap().region.epoch.version += parts as u64 - 1;
         let mut reported = vec![region];
         for part in 1..parts {
-            let id = RegionId(1_000 + 10 * self.done.len() as u64 + part as u64);
+            let id = RegionId(1_000 + 10 * self.executed.len() as u64 + part as u64);
             let parent = &mut self.regions.get_mut(&region).unwrap().region;
             let mut child = Region { id, ..parent.clone() };
             child.range.end = keys[keys.len() * part / parts].0.clone();
@@ -59,12 +59,12 @@ impl Cluster {
             self.regions.insert(id, ModelRegion::new(child, store));
             reported.push(id);
         }
-        self.done.push(format!("{region} splits into {parts}"));
+        self.executed.push(format!("{region} splits into {parts}"));
         self.report(store.0, &reported, false, Vec::new());
     }
 
     /// Replaces the load with `total` writes per second, spread evenly over `keys` of each prefix.
-    fn load(&mut self, prefixes: &[&str], keys: Range<u64>, total: u64) {
+    fn set_load(&mut self, prefixes: &[&str], keys: Range<u64>, total: u64) {
         let all = prefixes.iter().flat_map(|prefix| {
             keys.clone().map(move |number| Bytes::from(format!("{prefix}/{number:06}")))
         });
@@ -77,8 +77,8 @@ impl Cluster {
         for _ in 0..seconds {
             let rates: Vec<u64> =
                 self.regions.values().map(|it| self.write_rate(&it.region)).collect();
-            self.regions.values_mut().zip(rates).for_each(|(it, rate)| it.written = rate);
-            self.seconds(1);
+            self.regions.values_mut().zip(rates).for_each(|(it, rate)| it.write_rate = rate);
+            self.run_seconds(1);
         }
     }
 
@@ -97,7 +97,7 @@ impl Cluster {
 
     fn load_split_status(&self) -> &str {
         let mut all = self.leader.schedulers().list().iter();
-        &all.find(|status| status.name == "load-split").unwrap().last
+        &all.find(|status| status.name == "load-split").unwrap().last_summary
     }
 }
 
@@ -116,43 +116,43 @@ fn cluster(regions: u64) -> Cluster {
 fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     let mut cluster = cluster(1);
     cluster.set("merge.min_age_ms", "0");
-    cluster.load(&["a"], 0..60, 6_000);
+    cluster.set_load(&["a"], 0..60, 6_000);
     cluster.serve(9);
-    assert_eq!(cluster.done, [""; 0], "the load has not lasted long enough");
+    assert_eq!(cluster.executed, [""; 0], "the load has not lasted long enough");
     cluster.serve(11);
-    assert_eq!((cluster.done[0].as_str(), cluster.busiest_share()), ("r100 splits into 3", 33));
+    assert_eq!((cluster.executed[0].as_str(), cluster.busiest_share()), ("r100 splits into 3", 33));
     let event = "r100 was split by load into r1001, r1002, r100: it serves 0 reads and 6000 writes \
                  per second, 100 % of the cluster's load";
     assert!(cluster.events().iter().any(|text| text == event), "{:?}", cluster.events());
     assert!(cluster.decisions(RegionId(1_001)).contains(&format!("load-split: {event}")));
 
     // No further operator runs, even under a new placement leader, which starts without load data.
-    let done = cluster.done.clone();
+    let done = cluster.executed.clone();
     assert_eq!(done.len(), 3, "{done:?}");
     cluster.serve(10 * MINUTE);
     assert!(cluster.load_split_status().ends_with("its store is not overloaded"));
     cluster.failover();
     // Omit the load from region reports: real ones are too rare to show a moderate load in time.
-    cluster.regions.values_mut().for_each(|hosted| hosted.written = 0);
-    cluster.seconds(10 * MINUTE);
-    assert_eq!(cluster.done, done);
+    cluster.regions.values_mut().for_each(|hosted| hosted.write_rate = 0);
+    cluster.run_seconds(10 * MINUTE);
+    assert_eq!(cluster.executed, done);
     let why = cluster.leader.describe_merge_check(&cluster.machine.state, FIRST, cluster.now);
     assert_eq!(why.unwrap(), "it is small, but together with r1002 it has too much load");
 
     cluster.writes.clear();
     cluster.serve(MINUTE);
-    assert_eq!(cluster.regions.len(), 2, "{:?}", cluster.done);
+    assert_eq!(cluster.regions.len(), 2, "{:?}", cluster.executed);
 }
 
 #[test]
 fn a_hot_range_is_split_and_spread_despite_many_idle_regions() {
     let mut cluster = cluster(30);
-    cluster.load(&["k000007"], 0..60, 1_200);
+    cluster.set_load(&["k000007"], 0..60, 1_200);
     cluster.serve(30);
-    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.done);
-    let done = cluster.done.clone();
+    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.executed);
+    let done = cluster.executed.clone();
     cluster.serve(10 * MINUTE);
-    assert_eq!(cluster.done, done);
+    assert_eq!(cluster.executed, done);
 }
 
 #[test]
@@ -164,44 +164,44 @@ fn load_is_not_split_if_it_is_low_brief_spread_or_movable() {
         (&["k000001", "k000004", "k000007"], 90_000, "moving whole regions can even out the load"),
     ] {
         let mut cluster = cluster(9);
-        cluster.load(prefixes, 0..60, total);
+        cluster.set_load(prefixes, 0..60, total);
         cluster.serve(20);
         assert!(cluster.load_split_status().ends_with(why), "{}", cluster.load_split_status());
         cluster.serve(5 * MINUTE);
-        assert_eq!(cluster.regions.len(), 10, "{:?}", cluster.done);
+        assert_eq!(cluster.regions.len(), 10, "{:?}", cluster.executed);
     }
 
     let mut cluster = cluster(1);
     for _ in 0..10 {
-        cluster.load(&["a"], 0..60, 1_800);
+        cluster.set_load(&["a"], 0..60, 1_800);
         cluster.serve(4);
         cluster.writes.clear();
         cluster.serve(13);
     }
-    assert_eq!(cluster.done, [""; 0]);
+    assert_eq!(cluster.executed, [""; 0]);
 }
 
 #[test]
 fn regions_that_cannot_be_balanced_whole_are_split_until_they_can() {
     for prefixes in [&["k000001", "k000004"][..], &["k000001", "k000002", "k000003", "k000004"]] {
         let mut cluster = cluster(9);
-        cluster.load(prefixes, 0..60, 48_000);
+        cluster.set_load(prefixes, 0..60, 48_000);
         cluster.serve(5 * MINUTE);
-        assert!(cluster.busiest_share() <= 41, "{:?}", cluster.done);
-        assert!(cluster.splits().split <= 3, "{:?}", cluster.done);
-        let done = cluster.done.clone();
+        assert!(cluster.busiest_share() <= 41, "{:?}", cluster.executed);
+        assert!(cluster.splits().split <= 3, "{:?}", cluster.executed);
+        let done = cluster.executed.clone();
         cluster.serve(20 * MINUTE);
-        assert_eq!(cluster.done, done);
+        assert_eq!(cluster.executed, done);
     }
 }
 
 #[test]
 fn a_declined_split_is_explained_once_and_tried_again() {
     let mut cluster = cluster(1);
-    cluster.load(&["a"], 0..1, 6_000);
+    cluster.set_load(&["a"], 0..1, 6_000);
     cluster.serve(10 * MINUTE);
     let LoadSplitCounts { split, declined } = cluster.splits();
-    assert!(split == 0 && (10..=16).contains(&declined), "{:?}", cluster.done);
+    assert!(split == 0 && (10..=16).contains(&declined), "{:?}", cluster.executed);
     let events = cluster.events();
     let explained = |text: &&String| *text == "r100 overloads its store but is not split: one key";
     assert_eq!(events.iter().filter(explained).count(), 1, "{events:?}");
@@ -211,27 +211,27 @@ fn a_declined_split_is_explained_once_and_tried_again() {
         assert!(!cluster.leader.operators().in_backoff(FIRST, cluster.leader.time_ms(cluster.now)));
     }
 
-    cluster.load(&["a"], 0..60, 6_000);
+    cluster.set_load(&["a"], 0..60, 6_000);
     cluster.serve(MINUTE);
-    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.done);
+    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.executed);
 }
 
 #[test]
 fn a_hot_spot_that_keeps_moving_leaves_few_regions() {
     let mut cluster = cluster(1);
     for step in 0..180 {
-        cluster.load(&["a"], step * 60..(step + 1) * 60, 6_000);
+        cluster.set_load(&["a"], step * 60..(step + 1) * 60, 6_000);
         cluster.serve(10);
     }
-    assert!((3..=8).contains(&cluster.splits().split), "{:?}", cluster.done);
+    assert!((3..=8).contains(&cluster.splits().split), "{:?}", cluster.executed);
 }
 
 #[test]
 fn a_request_preempts_a_split_that_survives_a_failover() {
     let mut cluster = cluster(1);
     let store = cluster.stores.get_mut(&1).unwrap();
-    (store.held, store.delays_all_orders) = (Some(Vec::new()), true);
-    cluster.load(&["a"], 0..60, 6_000);
+    (store.held_merge_orders, store.delays_all_orders) = (Some(Vec::new()), true);
+    cluster.set_load(&["a"], 0..60, 6_000);
     cluster.serve(15);
     cluster.failover();
     let goal = &cluster.leader.operators().of(FIRST).unwrap().goal;
@@ -244,26 +244,26 @@ fn splits_by_load_can_be_turned_off() {
     for (name, value) in [("hot.split_load", "0"), ("schedule.paused", "load-split")] {
         let mut cluster = cluster(1);
         cluster.set(name, value);
-        cluster.load(&["a"], 0..60, 6_000);
+        cluster.set_load(&["a"], 0..60, 6_000);
         cluster.serve(MINUTE);
-        assert_eq!(cluster.done, [""; 0]);
+        assert_eq!(cluster.executed, [""; 0]);
     }
 }
 
 #[test]
 fn splits_by_load_wait_for_the_cluster_version() {
-    let mut machine = TestState::older(LOAD_SPLITS_SINCE - 1, 3);
+    let mut machine = TestState::at_version(LOAD_SPLITS_SINCE - 1, 3);
     machine.apply(Command::Bootstrap);
-    let mut cluster = Cluster::on(machine, 3, 1);
-    cluster.load(&["a"], 0..60, 6_000);
+    let mut cluster = Cluster::from_state(machine, 3, 1);
+    cluster.set_load(&["a"], 0..60, 6_000);
     cluster.serve(MINUTE);
     assert_eq!(cluster.load_split_status(), "needs cluster_version 11");
-    assert_eq!(cluster.done, [""; 0]);
+    assert_eq!(cluster.executed, [""; 0]);
     let change = [("hot.split_load".to_owned(), "1".to_owned())];
     let refused = cluster.machine.state.check_settings(&change).unwrap_err();
     assert_eq!(refused.to_string(), "hot.split_load needs cluster_version 11");
 
     cluster.set("cluster_version", "11");
     cluster.serve(5);
-    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.done);
+    assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.executed);
 }

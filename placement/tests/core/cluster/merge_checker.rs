@@ -13,16 +13,16 @@ fn cluster(stores: u64, sizes: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(stores, sizes.len() as u64);
     cluster.set("merge.min_age_ms", "60000");
     for (number, bytes) in sizes.iter().enumerate() {
-        let hosted = cluster.regions.get_mut(&RegionId(100 + number as u64)).unwrap();
-        hosted.bytes = *bytes;
+        let model = cluster.regions.get_mut(&RegionId(100 + number as u64)).unwrap();
+        model.bytes = *bytes;
         let number = number as u64;
-        for (place, peer) in hosted.region.peers.iter_mut().enumerate() {
+        for (place, peer) in model.region.peers.iter_mut().enumerate() {
             peer.store = StoreId(1 + (number + place as u64) % stores);
         }
-        hosted.leader = hosted.region.peers[0].store;
+        model.leader = model.region.peers[0].store;
         // Raise the epoch, so that this layout replaces the one that was already reported.
-        hosted.region.epoch.conf_ver += 1;
-        hosted.region.epoch.version += 1;
+        model.region.epoch.conf_ver += 1;
+        model.region.epoch.version += 1;
     }
     cluster.report_all(true);
     cluster.set("schedule.paused", "");
@@ -35,20 +35,20 @@ fn merge_finding(cluster: &Cluster, region: RegionId) -> Option<String> {
 
 /// Asserts that no step is executed for `minutes`, and that no operator is running.
 fn assert_stable(cluster: &mut Cluster, minutes: u64) {
-    let before = cluster.done.len();
-    cluster.seconds(minutes * MINUTE);
-    assert_eq!(cluster.done[before..], [] as [String; 0]);
+    let before = cluster.executed.len();
+    cluster.run_seconds(minutes * MINUTE);
+    assert_eq!(cluster.executed[before..], [] as [String; 0]);
     assert_eq!(cluster.leader.operators().iter().count(), 0);
 }
 
 #[test]
 fn many_small_regions_become_few_and_then_nothing_moves() {
     let mut cluster = cluster(3, &[MIB; 40]);
-    cluster.seconds(10 * MINUTE);
+    cluster.run_seconds(10 * MINUTE);
     // A merge source may have up to 20 MiB, and the merged region up to 60 MiB.
     let regions = cluster.leader.tree().len() - 1;
-    assert!(regions <= 2, "{regions} regions: {:?}", cluster.done);
-    let bytes: u64 = cluster.regions.values().map(|one| one.bytes).sum();
+    assert!(regions <= 2, "{regions} regions: {:?}", cluster.executed);
+    let bytes: u64 = cluster.regions.values().map(|model| model.bytes).sum();
     assert_eq!(bytes, 40 * MIB);
     assert_stable(&mut cluster, 20);
 }
@@ -58,8 +58,8 @@ fn a_low_split_threshold_limits_merges() {
     let mut cluster = cluster(3, &[MIB; 40]);
     cluster.stores.values_mut().for_each(|store| store.split_bytes = 8 * MIB);
     cluster.report_all(true);
-    cluster.seconds(10 * MINUTE);
-    let sizes: Vec<u64> = cluster.regions.values().map(|one| one.bytes / MIB).collect();
+    cluster.run_seconds(10 * MINUTE);
+    let sizes: Vec<u64> = cluster.regions.values().map(|model| model.bytes / MIB).collect();
     assert!(sizes.iter().all(|size| *size < 5), "{sizes:?}");
     assert!(sizes.len() < 30, "{sizes:?}");
     assert_stable(&mut cluster, 20);
@@ -82,20 +82,20 @@ fn random_clusters_finish_merging_and_end_up_balanced() {
             .collect();
         let stores = 3 + seed % 3;
         let mut cluster = cluster(stores, &sizes);
-        cluster.seconds(60 * MINUTE);
+        cluster.run_seconds(60 * MINUTE);
         assert_stable(&mut cluster, 20);
         let merged = sizes.len() + 1 - cluster.regions.len();
         assert!(merged >= 10, "seed {seed}: only {merged} merges");
-        for one in cluster.regions.values() {
-            let is_original_size = sizes.contains(&one.bytes);
+        for model in cluster.regions.values() {
+            let is_original_size = sizes.contains(&model.bytes);
             assert!(
-                is_original_size || one.bytes <= 60 * MIB,
+                is_original_size || model.bytes <= 60 * MIB,
                 "seed {seed}: {} has {}",
-                one.region.id,
-                one.bytes
+                model.region.id,
+                model.bytes
             );
-            assert_eq!(one.region.peers.len(), 3);
-            let finding = merge_finding(&cluster, one.region.id).unwrap_or_default();
+            assert_eq!(model.region.peers.len(), 3);
+            let finding = merge_finding(&cluster, model.region.id).unwrap_or_default();
             assert!(!finding.contains("is due"), "seed {seed}: {finding}");
         }
         let replicas: Vec<usize> = cluster
@@ -103,7 +103,7 @@ fn random_clusters_finish_merging_and_end_up_balanced() {
             .keys()
             .map(|store| {
                 let is_on_store =
-                    |one: &&ModelRegion| one.region.peer_on(StoreId(*store)).is_some();
+                    |model: &&ModelRegion| model.region.peer_on(StoreId(*store)).is_some();
                 cluster.regions.values().filter(is_on_store).count()
             })
             .collect();
@@ -117,26 +117,26 @@ fn a_source_is_colocated_first_if_that_keeps_balance() {
     let mut cluster = cluster(4, &[MIB, 2 * MIB]);
     // r100 on s1+s2+s3, r101 on s2+s3+s4; more replicas on s1 than on s4.
     for number in 0..2 {
-        let mut one = cluster.regions[&FIRST].region.clone();
-        one.id = RegionId(300 + number);
-        one.range.start = format!("l{number}").into();
-        one.range.end = format!("l{}", number + 1).into();
-        for peer in &mut one.peers {
+        let mut region = cluster.regions[&FIRST].region.clone();
+        region.id = RegionId(300 + number);
+        region.range.start = format!("l{number}").into();
+        region.range.end = format!("l{}", number + 1).into();
+        for peer in &mut region.peers {
             peer.id.0 += 10_000 * (number + 1);
         }
-        let leader = one.peers[number as usize].store;
+        let leader = region.peers[number as usize].store;
         cluster
             .regions
-            .insert(one.id, ModelRegion { bytes: 90 * MIB, ..ModelRegion::new(one, leader) });
+            .insert(region.id, ModelRegion { bytes: 90 * MIB, ..ModelRegion::new(region, leader) });
     }
     let last = cluster.regions.get_mut(&RegionId(101)).unwrap();
     last.region.range.end = "l0".into();
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
-    cluster.seconds(5 * MINUTE);
-    let text = format!("{:?}", cluster.done);
+    cluster.run_seconds(5 * MINUTE);
+    let text = format!("{:?}", cluster.executed);
     assert!(text.contains("add s4") && text.contains("absorbs r100"), "{text}");
     cluster.set("schedule.paused", "");
-    cluster.seconds(5 * MINUTE);
+    cluster.run_seconds(5 * MINUTE);
     assert_stable(&mut cluster, 10);
 }
 
@@ -145,7 +145,7 @@ fn skipped_merges_are_explained() {
     let mut cluster = cluster(3, &[MIB, 2 * MIB, 59 * MIB, 80 * MIB]);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.set("merge.at_once", "0");
-    cluster.seconds(MINUTE / 2);
+    cluster.run_seconds(MINUTE / 2);
     let assert_explains = |cluster: &Cluster, region: u64, message: &str| {
         let text = merge_finding(cluster, RegionId(region)).unwrap_or_default();
         assert!(text.contains(message), "{text}");
@@ -161,22 +161,22 @@ fn skipped_merges_are_explained() {
         "it is small, but merging with r102 would exceed the size limit",
     );
     assert_eq!(merge_finding(&cluster, RegionId(102)), None);
-    cluster.seconds(MINUTE);
+    cluster.run_seconds(MINUTE);
     assert_explains(&cluster, 100, "0 merges are already running");
     cluster.set("merge.at_once", "8");
     cluster.set("merge.enabled", "off");
-    cluster.seconds(MINUTE);
+    cluster.run_seconds(MINUTE);
     assert_eq!(merge_finding(&cluster, FIRST), None);
-    assert!(cluster.done.is_empty());
+    assert!(cluster.executed.is_empty());
     let rules = "3 voters from \"k000001\" to \"k000002\"";
     cluster.set("placement.rules", rules);
     cluster.set("merge.enabled", "on");
-    cluster.seconds(MINUTE);
+    cluster.run_seconds(MINUTE);
     assert_explains(&cluster, 100, "would cross a placement rule boundary at k000001");
-    assert!(cluster.done.is_empty());
+    assert!(cluster.executed.is_empty());
     cluster.set("placement.rules", "");
-    cluster.seconds(MINUTE);
-    assert_eq!(cluster.done[1], "r101 absorbs r100");
+    cluster.run_seconds(MINUTE);
+    assert_eq!(cluster.executed[1], "r101 absorbs r100");
 }
 
 #[test]
@@ -188,31 +188,31 @@ fn a_manual_split_is_not_merged_for_an_hour() {
         region: FIRST,
         epoch: info.region.epoch,
         goal: OperatorGoal::Split { keys: vec!["f".into()] },
-        by: "request",
+        proposer: "request",
         reason: "on request".to_owned(),
     };
     cluster.leader.split(candidate, cluster.now).unwrap();
     let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 9);
     cluster.regions.insert(child.region.id, child);
-    cluster.seconds(50 * MINUTE);
+    cluster.run_seconds(50 * MINUTE);
     let text = merge_finding(&cluster, RegionId(500)).unwrap();
     assert_eq!(text, "it is small, but the region was recently split from r100 on request");
-    assert!(cluster.done.is_empty());
-    cluster.seconds(20 * MINUTE);
-    assert_eq!(cluster.done, ["r500 freezes for r100", "r100 absorbs r500"]);
+    assert!(cluster.executed.is_empty());
+    cluster.run_seconds(20 * MINUTE);
+    assert_eq!(cluster.executed, ["r500 freezes for r100", "r100 absorbs r500"]);
 }
 
 #[test]
 fn a_region_with_load_is_left_alone() {
     let mut cluster = cluster(3, &[MIB, 2 * MIB, 90 * MIB]);
-    cluster.regions.get_mut(&FIRST).unwrap().written = 100;
-    cluster.seconds(5 * MINUTE);
+    cluster.regions.get_mut(&FIRST).unwrap().write_rate = 100;
+    cluster.run_seconds(5 * MINUTE);
     assert_eq!(
         merge_finding(&cluster, FIRST).unwrap(),
         "it is small, but the region has too much load"
     );
     assert!(cluster.regions.contains_key(&FIRST));
-    cluster.regions.get_mut(&FIRST).unwrap().written = 0;
-    cluster.seconds(5 * MINUTE);
-    assert!(!cluster.regions.contains_key(&FIRST), "{:?}", cluster.done);
+    cluster.regions.get_mut(&FIRST).unwrap().write_rate = 0;
+    cluster.run_seconds(5 * MINUTE);
+    assert!(!cluster.regions.contains_key(&FIRST), "{:?}", cluster.executed);
 }

@@ -25,13 +25,14 @@ fn request_merge(
 
 fn ended(cluster: &Cluster, id: u64) -> Option<(Operator, OperatorOutcome)> {
     let ended = cluster.leader.operators().ended().find(|ended| ended.operator.id == id);
-    ended.map(|ended| (ended.operator.clone(), ended.end.clone()))
+    ended.map(|ended| (ended.operator.clone(), ended.outcome.clone()))
 }
 
 fn assert_idle(cluster: &Cluster) {
     assert_eq!(cluster.leader.operators().iter().count(), 0);
     assert!(cluster.machine.state.operators().is_empty());
-    let frozen: Vec<_> = cluster.regions.values().filter(|one| one.merging.is_some()).collect();
+    let frozen: Vec<_> =
+        cluster.regions.values().filter(|hosted| hosted.merging.is_some()).collect();
     assert!(frozen.is_empty());
 }
 
@@ -41,20 +42,20 @@ fn a_region_freezes_and_its_neighbour_absorbs_it() {
         let mut cluster = Cluster::new(3, 3);
         cluster.duplicates_orders = duplicates_orders;
         let id = merge(&mut cluster);
-        cluster.seconds(5);
-        assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"]);
+        cluster.run_seconds(5);
+        assert_eq!(cluster.executed, ["r101 freezes for r100", "r100 absorbs r101"]);
         assert_eq!(ended(&cluster, id).unwrap().1, OperatorOutcome::Done);
         assert_idle(&cluster);
         assert!(cluster.leader.tree().get(SECOND).is_none());
-        let one = cluster.leader.tree().find(b"k000001").unwrap();
-        assert_eq!(one.region.id, FIRST);
+        let merged = cluster.leader.tree().find(b"k000001").unwrap();
+        assert_eq!(merged.region.id, FIRST);
         let events = cluster.events();
         let has_event = |message: &str| events.iter().any(|event| event == message);
         assert!(has_event("r101 will merge into r100: on request"), "{events:?}");
         assert!(has_event("r100 absorbed r101"), "{events:?}");
         // Merge into the right neighbour, too.
         let id = request_merge(&mut cluster, FIRST, None).unwrap();
-        cluster.seconds(5);
+        cluster.run_seconds(5);
         assert_eq!(ended(&cluster, id).unwrap().1, OperatorOutcome::Done);
         assert_eq!(cluster.regions.len(), 2);
     }
@@ -65,14 +66,14 @@ fn no_step_is_sent_before_the_operator_is_replicated() {
     let mut cluster = Cluster::new(3, 3);
     cluster.replicates = false;
     let id = merge(&mut cluster);
-    cluster.seconds(3);
-    assert!(cluster.done.is_empty());
+    cluster.run_seconds(3);
+    assert!(cluster.executed.is_empty());
     // No order was sent, so the operator ends at once.
     cluster.leader.cancel(id, cluster.now).unwrap();
     cluster.replicates = true;
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(ended(&cluster, id).unwrap().1, OperatorOutcome::Cancelled);
-    assert!(cluster.done.is_empty());
+    assert!(cluster.executed.is_empty());
     assert_idle(&cluster);
 }
 
@@ -83,7 +84,7 @@ fn the_next_leader_knows_the_last_configuration_of_a_region_that_was_merged() {
     cluster.regions.get_mut(&SECOND).unwrap().region.epoch.conf_ver = 7;
     cluster.report_all(false);
     merge(&mut cluster);
-    cluster.until("r100 absorbs r101");
+    cluster.run_until("r100 absorbs r101");
     cluster.failover();
     let last = cluster.leader.tree().former(SECOND).map(|info| info.region.epoch.conf_ver);
     assert_eq!(last, Some(7));
@@ -94,10 +95,10 @@ fn a_region_does_not_freeze_before_its_route_is_replicated() {
     let mut cluster = Cluster::new(3, 3);
     cluster.saves_routes = false;
     merge(&mut cluster);
-    cluster.seconds(3);
-    assert!(cluster.done.is_empty(), "{:?}", cluster.done);
+    cluster.run_seconds(3);
+    assert!(cluster.executed.is_empty(), "{:?}", cluster.executed);
     cluster.machine.apply(Command::SaveRegions(cluster.leader.to_save(usize::MAX)));
-    cluster.until("r100 absorbs r101");
+    cluster.run_until("r100 absorbs r101");
 }
 
 #[test]
@@ -106,8 +107,8 @@ fn whenever_placement_fails_over_a_merge_is_finished_once() {
         let mut cluster = Cluster::new(3, 3);
         merge(&mut cluster);
         cluster.run_with_failover(200, at);
-        let context = format!("failover at tick {at}: {:?}", cluster.done);
-        assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"], "{context}");
+        let context = format!("failover at tick {at}: {:?}", cluster.executed);
+        assert_eq!(cluster.executed, ["r101 freezes for r100", "r100 absorbs r101"], "{context}");
         let events = cluster.events();
         let merged = events.iter().filter(|event| *event == "r100 absorbed r101").count();
         assert_eq!(merged, 1, "{context}: {events:?}");
@@ -123,7 +124,7 @@ fn a_source_with_a_dead_replica_resumes() {
         merge(&mut cluster);
         let mut frozen_ticks = 0;
         for tick in 0..600 {
-            if cluster.regions.get(&SECOND).is_some_and(|one| one.merging.is_some()) {
+            if cluster.regions.get(&SECOND).is_some_and(|hosted| hosted.merging.is_some()) {
                 cluster.stores.get_mut(&3).unwrap().dead = true;
                 frozen_ticks += 1;
             }
@@ -132,10 +133,10 @@ fn a_source_with_a_dead_replica_resumes() {
             }
             cluster.tick();
         }
-        let context = format!("failover at tick {at}: {:?}", cluster.done);
+        let context = format!("failover at tick {at}: {:?}", cluster.executed);
         let steps = ["r101 freezes for r100", "r100 refuses", "r101 resumes"];
         match cluster.regions.contains_key(&SECOND) {
-            true => assert_eq!(cluster.done[..3], steps, "{context}"),
+            true => assert_eq!(cluster.executed[..3], steps, "{context}"),
             false => assert!(frozen_ticks <= 2, "{context}"),
         }
         assert!(frozen_ticks < 450, "{context}: frozen for {frozen_ticks} ticks");
@@ -150,12 +151,12 @@ fn the_source_resumes_if_the_target_changes() {
     // Placement has not noticed that the store is dead, so the merge can start.
     cluster.regions.get_mut(&SECOND).unwrap().merging = None;
     let id = merge(&mut cluster);
-    cluster.until("r101 freezes for r100");
+    cluster.run_until("r101 freezes for r100");
     // The target splits into several parts.
     cluster.regions.get_mut(&FIRST).unwrap().region.epoch.version += 7;
     cluster.stores.get_mut(&3).unwrap().dead = false;
-    cluster.seconds(10);
-    assert_eq!(cluster.done, ["r101 freezes for r100", "r101 resumes"]);
+    cluster.run_seconds(10);
+    assert_eq!(cluster.executed, ["r101 freezes for r100", "r101 resumes"]);
     let (operator, end) = ended(&cluster, id).unwrap();
     assert!(matches!(operator.goal, OperatorGoal::RollBackMerge { target: FIRST, .. }));
     assert_eq!(operator.reason, "on request; given up: r100 changed during the merge");
@@ -177,8 +178,8 @@ fn no_region_stays_frozen_after_a_cancellation() {
                 cluster.replicate();
                 cluster.failover();
             }
-            cluster.seconds(15);
-            let context = format!("cancelled at tick {at}: {:?}", cluster.done);
+            cluster.run_seconds(15);
+            let context = format!("cancelled at tick {at}: {:?}", cluster.executed);
             let is_merged = !cluster.regions.contains_key(&SECOND);
             // A `CommitMerge` that was already sent may apply despite the cancellation.
             assert!(is_merged || !cancel_failed, "{context}");
@@ -190,22 +191,22 @@ fn no_region_stays_frozen_after_a_cancellation() {
 #[test]
 fn a_late_prepare_merge_has_no_effect() {
     let mut cluster = Cluster::new(3, 3);
-    cluster.stores.get_mut(&2).unwrap().held = Some(Vec::new());
+    cluster.stores.get_mut(&2).unwrap().held_merge_orders = Some(Vec::new());
     let id = merge(&mut cluster);
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     let busy = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(busy.starts_with(&format!("r100 is busy with operator {id}")), "{busy}");
     cluster.leader.cancel(id, cluster.now).unwrap();
     // The target takes part in no other merge until the rollback ends.
     let busy = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(busy.contains("is busy with operator"), "{busy}");
-    cluster.seconds(5);
-    assert_eq!(cluster.done, ["r101 refuses"]);
-    for order in cluster.stores.get_mut(&2).unwrap().held.take().unwrap() {
+    cluster.run_seconds(5);
+    assert_eq!(cluster.executed, ["r101 refuses"]);
+    for order in cluster.stores.get_mut(&2).unwrap().held_merge_orders.take().unwrap() {
         cluster.deliver(quorate_proto::StoreId(2), order);
     }
-    cluster.seconds(5);
-    assert_eq!(cluster.done, ["r101 refuses"]);
+    cluster.run_seconds(5);
+    assert_eq!(cluster.executed, ["r101 refuses"]);
     assert_idle(&cluster);
 }
 
@@ -214,13 +215,13 @@ fn a_frozen_region_without_an_operator_resumes() {
     let mut cluster = Cluster::new(3, 3);
     cluster.replicates = false;
     merge(&mut cluster);
-    cluster.seconds(1);
+    cluster.run_seconds(1);
     let target_epoch = cluster.regions[&FIRST].region.epoch;
     cluster.freeze(SECOND, FIRST, target_epoch);
     cluster.replicates = true;
     cluster.failover();
-    cluster.seconds(10);
-    assert_eq!(cluster.done, ["r100 refuses", "r101 resumes"]);
+    cluster.run_seconds(10);
+    assert_eq!(cluster.executed, ["r100 refuses", "r101 resumes"]);
     assert!(cluster.events().contains(&"r101 resumed: r100 did not merge it".to_owned()));
     assert_idle(&cluster);
 }
@@ -232,13 +233,13 @@ fn a_stale_target_epoch_does_not_allow_a_rollback() {
     // Placement has a stale report of the target.
     target_epoch.version += 1;
     cluster.freeze(SECOND, FIRST, target_epoch);
-    cluster.seconds(30);
-    assert!(cluster.done.is_empty());
+    cluster.run_seconds(30);
+    assert!(cluster.executed.is_empty());
     let operator = cluster.leader.operators().running().next().unwrap();
     assert_eq!(operator.waits_for, "the newest epoch of r100, which is not reported yet");
     cluster.regions.get_mut(&FIRST).unwrap().region.epoch = target_epoch;
-    cluster.seconds(5);
-    assert_eq!(cluster.done, ["r100 refuses", "r101 resumes"]);
+    cluster.run_seconds(5);
+    assert_eq!(cluster.executed, ["r100 refuses", "r101 resumes"]);
     assert_idle(&cluster);
 }
 
@@ -246,11 +247,11 @@ fn a_stale_target_epoch_does_not_allow_a_rollback() {
 fn store_refusal_ends_the_merge_and_names_the_rule() {
     let mut cluster = Cluster::new(3, 3);
     let refusal = "its replica on s3 is behind";
-    cluster.stores.get_mut(&2).unwrap().refuses = Some(refusal.to_owned());
+    cluster.stores.get_mut(&2).unwrap().refusal_reason = Some(refusal.to_owned());
     let id = merge(&mut cluster);
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     // `PrepareMerge` may be in the log despite the refusal, so `RefuseMerge` invalidates it.
-    assert_eq!(cluster.done, ["r101 refuses"]);
+    assert_eq!(cluster.executed, ["r101 refuses"]);
     let (operator, _) = ended(&cluster, id).unwrap();
     assert_eq!(operator.reason, format!("on request; refused: {refusal}"));
     let why = cluster.decisions(SECOND);
@@ -266,7 +267,7 @@ fn invalid_merges_are_refused_with_the_violated_rule() {
     elsewhere.region.peers[0].store = quorate_proto::StoreId(4);
     elsewhere.leader = quorate_proto::StoreId(2);
     elsewhere.region.epoch.conf_ver += 1;
-    cluster.seconds(1);
+    cluster.run_seconds(1);
     for (source, into, message) in [
         (RegionId(7), None, "r7 is not known"),
         (FIRST, Some(FIRST), "r100 cannot be merged into itself"),
@@ -282,14 +283,14 @@ fn invalid_merges_are_refused_with_the_violated_rule() {
     let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(refused.contains("would cross a placement rule boundary at k000001"), "{refused}");
     cluster.set("placement.rules", "");
-    cluster.stores.get_mut(&4).unwrap().old = true;
-    cluster.seconds(2);
+    cluster.stores.get_mut(&4).unwrap().runs_old_binary = true;
+    cluster.run_seconds(2);
     let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(refused.contains("upgrade all placement members"), "{refused}");
-    cluster.stores.get_mut(&4).unwrap().old = false;
-    cluster.seconds(2);
+    cluster.stores.get_mut(&4).unwrap().runs_old_binary = false;
+    cluster.run_seconds(2);
     cluster.stores.get_mut(&3).unwrap().dead = true;
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(refused.contains("is unhealthy: its replica on s3 is silent"), "{refused}");
     let why = cluster.decisions(FIRST);

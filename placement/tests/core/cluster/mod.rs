@@ -35,7 +35,7 @@ use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, Com
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
-use crate::support::{TestState, joining, region, report, seconds};
+use crate::support::{TestState, region, report, seconds, store_join_request};
 
 /// The actual state of a region on its stores.
 pub struct ModelRegion {
@@ -43,20 +43,29 @@ pub struct ModelRegion {
     pub leader: StoreId,
     pub term: u64,
     /// The last index in the leader's log.
-    pub last: u64,
+    pub last_index: u64,
     pub matched: BTreeMap<PeerId, u64>,
     /// Set while the region is frozen for a merge.
     pub merging: Option<ReportedMerge>,
     pub bytes: u64,
     /// Keys written per second.
-    pub written: u64,
+    pub write_rate: u64,
 }
 
 impl ModelRegion {
     /// Creates an empty region whose replicas are all caught up.
     pub fn new(region: Region, leader: StoreId) -> Self {
         let matched = region.peers.iter().map(|peer| (peer.id, 1_000)).collect();
-        Self { region, leader, term: 6, last: 1_000, matched, merging: None, bytes: 0, written: 0 }
+        Self {
+            region,
+            leader,
+            term: 6,
+            last_index: 1_000,
+            matched,
+            merging: None,
+            bytes: 0,
+            write_rate: 0,
+        }
     }
 
     /// Splits the left part off as r500. Each new peer's match index is `matched`.
@@ -78,17 +87,17 @@ impl ModelRegion {
 pub struct ModelStore {
     pub dead: bool,
     /// If set, the store refuses all membership changes with this reason.
-    pub refuses: Option<String>,
+    pub refusal_reason: Option<String>,
     /// The store drops all orders for membership changes.
     pub drops_changes: bool,
     /// The store's first `EnterJoint` stays uncommitted, and further changes are refused.
     pub holds_enter_joint: bool,
     /// The `EnterJoint` order that `holds_enter_joint` keeps uncommitted.
-    pub entering: Option<Order>,
+    pub held_enter_joint: Option<Order>,
     /// Its learners make no progress.
     pub stuck: bool,
     /// If set, `PrepareMerge` orders are delayed in this queue.
-    pub held: Option<Vec<Order>>,
+    pub held_merge_orders: Option<Vec<Order>>,
     /// All orders are delayed in `held`.
     pub delays_all_orders: bool,
     /// Stores that it cannot reach.
@@ -100,7 +109,7 @@ pub struct ModelStore {
     /// It is shutting down.
     pub stopping: bool,
     /// It runs an older binary.
-    pub old: bool,
+    pub runs_old_binary: bool,
     /// Its split threshold in bytes.
     pub split_bytes: u64,
     /// The replicas that the store has destroyed.
@@ -120,7 +129,7 @@ pub struct Cluster {
     pub regions: BTreeMap<RegionId, ModelRegion>,
     pub stores: BTreeMap<u64, ModelStore>,
     /// Descriptions of the executed orders.
-    pub done: Vec<String>,
+    pub executed: Vec<String>,
     /// If false, placement's proposals fail.
     pub replicates: bool,
     /// If false, plans are replicated without their routes, as older versions do.
@@ -138,18 +147,18 @@ pub const FIRST: RegionId = RegionId(100);
 impl Cluster {
     /// Creates a cluster of `stores` stores. All regions are on stores 1 to 3, led round-robin.
     pub fn new(stores: u64, regions: u64) -> Self {
-        Self::on(TestState::active(stores), stores, regions)
+        Self::from_state(TestState::active(stores), stores, regions)
     }
 
     /// Like `new`, from an existing replicated state.
-    pub fn on(mut machine: TestState, stores: u64, regions: u64) -> Self {
+    pub fn from_state(mut machine: TestState, stores: u64, regions: u64) -> Self {
         // Pause balancing, which would interfere with the scenarios.
         let paused = "balance-leader,balance-region,hot-region".to_owned();
         let change = vec![("schedule.paused".to_owned(), paused)];
         machine.apply(Command::ChangeSettings(change));
         machine.apply(Command::ExtendTime { ceiling_ms: 10_000_000 });
         let key = |n: u64| if n == 0 { String::new() } else { format!("k{n:06}") };
-        let mut hosted = BTreeMap::new();
+        let mut model_regions = BTreeMap::new();
         for number in 0..=regions {
             let mut descriptor = region(100 + number, &key(number), &key(number + 1), 2);
             if number + 1 == regions {
@@ -159,7 +168,8 @@ impl Cluster {
                 descriptor.range.start = SENTINEL_START.into();
                 descriptor.range.end = Default::default();
             }
-            hosted.insert(descriptor.id, ModelRegion::new(descriptor, StoreId(1 + number % 3)));
+            model_regions
+                .insert(descriptor.id, ModelRegion::new(descriptor, StoreId(1 + number % 3)));
         }
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
         let mut cluster = Self {
@@ -167,9 +177,9 @@ impl Cluster {
             leader,
             now: seconds(0),
             term: 1,
-            regions: hosted,
+            regions: model_regions,
             stores: (1..=stores).map(|store| (store, ModelStore::default())).collect(),
-            done: Vec::new(),
+            executed: Vec::new(),
             replicates: true,
             saves_routes: true,
             duplicates_orders: false,
@@ -183,7 +193,7 @@ impl Cluster {
     /// Like `new`, after two seconds in which all stores have reported again.
     pub fn settled(stores: u64, regions: u64) -> Self {
         let mut cluster = Self::new(stores, regions);
-        cluster.seconds(2);
+        cluster.run_seconds(2);
         cluster
     }
 
@@ -210,14 +220,14 @@ impl Cluster {
     }
 
     /// Runs until `step` has been executed.
-    pub fn until(&mut self, step: &str) {
+    pub fn run_until(&mut self, step: &str) {
         for _ in 0..600 {
-            if self.done.iter().any(|done| done == step) {
+            if self.executed.iter().any(|done| done == step) {
                 return;
             }
             self.tick();
         }
-        panic!("{step} was not done: {:?}", self.done);
+        panic!("{step} was not done: {:?}", self.executed);
     }
 
     /// Advances by 100 ms.
@@ -225,7 +235,7 @@ impl Cluster {
         self.ticks += 1;
         self.now = self.now + Duration::from_millis(100);
         if self.ticks.is_multiple_of(10) {
-            self.second();
+            self.run_second();
         }
         let due = self.leader.tick(&self.machine.state, self.now);
         for store in due {
@@ -256,37 +266,37 @@ impl Cluster {
         }
     }
 
-    pub fn seconds(&mut self, count: u64) {
+    pub fn run_seconds(&mut self, count: u64) {
         for _ in 0..count * 10 {
             self.tick();
         }
     }
 
     /// Simulates one second of writes, replication, elections and reports.
-    fn second(&mut self) {
+    fn run_second(&mut self) {
         let dead: BTreeSet<u64> = self.dead();
-        for hosted in self.regions.values_mut() {
+        for model_region in self.regions.values_mut() {
             let is_alive = |peer: &&Peer| !dead.contains(&peer.store.0);
-            let voters = hosted.region.peers.iter().filter(|peer| peer.role != Role::Learner);
+            let voters = model_region.region.peers.iter().filter(|peer| peer.role != Role::Learner);
             let alive = voters.clone().filter(is_alive).count();
             if alive * 2 <= voters.count() {
                 continue;
             }
-            if dead.contains(&hosted.leader.0) {
-                let mut alive_peers = hosted.region.peers.iter().filter(is_alive);
+            if dead.contains(&model_region.leader.0) {
+                let mut alive_peers = model_region.region.peers.iter().filter(is_alive);
                 let successor = alive_peers.find(|peer| peer.role != Role::Learner).unwrap();
-                hosted.leader = successor.store;
-                hosted.term += 1;
+                model_region.leader = successor.store;
+                model_region.term += 1;
             }
-            hosted.last += 10;
-            for peer in hosted.region.peers.iter().filter(is_alive) {
-                let (model, known) = (&self.stores[&peer.store.0], hosted.matched[&peer.id]);
+            model_region.last_index += 10;
+            for peer in model_region.region.peers.iter().filter(is_alive) {
+                let (model, known) = (&self.stores[&peer.store.0], model_region.matched[&peer.id]);
                 let matched = match (model.stuck, model.slow) {
                     (true, _) => known,
                     (false, true) => known + 5,
-                    (false, false) => hosted.last,
+                    (false, false) => model_region.last_index,
                 };
-                hosted.matched.insert(peer.id, matched);
+                model_region.matched.insert(peer.id, matched);
             }
         }
         self.report_all(false);
@@ -306,21 +316,21 @@ impl Cluster {
 
     /// Sends a report of all regions that the store leads.
     pub fn report_led(&mut self, store: u64, full: bool) {
-        let led = self.regions.values().filter(|hosted| hosted.leader.0 == store);
-        let led: Vec<RegionId> = led.map(|hosted| hosted.region.id).collect();
+        let led = self.regions.values().filter(|model_region| model_region.leader.0 == store);
+        let led: Vec<RegionId> = led.map(|model_region| model_region.region.id).collect();
         let report = self.make_report(store, &led, full, Vec::new());
-        self.take_report(ReceivedReport { traffic: self.traffic(&led), ..report });
+        self.deliver_report(ReceivedReport { traffic: self.traffic(&led), ..report });
     }
 
     fn report(&mut self, store: u64, led: &[RegionId], full: bool, refusals: Vec<OrderRefusal>) {
         let report = self.make_report(store, led, full, refusals);
-        self.take_report(report);
+        self.deliver_report(report);
     }
 
     /// Delivers a report.
-    pub fn take_report(&mut self, report: ReceivedReport) {
+    pub fn deliver_report(&mut self, report: ReceivedReport) {
         if let Some(known) = self.machine.state.stores().get(&report.store).cloned() {
-            self.leader.report(&known, report, self.now);
+            self.leader.handle_report(&known, report, self.now);
         }
     }
 
@@ -334,22 +344,23 @@ impl Cluster {
         let model = self.stores.get_mut(&store).unwrap();
         model.reports += 1;
         let (sequence, unlisted_replicas) = (model.reports, model.unlisted_replicas);
-        let regions = led.iter().map(|id| model::info(&self.regions[id], &self.dead())).collect();
-        let hosted = |one: &&ModelRegion| one.region.peer_on(StoreId(store)).is_some();
+        let regions =
+            led.iter().map(|id| model::region_status(&self.regions[id], &self.dead())).collect();
+        let is_hosted = |it: &&ModelRegion| it.region.peer_on(StoreId(store)).is_some();
         let capacity_bytes = if self.stores[&store].full { 1 << 30 } else { 0 };
         let stats = StoreStats {
-            regions: self.regions.values().filter(hosted).count() as u32 + unlisted_replicas,
+            regions: self.regions.values().filter(is_hosted).count() as u32 + unlisted_replicas,
             capacity_bytes,
             available_bytes: 1 << 20,
             stopping: self.stores[&store].stopping,
             split_bytes: self.stores[&store].split_bytes,
-            known_version: if self.stores[&store].old { 0 } else { CLUSTER_VERSION },
+            known_version: if self.stores[&store].runs_old_binary { 0 } else { CLUSTER_VERSION },
             ..StoreStats::default()
         };
         ReceivedReport {
             stats,
             sequence,
-            acked: if self.stores[&store].old { None } else { Some(sequence - 1) },
+            acked: if self.stores[&store].runs_old_binary { None } else { Some(sequence - 1) },
             refusals,
             unreachable: self.stores[&store].unreachable_stores.clone(),
             ..report(store, full, regions)
@@ -368,7 +379,7 @@ impl Cluster {
     #[track_caller]
     pub fn assert_all_on<const N: usize>(&self, stores: [u64; N]) {
         for region in self.regions.keys() {
-            assert_eq!(self.voters(*region), stores, "{region}: {:?}", self.done);
+            assert_eq!(self.voters(*region), stores, "{region}: {:?}", self.executed);
         }
     }
 
@@ -390,7 +401,7 @@ impl Cluster {
 
     /// Adds a store and returns its id.
     pub fn join(&mut self, store: u64) -> u64 {
-        let response = self.machine.apply(Command::JoinStore(joining(store)));
+        let response = self.machine.apply(Command::JoinStore(store_join_request(store)));
         let CommandOutcome::Joined(id) = response else { panic!("{response:?}") };
         self.machine.apply(Command::ActivateStore(id));
         self.stores.insert(id.0, ModelStore::default());
@@ -400,6 +411,8 @@ impl Cluster {
 
     pub fn decisions(&self, region: RegionId) -> Vec<String> {
         let decisions = self.leader.history().of(region);
-        decisions.map(|decision| format!("{}: {}", decision.by, decision.what)).collect()
+        decisions
+            .map(|decision| format!("{}: {}", decision.decided_by, decision.description))
+            .collect()
     }
 }

@@ -13,7 +13,7 @@ use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
 use quorate_wire::load_split;
 
 use super::{Cluster, ModelRegion};
-use crate::support::led;
+use crate::support::status_led_by;
 
 /// The amount by which freezing raises a merge source's version.
 const FREEZE_VERSION_GAP: u64 = 65_536;
@@ -30,12 +30,12 @@ impl Cluster {
         let behaviour = self.stores.get_mut(&store.0).unwrap();
         if let OperatorStep::Destroy { peer } = order.step {
             behaviour.destroyed.insert(peer);
-            self.done.push(format!("{} {store} destroys {peer}", order.region));
+            self.executed.push(format!("{} {store} destroys {peer}", order.region));
             return;
         }
         let is_delayed =
             behaviour.delays_all_orders || matches!(order.step, OperatorStep::PrepareMerge { .. });
-        if let (Some(held), true) = (&mut behaviour.held, is_delayed) {
+        if let (Some(held), true) = (&mut behaviour.held_merge_orders, is_delayed) {
             held.push(order);
             return;
         }
@@ -50,7 +50,7 @@ impl Cluster {
         let behaviour = &self.stores[&store.0];
         // The region may have been merged since the order was issued.
         let Some(hosted) = self.regions.get(&order.region) else { return };
-        let refused = if hosted.region.epoch != order.epoch {
+        let refusal_reason = if hosted.region.epoch != order.epoch {
             Some("epoch mismatch".to_owned())
         } else if hosted.leader != store {
             Some("not leader".to_owned())
@@ -60,7 +60,7 @@ impl Cluster {
             let frozen_refusal = is_frozen.then(|| "frozen".to_owned());
             frozen_refusal.or_else(|| behaviour.refusal(&order.step))
         };
-        if let Some(reason) = refused {
+        if let Some(reason) = refusal_reason {
             let refusal = OrderRefusal { operator: order.operator, region: order.region, reason };
             return self.report(store.0, &[], false, vec![refusal]);
         }
@@ -86,7 +86,7 @@ impl Cluster {
         let epoch = self.regions[&source].region.epoch;
         let step = OperatorStep::PrepareMerge { target, target_epoch };
         self.apply_order(Order { operator, region: source, epoch, reason, step });
-        self.done.clear();
+        self.executed.clear();
         self.report_all(false);
     }
 
@@ -114,9 +114,13 @@ impl Cluster {
             OperatorStep::PrepareMerge { target, target_epoch } => {
                 epoch.version = epoch.version.max(target_epoch.version) + FREEZE_VERSION_GAP;
                 epoch.conf_ver += 1;
-                let frozen = LogIndex(hosted.last);
-                hosted.merging =
-                    Some(ReportedMerge { target, target_epoch, frozen, replicated_to_all: false });
+                let frozen = LogIndex(hosted.last_index);
+                hosted.merging = Some(ReportedMerge {
+                    target,
+                    target_epoch,
+                    frozen_index: frozen,
+                    replicated_to_all: false,
+                });
                 format!("freezes for {target}")
             }
             OperatorStep::RefuseMerge => {
@@ -125,17 +129,20 @@ impl Cluster {
             }
             OperatorStep::RollbackMerge { frozen, target } => {
                 let merging = hosted.merging.take().expect("only a frozen region resumes");
-                let proof = target.epoch;
+                let current_target_epoch = target.epoch;
                 assert!(
-                    merging.target_epoch.is_stale_against(proof),
+                    merging.target_epoch.is_stale_against(current_target_epoch),
                     "the target's epoch has not advanced"
                 );
                 assert!(
-                    !proof.is_stale_against(merging.target_epoch),
+                    !current_target_epoch.is_stale_against(merging.target_epoch),
                     "the target's epoch went backwards"
                 );
-                assert!(proof.version < epoch.version, "the source may have been merged");
-                assert_eq!((merging.frozen, merging.target), (frozen, target.id));
+                assert!(
+                    current_target_epoch.version < epoch.version,
+                    "the source may have been merged"
+                );
+                assert_eq!((merging.frozen_index, merging.target), (frozen, target.id));
                 epoch.version += 1;
                 "resumes".to_owned()
             }
@@ -143,7 +150,7 @@ impl Cluster {
                 let absorbed = self.regions.remove(&source.id).unwrap();
                 let hosted = self.regions.get_mut(&region).unwrap();
                 let merging = absorbed.merging.expect("only a frozen region is merged");
-                assert_eq!((merging.target, merging.frozen), (region, frozen));
+                assert_eq!((merging.target, merging.frozen_index), (region, frozen));
                 assert_eq!(merging.target_epoch, hosted.region.epoch);
                 assert_eq!(absorbed.region, source);
                 let (a, b) = (&hosted.region.range, &source.range);
@@ -157,7 +164,7 @@ impl Cluster {
                 format!("absorbs {}", source.id)
             }
         };
-        self.done.push(format!("{region} {text}"));
+        self.executed.push(format!("{region} {text}"));
     }
 }
 
@@ -229,21 +236,21 @@ fn apply(hosted: &mut ModelRegion, change: ConfChange) {
 }
 
 /// Returns the status that the region's leader reports while the stores in `dead` are down.
-pub fn info(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus {
+pub fn region_status(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus {
     let progress = hosted.region.peers.iter().filter(|peer| peer.store != hosted.leader);
     let progress = progress.map(|peer| ReplicaProgress {
         peer: peer.id,
         matched: LogIndex(hosted.matched[&peer.id]),
         applied: Some(LogIndex(hosted.matched[&peer.id])),
-        snapshot: None,
-        queue: 0,
-        silent: Duration::from_millis(if dead.contains(&peer.store.0) { 60_000 } else { 50 }),
+        snapshot_progress: None,
+        queue_progress: 0,
+        silent_for: Duration::from_millis(if dead.contains(&peer.store.0) { 60_000 } else { 50 }),
     });
     let down = hosted.region.peers.iter().filter(|peer| dead.contains(&peer.store.0));
     RegionStatus {
         down: down.map(|peer| peer.id).collect(),
         progress: progress.collect(),
-        last_index: LogIndex(hosted.last),
+        last_index: LogIndex(hosted.last_index),
         merging: hosted.merging.map(|merging| ReportedMerge {
             replicated_to_all: hosted.has_only_live_replicas(dead),
             ..merging
@@ -251,9 +258,9 @@ pub fn info(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus {
         stats: RegionStats {
             bytes: hosted.bytes,
             keys: hosted.bytes / 100,
-            written_keys: hosted.written,
+            written_keys: hosted.write_rate,
             ..RegionStats::default()
         },
-        ..led(&hosted.region, hosted.leader.0, hosted.term)
+        ..status_led_by(&hosted.region, hosted.leader.0, hosted.term)
     }
 }

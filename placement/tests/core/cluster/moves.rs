@@ -22,11 +22,11 @@ fn a_replica_moves_on_request_step_by_step() {
     let mut cluster = Cluster::settled(4, 3);
     // Store 1 leads the region.
     let id = move_replica(&mut cluster, 1, 4);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [2, 3, 4]);
     assert_eq!(cluster.learners(FIRST), [0; 0]);
     assert_eq!(
-        cluster.done,
+        cluster.executed,
         [
             "r100 add s4",
             "r100 leader s2",
@@ -37,7 +37,7 @@ fn a_replica_moves_on_request_step_by_step() {
         ]
     );
     let ended = cluster.leader.operators().ended().last().unwrap();
-    assert_eq!((ended.operator.id, ended.end.clone()), (id, OperatorOutcome::Done));
+    assert_eq!((ended.operator.id, ended.outcome.clone()), (id, OperatorOutcome::Done));
     assert!(cluster.machine.state.operators().is_empty());
     let events = cluster.events();
     for text in [
@@ -50,8 +50,8 @@ fn a_replica_moves_on_request_step_by_step() {
         assert!(events.iter().any(|event| event == text), "{text} is not among {events:?}");
     }
     // No further steps follow.
-    cluster.seconds(300);
-    assert_eq!(cluster.done.len(), 6);
+    cluster.run_seconds(300);
+    assert_eq!(cluster.executed.len(), 6);
 }
 
 #[test]
@@ -59,9 +59,9 @@ fn duplicate_orders_are_idempotent() {
     let mut cluster = Cluster::new(4, 1);
     cluster.duplicates_orders = true;
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-    let adds = cluster.done.iter().filter(|step| step.contains("add")).count();
+    let adds = cluster.executed.iter().filter(|step| step.contains("add")).count();
     assert_eq!(adds, 1);
 }
 
@@ -69,29 +69,29 @@ fn duplicate_orders_are_idempotent() {
 fn growing_to_five_voters_and_shrinking_to_three_take_one_joint_change_each() {
     let mut cluster = Cluster::new(5, 2);
     cluster.set("replicas", "5");
-    cluster.seconds(40);
+    cluster.run_seconds(40);
     cluster.assert_all_on([1, 2, 3, 4, 5]);
     let changes: Vec<&String> =
-        cluster.done.iter().filter(|step| step.starts_with("r100 enter")).collect();
+        cluster.executed.iter().filter(|step| step.starts_with("r100 enter")).collect();
     assert_eq!(changes, ["r100 enter +2 -0"]);
     assert!(cluster.events().iter().any(|event| event == "r100 s4+s5 promoted, voters 5"));
     cluster.set("replicas", "3");
-    cluster.seconds(40);
+    cluster.run_seconds(40);
     assert_eq!(cluster.voters(FIRST).len(), 3);
     assert_eq!(cluster.learners(FIRST), [0; 0]);
-    assert!(cluster.done.iter().any(|step| step == "r100 enter +0 -2"));
-    let steps = cluster.done.len();
-    cluster.seconds(300);
-    assert_eq!(cluster.done.len(), steps, "no further steps follow");
+    assert!(cluster.executed.iter().any(|step| step == "r100 enter +0 -2"));
+    let steps = cluster.executed.len();
+    cluster.run_seconds(300);
+    assert_eq!(cluster.executed.len(), steps, "no further steps follow");
 }
 
 #[test]
 fn a_lone_learner_waits_and_is_never_removed() {
     let mut cluster = Cluster::new(4, 1);
     cluster.set("replicas", "5");
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
-    cluster.seconds(3_600);
+    cluster.run_seconds(3_600);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
     let standby_event = "r100 s4 is now a standby learner: no second learner became ready in time";
     assert!(cluster.events().iter().any(|event| event == standby_event));
@@ -103,21 +103,21 @@ fn a_lone_learner_waits_and_is_never_removed() {
         "{stuck:?}"
     );
     let fifth = cluster.join(5);
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3, 4, fifth]);
 }
 
 #[test]
 fn an_analytics_replica_stays_a_learner_and_is_removed_on_request() {
     let mut cluster = Cluster::new(4, 1);
-    let analytics = MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics };
+    let analytics = MemberChange::Add { to: NodeId(4), role: ReplicaRole::PermanentLearner };
     request(&mut cluster, analytics).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.learners(FIRST), [4]);
-    cluster.seconds(600);
+    cluster.run_seconds(600);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
     request(&mut cluster, removes(4)).unwrap();
-    cluster.seconds(10);
+    cluster.run_seconds(10);
     assert_eq!(cluster.learners(FIRST), [0; 0]);
     assert_eq!(cluster.stores[&4].destroyed.len(), 1);
 }
@@ -125,16 +125,16 @@ fn an_analytics_replica_stays_a_learner_and_is_removed_on_request() {
 #[test]
 fn a_refused_move_is_rolled_back_with_the_stores_reason() {
     let mut cluster = Cluster::new(4, 1);
-    cluster.stores.get_mut(&1).unwrap().refuses = Some("a change is pending".to_owned());
+    cluster.stores.get_mut(&1).unwrap().refusal_reason = Some("a change is pending".to_owned());
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     let ended = cluster.leader.operators().ended().last().unwrap();
-    assert_eq!(ended.end, OperatorOutcome::Refused("a change is pending".to_owned()));
+    assert_eq!(ended.outcome, OperatorOutcome::Refused("a change is pending".to_owned()));
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
     let text = cluster.decisions(FIRST);
     assert!(text.iter().any(|why| why.contains("did not carry out")), "{text:?}");
-    cluster.stores.get_mut(&1).unwrap().refuses = None;
-    cluster.seconds(60);
+    cluster.stores.get_mut(&1).unwrap().refusal_reason = None;
+    cluster.run_seconds(60);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
 }
 
@@ -143,17 +143,17 @@ fn a_stuck_learner_fails_its_move_and_is_removed() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     assert_eq!(cluster.learners(FIRST), [4]);
-    cluster.seconds(90);
+    cluster.run_seconds(90);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
     let ended = cluster
         .leader
         .operators()
         .ended()
-        .find(|ended| ended.end != OperatorOutcome::Done)
+        .find(|ended| ended.outcome != OperatorOutcome::Done)
         .unwrap();
-    match &ended.end {
+    match &ended.outcome {
         OperatorOutcome::Failed(why) => assert!(why.starts_with("no progress for"), "{why}"),
         other => panic!("{other:?}"),
     }
@@ -165,11 +165,11 @@ fn no_step_is_sent_before_the_operator_is_replicated() {
     let mut cluster = Cluster::new(4, 1);
     cluster.replicates = false;
     move_replica(&mut cluster, 2, 4);
-    cluster.seconds(5);
-    assert!(cluster.done.is_empty(), "{:?}", cluster.done);
+    cluster.run_seconds(5);
+    assert!(cluster.executed.is_empty(), "{:?}", cluster.executed);
     let wait_reason = cluster.leader.operators().running().next().unwrap().waits_for.clone();
     assert_eq!(wait_reason, "the change is being replicated");
     cluster.replicates = true;
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
 }

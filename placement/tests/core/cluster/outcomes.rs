@@ -22,18 +22,19 @@ fn operator_ids(history: &EndedOperators) -> Vec<u64> {
 fn with_history() -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::settled(4, 1);
     let done = move_replica(&mut cluster, 2, 4);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     let leader = cluster.regions[&FIRST].leader.0;
-    cluster.stores.get_mut(&leader).unwrap().refuses = Some("a change is pending".to_owned());
+    cluster.stores.get_mut(&leader).unwrap().refusal_reason =
+        Some("a change is pending".to_owned());
     let refused = move_replica(&mut cluster, 3, 2);
-    cluster.seconds(60);
-    cluster.stores.get_mut(&leader).unwrap().refuses = None;
+    cluster.run_seconds(60);
+    cluster.stores.get_mut(&leader).unwrap().refusal_reason = None;
     cluster.stores.get_mut(&2).unwrap().stuck = true;
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     let cancelled = move_replica(&mut cluster, 4, 2);
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     cluster.leader.cancel(cancelled, cluster.now).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     (cluster, [done, refused, cancelled])
 }
 
@@ -46,7 +47,7 @@ fn operator_outcomes_survive_a_failover() {
     let ends: Vec<(OperatorOutcome, String, String)> = ids
         .iter()
         .map(|id| before.iter().find(|entry| entry.operator.id == *id).unwrap().clone())
-        .map(|entry| (entry.end, entry.operator.by, entry.operator.reason))
+        .map(|entry| (entry.outcome, entry.operator.proposer, entry.operator.reason))
         .collect();
     let requested = |end| (end, "request".to_owned(), "on request".to_owned());
     let refused = OperatorOutcome::Refused("a change is pending".to_owned());
@@ -59,23 +60,29 @@ fn operator_outcomes_survive_a_failover() {
         ]
     );
     let decisions = cluster.decisions(FIRST);
-    for what in [
+    for expected in [
         "request: move a replica from s2 to s4: done",
         "request: move a replica from s3 to s2: refused: a change is pending",
         "request: move a replica from s4 to s2: cancelled",
     ] {
-        assert!(decisions.iter().any(|text| text == what), "{what} is not in {decisions:#?}");
+        assert!(
+            decisions.iter().any(|text| text == expected),
+            "{expected} is not in {decisions:#?}"
+        );
     }
     // The outcomes also survive a second failover, although that leader ended no operator itself.
     cluster.failover();
     assert_eq!(ended(&cluster), before);
-    assert_eq!(cluster.machine.reloaded().ended(), cluster.machine.state.ended());
+    assert_eq!(
+        cluster.machine.reloaded().ended_operators(),
+        cluster.machine.state.ended_operators()
+    );
 }
 
 #[test]
 fn outcomes_alone_do_not_cause_a_log_entry() {
     let (cluster, _) = with_history();
-    let all = cluster.machine.state.ended().iter().cloned().collect();
+    let all = cluster.machine.state.ended_operators().iter().cloned().collect();
     let plan =
         quorate_placement::core::replicated::command::Plan { outcomes: all, ..Default::default() };
     assert!(plan.is_empty());
@@ -84,7 +91,7 @@ fn outcomes_alone_do_not_cause_a_log_entry() {
 #[test]
 fn outcomes_are_deduplicated_and_bounded() {
     let (mut cluster, _) = with_history();
-    let one = ended(&cluster).pop().unwrap();
+    let template = ended(&cluster).pop().unwrap();
     let save = |cluster: &mut Cluster, batch: Vec<EndedOperator>| {
         let plan = quorate_placement::core::replicated::command::Plan {
             outcomes: batch,
@@ -92,17 +99,17 @@ fn outcomes_are_deduplicated_and_bounded() {
         };
         cluster.machine.apply(Command::SavePlan(plan));
     };
-    let before = operator_ids(cluster.machine.state.ended());
-    save(&mut cluster, vec![one.clone()]);
-    assert_eq!(operator_ids(cluster.machine.state.ended()), before);
+    let before = operator_ids(cluster.machine.state.ended_operators());
+    save(&mut cluster, vec![template.clone()]);
+    assert_eq!(operator_ids(cluster.machine.state.ended_operators()), before);
     for id in 1..=MAX_ENDED as u64 + 10 {
-        let mut another = one.clone();
+        let mut another = template.clone();
         another.operator.id = id;
         save(&mut cluster, vec![another]);
     }
     let last: Vec<u64> = (11..=MAX_ENDED as u64 + 10).collect();
-    assert_eq!(operator_ids(cluster.machine.state.ended()), last);
-    assert_eq!(operator_ids(cluster.machine.reloaded().ended()), last);
+    assert_eq!(operator_ids(cluster.machine.state.ended_operators()), last);
+    assert_eq!(operator_ids(cluster.machine.reloaded().ended_operators()), last);
 }
 
 #[test]
@@ -110,12 +117,12 @@ fn long_messages_are_truncated_at_a_char_boundary() {
     let mut cluster = Cluster::settled(4, 1);
     let message = "ä".repeat(1_000);
     let leader = cluster.regions[&FIRST].leader.0;
-    cluster.stores.get_mut(&leader).unwrap().refuses = Some(message);
+    cluster.stores.get_mut(&leader).unwrap().refusal_reason = Some(message);
     move_replica(&mut cluster, 3, 4);
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     let entry =
-        ended(&cluster).into_iter().find(|entry| entry.end != OperatorOutcome::Done).unwrap();
-    assert_eq!(entry.end, OperatorOutcome::Refused(format!("{}…", "ä".repeat(128))));
+        ended(&cluster).into_iter().find(|entry| entry.outcome != OperatorOutcome::Done).unwrap();
+    assert_eq!(entry.outcome, OperatorOutcome::Refused(format!("{}…", "ä".repeat(128))));
     cluster.failover();
     assert!(ended(&cluster).contains(&entry));
 }
@@ -124,22 +131,24 @@ fn long_messages_are_truncated_at_a_char_boundary() {
 fn backoff_survives_a_failover() {
     let mut cluster = Cluster::new(4, 1);
     cluster.set("store.down_ms", "60000");
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     cluster.stores.get_mut(&3).unwrap().dead = true;
     let failures = |cluster: &Cluster| {
         let failed = |entry: &&EndedOperator| {
-            let to = entry.operator.goal.moves_replica().1 == Some(StoreId(4));
-            to && entry.operator.region == FIRST && matches!(entry.end, OperatorOutcome::Failed(_))
+            let targets_s4 = entry.operator.goal.moves_replica().1 == Some(StoreId(4));
+            targets_s4
+                && entry.operator.region == FIRST
+                && matches!(entry.outcome, OperatorOutcome::Failed(_))
         };
         cluster.leader.operators().ended().filter(failed).count()
     };
     while failures(&cluster) < 4 {
-        cluster.seconds(1);
+        cluster.run_seconds(1);
     }
     let backoff = |cluster: &Cluster| {
         let now_ms = cluster.leader.time_ms(cluster.now);
-        cluster.leader.operators().failed(now_ms).get(&(FIRST, StoreId(4))).copied()
+        cluster.leader.operators().failed_additions(now_ms).get(&(FIRST, StoreId(4))).copied()
     };
     // The fourth backoff is 15 s doubled three times.
     let (times, before_ms) = backoff(&cluster).unwrap();
@@ -149,31 +158,34 @@ fn backoff_survives_a_failover() {
     let (times, after_ms) = backoff(&cluster).unwrap();
     assert_eq!(times, 4, "the fifth backoff will be longer than the fourth");
     assert!((before_ms - 5_000..=before_ms).contains(&after_ms), "{before_ms}, then {after_ms}");
-    let steps_before = cluster.done.len();
-    cluster.seconds(after_ms / 1_000 - 5);
+    let steps_before = cluster.executed.len();
+    cluster.run_seconds(after_ms / 1_000 - 5);
     assert_eq!(
-        cluster.done[steps_before..].iter().filter(|step| step.contains("r100 add")).count(),
+        cluster.executed[steps_before..].iter().filter(|step| step.contains("r100 add")).count(),
         0
     );
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     assert_eq!(backoff(&cluster).map(|(times, _)| times), Some(5));
 }
 
 #[test]
 fn outcomes_are_not_replicated_until_the_cluster_version_is_raised() {
     let mut cluster = Cluster::new(4, 1);
-    cluster.machine = TestState::older(OUTCOMES_SINCE - 1, 4);
+    cluster.machine = TestState::at_version(OUTCOMES_SINCE - 1, 4);
     cluster.failover();
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     let first = move_replica(&mut cluster, 2, 4);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
-    assert_eq!(operator_ids(cluster.machine.state.ended()), [0; 0]);
+    assert_eq!(operator_ids(cluster.machine.state.ended_operators()), [0; 0]);
     cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
     // The outcomes from before the upgrade are replicated with the next log entry.
     let second = move_replica(&mut cluster, 4, 2);
-    cluster.seconds(20);
-    let known = operator_ids(cluster.machine.state.ended());
+    cluster.run_seconds(20);
+    let known = operator_ids(cluster.machine.state.ended_operators());
     assert!(known.contains(&first) && known.contains(&second), "{known:?}");
-    assert_eq!(cluster.machine.reloaded().ended(), cluster.machine.state.ended());
+    assert_eq!(
+        cluster.machine.reloaded().ended_operators(),
+        cluster.machine.state.ended_operators()
+    );
 }

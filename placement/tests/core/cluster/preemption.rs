@@ -21,7 +21,7 @@ fn set_slow_catch_up(cluster: &mut Cluster, store: u64, slow: bool) {
 
 fn lose_store_3(cluster: &mut Cluster) {
     cluster.stores.get_mut(&3).unwrap().dead = true;
-    cluster.seconds(100);
+    cluster.run_seconds(100);
 }
 
 /// Returns the stores of the voters and the stores of the learners.
@@ -36,7 +36,7 @@ fn balance(cluster: &mut Cluster, from: u64, to: u64) {
         region: FIRST,
         epoch,
         goal,
-        by: "balance-region",
+        proposer: "balance-region",
         reason: String::new(),
     };
     cluster.leader.start_operator(&cluster.machine.state, candidate, false, cluster.now).unwrap();
@@ -44,7 +44,7 @@ fn balance(cluster: &mut Cluster, from: u64, to: u64) {
 
 #[test]
 fn a_lost_voter_does_not_wait_for_a_slow_learner_that_is_being_added() {
-    for role in [ReplicaRole::Standard, ReplicaRole::Analytics] {
+    for role in [ReplicaRole::Standard, ReplicaRole::PermanentLearner] {
         let mut cluster = cluster(5);
         set_slow_catch_up(&mut cluster, 4, true);
         request(&mut cluster, MemberChange::Add { to: NodeId(4), role }).unwrap();
@@ -60,7 +60,7 @@ fn a_learner_that_is_being_added_replaces_the_lost_voter_if_no_other_store_can()
     request(&mut cluster, adds(4)).unwrap();
     lose_store_3(&mut cluster);
     set_slow_catch_up(&mut cluster, 4, false);
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     assert_eq!(replicas(&cluster), (vec![1, 2, 4], vec![]));
 }
 
@@ -68,23 +68,23 @@ fn a_learner_that_is_being_added_replaces_the_lost_voter_if_no_other_store_can()
 fn a_preempted_move_of_a_standby_keeps_the_source_replica() {
     let mut cluster = cluster(6);
     request(&mut cluster, adds(4)).unwrap();
-    cluster.seconds(400);
+    cluster.run_seconds(400);
     set_slow_catch_up(&mut cluster, 5, true);
     balance(&mut cluster, 4, 5);
     lose_store_3(&mut cluster);
-    assert_eq!(replicas(&cluster), (vec![1, 2, 4], vec![]), "{:?}", cluster.done);
+    assert_eq!(replicas(&cluster), (vec![1, 2, 4], vec![]), "{:?}", cluster.executed);
 }
 
 #[test]
 fn a_cancelled_move_of_a_learner_keeps_the_source_replica() {
     let mut cluster = cluster(5);
-    let add = MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics };
+    let add = MemberChange::Add { to: NodeId(4), role: ReplicaRole::PermanentLearner };
     request(&mut cluster, add).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     set_slow_catch_up(&mut cluster, 5, true);
     let id = request(&mut cluster, moves(4, 5)).unwrap();
-    cluster.seconds(10);
+    cluster.run_seconds(10);
     cluster.leader.cancel(id, cluster.now).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(replicas(&cluster), (vec![1, 2, 3], vec![4]));
 }

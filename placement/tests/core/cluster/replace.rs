@@ -10,12 +10,12 @@ use super::{Cluster, FIRST};
 
 /// Replaces a dead store. Returns its replica count and the reasons why some cannot go to `new`.
 fn replace(cluster: &mut Cluster, old: u64, new: u64) -> Result<(u64, Vec<String>), String> {
-    let (known, now) = (&cluster.machine.state, cluster.now);
+    let (cluster_state, now) = (&cluster.machine.state, cluster.now);
     let (old, new) = (StoreId(old), StoreId(new));
-    let replacement = cluster.leader.replace_store(known, old, new, now);
-    let replacement = replacement.map_err(|refused| refused.to_string())?;
+    let replacement = cluster.leader.replace_store(cluster_state, old, new, now);
+    let replacement = replacement.map_err(|refusal| refusal.to_string())?;
     let reasons =
-        replacement.elsewhere.iter().map(|(region, why)| format!("{region}: {new} {why}"));
+        replacement.ineligible_regions.iter().map(|(region, why)| format!("{region}: {new} {why}"));
     let reasons = reasons.collect();
     assert_eq!(cluster.machine.apply(replacement.command), CommandOutcome::Done);
     Ok((replacement.replicas, reasons))
@@ -23,7 +23,7 @@ fn replace(cluster: &mut Cluster, old: u64, new: u64) -> Result<(u64, Vec<String
 
 fn kill_store(cluster: &mut Cluster, store: u64) {
     cluster.stores.get_mut(&store).unwrap().dead = true;
-    cluster.seconds(30);
+    cluster.run_seconds(30);
 }
 
 #[test]
@@ -31,10 +31,10 @@ fn all_voters_move_to_the_named_replacement() {
     let mut cluster = Cluster::settled(6, 6);
     kill_store(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     // The choice of replacement is replicated.
     cluster.failover();
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     cluster.assert_all_on([1, 2, 5]);
     assert_eq!(state(&cluster, 3), StoreState::Left);
 }
@@ -43,11 +43,11 @@ fn all_voters_move_to_the_named_replacement() {
 fn the_replacement_gets_no_second_replica_of_a_region() {
     let mut cluster = Cluster::settled(6, 6);
     move_replica(&mut cluster, 2, 5);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     kill_store(&mut cluster, 3);
     let reasons = vec!["r100: s5 has a replica already".to_owned()];
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, reasons)));
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     let voters = cluster.voters(FIRST);
     assert!(voters == [1, 4, 5] || voters == [1, 5, 6] || voters == [1, 2, 5], "{voters:?}");
     for region in 101..=106 {
@@ -65,7 +65,7 @@ fn a_replacement_does_not_reduce_isolation() {
     let (replicas, reasons) = replace(&mut cluster, 3, 5).unwrap();
     assert_eq!((replicas, reasons.len()), (7, 7));
     assert_eq!(reasons[0], "r100: s5 would reduce replica isolation by zone");
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     cluster.assert_all_on([1, 2, 4]);
 }
 
@@ -77,7 +77,7 @@ fn voters_go_elsewhere_if_the_replacement_is_full() {
     let (_, reasons) = replace(&mut cluster, 3, 5).unwrap();
     assert_eq!(reasons.len(), 7);
     assert_eq!(reasons[0], "r100: s5 has 1 of 1024 MiB free");
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     for region in 100..=106 {
         let voters = cluster.voters(RegionId(region));
         assert!(!voters.contains(&3) && !voters.contains(&5), "r{region}: {voters:?}");
@@ -90,7 +90,7 @@ fn a_busy_replacement_store_is_waited_for() {
     cluster.set("store_limit.arriving", "1");
     kill_store(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
-    cluster.seconds(300);
+    cluster.run_seconds(300);
     cluster.assert_all_on([1, 2, 5]);
 }
 
@@ -104,24 +104,24 @@ fn refusals_suggest_a_remedy() {
         (9, "s9 is not known to this cluster"),
         (3, "s3 is not up, or is the store being replaced: name a store that is up"),
     ] {
-        let refused = replace(&mut cluster, 3, with).unwrap_err();
-        assert!(refused.starts_with(message), "{refused}");
+        let refusal = replace(&mut cluster, 3, with).unwrap_err();
+        assert!(refusal.starts_with(message), "{refusal}");
     }
     kill_store(&mut cluster, 5);
-    let refused = replace(&mut cluster, 3, 5).unwrap_err();
-    assert!(refused.starts_with("s5 is not up"), "{refused}");
+    let refusal = replace(&mut cluster, 3, 5).unwrap_err();
+    assert!(refusal.starts_with("s5 is not up"), "{refusal}");
     assert_eq!(state(&cluster, 3), StoreState::Suspect, "nothing has changed");
 }
 
 #[test]
 fn naming_a_replacement_needs_a_newer_cluster_version() {
     let mut cluster = Cluster::settled(6, 6);
-    cluster.machine = crate::support::TestState::older(OUTCOMES_SINCE - 1, 6);
+    cluster.machine = crate::support::TestState::at_version(OUTCOMES_SINCE - 1, 6);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.failover();
     kill_store(&mut cluster, 3);
-    let refused = replace(&mut cluster, 3, 5).unwrap_err();
-    assert!(refused.contains("until then `quorate store remove --dead`"), "{refused}");
+    let refusal = replace(&mut cluster, 3, 5).unwrap_err();
+    assert!(refusal.contains("until then `quorate store remove --dead`"), "{refusal}");
     cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
 }

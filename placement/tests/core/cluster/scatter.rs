@@ -15,7 +15,7 @@ fn after_split(stores: u64, regions: u64) -> Cluster {
     for hosted in cluster.regions.values_mut() {
         (hosted.leader, hosted.term) = (StoreId(1), hosted.term + 1);
     }
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     cluster
 }
 
@@ -38,7 +38,7 @@ fn scatter(cluster: &mut Cluster, ids: Range<u64>, group: &str) {
         }
         cluster.tick();
     }
-    panic!("not scattered: {:?}", cluster.done);
+    panic!("not scattered: {:?}", cluster.executed);
 }
 
 /// Returns each store's voter count and leader count among these regions.
@@ -79,9 +79,9 @@ fn scattering_a_balanced_group_moves_nothing() {
     let mut cluster = after_split(3, 9);
     scatter(&mut cluster, 100..109, "");
     assert_eq!(counts(&cluster, 100..109).1, [3, 3, 3]);
-    assert_eq!(cluster.done.len(), 6, "{:?}", cluster.done);
+    assert_eq!(cluster.executed.len(), 6, "{:?}", cluster.executed);
     scatter(&mut cluster, 100..109, "");
-    assert_eq!(cluster.done.len(), 6);
+    assert_eq!(cluster.executed.len(), 6);
 }
 
 #[test]
@@ -89,13 +89,13 @@ fn a_dead_or_full_store_gets_nothing_and_delays_nothing() {
     let mut cluster = after_split(5, 6);
     cluster.stores.get_mut(&4).unwrap().full = true;
     cluster.stores.get_mut(&5).unwrap().dead = true;
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     scatter(&mut cluster, 100..106, "");
     assert_eq!(counts(&cluster, 100..106), (vec![6, 6, 6, 0, 0], vec![2, 2, 2, 0, 0]));
 
     let mut cluster = after_split(4, 6);
     cluster.stores.get_mut(&3).unwrap().dead = true;
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     scatter(&mut cluster, 100..106, "");
     assert_eq!(counts(&cluster, 100..106), (vec![6, 6, 6, 0], vec![3, 3, 0, 0]));
 }
@@ -106,14 +106,14 @@ fn a_scatter_can_be_cancelled_and_has_a_deadline() {
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     assert!(!cluster.leader.scatter(RegionId(999), "", cluster.now));
     request(&mut cluster, 100..108, "");
-    cluster.until("r100 add s4");
+    cluster.run_until("r100 add s4");
     let operator = cluster.leader.operators().of(RegionId(100)).unwrap().id;
     cluster.leader.cancel(operator, cluster.now).unwrap();
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(status(&cluster, 100), ScatterStatus::Ended(OperatorOutcome::Cancelled));
-    assert_eq!(cluster.done.iter().filter(|step| *step == "r100 add s4").count(), 1);
+    assert_eq!(cluster.executed.iter().filter(|step| *step == "r100 add s4").count(), 1);
     assert_eq!(status(&cluster, 101), ScatterStatus::Running);
-    cluster.seconds(DEADLINE.as_secs());
+    cluster.run_seconds(DEADLINE.as_secs());
     let scatter = &cluster.leader.schedulers().scatter;
     assert!((100..108).all(|id| scatter.status(RegionId(id)) != Some(ScatterStatus::Running)));
 }

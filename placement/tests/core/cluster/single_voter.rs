@@ -14,7 +14,8 @@ fn cluster(stores: u64, regions: u64) -> Cluster {
     cluster.set("replicas", "1");
     let all_have_one_voter = |cluster: &Cluster| {
         let mut all = cluster.regions.values();
-        all.all(|one| one.region.peers.len() == 1) && cluster.leader.operators().iter().count() == 0
+        all.all(|hosted| hosted.region.peers.len() == 1)
+            && cluster.leader.operators().iter().count() == 0
     };
     for _ in 0..1_200 {
         if all_have_one_voter(&cluster) {
@@ -22,9 +23,9 @@ fn cluster(stores: u64, regions: u64) -> Cluster {
         }
         cluster.tick();
     }
-    assert!(all_have_one_voter(&cluster), "{:?}", cluster.done);
-    cluster.seconds(1);
-    cluster.done.clear();
+    assert!(all_have_one_voter(&cluster), "{:?}", cluster.executed);
+    cluster.run_seconds(1);
+    cluster.executed.clear();
     cluster
 }
 
@@ -34,13 +35,13 @@ fn sole_voter_store(cluster: &Cluster) -> u64 {
 }
 
 fn assert_moved(cluster: &Cluster, from: u64, to: u64, context: &str) {
-    let context = format!("{context}: {:?}", cluster.done);
+    let context = format!("{context}: {:?}", cluster.executed);
     assert_eq!(cluster.voters(FIRST), [to], "{context}");
     assert_eq!(cluster.regions[&FIRST].region.peers.len(), 1, "{context}");
     assert_eq!(cluster.regions[&FIRST].leader.0, to, "{context}");
     let destroys = format!("r100 s{from} destroys");
-    assert!(cluster.done.iter().any(|step| step.starts_with(&destroys)), "{context}");
-    let adds = cluster.done.iter().filter(|step| step.contains("r100 add")).count();
+    assert!(cluster.executed.iter().any(|step| step.starts_with(&destroys)), "{context}");
+    let adds = cluster.executed.iter().filter(|step| step.contains("r100 add")).count();
     assert_eq!(adds, 1, "{context}");
     assert!(cluster.machine.state.operators().is_empty(), "{context}");
 }
@@ -50,9 +51,9 @@ fn sole_voter_moves_on_request_step_by_step() {
     let mut cluster = cluster(4, 1);
     let from = sole_voter_store(&cluster);
     move_replica(&mut cluster, from, 4);
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     let steps = ["r100 add s4", "r100 enter +1 -1", "r100 leader s4", "r100 leave", "r100 remove"];
-    assert_eq!(cluster.done[..5], steps);
+    assert_eq!(cluster.executed[..5], steps);
     assert_moved(&cluster, from, 4, "on request");
     let promoted = format!("r100 s4 promoted in place of s{from}, voters 1");
     assert!(cluster.events().contains(&promoted), "{:?}", cluster.events());
@@ -64,11 +65,11 @@ fn a_store_with_only_sole_voters_is_removed() {
     let leaving = sole_voter_store(&cluster);
     let hosts = |cluster: &Cluster| {
         let regions = cluster.regions.values();
-        regions.filter(|one| one.region.peer_on(StoreId(leaving)).is_some()).count()
+        regions.filter(|hosted| hosted.region.peer_on(StoreId(leaving)).is_some()).count()
     };
     let replicas = hosts(&cluster) as u64;
     assert_eq!(remove(&mut cluster, leaving, false, false), Ok(replicas));
-    cluster.seconds(180);
+    cluster.run_seconds(180);
     assert_eq!((hosts(&cluster), state(&cluster, leaving)), (0, StoreState::Left));
     for region in 100..=106 {
         assert_eq!(cluster.voters(RegionId(region)).len(), 1, "r{region}");
@@ -83,7 +84,7 @@ fn sole_voter_stays_if_there_is_no_other_store() {
         cluster.stores.get_mut(&store).unwrap().dead = true;
     }
     cluster.set("store.down_ms", "60000");
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     let refused = remove(&mut cluster, from, false, false).unwrap_err();
     assert!(refused.contains("no other store is up that could take the one on"), "{refused}");
     let refused = request(&mut cluster, removes(from)).unwrap_err();
@@ -95,8 +96,12 @@ fn a_lost_sole_voter_is_not_replaced() {
     let mut cluster = cluster(4, 1);
     let from = sole_voter_store(&cluster);
     cluster.stores.get_mut(&from).unwrap().dead = true;
-    cluster.seconds(4_000);
-    assert!(cluster.done.iter().all(|step| !step.starts_with("r100")), "{:?}", cluster.done);
+    cluster.run_seconds(4_000);
+    assert!(
+        cluster.executed.iter().all(|step| !step.starts_with("r100")),
+        "{:?}",
+        cluster.executed
+    );
     assert_eq!(cluster.voters(FIRST), [from]);
 }
 
@@ -117,8 +122,9 @@ fn sole_voter_moves_despite_a_failover_at_every_step() {
     let from = sole_voter_store(&cluster);
     move_replica(&mut cluster, from, 4);
     // Destroy orders are repeated once per term, so do not count them.
-    let steps =
-        |cluster: &Cluster| cluster.done.iter().filter(|step| !step.contains("destroys")).count();
+    let steps = |cluster: &Cluster| {
+        cluster.executed.iter().filter(|step| !step.contains("destroys")).count()
+    };
     let mut seen = 0;
     for _ in 0..600 {
         cluster.tick();
@@ -127,7 +133,7 @@ fn sole_voter_moves_despite_a_failover_at_every_step() {
             cluster.failover();
         }
     }
-    assert_eq!(seen, 5, "{:?}", cluster.done);
+    assert_eq!(seen, 5, "{:?}", cluster.executed);
     assert_moved(&cluster, from, 4, "failover at every step");
 }
 
@@ -161,14 +167,14 @@ fn joint_configuration_waits_for_either_store() {
         let mut cluster = cluster(4, 1);
         let from = sole_voter_store(&cluster);
         move_replica(&mut cluster, from, 4);
-        cluster.until("r100 enter +1 -1");
+        cluster.run_until("r100 enter +1 -1");
         let dead = if victim == "the old store" { from } else { 4 };
         cluster.stores.get_mut(&dead).unwrap().dead = true;
-        let steps = cluster.done.len();
-        cluster.seconds(300);
-        assert_eq!(cluster.done.len(), steps, "{victim}: {:?}", cluster.done);
+        let steps = cluster.executed.len();
+        cluster.run_seconds(300);
+        assert_eq!(cluster.executed.len(), steps, "{victim}: {:?}", cluster.executed);
         cluster.stores.get_mut(&dead).unwrap().dead = false;
-        cluster.seconds(60);
+        cluster.run_seconds(60);
         assert_moved(&cluster, from, 4, victim);
     }
 }

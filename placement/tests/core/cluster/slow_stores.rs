@@ -1,4 +1,5 @@
-//! Tests that leaders leave a store with a slow disk and return, and that nothing else moves them.
+//! Tests that leaders move off a store with a slow disk and return once it recovers, and that brief
+//! or cluster-wide slowness moves no leader.
 
 use quorate_placement::core::leader::TransferRefusal;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome};
@@ -86,7 +87,11 @@ impl ProbedCluster {
 
     /// Returns the number of executed orders, without those of the sentinel region.
     fn moves(&self) -> usize {
-        self.cluster.done.iter().filter(|order| !order.starts_with(&SENTINEL.to_string())).count()
+        self.cluster
+            .executed
+            .iter()
+            .filter(|order| !order.starts_with(&SENTINEL.to_string()))
+            .count()
     }
 
     fn slow(&self) -> Vec<u64> {
@@ -104,7 +109,7 @@ fn first_disk_latency(millis: u64) -> impl Fn(u64, u64) -> u64 {
 }
 
 /// Returns the duration of an fsync at `at` on a disk that stalls for `stall` in every `period`.
-fn stalling(at: u64, stall: u64, period: u64) -> u64 {
+fn fsync_duration(at: u64, stall: u64, period: u64) -> u64 {
     stall.saturating_sub(at % period).max(1)
 }
 
@@ -133,7 +138,7 @@ fn the_leader_of_the_sentinel_region_leaves_a_slow_store() {
 fn a_failed_eviction_is_retried_within_seconds() {
     let mut probed = ProbedCluster::new(3);
     let store = probed.cluster.stores.get_mut(&1).unwrap();
-    (store.delays_all_orders, store.held) = (true, Some(Vec::new()));
+    (store.delays_all_orders, store.held_merge_orders) = (true, Some(Vec::new()));
     let has_failed = (0..30).any(|_| {
         probed.run(1, first_disk_latency(100));
         probed.cluster.leader.operators().ended().next().is_some()
@@ -166,10 +171,10 @@ fn a_slow_store_is_explained_and_refused_as_a_target() {
 #[test]
 fn an_intermittent_stall_moves_leaders_once() {
     let mut probed = ProbedCluster::new(3);
-    let disks = |store, at| if store == 1 { stalling(at, 500, 3_000) } else { 1 };
+    let disks = |store, at| if store == 1 { fsync_duration(at, 500, 3_000) } else { 1 };
     probed.run(18, disks);
     assert_eq!(probed.leaders(), [0, 15, 15]);
-    probed.run(300, |store, at| if store == 1 { stalling(at, 500, 8_000) } else { 1 });
+    probed.run(300, |store, at| if store == 1 { fsync_duration(at, 500, 8_000) } else { 1 });
     assert_eq!(probed.moves(), 10);
 }
 
@@ -183,11 +188,14 @@ fn nothing_moves_unless_a_minority_is_slow_for_a_while() {
             2 | 3 if (3_000..33_000).contains(&at) => 1_000,
             _ => 1,
         }),
-        ("all stall repeatedly", |_, at| stalling(at, 1_200, 4_300)),
+        ("all stall repeatedly", |_, at| fsync_duration(at, 1_200, 4_300)),
         ("all are slow, unequally", |store, _| 100 * store),
         ("two of three are slow", |store, _| if store == 3 { 1 } else { 100 }),
         ("one is slow and one hangs", |store, _| [100, 50_000, 1][store as usize - 1]),
-        ("one hangs once", |store, at| if store == 1 { stalling(at, 20_000, 99_000) } else { 1 }),
+        (
+            "one hangs once",
+            |store, at| if store == 1 { fsync_duration(at, 20_000, 99_000) } else { 1 },
+        ),
         ("one is briefly slow", |store, at| if store == 1 && at < 3_000 { 100 } else { 1 }),
         ("one is slower, but fast enough", |store, _| if store == 1 { 9 } else { 1 }),
     ];
@@ -217,7 +225,7 @@ fn a_silent_store_does_not_count_as_fast() {
 }
 
 #[test]
-fn a_slow_store_does_not_recover_because_the_others_stall_too() {
+fn a_slow_store_does_not_count_as_recovered_when_the_others_stall_too() {
     let mut probed = ProbedCluster::with_slow_store();
     probed.run(90, |_, _| 1_000);
     assert_eq!((probed.slow(), probed.moves()), (vec![1], 10));
@@ -236,7 +244,7 @@ fn failovers_neither_return_leaders_nor_repeat_the_warning() {
     for _ in 0..3 {
         probed.cluster.failover();
         // Region reports arrive before the first latencies.
-        probed.cluster.seconds(5);
+        probed.cluster.run_seconds(5);
         probed.run(40, first_disk_latency(100));
     }
     assert_eq!((probed.moves(), probed.events().len()), (10, 1));
@@ -291,7 +299,7 @@ fn extreme_latencies_and_settings_do_not_overflow() {
                 DiskLatencyReport { store_id, fsync_us, running_us: micros, cluster_id: 0 };
             cluster.leader.report_disk_latency(&report, cluster.now);
         }
-        cluster.seconds(1);
+        cluster.run_seconds(1);
     }
     assert_eq!(probed.slow(), [1]);
 }

@@ -9,7 +9,7 @@ use quorate_proto::{RegionId, Role, StoreId};
 
 use super::moves::move_replica;
 use super::{Cluster, FIRST, model};
-use crate::support::joining;
+use crate::support::store_join_request;
 
 /// Starts a store's removal, or cancels it, and returns the store's replica count. `dead` is the
 /// CLI's `--dead`: the store will not return.
@@ -38,12 +38,12 @@ pub fn removal_blocker(cluster: &Cluster, store: u64) -> String {
 fn a_store_that_is_silent_for_long_is_replaced() {
     let mut cluster = Cluster::new(4, 3);
     cluster.set("store.down_ms", "60000");
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     cluster.stores.get_mut(&2).unwrap().dead = true;
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     assert_eq!(state(&cluster, 2), StoreState::Suspect);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3], "the store may return");
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
     for text in
@@ -53,7 +53,7 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     }
     // After it returns, the store is up again.
     cluster.stores.get_mut(&2).unwrap().dead = false;
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     assert_eq!(state(&cluster, 2), StoreState::Up);
 }
 
@@ -63,19 +63,19 @@ fn removal_moves_leaders_first_and_rejoining_is_refused() {
     assert_eq!(removal_blocker(&cluster, 1), "");
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(7));
     assert_eq!(removal_blocker(&cluster, 1), "it still has replicas of regions such as r100");
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(removal_blocker(&cluster, 1), "");
     cluster.assert_all_on([2, 3, 4]);
-    let first_add = cluster.done.iter().position(|step| step.contains("add")).unwrap();
-    let leaders = cluster.done.iter().filter(|step| step.contains("leader")).count();
+    let first_add = cluster.executed.iter().position(|step| step.contains("add")).unwrap();
+    let leaders = cluster.executed.iter().filter(|step| step.contains("leader")).count();
     let before_first_add =
-        cluster.done[..first_add].iter().filter(|step| step.contains("leader")).count();
+        cluster.executed[..first_add].iter().filter(|step| step.contains("leader")).count();
     // The third transfer is the sentinel's: its leader is not evicted, but moves with its replica.
-    assert_eq!((leaders, before_first_add), (3, 2), "leaders go first: {:?}", cluster.done);
+    assert_eq!((leaders, before_first_add), (3, 2), "leaders go first: {:?}", cluster.executed);
     assert_eq!(state(&cluster, 1), StoreState::Left);
     assert_eq!(cluster.stores[&1].destroyed.len(), 7);
     assert!(cluster.events().iter().any(|event| event == "s1 has left"));
-    let rejoin = joining(1);
+    let rejoin = store_join_request(1);
     let rejoin = quorate_placement::core::replicated::command::StoreJoinRequest {
         store: Some(StoreId(1)),
         ..rejoin
@@ -107,9 +107,9 @@ fn a_removal_that_cannot_finish_is_refused() {
     let fourth = cluster.join(4);
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(2));
     assert!(remove(&mut cluster, 3, false, false).is_err(), "only one of four stores may leave");
-    let needed = remove(&mut cluster, fourth, false, false).unwrap_err();
+    let error = remove(&mut cluster, fourth, false, false).unwrap_err();
     assert_eq!(
-        needed,
+        error,
         format!(
             "s{fourth} cannot leave: the voter of r100 on s2, which is leaving or down, would have no other \
          store to move to; add a store first"
@@ -128,7 +128,7 @@ fn a_store_counts_as_leaving_once_its_removal_is_approved() {
     assert!(cluster.leader.remove_store(state, StoreId(2), false, false, now).is_ok());
     assert!(cluster.leader.remove_store(state, StoreId(3), false, false, now).is_err());
     // The removal of s2 is never replicated, so its approval expires.
-    cluster.seconds(20);
+    cluster.run_seconds(20);
     assert_eq!(remove(&mut cluster, 3, false, false), Ok(2));
 }
 
@@ -139,9 +139,9 @@ fn removal_waits_for_an_incoming_replica() {
     remove(&mut cluster, 4, false, false).unwrap();
     cluster.tick();
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
-    cluster.seconds(120);
+    cluster.run_seconds(120);
     assert_eq!(state(&cluster, 4), StoreState::Left);
-    assert!(!cluster.voters(FIRST).contains(&4), "{:?}", cluster.done);
+    assert!(!cluster.voters(FIRST).contains(&4), "{:?}", cluster.executed);
     assert_eq!(cluster.learners(FIRST), [0; 0]);
 }
 
@@ -150,12 +150,12 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
     for order_arrives in [true, false] {
         let mut cluster = Cluster::settled(4, 1);
         let model = cluster.stores.get_mut(&1).unwrap();
-        (model.delays_all_orders, model.held) = (true, Some(Vec::new()));
+        (model.delays_all_orders, model.held_merge_orders) = (true, Some(Vec::new()));
         move_replica(&mut cluster, 3, 4);
         cluster.stores.get_mut(&4).unwrap().dead = true;
-        cluster.leader.disconnected(StoreId(4));
+        cluster.leader.on_disconnected(StoreId(4));
         remove(&mut cluster, 4, false, true).unwrap();
-        cluster.seconds(35);
+        cluster.run_seconds(35);
         assert!(cluster.events().iter().any(|event| event.contains("rolled back")));
         assert_eq!(state(&cluster, 4), StoreState::Leaving);
         assert_eq!(
@@ -165,7 +165,7 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
         );
         let model = cluster.stores.get_mut(&1).unwrap();
         model.delays_all_orders = false;
-        let held = model.held.take().unwrap();
+        let held = model.held_merge_orders.take().unwrap();
         assert!(!held.is_empty(), "no order was sent");
         if order_arrives {
             held.into_iter().for_each(|order| cluster.deliver(StoreId(1), order));
@@ -173,7 +173,7 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
             cluster.tick();
             assert_eq!(state(&cluster, 4), StoreState::Leaving);
         }
-        cluster.seconds(40);
+        cluster.run_seconds(40);
         assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
         assert_eq!(state(&cluster, 4), StoreState::Left);
     }
@@ -183,12 +183,12 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
 fn removal_waits_until_both_halves_of_a_split_are_reported() {
     let mut cluster = Cluster::settled(4, 1);
     let model = cluster.stores.get_mut(&1).unwrap();
-    (model.delays_all_orders, model.held) = (true, Some(Vec::new()));
+    (model.delays_all_orders, model.held_merge_orders) = (true, Some(Vec::new()));
     move_replica(&mut cluster, 3, 4);
     remove(&mut cluster, 4, false, false).unwrap();
     // The region splits, and another store leads the new region. The parent's leader has added the
     // replica but sends no report.
-    let mut half = model::info(&cluster.regions[&FIRST], &BTreeSet::new());
+    let mut half = model::region_status(&cluster.regions[&FIRST], &BTreeSet::new());
     half.region.id = RegionId(900);
     half.region.range.end = "k".into();
     half.region.epoch.version += 1;
@@ -196,8 +196,8 @@ fn removal_waits_until_both_halves_of_a_split_are_reported() {
     let mut report = cluster.make_report(2, &[], false, Vec::new());
     report.regions.push(half);
     cluster.stores.get_mut(&1).unwrap().dead = true;
-    cluster.take_report(report);
-    cluster.seconds(10);
+    cluster.deliver_report(report);
+    cluster.run_seconds(10);
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
     assert!(!removal_blocker(&cluster, 4).is_empty());
 }
@@ -214,11 +214,15 @@ fn a_running_move_does_not_block_removal() {
     while !is_joint(&cluster) {
         cluster.tick();
         ticks += 1;
-        assert!(ticks < 600, "the move never reached its joint configuration: {:?}", cluster.done);
+        assert!(
+            ticks < 600,
+            "the move never reached its joint configuration: {:?}",
+            cluster.executed
+        );
     }
     // All four stores have a replica now, but the move frees s3, which can then take s1's voter.
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(2));
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(cluster.voters(FIRST), [2, 3, 4]);
     assert_eq!(state(&cluster, 1), StoreState::Left);
 }
@@ -230,7 +234,7 @@ fn all_stores_are_exchanged_for_others_at_once() {
         assert_eq!(remove(&mut cluster, store, false, false), Ok(7));
     }
     // All voters are on leaving stores, and one of them must lead.
-    cluster.seconds(240);
+    cluster.run_seconds(240);
     cluster.assert_all_on([4, 5, 6]);
     for store in 1..=3 {
         assert_eq!(state(&cluster, store), StoreState::Left);
@@ -242,10 +246,10 @@ fn a_removal_can_be_cancelled() {
     let mut cluster = Cluster::settled(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     remove(&mut cluster, 2, false, false).unwrap();
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(state(&cluster, 2), StoreState::Leaving);
     remove(&mut cluster, 2, true, false).unwrap();
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     assert_eq!(state(&cluster, 2), StoreState::Up);
 }
 
@@ -257,9 +261,9 @@ fn a_dead_store_is_not_waited_for() {
         "s2 is alive: stop it first, or remove it without `--dead` so it serves while draining"
     );
     cluster.stores.get_mut(&2).unwrap().dead = true;
-    cluster.leader.disconnected(StoreId(2));
+    cluster.leader.on_disconnected(StoreId(2));
     remove(&mut cluster, 2, false, true).unwrap();
-    cluster.seconds(30);
+    cluster.run_seconds(30);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert_eq!(state(&cluster, 2), StoreState::Left);
     let persisted_state = cluster.machine.state.stores()[&StoreId(2)].persisted_state;
@@ -279,14 +283,14 @@ fn a_lost_quorum_raises_an_event_and_starts_no_operator() {
     for store in [2, 3] {
         cluster.stores.get_mut(&store).unwrap().dead = true;
     }
-    cluster.seconds(40);
+    cluster.run_seconds(40);
     let lost = "r100 lost its quorum: 1 of 3 voters are alive";
     assert!(cluster.events().iter().any(|event| event == lost), "{:?}", cluster.events());
-    assert!(cluster.done.is_empty());
+    assert!(cluster.executed.is_empty());
     for store in [2, 3] {
         cluster.stores.get_mut(&store).unwrap().dead = false;
     }
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     let all_alive = "r100 has a quorum again: 3 of 3 voters are alive";
     let two_alive = "r100 has a quorum again: 2 of 3 voters are alive";
     assert!(cluster.events().iter().any(|event| event == all_alive || event == two_alive));
@@ -314,7 +318,7 @@ pub fn label(cluster: &mut Cluster, store: u64, labels: &[(&str, &str)]) {
     let rejoin = quorate_placement::core::replicated::command::StoreJoinRequest {
         store: Some(StoreId(store)),
         labels: labels.collect(),
-        ..joining(store)
+        ..store_join_request(store)
     };
     let response = cluster.machine.apply(Command::JoinStore(rejoin));
     assert!(matches!(response, CommandOutcome::Joined(_)), "{response:?}");
@@ -327,7 +331,7 @@ fn removal_is_refused_if_the_rules_allow_no_other_store() {
         label(&mut cluster, store, &[("zone", zone)]);
     }
     cluster.set("placement.rules", "1 voter where zone=a; 2 voters where zone=b");
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     assert_eq!(
         remove(&mut cluster, 1, false, false).unwrap_err(),
         "s1 cannot leave: no other store may take its voter of r100, where the rules are `1 voter \
@@ -337,7 +341,7 @@ fn removal_is_refused_if_the_rules_allow_no_other_store() {
     );
     // The voters on the other stores can move to s4.
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(2));
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
 }
 
@@ -345,11 +349,11 @@ fn removal_is_refused_if_the_rules_allow_no_other_store() {
 fn removal_does_not_move_replicas_to_a_full_store() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().full = true;
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     let refused = remove(&mut cluster, 2, false, false).unwrap_err();
     assert!(refused.contains("s4 has 1 of 1024 MiB free"), "{refused}");
     cluster.stores.get_mut(&4).unwrap().full = false;
-    cluster.seconds(2);
+    cluster.run_seconds(2);
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(2));
 }
 
@@ -357,15 +361,15 @@ fn removal_does_not_move_replicas_to_a_full_store() {
 fn a_leaving_store_drops_its_surplus_voter() {
     let mut cluster = Cluster::new(5, 1);
     cluster.set("replicas", "5");
-    cluster.seconds(40);
+    cluster.run_seconds(40);
     assert_eq!(cluster.voters(FIRST).len(), 5);
     // No other store can take the voter: all have a replica already.
     let persisted_state = PersistedStoreState::Leaving { dead: false, to: None };
     cluster.machine.apply(Command::ChangeStore { store: StoreId(5), persisted_state });
-    cluster.seconds(5);
+    cluster.run_seconds(5);
     assert_eq!(cluster.voters(FIRST).len(), 5);
     cluster.set("replicas", "3");
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!((cluster.voters(FIRST).len(), state(&cluster, 5)), (3, StoreState::Left));
 }
 
@@ -375,19 +379,19 @@ fn a_delayed_empty_report_does_not_complete_a_removal() {
     // Delay for minutes a report that says the store is empty.
     let delayed_report = cluster.make_report(4, &[], false, Vec::new());
     move_replica(&mut cluster, 3, 4);
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
     // One removed replica stays on its disk.
     cluster.stores.get_mut(&4).unwrap().unlisted_replicas = 1;
     remove(&mut cluster, 4, false, false).unwrap();
-    cluster.seconds(60);
+    cluster.run_seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
     let expected_blocker = "it still has 1 replica that no region lists";
     assert_eq!(removal_blocker(&cluster, 4), expected_blocker);
-    cluster.take_report(delayed_report);
+    cluster.deliver_report(delayed_report);
     cluster.replicate();
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
     cluster.stores.get_mut(&4).unwrap().unlisted_replicas = 0;
-    cluster.seconds(3);
+    cluster.run_seconds(3);
     assert_eq!(state(&cluster, 4), StoreState::Left);
 }

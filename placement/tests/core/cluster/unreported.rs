@@ -14,14 +14,14 @@ fn leaves_once_reported(mut cluster: Cluster, reason: &str) {
     let leaderless = cluster.regions.remove(&FIRST).unwrap();
     cluster.failover();
     cluster.stores.get_mut(&4).unwrap().dead = true;
-    cluster.leader.disconnected(StoreId(4));
+    cluster.leader.on_disconnected(StoreId(4));
     remove(&mut cluster, 4, false, true).unwrap();
-    cluster.seconds(10);
+    cluster.run_seconds(10);
     assert_eq!(state(&cluster, 4), StoreState::Leaving);
     let text = removal_blocker(&cluster, 4);
     assert!(text.contains(reason), "{text}");
     cluster.regions.insert(FIRST, leaderless);
-    cluster.seconds(180);
+    cluster.run_seconds(180);
     assert_eq!(state(&cluster, 4), StoreState::Left);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
 }
@@ -31,7 +31,7 @@ fn the_next_leader_knows_where_a_replica_has_moved() {
     let mut cluster = Cluster::new(4, 1);
     cluster.machine.apply(Command::SaveRegions(cluster.leader.to_save(usize::MAX)));
     move_replica(&mut cluster, 3, 4);
-    cluster.seconds(600);
+    cluster.run_seconds(600);
     assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
     leaves_once_reported(cluster, "such as r100");
 }

@@ -11,7 +11,7 @@ use quorate_wire::pdpb::{self, ErrorType, OperatorStatus};
 
 use super::TestMember;
 use super::key_lookup::with_boundaries;
-use crate::support::joining;
+use crate::support::store_join_request;
 
 fn error(header: Option<pdpb::ResponseHeader>) -> pdpb::Error {
     header.unwrap().error.unwrap()
@@ -22,27 +22,30 @@ fn query_region_agrees_with_the_single_lookups() {
     let mut node = with_boundaries(&[b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec()]);
     let plain = [&b""[..], b"c", b"a", b"zz", b"b", b"c"];
     let hints = EncodingHints { memcomparable: true, ..EncodingHints::default() };
-    for form in [KeyEncoding::Plain, KeyEncoding::Guessed(hints)] {
-        let key = |key: &[u8]| if form == KeyEncoding::Plain { key.to_vec() } else { encode(key) };
+    for encoding in [KeyEncoding::Plain, KeyEncoding::Guessed(hints)] {
+        let key =
+            |key: &[u8]| if encoding == KeyEncoding::Plain { key.to_vec() } else { encode(key) };
         let keys: Vec<bytes::Bytes> = plain.map(|it| key(it).into()).into();
         let (prev_keys, ids) = (keys.clone(), vec![101, 999]);
         let request = pdpb::QueryRegionRequest { header: None, ids, keys: keys.clone(), prev_keys };
-        let all = pdpb::QueryRegionResponse::from(node.request(Lookup { request, form }).unwrap());
+        let all =
+            pdpb::QueryRegionResponse::from(node.request(Lookup { request, encoding }).unwrap());
         let listed = |id: u64| all.regions_by_id.get(&id).map(|it| (it.region.clone(), it.leader));
         let single =
             |it: pdpb::GetRegionResponse| it.region.is_some().then_some((it.region, it.leader));
         for (at, region_key) in keys.into_iter().enumerate() {
             let request = pdpb::GetRegionRequest { header: None, region_key };
-            let before = node.request(Lookup { request: Previous(request.clone()), form }).unwrap();
+            let before =
+                node.request(Lookup { request: Previous(request.clone()), encoding }).unwrap();
             assert_eq!(listed(all.prev_key_id_map[at]), single(before));
-            let found = node.request(Lookup { request, form }).unwrap();
+            let found = node.request(Lookup { request, encoding }).unwrap();
             assert_eq!(listed(all.key_id_map[at]), Some(single(found).unwrap()));
         }
         assert_eq!((all.prev_key_id_map[0], listed(999)), (0, None));
         assert!(listed(101).is_some());
     }
     let request = pdpb::QueryRegionRequest { ids: vec![100; 16_385], ..Default::default() };
-    let refused = node.request(Lookup { request, form: KeyEncoding::Plain }).unwrap_err();
+    let refused = node.request(Lookup { request, encoding: KeyEncoding::Plain }).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::InvalidArgument);
 }
 
@@ -75,7 +78,7 @@ fn get_operator_reports_a_scatter_as_soon_as_it_is_requested() {
 #[test]
 fn stores_that_have_left_can_be_excluded() {
     let mut node = with_boundaries(&[]);
-    let store = StoreId(node.request(joining(2)).unwrap().store_id);
+    let store = StoreId(node.request(store_join_request(2)).unwrap().store_id);
     for persisted_state in
         [PersistedStoreState::Leaving { dead: true, to: None }, PersistedStoreState::Left]
     {

@@ -60,13 +60,13 @@ fn send_all_requests(node: &mut TestMember, numbers: &[u64]) {
     macro_rules! send {
         ($($request:expr),* $(,)?) => { $(let _ = node.request($request);)* };
     }
-    let (service_id, form) = ("service".into(), KeyEncoding::Plain);
+    let (service_id, encoding) = ("service".into(), KeyEncoding::Plain);
     send!(
         Timestamps(numbers.to_vec()),
         message_with::<pdpb::GetStoreRequest>(numbers),
-        Lookup { request: message_with::<pdpb::GetRegionByIdRequest>(numbers), form },
-        Lookup { request: message_with::<pdpb::ScanRegionsRequest>(numbers), form },
-        Lookup { request: message_with::<pdpb::BatchScanRegionsRequest>(numbers), form },
+        Lookup { request: message_with::<pdpb::GetRegionByIdRequest>(numbers), encoding },
+        Lookup { request: message_with::<pdpb::ScanRegionsRequest>(numbers), encoding },
+        Lookup { request: message_with::<pdpb::BatchScanRegionsRequest>(numbers), encoding },
         pdpb::UpdateServiceGcSafePointRequest { service_id, ..message_with(numbers) },
         message_with::<pdpb::UpdateGcSafePointRequest>(numbers),
         message_with::<pdpb::AdvanceTxnSafePointRequest>(numbers),
@@ -97,13 +97,13 @@ proptest! {
         picks in prop::collection::vec((0..3_usize, extreme()), DEFINITIONS.len()),
     ) {
         let mut node = with_boundaries(&[b"m".to_vec()]);
-        for (known, (pick, number)) in DEFINITIONS.iter().zip(picks) {
-            let value = match known.kind {
-                SettingKind::Number(_, max) => [known.minimum, max, number][pick].to_string(),
+        for (definition, (pick, number)) in DEFINITIONS.iter().zip(picks) {
+            let value = match definition.kind {
+                SettingKind::Number(_, max) => [definition.minimum, max, number][pick].to_string(),
                 SettingKind::Text(_) => format!("{number} learners; {pick} learners"),
                 SettingKind::Odd | SettingKind::Switch => number.to_string(),
             };
-            let _ = set(&mut node, known.name, &value);
+            let _ = set(&mut node, definition.name, &value);
         }
         send_all_requests(&mut node, &numbers);
         node.advance(2_000);
@@ -171,7 +171,7 @@ fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
     set(&mut node, "gc.retention_ms", "2h").unwrap();
     assert_eq!(node.state.settings().text("gc.retention_ms"), "7200000");
     set(&mut node, "gc.retention_ms", "1h").unwrap();
-    assert!(node.state.settings().changed().is_empty(), "a default is not stored");
+    assert!(node.state.settings().overrides().is_empty(), "a default is not stored");
     assert!(set(&mut node, "schedule.paused", "balance").unwrap_err().contains("no scheduler"));
 
     assert!(set(&mut node, "store.suspect_ms", "20").unwrap_err().contains("from 1000 to"));

@@ -7,7 +7,7 @@ use quorate_proto::wire::{metapb, placement as wire};
 use quorate_wire::pdpb;
 
 use super::{START_MS, TestMember, leadership};
-use crate::support::joining;
+use crate::support::store_join_request;
 
 /// Reports for a store that leads all regions and has resolved their locks up to `resolved`.
 fn report(
@@ -38,7 +38,7 @@ fn gc_status(node: &mut TestMember) -> wire::CollectionStatus {
 #[test]
 fn safe_points_follow_the_retention_and_gc_waits_for_all_regions() {
     let mut node = TestMember::leader(7);
-    let regions = node.request(joining(1)).unwrap().initial_regions;
+    let regions = node.request(store_join_request(1)).unwrap().initial_regions;
     set(&mut node, "gc.retention_ms", "20000");
     node.advance(5_000);
     assert_eq!(node.state.safe_points().txn, Tso::ZERO, "no timestamp was issued");
@@ -82,7 +82,7 @@ fn the_status_names_the_service_that_holds_back_gc() {
     node.request(backup).unwrap();
     node.request(pdpb::GetMinTsRequest::default()).unwrap();
     node.advance(15_000);
-    assert_eq!(gc_status(&mut node).held_by, "", "its versions are younger than the retention");
+    assert_eq!(gc_status(&mut node).held_by, "", "the service safe point is within the retention");
     node.advance(25_000);
     // The safe point advances in steps of at least a tenth of the retention.
     let gc_ms = node.state.safe_points().gc.physical_ms();

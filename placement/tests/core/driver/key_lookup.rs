@@ -12,7 +12,7 @@ use quorate_wire::pdpb;
 use quorate_wire::route::RouteTag;
 
 use super::TestMember;
-use crate::support::joining;
+use crate::support::store_join_request;
 
 /// Returns the key encoding of a new connection to a cluster without route tags.
 fn new_connection() -> KeyEncoding {
@@ -21,13 +21,13 @@ fn new_connection() -> KeyEncoding {
 
 /// Like `new_connection`, after the connection has sent a memcomparable key.
 fn memcomparable() -> KeyEncoding {
-    new_connection().after(&encode(b"k"))
+    new_connection().with_evidence(&encode(b"k"))
 }
 
 /// Returns a leader whose regions have these boundaries, with ids from 100.
 pub(super) fn with_boundaries(boundaries: &[Vec<u8>]) -> TestMember {
     let mut node = TestMember::leader(7);
-    let joined = node.request(joining(1)).unwrap();
+    let joined = node.request(store_join_request(1)).unwrap();
     let store_id = joined.store_id;
     let starts = [Vec::new()].into_iter().chain(boundaries.iter().cloned());
     let ends = boundaries.iter().cloned().chain([Vec::new()]);
@@ -147,7 +147,7 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
     let (mut key, mut encoding, mut seen) = (Vec::new(), new_connection(), Vec::new());
     loop {
         let lookup = Lookup::new(get_region(&key), encoding);
-        encoding = lookup.form;
+        encoding = lookup.encoding;
         let region = node.request(lookup).unwrap().region.unwrap();
         assert_eq!(region.start_key, key);
         seen.push(region.id);
@@ -160,10 +160,11 @@ fn raw_clients_get_exact_boundaries_even_for_memcomparable_keys() {
     assert_eq!(encoding, KeyEncoding::Plain);
     assert_eq!(ranges(look_up(&mut node, scan(b"", b"", 0), new_connection())).len(), 7);
     // A plain key always gets exact boundaries, even after memcomparable lookups.
-    assert_eq!(memcomparable().after(b"k"), KeyEncoding::Plain);
+    assert_eq!(memcomparable().with_evidence(b"k"), KeyEncoding::Plain);
     let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
-    let mut start =
-        |encoding| node.request(Lookup { request: by_id, form: encoding }).unwrap().region.unwrap().start_key;
+    let mut start = |encoding| {
+        node.request(Lookup { request: by_id, encoding }).unwrap().region.unwrap().start_key
+    };
     assert_eq!(start(KeyEncoding::Plain), &b"c\0"[..]);
     assert_eq!(start(memcomparable()), encode(b"c"), "the boundary must be decodable");
 }
@@ -173,9 +174,12 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
     let encoding_with_suffix = [encode(b"e"), b"x".to_vec()].concat();
     let mut node =
         with_boundaries(&[b"a".to_vec(), encode(b"b"), encode(b"c"), encoding_with_suffix]);
-    let new = EncodingHints { connection: 5, tags: true, ..EncodingHints::default() };
-    let (raw, mixed) =
-        (EncodingHints { raw: true, ..new }, EncodingHints { raw: true, decodes: true, ..new });
+    let new =
+        EncodingHints { connection: 5, supports_route_tags: true, ..EncodingHints::default() };
+    let (raw, mixed) = (
+        EncodingHints { raw: true, ..new },
+        EncodingHints { raw: true, decodes_boundaries: true, ..new },
+    );
     let rounded = Some(RouteTag::Rounded { connection: 5 });
     for (hints, key, region, tag) in [
         (new, encode(b"a"), 101, rounded),
@@ -185,7 +189,7 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
         (raw, encode(b"a"), 101, None),
         (raw, encode(b"c"), 103, Some(RouteTag::Exact)),
         (raw, b"d".to_vec(), 103, None),
-        (EncodingHints { tags: false, ..new }, encode(b"a"), 101, None),
+        (EncodingHints { supports_route_tags: false, ..new }, encode(b"a"), 101, None),
     ] {
         let found =
             look_up(&mut node, get_region(&key), KeyEncoding::Guessed(hints)).region.unwrap();
@@ -193,12 +197,12 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
         if tag.is_some() {
             let request = pdpb::GetRegionByIdRequest { header: None, region_id: found.id };
             let again =
-                node.request(Lookup { request, form: KeyEncoding::Guessed(hints) }).unwrap();
+                node.request(Lookup { request, encoding: KeyEncoding::Guessed(hints) }).unwrap();
             assert_eq!(again.region, Some(found));
         }
     }
     // Without tags no store detects a wrong guess, so a connection with a raw client gets exact
     // keys.
-    let old = KeyEncoding::Guessed(EncodingHints { tags: false, ..mixed });
+    let old = KeyEncoding::Guessed(EncodingHints { supports_route_tags: false, ..mixed });
     assert_eq!(look_up(&mut node, get_region(&encode(b"a")), old).region.unwrap().start_key, "a");
 }

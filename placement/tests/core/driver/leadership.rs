@@ -16,7 +16,7 @@ use quorate_proto::{NodeId, PeerId, Term};
 use quorate_wire::pdpb;
 
 use super::{START_MS, TestMember};
-use crate::support::joining;
+use crate::support::store_join_request;
 
 pub(super) fn report(full: bool) -> wire::StoreReport {
     wire::StoreReport {
@@ -45,9 +45,9 @@ fn a_leader_initializes_the_cluster_and_serves_requests() {
     assert!(first[0] < first[1] && first[1] < later[0]);
     assert!(later[0].physical_ms >= START_MS + 4 * CEILING_AHEAD_MS);
 
-    let joined = node.request(joining(1)).unwrap();
+    let joined = node.request(store_join_request(1)).unwrap();
     assert_eq!((joined.store_id, joined.bootstrapped, joined.initial_regions.len()), (1, true, 2));
-    let again: StoreJoinRequest = joining(1);
+    let again: StoreJoinRequest = store_join_request(1);
     assert_eq!(node.request(again).unwrap().store_id, 1);
     let find = pdpb::GetRegionRequest { header: None, region_key: "k".into() };
     let found = node.request(key_lookup::Lookup::new(find, KeyEncoding::Plain)).unwrap();
@@ -61,10 +61,10 @@ fn a_leader_initializes_the_cluster_and_serves_requests() {
 #[test]
 fn a_heartbeat_stream_starts_with_a_full_report_and_yields_to_a_newer_one() {
     let mut node = TestMember::leader(6);
-    node.request(joining(1)).unwrap();
+    node.request(store_join_request(1)).unwrap();
     // The second argument of `Heartbeat::new` is the number of the stream.
-    let refused = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
-    assert_eq!((refused.kind, refused.leader.as_deref()), (RefusalKind::Unavailable, Some("m1:1")));
+    let refusal = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
+    assert_eq!((refusal.kind, refusal.leader.as_deref()), (RefusalKind::Unavailable, Some("m1:1")));
     let outcome = node.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
     assert_eq!((outcome.orders.stores.len(), outcome.orders.cluster_version.is_some()), (1, true));
     // The store is now up, and receives the changed store list once.
@@ -73,8 +73,8 @@ fn a_heartbeat_stream_starts_with_a_full_report_and_yields_to_a_newer_one() {
         assert_eq!(outcome.orders.stores.len(), stores);
     }
     node.request(Heartbeat::new(report(true), 5).unwrap()).unwrap();
-    let refused = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
-    assert_eq!(refused.kind, RefusalKind::Superseded);
+    let refusal = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
+    assert_eq!(refusal.kind, RefusalKind::Superseded);
     // Closing the older stream does not affect the newer one.
     node.deliver(DriverEvent::Disconnected(1.into(), 4));
     node.request(Heartbeat::new(report(false), 5).unwrap()).unwrap();
@@ -87,9 +87,9 @@ fn a_read_under_an_expired_lease_is_repeated() {
     let mut node = TestMember::leader(6);
     let until = Instant::from_millis(60_000);
     node.view.grant(until, until);
-    let mut call = LeaderCall::new(Timestamps(vec![1]), node.at.now);
+    let mut call = LeaderCall::new(Timestamps(vec![1]), node.clock.now);
     let step = |node: &mut TestMember, call: &mut LeaderCall<_>| {
-        call.step(&mut node.driver, &node.state, node.at)
+        call.step(&mut node.driver, &node.state, node.clock)
     };
     assert!(matches!(step(&mut node, &mut call), CallStep::Again), "the lease is taken");
     assert!(matches!(step(&mut node, &mut call), CallStep::Again), "the response is ready");
@@ -107,7 +107,7 @@ fn a_read_under_an_expired_lease_is_repeated() {
 #[test]
 fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
     let mut node = TestMember::leader(6);
-    node.request(joining(1)).unwrap();
+    node.request(store_join_request(1)).unwrap();
     node.request(Heartbeat::new(report(true), 4).unwrap()).unwrap();
     node.take_effects();
     let members = |node: &TestMember| {
@@ -124,9 +124,9 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(None)))
     );
     assert_eq!(members(&node).leader, None, "a stalled leader names no leader");
-    let refused = node.request(Timestamps(vec![1])).unwrap_err();
-    assert_eq!((refused.kind, refused.leader.as_ref()), (RefusalKind::Unavailable, None));
-    assert!(refused.message.contains("is stalled"), "{refused}");
+    let refusal = node.request(Timestamps(vec![1])).unwrap_err();
+    assert_eq!((refusal.kind, refusal.leader.as_ref()), (RefusalKind::Unavailable, None));
+    assert!(refusal.message.contains("is stalled"), "{refusal}");
 
     node.log_stalled = false;
     node.execute(Vec::new());
@@ -140,16 +140,16 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
     node.request(Timestamps(vec![1])).unwrap();
     assert!(
         node.request(Heartbeat::new(report(false), 4).unwrap()).is_err(),
-        "its streams were closed"
+        "the stall closed the heartbeat streams"
     );
 }
 
 #[test]
 fn leader_transfer_tries_each_member_in_turn() {
     let mut node = TestMember::leader(6);
-    let refused = node.request(TransferPlacementLeader::default()).unwrap_err();
-    assert_eq!(refused.kind, RefusalKind::DeadlineExceeded);
-    let offered: Vec<NodeId> = node
+    let refusal = node.request(TransferPlacementLeader::default()).unwrap_err();
+    assert_eq!(refusal.kind, RefusalKind::DeadlineExceeded);
+    let targets: Vec<NodeId> = node
         .take_effects()
         .iter()
         .filter_map(|effect| match effect {
@@ -157,17 +157,17 @@ fn leader_transfer_tries_each_member_in_turn() {
             _ => None,
         })
         .collect();
-    assert_eq!(offered, [NodeId(2), NodeId(3)]);
+    assert_eq!(targets, [NodeId(2), NodeId(3)]);
     let unknown = node.request(TransferPlacementLeader::to(Some(NodeId(7)))).unwrap_err();
     assert!(unknown.message.contains("its members are 1=m1:1,2=m2:1,3=m3:1"), "{unknown}");
 
-    let mut call = LeaderCall::new(TransferPlacementLeader::to(Some(NodeId(3))), node.at.now);
-    assert!(matches!(call.step(&mut node.driver, &node.state, node.at), CallStep::Again));
-    assert!(matches!(call.step(&mut node.driver, &node.state, node.at), CallStep::Wait(_)));
+    let mut call = LeaderCall::new(TransferPlacementLeader::to(Some(NodeId(3))), node.clock.now);
+    assert!(matches!(call.step(&mut node.driver, &node.state, node.clock), CallStep::Again));
+    assert!(matches!(call.step(&mut node.driver, &node.state, node.clock), CallStep::Wait(_)));
     node.view.set_leader(Term(7), Some(PeerId(3)));
     node.deliver(DriverEvent::LeaderChanged);
-    let step = call.step(&mut node.driver, &node.state, node.at);
+    let step = call.step(&mut node.driver, &node.state, node.clock);
     assert!(matches!(step, CallStep::Done(Ok(NodeId(3)))), "{step:?}");
-    let refused = node.request(Timestamps(vec![1])).unwrap_err();
-    assert_eq!(refused.leader.as_deref(), Some("m3:1"));
+    let refusal = node.request(Timestamps(vec![1])).unwrap_err();
+    assert_eq!(refusal.leader.as_deref(), Some("m3:1"));
 }

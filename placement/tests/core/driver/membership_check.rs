@@ -90,8 +90,11 @@ fn the_leader_decides_the_membership_check() {
         MemberResponse::Refused(PlacementRefusal::new(RefusalKind::NotFound, message)),
     );
     let effects = node.take_effects();
-    let left = ExitReason::Removed(message.to_owned());
-    assert!(matches!(&effects[..], [DriverEffect::Exit(ending)] if *ending == left), "{effects:?}");
+    let expected = ExitReason::Removed(message.to_owned());
+    assert!(
+        matches!(&effects[..], [DriverEffect::Exit(reason)] if *reason == expected),
+        "{effects:?}"
+    );
 }
 
 #[test]
@@ -169,9 +172,9 @@ fn a_member_promoted_while_down_needs_the_current_voters() {
     initialize(&mut node, members);
     // The member's outdated list requires confirmations from both voters, but one is down.
     for (group, is_confirmed) in [
-        (KnownGroup { version: 0, votes: true, required_confirmations: 1 }, false),
-        (KnownGroup { version: 4, votes: false, required_confirmations: 1 }, false),
-        (KnownGroup { version: 4, votes: true, required_confirmations: 1 }, true),
+        (KnownGroup { version: 0, is_voter: true, required_confirmations: 1 }, false),
+        (KnownGroup { version: 4, is_voter: false, required_confirmations: 1 }, false),
+        (KnownGroup { version: 4, is_voter: true, required_confirmations: 1 }, true),
     ] {
         respond(&mut node, no_response());
         respond(&mut node, follower_reply("m1:1", Some(group)));
@@ -193,20 +196,21 @@ fn a_voter_can_confirm_a_member_before_applying_its_own_promotion() {
         let members = vec![(NodeId(1), Role::Voter), (NodeId(2), role), (NodeId(3), role)];
         node.state.apply(Command::ChangeMembers { version, members });
     }
-    // The third member is permanently gone, so the second needs this one for an election.
+    // One of the other two members is permanently gone, so the remaining one needs this member's
+    // vote for an election.
     respond(&mut node, no_response());
     respond(
         &mut node,
         follower_reply(
             "m1:1",
-            Some(KnownGroup { version: 0, votes: false, required_confirmations: 1 }),
+            Some(KnownGroup { version: 0, is_voter: false, required_confirmations: 1 }),
         ),
     );
     assert_eq!(confirmation(&mut node), Some(MembershipStatus::ConfirmedByVoters));
 }
 
-/// Builds a join request from `address`. `known_address` is the one in its data directory, and
-/// `member_id` is 0 if it has none yet.
+/// Builds a join request from `address`. `known_address` is the address stored in the member's data
+/// directory, and `member_id` is 0 if the member has no id yet.
 fn join_request(address: &str, known_address: &str, member_id: u64) -> JoinPlacementRequest {
     JoinPlacementRequest {
         cluster_id: 9,
@@ -234,12 +238,16 @@ fn only_the_old_copy_of_a_moved_member_is_refused() {
         peer: PeerId(id),
         matched: LogIndex(1),
         applied: None,
-        snapshot: false,
+        needs_snapshot: false,
         stalled: false,
         unresponsive_since: Some(Instant::from_millis(1)),
     };
     let (last, committed) = (LogIndex(1), LogIndex(1));
-    node.view.set_replication(Some(ReplicationStatus { last, committed, peers: vec![silent] }));
+    node.view.set_replication(Some(ReplicationStatus {
+        last_index: last,
+        committed,
+        peers: vec![silent],
+    }));
     node.advance(10_000);
     assert_eq!(node.request(join_request("new:1", "old:1", id)).unwrap().member_id, id);
     assert_eq!(node.state.members()[&NodeId(id)].address, "new:1");

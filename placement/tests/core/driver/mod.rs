@@ -41,12 +41,12 @@ struct TestMember {
     driver: PlacementDriver,
     state: ClusterState,
     view: Arc<GroupView>,
-    at: ClockReading,
+    clock: ClockReading,
     /// The effects that it has emitted, other than proposals.
     effects: Vec<DriverEffect>,
     log_stalled: bool,
     /// Proposals that are not yet applied.
-    waiting: Vec<(u64, Command)>,
+    pending_proposals: Vec<(u64, Command)>,
 }
 
 impl TestMember {
@@ -78,10 +78,10 @@ impl TestMember {
             driver: PlacementDriver::new(Arc::new(local), membership),
             state: ClusterState::default(),
             view,
-            at: ClockReading { now, wall_ms: START_MS },
+            clock: ClockReading { now, wall_ms: START_MS },
             effects: Vec::new(),
             log_stalled: false,
-            waiting: Vec::new(),
+            pending_proposals: Vec::new(),
         }
     }
 
@@ -100,7 +100,7 @@ impl TestMember {
     }
 
     fn deliver(&mut self, event: DriverEvent) {
-        let effects = self.driver.step(event, &self.state, self.at);
+        let effects = self.driver.step(event, &self.state, self.clock);
         self.execute(effects);
     }
 
@@ -108,13 +108,13 @@ impl TestMember {
         for effect in effects {
             match effect {
                 DriverEffect::Propose(number, mut command) => {
-                    self.waiting.push((number, Command::decode(&mut command).unwrap()));
+                    self.pending_proposals.push((number, Command::decode(&mut command).unwrap()));
                 }
                 effect => self.effects.push(effect),
             }
         }
         if !self.log_stalled {
-            for (number, command) in std::mem::take(&mut self.waiting) {
+            for (number, command) in std::mem::take(&mut self.pending_proposals) {
                 let (response, _) = self.state.apply(command);
                 self.deliver(DriverEvent::ProposalResult(number, RaftOutcome::Applied(response)));
             }
@@ -123,10 +123,10 @@ impl TestMember {
 
     /// Advances time by `millis`.
     fn advance(&mut self, millis: u64) {
-        let end = self.at.wall_ms + millis;
-        while self.at.wall_ms < end {
-            self.at.now = self.at.now + TICK_INTERVAL;
-            self.at.wall_ms += TICK_INTERVAL.as_millis() as u64;
+        let end = self.clock.wall_ms + millis;
+        while self.clock.wall_ms < end {
+            self.clock.now = self.clock.now + TICK_INTERVAL;
+            self.clock.wall_ms += TICK_INTERVAL.as_millis() as u64;
             self.deliver(DriverEvent::Tick(Vec::new()));
         }
     }
@@ -142,10 +142,10 @@ impl TestMember {
         request: R,
         mut on_wait: impl FnMut(&mut Self),
     ) -> Result<R::Response, PlacementRefusal> {
-        let mut call = LeaderCall::new(request, self.at.now);
+        let mut call = LeaderCall::new(request, self.clock.now);
         loop {
-            let step = call.step(&mut self.driver, &self.state, self.at);
-            let effects = self.driver.effects();
+            let step = call.step(&mut self.driver, &self.state, self.clock);
+            let effects = self.driver.take_effects();
             self.execute(effects);
             match step {
                 CallStep::Again => {}

@@ -78,9 +78,12 @@ fn newer_clients_advance_the_txn_safe_point_first() {
 #[test]
 fn services_hold_safe_points_back_until_they_expire() {
     let mut node = running_leader();
-    let kept = node.request(service("backup", at(1_000), 5)).unwrap();
-    assert_eq!((kept.header.unwrap().error, &kept.service_id[..]), (None, &b"gc_worker"[..]));
-    assert!(kept.min_safe_point <= at(1_000), "the service's versions are retained");
+    let response = node.request(service("backup", at(1_000), 5)).unwrap();
+    assert_eq!(
+        (response.header.unwrap().error, &response.service_id[..]),
+        (None, &b"gc_worker"[..])
+    );
+    assert!(response.min_safe_point <= at(1_000), "the service's versions are retained");
     node.request(service("cdc", at(3_000), i64::MAX)).unwrap();
 
     let update = |safe_point| pdpb::UpdateGcSafePointRequest { header: None, safe_point };
@@ -95,10 +98,10 @@ fn services_hold_safe_points_back_until_they_expire() {
     // A service safe point below the transaction safe point is ignored.
     let too_old = node.request(service("backup", at(1_000), 5)).unwrap();
     assert_eq!(too_old.min_safe_point, at(3_000));
-    assert_eq!(node.state.services().0.len(), 1);
+    assert_eq!(node.state.service_safe_points().0.len(), 1);
     node.request(service("cdc", 0, 0)).unwrap();
     assert_eq!(node.request(update(at(4_000))).unwrap().new_safe_point, at(4_000));
-    assert!(node.state.services().0.is_empty());
+    assert!(node.state.service_safe_points().0.is_empty());
 
     for name in ["", &"x".repeat(257)] {
         assert!(

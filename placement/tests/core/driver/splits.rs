@@ -11,12 +11,12 @@ use quorate_wire::pdpb;
 use super::TestMember;
 use super::key_lookup::{get_region, with_boundaries};
 use super::leadership::report;
-use crate::support::joining;
+use crate::support::store_join_request;
 
 #[test]
 fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     let mut node = TestMember::leader(6);
-    let region = node.request(joining(1)).unwrap().initial_regions[0].clone();
+    let region = node.request(store_join_request(1)).unwrap().initial_regions[0].clone();
     let leader = region.peers.first().copied();
     let region_report =
         wire::RegionReport { region: Some(region.clone()), leader, term: 6, ..Default::default() };
@@ -24,7 +24,7 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     node.request(Heartbeat::new(full, 4).unwrap()).unwrap();
 
     let halve = wire::SplitRegionRequest { keys: Vec::new(), region_id: region.id };
-    let started_at = node.at.now;
+    let started_at = node.clock.now;
     let refuse_orders = |node: &mut TestMember| {
         let outcome = node.request(Heartbeat::new(report(false), 4).unwrap()).unwrap();
         let refuse = |order: &wire::Order| wire::OrderRefusal {
@@ -39,7 +39,10 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     let refused = node.request_with(SplitRegions::from(halve), refuse_orders).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::FailedPrecondition);
     assert!(refused.message.contains("refused: it holds too little"), "{refused}");
-    assert!(node.at.now.since(started_at).as_secs() < 2, "the request fails before its deadline");
+    assert!(
+        node.clock.now.since(started_at).as_secs() < 2,
+        "the request fails before its deadline"
+    );
 }
 
 /// The id, start key and end key of the two regions that result from splitting r100 at `m`.
@@ -72,7 +75,7 @@ fn between_reports<R: LeaderRequest>(first: usize, request: R) -> (R::Response, 
 }
 
 fn plain<R>(request: R) -> Lookup<R> {
-    Lookup { request, form: KeyEncoding::Plain }
+    Lookup { request, encoding: KeyEncoding::Plain }
 }
 
 #[test]
@@ -102,9 +105,9 @@ fn a_lookup_waits_only_if_it_needs_the_unreported_half_of_a_split() {
 fn a_lookup_stops_waiting_for_a_region_that_is_never_reported() {
     let mut node = with_boundaries(&[]);
     report_half(&mut node, HALVES[0]);
-    let started_at = node.at.now;
+    let started_at = node.clock.now;
     assert_eq!(node.request(plain(get_region(b"z"))).unwrap().region, None);
-    assert_eq!(node.at.now.since(started_at).as_millis(), 400);
+    assert_eq!(node.clock.now.since(started_at).as_millis(), 400);
 }
 
 #[test]

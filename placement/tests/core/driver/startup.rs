@@ -25,10 +25,10 @@ fn only_an_empty_directory_bootstraps_and_no_member_joins_twice() {
 }
 
 /// Returns the only initial member of a group, restarted with a different listen address.
-fn restarted_at_new_address(occupant: AddressProbe) -> AddressCheck {
+fn restarted_at_new_address(probe: AddressProbe) -> AddressCheck {
     let new_address = Some("new:1".to_owned());
     AddressCheck {
-        probe: occupant,
+        probe,
         has_joined: false,
         is_alone: true,
         advertised: None,
@@ -53,14 +53,14 @@ fn only_a_sole_member_changes_its_address_without_confirmation() {
     assert_eq!(initial_member.decide(), AddressDecision::WrongAddress("new:1".to_owned()));
     let joined = AddressCheck { has_joined: true, is_alone: false, ..alone.clone() };
     assert_eq!(joined.decide(), AddressDecision::Keep);
-    let listed = AddressCheck { listen_address: None, ..alone };
-    assert_eq!(listed.decide(), AddressDecision::Unreachable);
+    let without_listen_address = AddressCheck { listen_address: None, ..alone };
+    assert_eq!(without_listen_address.decide(), AddressDecision::Unreachable);
 }
 
 #[test]
 fn a_member_behind_a_proxy_moves_only_to_an_advertised_address() {
     let proxied = restarted_at_new_address(AddressProbe::Other);
     assert_eq!(proxied.clone().decide(), AddressDecision::Keep);
-    let reported = AddressCheck { advertised: Some("proxy:1".to_owned()), ..proxied };
-    assert_eq!(reported.decide(), AddressDecision::UpdateLocally("proxy:1".to_owned()));
+    let with_advertised = AddressCheck { advertised: Some("proxy:1".to_owned()), ..proxied };
+    assert_eq!(with_advertised.decide(), AddressDecision::UpdateLocally("proxy:1".to_owned()));
 }

@@ -1,4 +1,5 @@
-//! Tests of aborted changes whose order is already in the Raft log and takes effect anyway.
+//! Tests of aborted membership changes, including those that take effect anyway because they are
+//! already in the Raft log.
 
 use quorate_placement::core::changes::lifecycle::{
     ConfChange, ConfStep, MemberIntent, MemberState,
@@ -12,7 +13,7 @@ use crate::support::{promotes, removes};
 fn run_until_enter_joint(world: &mut World) -> ConfChange {
     for _ in 0..60 {
         world.executes_orders = false;
-        world.second();
+        world.run_second();
         match &world.next {
             ConfStep::Change(change @ ConfChange::EnterJoint { .. }) => return change.clone(),
             ConfStep::Change(_) | ConfStep::TransferLeader { .. } => world.execute_order(),
@@ -24,19 +25,19 @@ fn run_until_enter_joint(world: &mut World) -> ConfChange {
 
 fn abort(world: &mut World) {
     world.cancel();
-    world.second();
+    world.run_second();
 }
 
 #[test]
 fn an_aborted_swap_that_is_already_logged_completes() {
     let mut world = World::new(3, 3);
-    world.exchange(2, 4);
+    world.move_replica(2, 4);
     let enter = run_until_enter_joint(&mut world);
     abort(&mut world);
     assert_eq!(world.record(4).intent, MemberIntent::Leave { replaced_by: None });
     world.apply(enter);
     world.executes_orders = true;
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!(world.voters(), [1, 3, 4]);
     assert_eq!((world.role(2), world.group.members.len()), (None, 3));
     let unfinished =
@@ -53,7 +54,7 @@ fn an_aborted_promotion_that_is_already_logged_completes() {
     abort(&mut world);
     world.apply(enter);
     world.executes_orders = true;
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
     assert!(world.records.is_empty(), "{:?}", world.records);
 }
@@ -66,7 +67,7 @@ fn an_aborted_demotion_that_is_already_logged_leaves_no_learner() {
     abort(&mut world);
     world.apply(enter);
     world.executes_orders = true;
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!((world.voters().len(), world.group.members.len()), (3, 3));
 }
 
@@ -79,11 +80,11 @@ fn a_cancelled_promotion_restores_the_learners_intent() {
     world.member(5).silent_ms = 60_000;
     world.begin(&promotes(4));
     assert_eq!(world.record(4).intent, MemberIntent::Vote { replacing: None });
-    world.second();
+    world.run_second();
     world.cancel();
     world.member(5).alive = true;
     world.member(5).silent_ms = 100;
-    world.seconds(100);
+    world.run_seconds(100);
     assert_eq!(
         (world.record(4).intent, world.state(4)),
         (MemberIntent::Learn, MemberState::KeepAsLearner)
@@ -100,9 +101,9 @@ fn a_cancelled_promotion_keeps_an_untracked_learner() {
     world.member(5).alive = false;
     world.member(5).silent_ms = 60_000;
     world.begin(&promotes(4));
-    world.second();
+    world.run_second();
     world.cancel();
-    world.seconds(100);
+    world.run_seconds(100);
     assert_eq!(world.role(4), Some(Role::Learner));
     assert!(world.changes.is_empty());
 }
@@ -111,10 +112,10 @@ fn a_cancelled_promotion_keeps_an_untracked_learner() {
 fn leadership_goes_to_the_voter_with_the_fewest_leaders() {
     let mut world = World::new(5, 5);
     for (node, leaders) in [(2, 9), (3, 7), (4, 2), (5, 2)] {
-        world.member(node).leaders = leaders;
+        world.member(node).leader_count = leaders;
     }
-    world.exchange(1, 6);
-    world.seconds(6);
+    world.move_replica(1, 6);
+    world.run_seconds(6);
     assert_eq!(world.group.leader_member().map(|leader| leader.node), Some(NodeId(4)));
 }
 
@@ -122,12 +123,12 @@ fn leadership_goes_to_the_voter_with_the_fewest_leaders() {
 fn a_join_whose_id_is_reported_on_another_store_is_rolled_back() {
     let mut world = World::new(3, 3);
     world.executes_orders = false;
-    world.exchange(2, 4);
-    world.seconds(2);
+    world.move_replica(2, 4);
+    world.run_seconds(2);
     let ConfStep::Change(ConfChange::AddLearner { peer, .. }) = world.next else { panic!() };
     world.member(3).peer = peer;
-    world.second();
+    world.run_second();
     assert_eq!(world.next, ConfStep::Wait(format!("{peer} is reported on another store")));
-    world.seconds(world.limits.join_ms / 1_000);
+    world.run_seconds(world.limits.join_ms / 1_000);
     assert_eq!(world.record(4).state, MemberState::Removed);
 }

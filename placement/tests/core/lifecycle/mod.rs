@@ -27,9 +27,9 @@ pub struct World {
     /// Entries that the leader appends each second.
     pub writes: u64,
     /// Entries per second that each learner replicates. A learner that is not listed keeps up.
-    pub rates: BTreeMap<u64, u64>,
+    pub replication_rates: BTreeMap<u64, u64>,
     /// Entries per second that each member applies. A member that is not listed keeps up.
-    pub applies: BTreeMap<u64, u64>,
+    pub apply_rates: BTreeMap<u64, u64>,
     /// If false, orders are lost.
     pub executes_orders: bool,
     /// The texts of the events so far.
@@ -48,13 +48,13 @@ pub fn member(node: u64, role: Role) -> MemberStatus {
         role,
         matched: Some(LogIndex(1_000)),
         applied: Some(LogIndex(1_000)),
-        snapshot: None,
-        queue: 0,
+        snapshot_progress: None,
+        queue_progress: 0,
         silent_ms: 100,
         alive: true,
         can_lead: role == Role::Voter,
-        leaves: false,
-        leaders: 0,
+        is_leaving: false,
+        leader_count: 0,
         domain: Vec::new(),
     }
 }
@@ -66,7 +66,7 @@ pub fn group(voters: u64, target: usize) -> Group {
         leader: Some(PeerId(10)),
         last_index: LogIndex(1_000),
         committed: LogIndex(1_000),
-        target,
+        target_voters: target,
         members: (1..=voters).map(|node| member(node, Role::Voter)).collect(),
     }
 }
@@ -81,8 +81,8 @@ impl World {
             limits: LifecycleLimits::default(),
             now_ms: 1_000_000,
             writes: 100,
-            rates: BTreeMap::new(),
-            applies: BTreeMap::new(),
+            replication_rates: BTreeMap::new(),
+            apply_rates: BTreeMap::new(),
             executes_orders: true,
             events: Vec::new(),
             changes: Vec::new(),
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Begins moving the replica on node `from` to node `to`.
-    pub fn exchange(&mut self, from: u64, to: u64) {
+    pub fn move_replica(&mut self, from: u64, to: u64) {
         self.begin(&moves(from, to));
     }
 
@@ -130,7 +130,7 @@ impl World {
     }
 
     pub fn role(&self, node: u64) -> Option<Role> {
-        self.group.on(NodeId(node)).map(|member| member.role)
+        self.group.member_on(NodeId(node)).map(|member| member.role)
     }
 
     pub fn record(&self, node: u64) -> &MemberRecord {
@@ -146,17 +146,17 @@ impl World {
     }
 
     /// Advances one second: writes and replicates entries, steps the lifecycle, executes its order.
-    pub fn second(&mut self) {
+    pub fn run_second(&mut self) {
         self.now_ms += 1_000;
         self.group.last_index.0 += self.writes;
         let last = self.group.last_index;
         self.group.committed = last;
         for member in &mut self.group.members {
-            let rate = self.rates.get(&member.node.0).copied().unwrap_or(u64::MAX);
+            let rate = self.replication_rates.get(&member.node.0).copied().unwrap_or(u64::MAX);
             let matched = member.matched.unwrap_or_default().0;
             let matched = matched.saturating_add(rate).min(last.0);
             member.matched = Some(LogIndex(matched));
-            let rate = self.applies.get(&member.node.0).copied().unwrap_or(u64::MAX);
+            let rate = self.apply_rates.get(&member.node.0).copied().unwrap_or(u64::MAX);
             let applied = member.applied.map(|applied| applied.0.saturating_add(rate).min(matched));
             member.applied = applied.map(LogIndex);
         }
@@ -166,9 +166,9 @@ impl World {
         }
     }
 
-    pub fn seconds(&mut self, count: u64) {
+    pub fn run_seconds(&mut self, count: u64) {
         for _ in 0..count {
-            self.second();
+            self.run_second();
         }
     }
 
@@ -191,7 +191,7 @@ impl World {
         match self.next.clone() {
             ConfStep::Nothing | ConfStep::Wait(_) => {}
             ConfStep::TransferLeader { to, .. } => {
-                self.group.leader = self.group.on(to).map(|member| member.peer);
+                self.group.leader = self.group.member_on(to).map(|member| member.peer);
             }
             ConfStep::Change(change) => {
                 self.changes.push(change.clone());
@@ -269,6 +269,6 @@ impl World {
     }
 
     pub fn has_event(&self, text: &str) -> bool {
-        self.events.iter().any(|events| events == text)
+        self.events.iter().any(|event| event == text)
     }
 }

@@ -27,9 +27,9 @@ fn three_voters_and_a_hundred_learners_promote_two() {
     for node in 4..104 {
         world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     }
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
-    world.seconds(400);
+    world.run_seconds(400);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
     assert_eq!(world.group.members.len(), 103, "no learner is removed");
 }
@@ -40,13 +40,13 @@ fn two_learners_are_promoted_together_and_a_single_one_waits() {
     for node in 4..6 {
         world.with_learner(node, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     }
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
     assert_eq!(world.changes.len(), 2, "one joint change: entered and left");
 
     let mut world = super::World::new(3, 5);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
-    world.seconds(10_000);
+    world.run_seconds(10_000);
     assert!(world.changes.is_empty(), "a single learner waits and is not removed");
     assert_eq!(world.role(4), Some(Role::Learner));
 }
@@ -58,14 +58,14 @@ fn learners_are_chosen_by_failure_domain_then_by_arrival() {
     for (at, name) in ["a", "b", "b"].iter().enumerate() {
         group.members[at].domain = zone(name);
     }
-    let world = group.clone();
+    let initial_group = group.clone();
     let learner = |node: u64, joined_ms: u64, name: &str| {
         let mut learner = member(node, Role::Learner);
         learner.domain = zone(name);
         let intent = MemberIntent::Vote { replacing: None };
         (
             MemberRecord::for_existing(
-                &world,
+                &initial_group,
                 &learner,
                 intent,
                 MemberState::StandbyLearner,

@@ -34,7 +34,7 @@ fn changes() -> impl Strategy<Value = MemberChange> {
     prop_oneof![
         (node(), any::<bool>()).prop_map(|(to, analytics)| MemberChange::Add {
             to,
-            role: if analytics { ReplicaRole::Analytics } else { ReplicaRole::Standard },
+            role: if analytics { ReplicaRole::PermanentLearner } else { ReplicaRole::Standard },
         }),
         (node(), node()).prop_map(|(from, to)| MemberChange::Move { from, to }),
         node().prop_map(|from| MemberChange::Remove { from }),
@@ -123,12 +123,12 @@ fn advance(world: &mut World, seconds: u64) {
             let successor = world.group.members.iter().find(|m| m.can_lead && has_quorum);
             world.group.leader = successor.map(|member| member.peer);
         }
-        let executed_orders = world.executes_orders;
+        let executes_orders = world.executes_orders;
         world.executes_orders = false;
-        world.second();
+        world.run_second();
         check(world);
-        world.executes_orders = executed_orders;
-        if executed_orders && has_quorum && world.group.leader.is_some() {
+        world.executes_orders = executes_orders;
+        if executes_orders && has_quorum && world.group.leader.is_some() {
             world.execute_order();
         }
     }
@@ -163,12 +163,12 @@ proptest! {
                         world.member(node).alive = alive;
                     }
                 }
-                Event::TargetVoters(target) => world.group.target = target,
+                Event::TargetVoters(target) => world.group.target_voters = target,
                 Event::ReplicationRate(node, rate) => {
-                    world.rates.insert(node, rate);
+                    world.replication_rates.insert(node, rate);
                 }
                 Event::Lead(node) => {
-                    let is_eligible = world.group.on(NodeId(node)).is_some_and(|member| {
+                    let is_eligible = world.group.member_on(NodeId(node)).is_some_and(|member| {
                         member.alive && member.role != Role::Learner
                             && member.role != Role::IncomingVoter
                     });
@@ -198,7 +198,7 @@ proptest! {
         }
         // Heal all faults. The group must settle in a non-joint configuration with nothing to do.
         for node in 1..=NODES {
-            world.rates.remove(&node);
+            world.replication_rates.remove(&node);
             if world.role(node).is_some() {
                 world.member(node).alive = true;
             }

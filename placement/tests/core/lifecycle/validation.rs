@@ -1,5 +1,6 @@
-//! Tests that invalid membership changes are refused with the rule that they violate, and of the
-//! choice of a *partner*: the second voter that a removal takes along to keep their number odd.
+//! Tests that invalid membership changes are refused with the rule that they violate. Also tests
+//! the choice of a *partner*: a second voter that is removed with the requested one, so that the
+//! number of voters stays odd.
 
 use quorate_placement::core::changes::lifecycle::{
     MemberChange, MemberIntent, MemberState, ReplicaRole,
@@ -9,9 +10,9 @@ use quorate_proto::{NodeId, Role};
 use super::World;
 use crate::support::{adds, demotes, moves, promotes, removes};
 
-fn refusal(world: &mut World, wanted: &MemberChange, force: bool) -> String {
+fn refusal(world: &mut World, change: &MemberChange, force: bool) -> String {
     let before = world.records.clone();
-    let refused = world.try_begin(wanted, force, 78).unwrap_err().to_string();
+    let refused = world.try_begin(change, force, 78).unwrap_err().to_string();
     assert_eq!(world.records, before, "a refusal changes nothing");
     refused
 }
@@ -31,8 +32,8 @@ fn refusals_name_the_rule() {
         ),
         (promotes(2), "s2 is not a learner of r7"),
     ];
-    for (wanted, message) in cases {
-        assert_eq!(refusal(&mut world, &wanted, false), message);
+    for (change, message) in cases {
+        assert_eq!(refusal(&mut world, &change, false), message);
     }
     assert_eq!(
         refusal(&mut world, &demotes([1, 2, 3]), true),
@@ -41,7 +42,7 @@ fn refusals_name_the_rule() {
     );
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::StandbyLearner);
     for (target, needs) in [(3, "raise `replicas` first"), (5, "add another learner first")] {
-        world.group.target = target;
+        world.group.target_voters = target;
         assert_eq!(
             refusal(&mut world, &promotes(4), false),
             format!(
@@ -73,7 +74,7 @@ fn changes_are_refused_without_a_live_majority() {
     let mut world = World::new(3, 3);
     world.member(2).alive = false;
     world.member(3).alive = false;
-    let add = MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics };
+    let add = MemberChange::Add { to: NodeId(4), role: ReplicaRole::PermanentLearner };
     assert_eq!(
         refusal(&mut world, &add, false),
         "only 1 of 3 voters are alive: no majority can agree on a change"
@@ -85,7 +86,7 @@ fn a_forced_removal_prefers_a_dead_partner() {
     let mut world = World::new(5, 5);
     world.member(5).alive = false;
     world.try_begin(&removes(2), true, 77).unwrap();
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!(world.voters(), [1, 3, 4]);
     assert_eq!(world.group.members.len(), 3);
 }
@@ -94,7 +95,7 @@ fn a_forced_removal_prefers_a_dead_partner() {
 fn the_leader_is_removed_after_it_has_handed_over() {
     let mut world = World::new(5, 3);
     world.begin(&removes(1));
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!(world.role(1), None);
     assert_eq!(world.voters().len(), 3);
     assert!(world.group.leader_member().is_some_and(|leader| leader.role == Role::Voter));
@@ -104,7 +105,7 @@ fn the_leader_is_removed_after_it_has_handed_over() {
 fn a_demoted_pair_stays_as_learners() {
     let mut world = World::new(5, 3);
     world.begin(&demotes([4, 5]));
-    world.seconds(100);
+    world.run_seconds(100);
     assert_eq!(world.voters(), [1, 2, 3]);
     assert_eq!(
         (world.state(4), world.state(5)),
@@ -119,6 +120,6 @@ fn the_partner_shares_a_failure_domain_with_another_voter() {
         world.member(node).domain = vec![format!("zone={zone}")];
     }
     world.begin(&removes(2));
-    world.seconds(10);
+    world.run_seconds(10);
     assert_eq!(world.voters(), [1, 3, 5], "one of the two voters in zone d is removed");
 }

@@ -17,14 +17,15 @@ impl Model {
             .collect();
         for id in due {
             let mut running = self.running.remove(&id).unwrap();
-            let bytes = self.truth[&id].bytes;
-            match self.take_step(id, &running.goal, running.done) {
+            let bytes = self.actual_regions[&id].bytes;
+            match self.take_step(id, &running.goal, running.steps_done) {
                 false => {}
                 true => {
                     // The copy runs at 50 MiB per second, on top of each step's delay.
-                    let copying = if running.done == 0 { bytes / (50 * MIB / 1_000) } else { 0 };
-                    running.done += 1;
-                    let wait = 300 + copying + self.draw(700);
+                    let copy_ms =
+                        if running.steps_done == 0 { bytes / (50 * MIB / 1_000) } else { 0 };
+                    running.steps_done += 1;
+                    let wait = 300 + copy_ms + self.random_below(700);
                     running.next = self.now + Duration::from_millis(wait);
                     self.running.insert(id, running);
                 }
@@ -33,11 +34,11 @@ impl Model {
     }
 
     /// Executes an operator's next step. Returns false if it was the last.
-    fn take_step(&mut self, id: RegionId, goal: &OperatorGoal, done: usize) -> bool {
+    fn take_step(&mut self, id: RegionId, goal: &OperatorGoal, steps_done: usize) -> bool {
         self.next_peer += 1;
         let next_peer = PeerId(self.next_peer);
         let dead = self.dead.clone();
-        let truth = self.truth.get_mut(&id).unwrap();
+        let truth = self.actual_regions.get_mut(&id).unwrap();
         truth.changed = true;
         if let OperatorGoal::TransferLeader { from, to } = goal {
             if truth.leader == *from {
@@ -48,9 +49,9 @@ impl Model {
             return false;
         }
         let (Some(from), Some(to)) = goal.moves_replica() else {
-            panic!("the model does not know {goal}")
+            panic!("the model does not support the goal: {goal}")
         };
-        match done {
+        match steps_done {
             0 => {
                 let peer = Peer { id: next_peer, store: to, role: Role::Learner };
                 truth.region.peers.push(peer);

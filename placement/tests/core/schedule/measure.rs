@@ -16,7 +16,7 @@ impl Model {
         for store in self.stores.keys().filter(|store| !self.dead.contains(store)) {
             counts.insert(*store, (0, 0, 0));
         }
-        for truth in self.truth.values().filter(|truth| truth.region.id != SENTINEL) {
+        for truth in self.actual_regions.values().filter(|truth| truth.region.id != SENTINEL) {
             for peer in &truth.region.peers {
                 if let Some(count) = counts.get_mut(&peer.store) {
                     count.0 += 1;
@@ -75,13 +75,13 @@ impl Model {
 
     pub fn history(&self, region: RegionId) -> String {
         let operators = self.started.iter().filter(|operator| operator.candidate.region == region);
-        let message = operators.map(|operator| {
+        let descriptions = operators.map(|operator| {
             let seconds = operator.at.since(seconds(0)).as_secs();
             format!(
                 "{seconds} s {}: {} ({})",
-                operator.candidate.by, operator.candidate.goal, operator.candidate.reason
+                operator.candidate.proposer, operator.candidate.goal, operator.candidate.reason
             )
         });
-        message.collect::<Vec<_>>().join("; ")
+        descriptions.collect::<Vec<_>>().join("; ")
     }
 }

@@ -33,10 +33,10 @@ fn assert_converged(model: &Model) {
 
 #[test]
 fn a_fourth_store_joins_three_with_200_regions() {
-    let mut model = Model::plain(3);
+    let mut model = Model::without_labels(3);
     model.fill(&even(200, 24 * MIB));
     model.run(3, STEP);
-    assert_eq!(model.started.len(), 0, "three even stores are left alone");
+    assert_eq!(model.started.len(), 0, "three balanced stores are left alone");
     model.add_store(&[]);
     model.run(10, STEP);
     let (replicas, leaders, bytes) = model.skews();
@@ -46,8 +46,11 @@ fn a_fourth_store_joins_three_with_200_regions() {
     model.run(5, STEP);
     assert_converged(&model);
     model.assert_no_thrash();
-    let moves =
-        model.started.iter().filter(|operator| operator.candidate.by == "balance-region").count();
+    let moves = model
+        .started
+        .iter()
+        .filter(|operator| operator.candidate.proposer == "balance-region")
+        .count();
     assert!(moves <= 150, "{moves} moves, but 150 suffice for perfect balance");
     let moved: BTreeSet<RegionId> = model
         .started
@@ -56,13 +59,13 @@ fn a_fourth_store_joins_three_with_200_regions() {
         .map(|operator| operator.candidate.region)
         .collect();
     assert_eq!(moved.len(), moves, "each region moves at most once");
-    assert_eq!(model.truth[&SENTINEL].region.epoch.conf_ver, 1);
+    assert_eq!(model.actual_regions[&SENTINEL].region.epoch.conf_ver, 1);
 }
 
 #[test]
 fn store_limits_are_respected_in_every_minute() {
-    let mut model = Model::plain(3);
-    // Full regions cost a token each.
+    let mut model = Model::without_labels(3);
+    // Moving a full-sized region costs one token of the store limit.
     model.fill(&even(60, 96 * MIB));
     model.add_store(&[]);
     let rates = LimitRates { additions: 12.0, removals: 6.0, ..LimitRates::default() };
@@ -85,10 +88,10 @@ fn store_limits_are_respected_in_every_minute() {
 
 #[test]
 fn uneven_regions_are_balanced_by_count_and_nearly_by_bytes() {
-    let mut model = Model::plain(3);
+    let mut model = Model::without_labels(3);
     let mut regions = even(200, 0);
     for region in &mut regions {
-        region.1 = (1 + model.draw(192)) * MIB;
+        region.1 = (1 + model.random_below(192)) * MIB;
     }
     model.fill(&regions);
     model.add_store(&[]);
@@ -102,7 +105,7 @@ fn uneven_regions_are_balanced_by_count_and_nearly_by_bytes() {
 
 #[test]
 fn stores_with_equal_replica_counts_are_balanced_by_bytes() {
-    let mut model = Model::plain(6);
+    let mut model = Model::without_labels(6);
     // Two sets of stores with 60 replicas each; one set's regions are ten times as large.
     let large = (0..60).map(|n: u64| (vec![n % 3 + 1, (n + 1) % 3 + 1, (n + 2) % 3 + 1], 90 * MIB));
     let small = (0..60).map(|n: u64| (vec![n % 3 + 4, (n + 1) % 3 + 4, (n + 2) % 3 + 4], 9 * MIB));
@@ -118,7 +121,7 @@ fn stores_with_equal_replica_counts_are_balanced_by_bytes() {
 
 #[test]
 fn ten_thousand_regions_get_a_fourth_store() {
-    let mut model = Model::plain(3);
+    let mut model = Model::without_labels(3);
     model.fill(&even(10_000, 2 * MIB));
     model.limits = StoreLimits::new(LimitRates {
         additions: 600.0,
@@ -157,7 +160,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
     model.fill(&(0..120).map(|n| (stores(n), 24 * MIB)).collect::<Vec<_>>());
     model.run(4, STEP);
     let isolation = |model: &Model| {
-        let regions = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
+        let regions = model.actual_regions.values().filter(|truth| truth.region.id != SENTINEL);
         let stores =
             regions.map(|truth| truth.region.peers.iter().map(|peer| peer.store).collect());
         stores.map(|stores| potential::separated_pairs(model, &stores)).min().unwrap()
@@ -171,7 +174,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
     assert_converged(&model);
     // Leaders are spread over the five remaining stores.
     assert!(model.skews().1 <= 0.10, "{counts:?}");
-    let regions = model.truth.values().filter(|truth| truth.region.id != SENTINEL);
+    let regions = model.actual_regions.values().filter(|truth| truth.region.id != SENTINEL);
     assert!(regions.clone().all(|truth| truth.region.peer_on(StoreId(1)).is_none()));
 }
 
@@ -181,7 +184,7 @@ fn a_second_store_in_a_zone_takes_replicas_without_reducing_isolation() {
         [&[("zone", "a")], &[("zone", "b")], &[("zone", "c")], &[("zone", "c")]];
     let mut model = Model::new(&zones);
     let mut regions = even(90, 24 * MIB);
-    // Zone c has two stores, of which the fourth begins empty.
+    // Zone c has two stores, and one of them, store 4, begins empty.
     for (stores, _) in &mut regions {
         stores.rotate_left(1);
     }

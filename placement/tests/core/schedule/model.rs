@@ -22,7 +22,7 @@ use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
 
 use super::potential;
-use crate::support::{TestState, joining, led, report, seconds};
+use crate::support::{TestState, report, seconds, status_led_by, store_join_request};
 
 pub const MIB: u64 = 1024 * 1024;
 pub const SENTINEL: RegionId = RegionId(1);
@@ -45,10 +45,10 @@ pub struct ModelRegion {
 
 /// The progress of a running operator.
 #[derive(Clone, Debug)]
-pub struct Running {
+pub struct RunningOperator {
     pub goal: OperatorGoal,
     /// The number of steps executed.
-    pub done: usize,
+    pub steps_done: usize,
     /// When the next step is due.
     pub next: Instant,
 }
@@ -63,7 +63,7 @@ pub struct StartedOperator {
 pub struct Model {
     pub now: Instant,
     /// The actual regions, which placement learns about only from reports.
-    pub truth: BTreeMap<RegionId, ModelRegion>,
+    pub actual_regions: BTreeMap<RegionId, ModelRegion>,
     pub schedulers: Schedulers,
     pub policy: Arc<Policy>,
     pub limits: StoreLimits,
@@ -73,13 +73,13 @@ pub struct Model {
     pub stores: BTreeMap<StoreId, Arc<StoreInfo>>,
     machine: TestState,
     tree: RegionTree,
-    alive: StoreContacts,
+    contacts: StoreContacts,
     loads: Loads,
-    pub running: BTreeMap<RegionId, Running>,
+    pub running: BTreeMap<RegionId, RunningOperator>,
     cpu_us: BTreeMap<StoreId, u64>,
-    reported: Instant,
+    reported_at: Instant,
     /// Stores that have sent their full report.
-    full: BTreeSet<StoreId>,
+    fully_reported: BTreeSet<StoreId>,
     pub next_peer: u64,
     rng_state: u64,
 }
@@ -90,7 +90,7 @@ impl Model {
         let start = seconds(0);
         let mut model = Model {
             now: start,
-            truth: BTreeMap::new(),
+            actual_regions: BTreeMap::new(),
             schedulers: Schedulers::default(),
             policy: Arc::new(Policy::of_replicas(3).unwrap()),
             limits: StoreLimits::new(LimitRates::default()),
@@ -99,12 +99,12 @@ impl Model {
             stores: BTreeMap::new(),
             machine: TestState::cluster(labels.len() as u32, 0),
             tree: RegionTree::default(),
-            alive: StoreContacts::new(start),
+            contacts: StoreContacts::new(start),
             loads: Loads::default(),
             running: BTreeMap::new(),
             cpu_us: BTreeMap::new(),
-            reported: start,
-            full: BTreeSet::new(),
+            reported_at: start,
+            fully_reported: BTreeSet::new(),
             next_peer: 1_000_000,
             rng_state: 0x9e37_79b9_7f4a_7c15,
         };
@@ -117,14 +117,14 @@ impl Model {
     }
 
     /// Creates stores without labels.
-    pub fn plain(stores: usize) -> Self {
+    pub fn without_labels(stores: usize) -> Self {
         Self::new(&vec![&[][..]; stores])
     }
 
     pub fn add_store(&mut self, labels: &[(&str, &str)]) -> StoreId {
         let number = self.stores.len() as u64 + 1;
         let labels = labels.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-        let joining = StoreJoinRequest { labels: labels.collect(), ..joining(number) };
+        let joining = StoreJoinRequest { labels: labels.collect(), ..store_join_request(number) };
         let CommandOutcome::Joined(id) = self.machine.apply(Command::JoinStore(joining)) else {
             panic!()
         };
@@ -152,7 +152,7 @@ impl Model {
             pending: Vec::new(),
             changed: true,
         };
-        self.truth.insert(id, truth);
+        self.actual_regions.insert(id, truth);
     }
 
     /// Fills the key space with regions of the given stores and sizes. Each region's first store is
@@ -168,7 +168,7 @@ impl Model {
     }
 
     /// Returns a deterministic pseudo-random number below `bound`.
-    pub fn draw(&mut self, bound: u64) -> u64 {
+    pub fn random_below(&mut self, bound: u64) -> u64 {
         self.rng_state ^= self.rng_state << 13;
         self.rng_state ^= self.rng_state >> 7;
         self.rng_state ^= self.rng_state << 17;
@@ -178,8 +178,8 @@ impl Model {
     pub fn view(&self) -> ClusterView {
         let sources = Sources {
             tree: &self.tree,
-            known: &self.stores,
-            alive: &self.alive,
+            stores: &self.stores,
+            contacts: &self.contacts,
             loads: &self.loads,
             limits: &self.limits,
             policy: &self.policy,
@@ -191,7 +191,7 @@ impl Model {
     /// Returns each region's stores and leader as they will be once all running operators finish.
     pub fn expected(&self) -> BTreeMap<RegionId, potential::ExpectedRegion> {
         let mut expected: BTreeMap<RegionId, potential::ExpectedRegion> = BTreeMap::new();
-        for (id, truth) in self.truth.iter().filter(|(id, _)| **id != SENTINEL) {
+        for (id, truth) in self.actual_regions.iter().filter(|(id, _)| **id != SENTINEL) {
             let stores = truth.region.peers.iter().map(|peer| peer.store).collect();
             let leader = Some(truth.leader).filter(|leader| !self.dead.contains(leader));
             expected.insert(*id, potential::ExpectedRegion { stores, leader, bytes: truth.bytes });
@@ -235,13 +235,13 @@ impl Model {
     }
 
     fn begin(&mut self, candidate: OperatorCandidate) {
-        let truth = &self.truth[&candidate.region];
+        let truth = &self.actual_regions[&candidate.region];
         assert_ne!(candidate.region, SENTINEL, "the sentinel is left alone");
         assert_eq!(candidate.epoch, truth.region.epoch);
         assert!(!candidate.reason.is_empty());
         self.limits.consume(&candidate.goal, truth.bytes, self.now);
-        let next = self.now + Duration::from_millis(200 + self.draw(800));
-        let running = Running { goal: candidate.goal.clone(), done: 0, next };
+        let next = self.now + Duration::from_millis(200 + self.random_below(800));
+        let running = RunningOperator { goal: candidate.goal.clone(), steps_done: 0, next };
         assert!(
             self.running.insert(candidate.region, running).is_none(),
             "one operator per region"
@@ -252,7 +252,7 @@ impl Model {
     /// Kills a store and moves its leaders to other voters.
     pub fn kill(&mut self, store: StoreId) {
         self.dead.insert(store);
-        for truth in self.truth.values_mut() {
+        for truth in self.actual_regions.values_mut() {
             if truth.leader == store {
                 let mut others =
                     truth.region.peers.iter().filter(|peer| {
@@ -266,39 +266,40 @@ impl Model {
     }
 
     fn report(&mut self) {
-        let elapsed = self.now.since(self.reported);
+        let elapsed = self.now.since(self.reported_at);
         let seconds = elapsed.as_secs();
         let periodic = seconds >= 1;
         if periodic {
-            self.reported = self.now;
+            self.reported_at = self.now;
         }
         let mut reports: BTreeMap<StoreId, Vec<RegionStatus>> = BTreeMap::new();
         let mut weighted_ops: BTreeMap<StoreId, u64> = BTreeMap::new();
-        for truth in self.truth.values_mut() {
+        for truth in self.actual_regions.values_mut() {
             let loaded = truth.writes + truth.reads > 0;
             if !(truth.changed || (periodic && loaded)) {
                 continue;
             }
             truth.changed = false;
-            let mut info = led(&truth.region, truth.leader.0, truth.term);
+            let mut info = status_led_by(&truth.region, truth.leader.0, truth.term);
             info.pending = truth.pending.clone();
             let down = truth.region.peers.iter().filter(|peer| self.dead.contains(&peer.store));
             info.down = down.map(|peer| peer.id).collect();
-            let counted = if periodic { seconds } else { 0 };
+            let counted_seconds = if periodic { seconds } else { 0 };
             info.stats = RegionStats {
                 bytes: truth.bytes,
-                written_keys: truth.writes * counted,
-                read_keys: truth.reads * counted,
+                written_keys: truth.writes * counted_seconds,
+                read_keys: truth.reads * counted_seconds,
                 ..RegionStats::default()
             };
             *weighted_ops.entry(truth.leader).or_default() +=
-                (truth.writes * 8 + truth.reads) * counted;
+                (truth.writes * 8 + truth.reads) * counted_seconds;
             reports.entry(truth.leader).or_default().push(info);
         }
         let stores: Vec<Arc<StoreInfo>> = self.stores.values().cloned().collect();
         for store in stores {
             let regions = reports.remove(&store.id).unwrap_or_default();
-            let is_due = !regions.is_empty() || periodic || !self.full.contains(&store.id);
+            let is_due =
+                !regions.is_empty() || periodic || !self.fully_reported.contains(&store.id);
             if self.dead.contains(&store.id) || !is_due {
                 continue;
             }
@@ -310,10 +311,10 @@ impl Model {
                 cpu_us: *cpu,
                 ..StoreStats::default()
             };
-            let full = self.full.insert(store.id);
+            let full = self.fully_reported.insert(store.id);
             let report = ReceivedReport { stats, ..report(store.id.0, full, regions) };
-            self.loads.report(&report, self.now);
-            self.alive.record_report(&report, self.now);
+            self.loads.record_report(&report, self.now);
+            self.contacts.record_report(&report, self.now);
             for info in report.regions {
                 self.tree.insert(info).unwrap();
             }
@@ -343,7 +344,7 @@ fn repair(view: &ClusterView) -> Vec<OperatorCandidate> {
                 region: info.region.id,
                 epoch: info.region.epoch,
                 goal: OperatorGoal::move_replica(from, to),
-                by: "replica-checker",
+                proposer: "replica-checker",
                 reason: format!("{from} is down"),
             };
             view.begin(&candidate);

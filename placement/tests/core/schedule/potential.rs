@@ -58,7 +58,7 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
             sum[2] += 1.0;
         }
         // The hot regions are those that the test gave load, all in one dimension.
-        let truth = &model.truth[id];
+        let truth = &model.actual_regions[id];
         let load = (truth.writes + truth.reads) as f64;
         if load > 0.0 {
             if let Some(leader) = expected.leader {
@@ -123,11 +123,11 @@ fn decreases(before: Potential, after: Potential) -> bool {
 pub fn separated_pairs(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> {
     let labels: Vec<_> = stores.iter().map(|store| &model.stores[store].labels).collect();
     let mut pair_counts = Vec::new();
-    for until in 1..=3 {
+    for depth in 1..=3 {
         let mut count = 0;
         for (index, a) in labels.iter().enumerate() {
             for b in &labels[index + 1..] {
-                let levels = &["zone", "rack", "host"][..until];
+                let levels = &["zone", "rack", "host"][..depth];
                 let differ = levels.iter().any(|level| match (a.get(*level), b.get(*level)) {
                     (Some(a), Some(b)) => a != b,
                     (_, _) => false,

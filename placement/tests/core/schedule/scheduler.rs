@@ -15,14 +15,15 @@ use super::{STEP, even};
 
 #[test]
 fn a_paused_scheduler_reports_it_and_proposes_nothing() {
-    let mut model = Model::plain(4);
+    let mut model = Model::without_labels(4);
     model.fill(&even(40, MIB));
     for name in ["balance-region", "balance-leader"] {
         model.schedulers.set_paused(name, true).unwrap();
     }
     model.run(1, STEP);
     assert_eq!(model.started.len(), 0);
-    let last: Vec<_> = model.schedulers.list().iter().map(|s| (s.name, s.last.as_str())).collect();
+    let last: Vec<_> =
+        model.schedulers.list().iter().map(|s| (s.name, s.last_summary.as_str())).collect();
     assert_eq!(
         last,
         [
@@ -38,14 +39,20 @@ fn a_paused_scheduler_reports_it_and_proposes_nothing() {
     model.schedulers.set_paused("balance-region", false).unwrap();
     model.run(5, STEP);
     let started_count = model.started.len();
-    assert_eq!(model.schedulers.list()[2].started, started_count as u64);
-    assert!(started_count > 20 && model.started.iter().all(|b| b.candidate.by == "balance-region"));
-    assert_eq!(model.schedulers.list()[2].last, "stores have 30 to 30 replicas, tolerance 1");
+    assert_eq!(model.schedulers.list()[2].operators_started, started_count as u64);
+    assert!(
+        started_count > 20
+            && model.started.iter().all(|b| b.candidate.proposer == "balance-region")
+    );
+    assert_eq!(
+        model.schedulers.list()[2].last_summary,
+        "stores have 30 to 30 replicas, tolerance 1"
+    );
 }
 
 #[test]
 fn a_round_respects_its_operator_limit() {
-    let mut model = Model::plain(4);
+    let mut model = Model::without_labels(4);
     model.fill(&even(40, MIB));
     model.observe(STEP);
     let view = model.view();
@@ -53,13 +60,13 @@ fn a_round_respects_its_operator_limit() {
     assert_eq!(planned.len(), 3);
     assert_eq!(model.schedulers.plan(&view, 0, model.now), []);
     let first = &planned[0];
-    assert_eq!(first.by, "balance-region");
+    assert_eq!(first.proposer, "balance-region");
     assert!(first.reason.contains("replicas, s4 has"), "{}", first.reason);
 }
 
 #[test]
 fn leaders_are_not_transferred_for_moves_that_cannot_start() {
-    let mut model = Model::plain(4);
+    let mut model = Model::without_labels(4);
     // Leaders are balanced now, but would not be if replicas moved to the empty store.
     model.fill(&even(40, MIB));
     model.observe(STEP);
@@ -67,28 +74,31 @@ fn leaders_are_not_transferred_for_moves_that_cannot_start() {
     view.may_move = false;
     assert_eq!(model.schedulers.plan(&view, 100, model.now), []);
     let status = model.schedulers.list().iter().find(|status| status.name == "balance-region");
-    let text = &status.unwrap().last;
+    let text = &status.unwrap().last_summary;
     assert!(text.contains("replica changes require cluster_version 2"), "{text}");
 }
 
 #[test]
 fn leaders_are_evicted_from_a_stopping_store() {
-    let mut model = Model::plain(3);
+    let mut model = Model::without_labels(3);
     model.fill(&even(30, MIB));
     model.observe(STEP);
     let mut view = model.view();
     view.stores.get_mut(&StoreId(1)).unwrap().stopping = true;
     let candidates = model.schedulers.plan(&view, 100, model.now);
-    assert_eq!(candidates.len(), 10, "all at once, since the store is waiting");
+    assert_eq!(candidates.len(), 10, "all leaders move at once, because shutdown waits for them");
     for candidate in &candidates {
         assert!(matches!(candidate.goal, OperatorGoal::TransferLeader { from: StoreId(1), .. }));
-        assert_eq!((candidate.by, candidate.reason.as_str()), ("evict-leader", "s1 is stopping"));
+        assert_eq!(
+            (candidate.proposer, candidate.reason.as_str()),
+            ("evict-leader", "s1 is stopping")
+        );
     }
 }
 
 #[test]
 fn every_ineligible_store_has_a_reason() {
-    let mut model = Model::plain(8);
+    let mut model = Model::without_labels(8);
     model.fill(&even(12, 50 * MIB));
     model.observe(STEP);
     let mut view = model.view();
@@ -103,7 +113,7 @@ fn every_ineligible_store_has_a_reason() {
         view.stores.insert(changed.store.id, changed);
     }
     let mut unreported = view.stores[&StoreId(8)].clone();
-    unreported.complete = false;
+    unreported.fully_reported = false;
     view.stores.insert(StoreId(8), unreported);
     let info = view.region(RegionId(100)).unwrap().info.clone();
     let filtered = select_target(&view, &info, Some(StoreId(1))).unwrap_err();
@@ -117,13 +127,13 @@ fn every_ineligible_store_has_a_reason() {
     // The rules require only three voters.
     let more = select_target(&view, &info, None).unwrap_err();
     assert!(more.contains(&(StoreId(8), FilterReason::RuleMismatch)));
-    view.stores.get_mut(&StoreId(8)).unwrap().complete = true;
+    view.stores.get_mut(&StoreId(8)).unwrap().fully_reported = true;
     assert_eq!(select_target(&view, &info, Some(StoreId(1))), Ok(StoreId(8)));
 }
 
 #[test]
 fn a_started_operator_changes_the_expected_store_counts_at_once() {
-    let mut model = Model::plain(5);
+    let mut model = Model::without_labels(5);
     model.fill(&even(12, 50 * MIB));
     model.observe(STEP);
     let mut view = model.view();
@@ -134,14 +144,14 @@ fn a_started_operator_changes_the_expected_store_counts_at_once() {
         region: info.region.id,
         epoch: info.region.epoch,
         goal,
-        by: "replica-checker",
+        proposer: "replica-checker",
         reason: "test".to_owned(),
     };
     let before = view.expected_counts.of(first);
     view.begin(&candidate);
     let after = view.expected_counts.of(first);
     assert_eq!((after.replicas, after.incoming), (before.replicas + 1, before.incoming + 1));
-    assert!(after.additions < before.additions);
+    assert!(after.addition_tokens < before.addition_tokens);
     assert!(view.busy.contains(&info.region.id));
 }
 
@@ -199,7 +209,7 @@ fn a_voter_that_could_be_better_isolated_is_found() {
 
 #[test]
 fn a_region_is_split_where_other_rules_begin() {
-    let mut model = Model::plain(3);
+    let mut model = Model::without_labels(3);
     model.fill(&even(3, MIB));
     // The regions begin at the empty key, at k000001 and at k000002.
     let text =
@@ -213,7 +223,7 @@ fn a_region_is_split_where_other_rules_begin() {
     let CheckResult::Repair(split) = &verdicts[1] else { panic!("{verdicts:?}") };
     let keys = ["k000001a", "k000001b", "k000001c"].map(bytes::Bytes::from);
     assert_eq!(
-        (split.by, &split.goal),
+        (split.proposer, &split.goal),
         ("split-checker", &OperatorGoal::Split { keys: keys.to_vec() })
     );
     assert_eq!((&verdicts[0], &verdicts[2]), (&CheckResult::Healthy, &CheckResult::Healthy));

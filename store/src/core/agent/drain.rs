@@ -38,7 +38,7 @@ impl LeaderDrain {
 
 impl Agent {
     pub(super) fn stop(&mut self, deadline: Instant, now: Instant) {
-        self.reports.stopping();
+        self.reports.mark_stopping();
         self.drain = Some(LeaderDrain { deadline, round: 0, next_round: now, next_check: now });
     }
 
@@ -52,8 +52,8 @@ impl Agent {
         if chosen.is_empty() || rounds_exhausted || now >= drain.deadline {
             self.drain = None;
             let all = self.directory.all();
-            let left = all.iter().filter(|local| local.view().is_leader()).count();
-            return self.effects.push(AgentEffect::LeadersDrained(left));
+            let remaining_leaders = all.iter().filter(|local| local.view().is_leader()).count();
+            return self.effects.push(AgentEffect::LeadersDrained(remaining_leaders));
         }
         drain.next_check = now + POLL_INTERVAL;
         if now >= drain.next_round {
@@ -71,7 +71,7 @@ fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)>
     let mut transfers: BTreeMap<StoreId, usize> = BTreeMap::new();
     let mut chosen = Vec::new();
     for local in directory.all().iter().filter(|local| local.view().is_leader()) {
-        let Some(region) = local.replicated() else { continue };
+        let Some(region) = local.replicated_region() else { continue };
         let mut others: Vec<StoreId> = region
             .peers
             .iter()

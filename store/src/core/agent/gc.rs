@@ -35,10 +35,10 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct GcState {
     /// The transaction safe point.
-    txn: Tso,
+    txn_safe_point: Tso,
     /// The GC safe point, which never exceeds `txn`.
-    gc: Tso,
-    led: BTreeMap<RegionId, RegionGcState>,
+    gc_safe_point: Tso,
+    led_regions: BTreeMap<RegionId, RegionGcState>,
     /// Regions still to be checked in the current pass over the store's regions.
     to_check: VecDeque<RegionId>,
     /// Running tasks by call id, each with its region and the region's version.
@@ -52,10 +52,10 @@ pub(super) struct GcState {
 struct RegionGcState {
     /// The GC safe point up to which the region has been collected.
     up_to: Tso,
-    /// Last observed version, term and written bytes. `seen_ms` is when they last changed, by
+    /// Last observed version, term and written bytes. `changed_ms` is when they last changed, by
     /// placement's clock.
     seen: (u64, Term, u64),
-    seen_ms: u64,
+    changed_ms: u64,
     /// The last key of the latest batch of locks, if that batch was full.
     batch_end: Option<Bytes>,
     /// True if the batch being resolved is full and differs from the previous one, so that the next
@@ -66,13 +66,13 @@ struct RegionGcState {
 impl RegionGcState {
     /// Returns false once GC has passed the region's last write, so idle data is not rescanned.
     fn may_have_garbage(&self, gc: Tso) -> bool {
-        self.up_to < gc && self.up_to.physical_ms() <= self.seen_ms
+        self.up_to < gc && self.up_to.physical_ms() <= self.changed_ms
     }
 }
 
 impl GcState {
     pub(super) fn due(&self) -> Instant {
-        if self.txn.is_zero() { Instant(u64::MAX) } else { self.next_check }
+        if self.txn_safe_point.is_zero() { Instant(u64::MAX) } else { self.next_check }
     }
 }
 
@@ -81,8 +81,8 @@ impl Agent {
     /// failover.
     pub(super) fn on_safe_points(&mut self, points: SafePoints) {
         let state = &mut self.gc;
-        state.txn = state.txn.max(Tso(points.txn));
-        state.gc = state.gc.max(Tso(points.gc).min(state.txn));
+        state.txn_safe_point = state.txn_safe_point.max(Tso(points.txn));
+        state.gc_safe_point = state.gc_safe_point.max(Tso(points.gc).min(state.txn_safe_point));
     }
 
     /// Starts the tasks of the regions that are due.
@@ -93,7 +93,7 @@ impl Agent {
             state.paused_until.retain(|_, until| *until > now);
             if state.to_check.is_empty() {
                 state.to_check.extend(self.directory.all().iter().map(|local| local.id()));
-                state.led.retain(|id, _| self.directory.get(*id).is_some());
+                state.led_regions.retain(|id, _| self.directory.get(*id).is_some());
             }
         }
         while state.in_flight.len() < MAX_CONCURRENT
@@ -102,7 +102,7 @@ impl Agent {
             let local = self.directory.get(id).filter(|local| local.view().is_leader());
             let Some((region, local)) = local.and_then(|local| Some((local.region()?, local)))
             else {
-                state.led.remove(&id);
+                state.led_regions.remove(&id);
                 continue;
             };
             if state.in_flight.values().any(|(busy, ..)| *busy == id)
@@ -110,25 +110,29 @@ impl Agent {
             {
                 continue;
             }
-            let (version, led) = (region.epoch.version, state.led.entry(id).or_default());
+            let (version, progress) =
+                (region.epoch.version, state.led_regions.entry(id).or_default());
             let seen = (version, local.view().term(), local.stats().written_bytes());
-            if led.seen != seen {
-                (led.seen, led.seen_ms) = (seen, self.time.latest(now));
+            if progress.seen != seen {
+                (progress.seen, progress.changed_ms) = (seen, self.time.upper_bound_at(now));
             }
-            let task = if local.resolved(version) < state.txn {
-                MaintenanceTask::RaiseSafePoint(state.txn)
-            } else if led.may_have_garbage(state.gc) {
-                assert!(state.gc <= state.txn, "{id}: GC safe point exceeds the txn safe point");
-                local.set_collected(led.up_to);
-                MaintenanceTask::Gc(state.gc)
+            let task = if local.resolved_ts(version) < state.txn_safe_point {
+                MaintenanceTask::RaiseSafePoint(state.txn_safe_point)
+            } else if progress.may_have_garbage(state.gc_safe_point) {
+                assert!(
+                    state.gc_safe_point <= state.txn_safe_point,
+                    "{id}: GC safe point exceeds the txn safe point"
+                );
+                local.set_collected(progress.up_to);
+                MaintenanceTask::Gc(state.gc_safe_point)
             } else {
-                local.set_collected(state.gc);
+                local.set_collected(state.gc_safe_point);
                 continue;
             };
-            self.call += 1;
-            state.in_flight.insert(self.call, (id, version, task.clone()));
+            self.last_call_id += 1;
+            state.in_flight.insert(self.last_call_id, (id, version, task.clone()));
             let transaction = TxnTask::maintenance(&region, self.directory.store(), task);
-            self.effects.push(AgentEffect::Maintenance(self.call, Box::new(transaction)));
+            self.effects.push(AgentEffect::Maintenance(self.last_call_id, Box::new(transaction)));
         }
     }
 
@@ -150,17 +154,18 @@ impl Agent {
                 state.to_check.push_back(id);
             }
             MaintenanceTask::RaiseSafePoint(_) => {
-                let led = state.led.entry(id).or_default();
+                let progress = state.led_regions.entry(id).or_default();
                 let batch_end = locks.get(LOCK_BATCH - 1).map(|lock| lock.key.clone());
                 // The same batch again means that none of it could be resolved: do not spin on it.
-                led.has_backlog = batch_end.is_some() && batch_end != led.batch_end;
-                led.batch_end = batch_end;
-                state
-                    .paused_until
-                    .insert(id, now + if led.has_backlog { BATCH_TIMEOUT } else { RETRY_DELAY });
+                progress.has_backlog = batch_end.is_some() && batch_end != progress.batch_end;
+                progress.batch_end = batch_end;
+                state.paused_until.insert(
+                    id,
+                    now + if progress.has_backlog { BATCH_TIMEOUT } else { RETRY_DELAY },
+                );
                 self.effects.push(AgentEffect::ResolveLocks(id, locks));
             }
-            MaintenanceTask::Gc(up_to) => state.led.entry(id).or_default().up_to = up_to,
+            MaintenanceTask::Gc(up_to) => state.led_regions.entry(id).or_default().up_to = up_to,
             MaintenanceTask::Barrier | MaintenanceTask::CloseHistoryGaps => {}
         }
     }
@@ -169,7 +174,11 @@ impl Agent {
     pub(super) fn on_locks_resolved(&mut self, id: RegionId) {
         let state = &mut self.gc;
         state.paused_until.remove(&id);
-        if state.led.get_mut(&id).is_some_and(|led| std::mem::take(&mut led.has_backlog)) {
+        if state
+            .led_regions
+            .get_mut(&id)
+            .is_some_and(|progress| std::mem::take(&mut progress.has_backlog))
+        {
             state.to_check.push_back(id);
         }
     }

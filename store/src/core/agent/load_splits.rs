@@ -29,7 +29,7 @@ struct Sampling {
     operator: u64,
     parts: usize,
     /// The sample of the first period, once that has ended.
-    first: Option<Vec<SampledKey>>,
+    first_sample: Option<Vec<SampledKey>>,
     period_end: Instant,
 }
 
@@ -69,7 +69,7 @@ impl Agent {
         let period_end = now + SAMPLE_PERIOD;
         self.load_splits
             .0
-            .insert(id, Sampling { admitted, operator, parts, first: None, period_end });
+            .insert(id, Sampling { admitted, operator, parts, first_sample: None, period_end });
         Ok(())
     }
 
@@ -77,7 +77,7 @@ impl Agent {
     pub(super) fn advance_load_splits(&mut self, now: Instant) {
         for (id, mut sampling) in std::mem::take(&mut self.load_splits.0) {
             let sampler = sampling.admitted.local.sampler();
-            if !sampling.admitted.unchanged() || !sampling.admitted.local.view().is_leader() {
+            if !sampling.admitted.is_unchanged() || !sampling.admitted.local.view().is_leader() {
                 sampler.switch(false);
                 continue;
             }
@@ -90,12 +90,12 @@ impl Agent {
                 continue;
             }
             if now >= sampling.period_end {
-                let samples = sampler.switch(sampling.first.is_none());
-                if let Some(first) = sampling.first.take() {
+                let samples = sampler.switch(sampling.first_sample.is_none());
+                if let Some(first) = sampling.first_sample.take() {
                     self.finish_sampling(sampling, first, samples);
                     continue;
                 }
-                (sampling.first, sampling.period_end) = (Some(samples), now + SAMPLE_PERIOD);
+                (sampling.first_sample, sampling.period_end) = (Some(samples), now + SAMPLE_PERIOD);
             }
             self.load_splits.0.insert(id, sampling);
         }

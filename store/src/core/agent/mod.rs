@@ -147,8 +147,8 @@ pub enum AgentEffect {
 pub struct AgentOptions {
     /// Interval between reports to placement.
     pub report_interval: Duration,
-    /// Idle timeout of the stream from placement. Values below five report intervals are raised to
-    /// that.
+    /// Idle timeout of the stream from placement. The effective value is at least five report
+    /// intervals.
     pub stream_silence: Duration,
     /// Backoff between attempts to connect to placement.
     pub reconnect_backoff: Backoff,
@@ -193,7 +193,7 @@ pub struct Agent {
     reports: Reports,
     proposals: BTreeMap<u64, AgentProposal>,
     /// The most recently assigned call id.
-    call: u64,
+    last_call_id: u64,
     splits: Splits,
     load_splits: LoadSplits,
     replicas: Replicas,
@@ -216,7 +216,7 @@ impl Agent {
             options,
             reports: Reports::default(),
             proposals: BTreeMap::new(),
-            call: 0,
+            last_call_id: 0,
             splits: Splits::default(),
             load_splits: LoadSplits::default(),
             replicas: Replicas::default(),
@@ -231,8 +231,8 @@ impl Agent {
     pub fn step(&mut self, event: AgentEvent, now: Instant) -> Vec<AgentEffect> {
         match event {
             AgentEvent::Tick => {}
-            AgentEvent::Connected => self.connected(now),
-            AgentEvent::Disconnected(why) => self.disconnected(&why, now),
+            AgentEvent::Connected => self.on_connected(now),
+            AgentEvent::Disconnected(why) => self.on_disconnected(&why, now),
             AgentEvent::Orders(orders) => self.on_orders(orders, now),
             AgentEvent::Region(region, response) => self.on_region_lookup(region, response),
             AgentEvent::SplitIds(region, response) => self.on_split_ids(region, response, now),

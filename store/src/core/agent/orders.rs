@@ -72,16 +72,16 @@ fn step_target(step: &Step) -> (RegionId, Option<RegionEpoch>) {
 }
 
 impl Agent {
-    pub(super) fn order(&mut self, order: wire::Order, now: Instant) {
+    pub(super) fn on_order(&mut self, order: wire::Order, now: Instant) {
         let wire::Order { operator_id: operator, reason, step } = order;
-        let (region, done) = match step {
+        let (region, result) = match step {
             Some(step) => (step_target(&step).0, self.execute(operator, step, now)),
             None => {
                 let unknown = "order type is not supported by this store's version";
                 (RegionId(0), Err(refused(unknown)))
             }
         };
-        match done {
+        match result {
             Ok(what) => tracing::info!(operator, %region, reason, "{what}"),
             Err(OrderError::Stale(why)) => {
                 tracing::debug!(operator, why, "dropped a stale operator step")
@@ -105,7 +105,7 @@ impl Agent {
         }
         let stale = |why: &str| OrderError::Stale(format!("{id} {why}"));
         let local = self.directory.get(id).ok_or_else(|| stale("is not on this store"))?;
-        let region = local.replicated().ok_or_else(|| stale("has no data here yet"))?;
+        let region = local.replicated_region().ok_or_else(|| stale("has no data here yet"))?;
         if epoch != region.epoch {
             return Err(stale("has a different epoch"));
         }
@@ -178,7 +178,7 @@ impl Agent {
         let not_hosted = || OrderError::Stale(format!("{peer} of {id} is not on this store"));
         let local =
             self.directory.get(id).filter(|local| local.peer() == peer).ok_or_else(not_hosted)?;
-        if !peers::was_removed(&local, epoch) {
+        if !peers::epoch_proves_removal(&local, epoch) {
             let newer = "has a configuration at least as new as the order's";
             return Err(refused(format!("{peer} of {id} {newer}")));
         }
@@ -193,10 +193,12 @@ impl Agent {
         purpose: ProposalPurpose,
         now: Instant,
     ) -> u64 {
-        self.call += 1;
-        self.proposals
-            .insert(self.call, AgentProposal { region, purpose, deadline: now + PROPOSAL_TIMEOUT });
-        self.call
+        self.last_call_id += 1;
+        self.proposals.insert(
+            self.last_call_id,
+            AgentProposal { region, purpose, deadline: now + PROPOSAL_TIMEOUT },
+        );
+        self.last_call_id
     }
 
     /// Handles a proposal's result and queues any report to placement.

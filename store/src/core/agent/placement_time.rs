@@ -49,7 +49,8 @@ impl PlacementTime {
         recent.push_back(earliest);
         let best_estimate = recent.iter().copied().max().unwrap_or(earliest);
         self.origin_ms.store(best_estimate, Ordering::Relaxed);
-        // Matching an older request with the same number only loosens the upper bound.
+        // If the number was reused and this finds an older request, the earlier send time only
+        // loosens the upper bound.
         let requests = self.requests.lock();
         let sent = requests.iter().rev().find(|(known, _)| *known == number).map(|(_, sent)| *sent);
         if let Some(sent) = sent {
@@ -71,7 +72,7 @@ impl PlacementTime {
 
     /// Returns an upper bound of placement's time at `now`, based on the last response, or zero
     /// before the first response.
-    pub fn latest(&self, now: Instant) -> u64 {
+    pub fn upper_bound_at(&self, now: Instant) -> u64 {
         match self.latest_origin_ms.load(Ordering::Relaxed) {
             0 => 0,
             origin => (origin + now.0 / 1_000_000).max(self.at(now)),
@@ -110,26 +111,35 @@ mod tests {
             }
         }
         let now = Instant::from_millis(300_000);
-        assert!(old.latest(now) - new.at(now) < 10, "{} {}", old.latest(now), new.at(now));
+        assert!(
+            old.upper_bound_at(now) - new.at(now) < 10,
+            "{} {}",
+            old.upper_bound_at(now),
+            new.at(now)
+        );
     }
 
     #[test]
     fn bounds_enclose_the_placement_clock() {
         let time = PlacementTime::default();
-        assert_eq!(time.latest(Instant::from_millis(50)), 0, "placement has not responded yet");
+        assert_eq!(
+            time.upper_bound_at(Instant::from_millis(50)),
+            0,
+            "placement has not responded yet"
+        );
         time.on_request_sent(1, Instant::from_millis(100));
         // Placement read its clock between 100 and 180.
         time.on_response(1, 1_000_000, Instant::from_millis(180));
         let now = Instant::from_millis(200);
-        assert_eq!((time.at(now), time.latest(now)), (1_000_020, 1_000_101));
+        assert_eq!((time.at(now), time.upper_bound_at(now)), (1_000_020, 1_000_101));
         // The clock jumped ahead, and both bounds follow.
         time.on_request_sent(2, Instant::from_millis(300));
         time.on_response(2, 5_000_000, Instant::from_millis(310));
         let now = Instant::from_millis(310);
-        assert_eq!((time.at(now), time.latest(now)), (5_000_000, 5_000_011));
+        assert_eq!((time.at(now), time.upper_bound_at(now)), (5_000_000, 5_000_011));
         // A response that matches no request updates only the lower bound.
         time.on_response(9, 5_000_500, Instant::from_millis(320));
         let now = Instant::from_millis(320);
-        assert_eq!((time.at(now), time.latest(now)), (5_000_500, 5_000_500));
+        assert_eq!((time.at(now), time.upper_bound_at(now)), (5_000_500, 5_000_500));
     }
 }

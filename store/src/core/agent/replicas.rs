@@ -147,12 +147,12 @@ pub fn merged_response(
 /// Returns the reason for the rejection. The sender retries.
 pub fn admit_snapshot(directory: &RegionDirectory, message: &Envelope) -> Result<(), String> {
     let state = message.snapshot.as_ref().map(|meta| meta.state.clone()).unwrap_or_default();
-    let described = parse_state(state).map_err(|error| error.to_string())?;
-    let region = described.region;
+    let snapshot_state = parse_state(state).map_err(|error| error.to_string())?;
+    let region = snapshot_state.region;
     if region.id.0 != message.group {
         return Err(format!("the snapshot describes {}, not r{}", region.id, message.group));
     }
     let to = PeerId(message.to_peer);
-    let admitted = directory.admit_snapshot(Arc::new(region), &described.merged_regions, to);
+    let admitted = directory.admit_snapshot(Arc::new(region), &snapshot_state.merged_regions, to);
     admitted.map_err(|conflict| conflict.to_string())
 }

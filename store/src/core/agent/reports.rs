@@ -65,7 +65,7 @@ pub(super) struct Reports {
     /// never matched to the wrong report.
     sequence: u64,
     /// When the last report was sent.
-    sent: Instant,
+    last_sent_at: Instant,
     /// Sequence number of the last report that placement responded to.
     acknowledged: u64,
     urgent_regions: BTreeSet<RegionId>,
@@ -90,7 +90,7 @@ impl Reports {
         }
     }
 
-    pub(super) fn stopping(&mut self) {
+    pub(super) fn mark_stopping(&mut self) {
         (self.stopping, self.is_stopping_unreported) = (true, true);
     }
 
@@ -100,10 +100,11 @@ impl Reports {
 
     pub(super) fn due(&self, options: &AgentOptions) -> Instant {
         match self.stream {
-            ReportStream::Broken(again) => again,
+            ReportStream::Broken(reconnect_at) => reconnect_at,
             ReportStream::Opening => Instant(u64::MAX),
             ReportStream::Open { last_seen, next, earliest_urgent, .. } => {
-                let next = next.min(last_seen + idle_timeout(options)).min(self.sent + KEEPALIVE);
+                let next =
+                    next.min(last_seen + idle_timeout(options)).min(self.last_sent_at + KEEPALIVE);
                 if self.has_urgent() { next.min(earliest_urgent) } else { next }
             }
         }
@@ -117,13 +118,13 @@ fn idle_timeout(options: &AgentOptions) -> Duration {
 
 impl Agent {
     /// Starts a new stream with a full report.
-    pub(super) fn connected(&mut self, now: Instant) {
+    pub(super) fn on_connected(&mut self, now: Instant) {
         self.reports.stream =
             ReportStream::Open { since: now, last_seen: now, next: now, earliest_urgent: now };
         self.reports.reporter.restart();
     }
 
-    pub(super) fn disconnected(&mut self, why: &str, now: Instant) {
+    pub(super) fn on_disconnected(&mut self, why: &str, now: Instant) {
         let reports = &mut self.reports;
         if let ReportStream::Open { since, .. } = reports.stream {
             self.effects.push(AgentEffect::Disconnect);
@@ -148,15 +149,15 @@ impl Agent {
             self.on_safe_points(points);
         }
         for order in orders.orders {
-            self.order(order, now);
+            self.on_order(order, now);
         }
     }
 
     /// Sends the reports that are due, and reconnects or times out the stream if necessary.
     pub(super) fn send_reports(&mut self, now: Instant) {
         let has_urgent = self.reports.has_urgent();
-        let (silent, regular, urgent) = match &mut self.reports.stream {
-            ReportStream::Broken(again) if now >= *again => {
+        let (idle_time, regular, urgent) = match &mut self.reports.stream {
+            ReportStream::Broken(reconnect_at) if now >= *reconnect_at => {
                 self.reports.stream = ReportStream::Opening;
                 return self.effects.push(AgentEffect::Connect);
             }
@@ -172,9 +173,9 @@ impl Agent {
                 (now.since(*last_seen), regular, urgent)
             }
         };
-        if silent >= idle_timeout(&self.options) {
-            let why = format!("the stream to placement ended: no response for {silent:?}");
-            return self.disconnected(&why, now);
+        if idle_time >= idle_timeout(&self.options) {
+            let why = format!("the stream to placement ended: no response for {idle_time:?}");
+            return self.on_disconnected(&why, now);
         }
         if regular {
             let regions = self.reports.reporter.report(&self.directory, now);
@@ -183,7 +184,7 @@ impl Agent {
         if urgent {
             self.send_urgent_report(now);
         }
-        if now >= self.reports.sent + KEEPALIVE {
+        if now >= self.reports.last_sent_at + KEEPALIVE {
             self.send(RegionReports::default(), now);
         }
     }
@@ -218,7 +219,7 @@ impl Agent {
     /// Sends a report in as many messages as needed, and at least one.
     fn send(&mut self, mut regions: RegionReports, now: Instant) {
         loop {
-            let more = split_overflow(&mut regions);
+            let overflow = split_overflow(&mut regions);
             let RegionReports { reports, full, leaderless, hosted, traffic } = regions;
             let all = self.directory.all();
             let leaders = all.iter().filter(|local| local.view().is_leader()).count();
@@ -226,7 +227,7 @@ impl Agent {
             let sequence = self.reports.sequence;
             self.time.on_request_sent(sequence, now);
             self.reports.is_stopping_unreported = false;
-            self.reports.sent = now;
+            self.reports.last_sent_at = now;
             self.effects.push(AgentEffect::Report(Box::new(StoreReport {
                 region_count: all.len() as u32,
                 leader_count: leaders as u32,
@@ -245,10 +246,10 @@ impl Agent {
                 known_version: KNOWN_VERSION,
                 ..StoreReport::default()
             })));
-            if more == RegionReports::default() {
+            if overflow == RegionReports::default() {
                 return;
             }
-            regions = more;
+            regions = overflow;
         }
     }
 }
@@ -258,7 +259,7 @@ impl Agent {
 fn awaits_merge_replication(local: &LocalRegion) -> bool {
     let view = local.view();
     let awaits_replication = |frozen| view.is_leader() && view.lowest_match() < frozen;
-    local.merging().is_some_and(|(_, merging)| awaits_replication(merging.frozen))
+    local.merging().is_some_and(|(_, merging)| awaits_replication(merging.frozen_index))
 }
 
 /// Keeps what fits into one message and returns the rest. Leaderless regions go last.

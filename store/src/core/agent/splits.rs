@@ -1,8 +1,8 @@
 //! Splits regions that exceed a size threshold or that placement orders to be split.
 //!
-//! A split finds its keys, gets ids from placement and is proposed. Each region runs one split at a
-//! time, and the store at most `AgentOptions::concurrent_splits`. Split keys are not cached: a
-//! failed split is planned again.
+//! For each split, the agent finds the split keys, gets ids from placement and proposes the
+//! command. Each region runs one split at a time, and the store at most
+//! `AgentOptions::concurrent_splits`. Split keys are not cached: a failed split is planned again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,7 +118,7 @@ impl Splits {
 
     /// Returns the regions whose split is still pending although their epoch has already changed.
     pub(super) fn changed(&self) -> impl Iterator<Item = RegionId> {
-        let changed = self.running.iter().filter(|(_, split)| !split.admitted.unchanged());
+        let changed = self.running.iter().filter(|(_, split)| !split.admitted.is_unchanged());
         changed.map(|(id, _)| *id)
     }
 }
@@ -165,7 +165,7 @@ impl Agent {
             && let Some((id, split)) = self.splits.queued.pop_first()
         {
             // A running or completed split of the region makes the order stale.
-            if self.splits.running.contains_key(&id) || !split.admitted.unchanged() {
+            if self.splits.running.contains_key(&id) || !split.admitted.is_unchanged() {
                 continue;
             }
             let (region, keys) = (Arc::clone(&split.admitted.region), split.keys.clone());

@@ -56,22 +56,27 @@ impl ExpirySweep {
     pub(super) fn step(&mut self, reader: &dyn Reader) -> Result<Vec<Bytes>, EngineError> {
         let (mut keys, mut earliest, mut parse_error) = (Vec::new(), value::NEVER, None);
         let Some(from) = self.from.take() else { return Ok(keys) };
-        reader.sweep(Cf::Data, &from, &self.admitted.region.range.end, &mut |key, stored| {
-            match value::parse(stored) {
-                Ok((_, expires_ms)) if expires_ms > self.time_ms => {
-                    earliest = earliest.min(expires_ms);
-                    self.live_keys = self.live_keys.saturating_add(1);
+        reader.scan_uncached(
+            Cf::Data,
+            &from,
+            &self.admitted.region.range.end,
+            &mut |key, stored| {
+                match value::parse(stored) {
+                    Ok((_, expires_ms)) if expires_ms > self.time_ms => {
+                        earliest = earliest.min(expires_ms);
+                        self.live_keys = self.live_keys.saturating_add(1);
+                    }
+                    Ok(_) if keys.len() < STEP_KEYS => keys.push(Bytes::copy_from_slice(key)),
+                    Ok(_) => self.from = Some(Bytes::copy_from_slice(key)),
+                    Err(error) => parse_error = Some(error),
                 }
-                Ok(_) if keys.len() < STEP_KEYS => keys.push(Bytes::copy_from_slice(key)),
-                Ok(_) => self.from = Some(Bytes::copy_from_slice(key)),
-                Err(error) => parse_error = Some(error),
-            }
-            if self.from.is_some() || parse_error.is_some() {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        })?;
+                if self.from.is_some() || parse_error.is_some() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            },
+        )?;
         self.admitted.local.raw().record_expiry(earliest);
         self.expired = self.expired.saturating_add(keys.len() as u32);
         parse_error.map_or(Ok(keys), Err)

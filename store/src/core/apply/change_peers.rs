@@ -7,7 +7,7 @@
 //!
 //! The batch that leaves a joint configuration is fsynced, because the log does not record that the
 //! entry is committed. A replica that lost the batch in a crash would need the outgoing voters for
-//! a quorum again, and if there was only one, it may already have been removed.
+//! a quorum again, and a sole outgoing voter may already have been removed.
 //!
 //! [`Applier::destroy`]: super::Applier::destroy
 

@@ -20,7 +20,7 @@ use crate::core::mvcc::key_of;
 
 impl<T> ApplyBatch<T> {
     /// Adds an entry's writes to the batch and queues its responses until the batch is written.
-    pub(super) fn entry(
+    pub(super) fn apply_entry(
         &mut self,
         slot: &mut AppliedRegion,
         applier: &mut Applier,
@@ -44,13 +44,14 @@ impl<T> ApplyBatch<T> {
                 corrupt(&format!("entry {} of {}", entry.index, slot.region.id), &error)
             })?;
             if slot.merging.is_none() {
-                // A merge source's clock (`time_ms`) is frozen: when the merge commits, a store
-                // need not have applied the rejected commands that follow `PrepareMerge`.
+                // A merge source's clock (`time_ms`) is frozen. When the merge commits, stores may
+                // have applied different numbers of the rejected commands that follow
+                // `PrepareMerge`, so those commands must not change any state.
                 slot.time_ms = slot.time_ms.max(command.time_ms);
             }
             let response = match check_kind(&slot.region, &command, entry.changes_members) {
-                Ok(()) => self.command(slot, applier, command, written, outcome)?,
-                Err(refused) => ApplyResponse::Refused(refused),
+                Ok(()) => self.apply_command(slot, applier, command, written, outcome)?,
+                Err(error) => ApplyResponse::Refused(error),
             };
             if let Some(token) = tokens.next() {
                 self.responses.push(AppliedRequest { token, response });
@@ -61,7 +62,7 @@ impl<T> ApplyBatch<T> {
         Ok(())
     }
 
-    fn command(
+    fn apply_command(
         &mut self,
         slot: &mut AppliedRegion,
         applier: &mut Applier,
@@ -70,7 +71,7 @@ impl<T> ApplyBatch<T> {
         outcome: &mut ApplyOutcome,
     ) -> Result<ApplyResponse, EngineError> {
         let conf_ver = command.conf_ver;
-        let done = if command.version != slot.region.epoch.version {
+        let result = if command.version != slot.region.epoch.version {
             Err(applier.directory.epoch_not_match(&slot.region, command.version))
         } else if command.term != 0 && Term(command.term) != slot.term {
             Err(RegionError::StaleCommand)
@@ -103,8 +104,8 @@ impl<T> ApplyBatch<T> {
             ingested
         } else if let Some(split) = command.split {
             self.split(slot, applier, conf_ver, split)?
-        } else if let Err(refused) = check_keys(&slot.region, &command) {
-            Err(refused)
+        } else if let Err(error) = check_keys(&slot.region, &command) {
+            Err(error)
         } else {
             slot.raise_safe_point(command.safe_point);
             if command.close_gaps_ts != 0 {
@@ -122,7 +123,7 @@ impl<T> ApplyBatch<T> {
             })?;
             return Ok(response.unwrap_or(ApplyResponse::Undetermined));
         };
-        Ok(done.map_or_else(ApplyResponse::Refused, |()| ApplyResponse::Done))
+        Ok(result.map_or_else(ApplyResponse::Refused, |()| ApplyResponse::Done))
     }
 
     fn ingest(

@@ -28,7 +28,7 @@ impl<T> ApplyBatch<T> {
         transactional: bool,
         written: &mut RegionWrites,
     ) -> Result<(), EngineError> {
-        for (cf, part) in Cf::contents(&range.start, &range.end) {
+        for (cf, part) in Cf::user_data_ranges(&range.start, &range.end) {
             if (cf == Cf::Data) != transactional {
                 self.delete_part(engine, cf, part, written)?;
             }
@@ -44,9 +44,9 @@ impl<T> ApplyBatch<T> {
         written: &mut RegionWrites,
     ) -> Result<(), EngineError> {
         match self.keys_if_few(engine, cf, &range)? {
-            Some(few) => {
-                written.deletes += few.len() as u64;
-                for key in few {
+            Some(point_keys) => {
+                written.deletes += point_keys.len() as u64;
+                for key in point_keys {
                     self.batch.delete(cf, key);
                 }
             }
@@ -72,7 +72,7 @@ impl<T> ApplyBatch<T> {
         let mut found = Vec::new();
         for op in self.batch.ops() {
             match op {
-                Op::Put { cf: of, key, .. } if *of == cf && range.contains(key) => {
+                Op::Put { cf: op_cf, key, .. } if *op_cf == cf && range.contains(key) => {
                     found.push(key.clone());
                 }
                 Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => {}

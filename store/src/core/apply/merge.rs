@@ -36,6 +36,7 @@ const MAX_MERGED_REGIONS: usize = 32;
 
 /// A merge whose batch is being written.
 pub(super) struct AppliedMerge {
+    /// The target region after the merge.
     after: Arc<Region>,
     source: Arc<LocalRegion>,
 }
@@ -63,24 +64,29 @@ impl<T> ApplyBatch<T> {
         prepare: PrepareMerge,
     ) -> Result<(), RegionError> {
         check_conf(&slot.region, conf_ver)?;
-        let bad = |reason| RegionError::BadMerge { region: slot.region.id, reason };
+        let bad_merge = |reason| RegionError::BadMerge { region: slot.region.id, reason };
         let target = RegionId(prepare.target_id);
         let target_epoch = match prepare.target_epoch.map(Epoch::from) {
             Some(epoch) if target.0 != 0 && target != slot.region.id => epoch,
-            Some(_) | None => return Err(bad("the target or its epoch is missing or invalid")),
+            Some(_) | None => {
+                return Err(bad_merge("the target or its epoch is missing or invalid"));
+            }
         };
         if starts_at_initial_sentinel(&slot.region) {
-            return Err(bad("it starts at the initial sentinel boundary and is never merged"));
+            return Err(bad_merge(
+                "it starts at the initial sentinel boundary and is never merged",
+            ));
         }
         if is_joint(&members(&slot.region)) {
-            return Err(bad("a membership change is in progress"));
+            return Err(bad_merge("a membership change is in progress"));
         }
         let before = slot.region.epoch;
         let frozen_version =
             before.version.max(target_epoch.version).checked_add(MERGE_VERSION_GAP);
-        let version = frozen_version.ok_or_else(|| bad("the target's version is too large"))?;
+        let version =
+            frozen_version.ok_or_else(|| bad_merge("the target's version is too large"))?;
         let epoch = Epoch { version, conf_ver: before.conf_ver + 1 };
-        let merging = PendingMerge { target, target_epoch, frozen: slot.index };
+        let merging = PendingMerge { target, target_epoch, frozen_index: slot.index };
         self.set_epoch(slot, epoch, Some(merging));
         Ok(())
     }
@@ -91,11 +97,13 @@ impl<T> ApplyBatch<T> {
         rollback: RollbackMerge,
     ) -> Result<(), RegionError> {
         let frozen = LogIndex(rollback.frozen_index);
-        let bad = |reason| RegionError::BadMerge { region: slot.region.id, reason };
-        let merging = slot.merging.filter(|merging| merging.frozen == frozen);
-        let merging = merging.ok_or_else(|| bad("it is not frozen at the given log index"))?;
-        let seen = rollback.target_epoch.ok_or_else(|| bad("the target's epoch is missing"))?;
-        check_rollback_proof(&slot.region, &merging, seen.into()).map_err(bad)?;
+        let bad_merge = |reason| RegionError::BadMerge { region: slot.region.id, reason };
+        let merging = slot.merging.filter(|merging| merging.frozen_index == frozen);
+        let merging =
+            merging.ok_or_else(|| bad_merge("it is not frozen at the given log index"))?;
+        let target_epoch =
+            rollback.target_epoch.ok_or_else(|| bad_merge("the target's epoch is missing"))?;
+        check_rollback_proof(&slot.region, &merging, target_epoch.into()).map_err(bad_merge)?;
         self.set_epoch(slot, next_version(&slot.region), None);
         Ok(())
     }
@@ -126,8 +134,8 @@ impl<T> ApplyBatch<T> {
         commit: CommitMerge,
         outcome: &mut ApplyOutcome,
     ) -> Result<Result<(), RegionError>, EngineError> {
-        if let Err(refused) = check_conf(&slot.region, conf_ver) {
-            return Ok(Err(refused));
+        if let Err(error) = check_conf(&slot.region, conf_ver) {
+            return Ok(Err(error));
         }
         let source = commit.source.unwrap_or_default();
         let parts = Region::try_from(source)
@@ -140,11 +148,12 @@ impl<T> ApplyBatch<T> {
             }
         };
         let (target, frozen) = (&slot.region, LogIndex(commit.frozen_index));
-        let merging = PendingMerge { target: target.id, target_epoch: target.epoch, frozen };
+        let merging =
+            PendingMerge { target: target.id, target_epoch: target.epoch, frozen_index: frozen };
         // The batch may hold earlier writes of the source, which must precede its catch-up writes.
         // Catching up may flush the batch, so hold back the target's writes whose applied index is
         // not in the batch yet: flushed without it, they would be reapplied after a crash.
-        let saved = self.saved;
+        let saved = self.saved_ops;
         let (mut ops, mut source_writes) = (self.take().into_ops().into_iter(), WriteBatch::new());
         source_writes.extend(ops.by_ref().take(saved));
         let (mut source_state, batch) =
@@ -168,7 +177,9 @@ impl<T> ApplyBatch<T> {
         );
         slot.time_ms = slot.time_ms.max(source_state.time_ms);
         slot.raise_safe_point(source_state.safe_point);
-        slot.change_gaps(|all| gaps::add(all, std::mem::take(&mut source_state.history_gaps)));
+        slot.change_gaps(|target_gaps| {
+            gaps::add(target_gaps, std::mem::take(&mut source_state.history_gaps))
+        });
         if source_state.local.view().is_quarantined() {
             applier.mark_quarantined(&slot.local, &mut self.batch)?;
         }
@@ -215,9 +226,10 @@ impl Applier {
             })?;
         let mut pending: ApplyBatch<T> = ApplyBatch::new(0, source_writes);
         let mut responses = Vec::new();
-        while slot.index < merging.frozen {
+        while slot.index < merging.frozen_index {
             let (engine, from) = (Arc::clone(&self.engine), slot.index);
-            let entries = durable_entries(engine.as_ref(), id, from, merging.frozen, BATCH_BYTES)?;
+            let entries =
+                durable_entries(engine.as_ref(), id, from, merging.frozen_index, BATCH_BYTES)?;
             if !self.apply_entries(&mut slot, entries, &mut pending, &mut responses, outcome)? {
                 return Err(lost_source_error(id, store, "the local replica was removed from it"));
             }

@@ -1,10 +1,11 @@
 //! The replicated state machine of all regions of a store.
 //!
 //! It turns committed entries into engine writes. Each region's applied index goes into the same
-//! batch, so after a crash the log is replayed from exactly that point. Batches are not fsynced,
-//! because the log is (but see `change_peers`). The writes of all regions in one call share a
-//! batch, which is flushed between entries at [`BATCH_BYTES`]; an entry is always atomic. A request
-//! gets its response after the batch with its effects is written.
+//! batch, so after a crash the log is replayed from exactly that point. The Raft log is durable, so
+//! batches need no fsync, except when they leave a joint configuration (see `change_peers`). The
+//! writes of all regions in one call share a batch, which is flushed between entries at
+//! [`BATCH_BYTES`]; an entry is always atomic. A request gets its response after the batch with its
+//! effects is written.
 //!
 //! Every command is checked against the region again at apply time, because a split may have moved
 //! its keys since it was proposed.
@@ -96,10 +97,10 @@ pub struct Applier {
 struct ApplyBatch<T> {
     batch: WriteBatch,
     /// Number of leading operations whose applied indexes are already in the batch.
-    saved: usize,
+    saved_ops: usize,
     overlay: Overlay,
     /// True if the batch deletes most of a region's keys as expired, which triggers a compaction.
-    compacts: bool,
+    needs_compaction: bool,
     /// True if staged SST files must be ingested once the batch is written.
     has_files: bool,
     /// True if the batch leaves a joint configuration and so needs an fsync: see [`change_peers`].
@@ -116,9 +117,9 @@ impl<T> ApplyBatch<T> {
             (batch.len(), Overlay::default(), Vec::with_capacity(entries));
         Self {
             batch,
-            saved,
+            saved_ops: saved,
             overlay,
-            compacts: false,
+            needs_compaction: false,
             has_files: false,
             must_sync: false,
             responses,
@@ -127,7 +128,7 @@ impl<T> ApplyBatch<T> {
     }
 
     fn take(&mut self) -> WriteBatch {
-        (self.saved, self.overlay) = (0, Overlay::default());
+        (self.saved_ops, self.overlay) = (0, Overlay::default());
         std::mem::take(&mut self.batch)
     }
 }
@@ -180,7 +181,7 @@ impl Applier {
         outcome.progress.reserve(tasks.len());
         for task in tasks {
             let local = self.slots.get(&task.group).map(|slot| Arc::clone(&slot.local));
-            let _applying = local.as_ref().map(|local| local.applying.lock());
+            let _applying = local.as_ref().map(|local| local.apply_lock.lock());
             let Some(mut slot) = self.take_region(task.group) else {
                 tracing::debug!(region = %task.group, "dropped entries of a region without data");
                 let tokens = task.entries.into_iter().flat_map(|entry| entry.tokens);
@@ -193,7 +194,7 @@ impl Applier {
             outcome.progress.push(ApplyProgress { group: task.group, index, term });
             if is_member {
                 slot.save(&mut pending.batch);
-                pending.saved = pending.batch.len();
+                pending.saved_ops = pending.batch.len();
                 self.slots.insert(task.group, slot);
             }
         }
@@ -203,7 +204,7 @@ impl Applier {
         for progress in &outcome.progress {
             self.slots.entry(progress.group).and_modify(AppliedRegion::on_written);
         }
-        if pending.compacts {
+        if pending.needs_compaction {
             self.engine.purge_deletions(Cf::Data);
         }
         responses.append(&mut pending.responses);
@@ -240,7 +241,7 @@ impl Applier {
                 pending.responses.extend(entry.tokens.into_iter().map(undetermined));
                 continue;
             }
-            pending.entry(slot, self, entry, &mut written, outcome)?;
+            pending.apply_entry(slot, self, entry, &mut written, outcome)?;
             if pending.changes.is_empty() && pending.batch.bytes() < BATCH_BYTES {
                 continue;
             }
@@ -315,7 +316,7 @@ impl Applier {
     /// Returns an engine error, which is fatal.
     pub fn remove_replica(&mut self, region: RegionId, peer: PeerId) -> Result<bool, EngineError> {
         // A newer replica of the region may have been created since.
-        if self.directory.get(region).is_some_and(|here| here.peer() == peer) {
+        if self.directory.get(region).is_some_and(|local| local.peer() == peer) {
             return self.destroy(region).map(|()| true);
         }
         self.forget_merged(region).map(|()| false)
@@ -327,7 +328,7 @@ impl Applier {
         &mut self,
         notification: MergeNotice,
     ) -> Option<(RegionId, PeerId)> {
-        let MergeNotice { group, into, region } = notification;
+        let MergeNotice { group, target: into, region } = notification;
         let region = match Region::try_from(region) {
             Ok(region) if region.id == group && into.0 != 0 => Arc::new(region),
             Ok(_) | Err(_) => {

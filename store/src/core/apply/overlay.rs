@@ -13,9 +13,9 @@ pub(super) struct Overlay {
     /// Position of each key's last change in the batch.
     keys: BTreeMap<Bytes, usize>,
     /// Positions of the range deletions in the batch.
-    ranges: Vec<usize>,
+    range_deletions: Vec<usize>,
     /// The last engine read, so that responses for a contended key share one copy of its value.
-    read: Option<(Bytes, Option<Bytes>)>,
+    last_read: Option<(Bytes, Option<Bytes>)>,
 }
 
 impl Overlay {
@@ -32,20 +32,20 @@ impl Overlay {
                 Op::Put { cf: Cf::Data, key, .. } | Op::Delete { cf: Cf::Data, key } => {
                     self.keys.insert(key.clone(), at);
                 }
-                Op::DeleteRange { cf: Cf::Data, .. } => self.ranges.push(at),
+                Op::DeleteRange { cf: Cf::Data, .. } => self.range_deletions.push(at),
                 Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => {}
             }
         }
         self.indexed = ops.len();
         let deletes = |at: &&usize| matches!(&ops[**at], Op::DeleteRange { start, end, .. } if start <= key && key < end);
-        let last = self.keys.get(key).max(self.ranges.iter().rfind(deletes));
+        let last = self.keys.get(key).max(self.range_deletions.iter().rfind(deletes));
         match last.map(|at| &ops[*at]) {
             Some(Op::Put { value, .. }) => Ok(Some(value.clone())),
             Some(Op::Delete { .. } | Op::DeleteRange { .. }) => Ok(None),
-            None => match &self.read {
-                Some((known, value)) if known == key => Ok(value.clone()),
+            None => match &self.last_read {
+                Some((cached_key, value)) if cached_key == key => Ok(value.clone()),
                 Some(_) | None => {
-                    Ok(self.read.insert((key.clone(), engine.get(Cf::Data, key)?)).1.clone())
+                    Ok(self.last_read.insert((key.clone(), engine.get(Cf::Data, key)?)).1.clone())
                 }
             },
         }

@@ -64,28 +64,29 @@ impl<T> DataWriter<'_, T> {
         let mut record = OperationRecord { time_ms, ..OperationRecord::default() };
         if let Some(id) = &operation {
             (record.key, record.end) = key_span(&writes, ranges.first(), raw.as_ref());
-            let mut known = self.slot.journal.operations.find(id, engine)?;
+            let mut earlier_records = self.slot.journal.operations.find(id, engine)?;
             // The fingerprint (a hash of the write) comes from the client and cannot be trusted. A
             // recorded response may contain a value, so a retry must also name the same key, for
             // which it was authorized.
-            let is_duplicate = |before: &OperationRecord| {
-                let has_output = raw.is_some() || before.outcome() != Outcome::Done;
-                before.id.as_ref().is_none_or(|it| it.fingerprint == id.fingerprint)
-                    && (!has_output || before.key == record.key)
+            let is_duplicate = |earlier: &OperationRecord| {
+                let has_output = raw.is_some() || earlier.outcome() != Outcome::Done;
+                earlier.id.as_ref().is_none_or(|it| it.fingerprint == id.fingerprint)
+                    && (!has_output || earlier.key == record.key)
             };
             // A merge can bring together writes that used the same id in two regions.
-            if !known.is_empty() && !known.iter().any(is_duplicate) {
+            if !earlier_records.is_empty() && !earlier_records.iter().any(is_duplicate) {
                 let message = "this operation id was used for another write: use a unique id";
                 return Ok(WriteOutput::Failed(message).into());
             }
-            known.retain(is_duplicate);
-            for before in known {
+            earlier_records.retain(is_duplicate);
+            for earlier in earlier_records {
                 // After a split or merge, a retry may cover different keys than the original.
-                let done = covered_range(&before);
-                writes.retain(|write| !done.contains(&write.key));
-                ranges = ranges.iter().flat_map(|range| subtract_range(range, &done)).collect();
+                let applied_range = covered_range(&earlier);
+                writes.retain(|write| !applied_range.contains(&write.key));
+                ranges =
+                    ranges.iter().flat_map(|range| subtract_range(range, &applied_range)).collect();
                 if writes.is_empty() && ranges.is_empty() {
-                    return self.response(raw, &before);
+                    return self.response(raw, &earlier);
                 }
             }
             if let Err(refused) = self.slot.journal.operations.admit(id, time_ms) {
@@ -177,7 +178,7 @@ impl<T> DataWriter<'_, T> {
     }
 
     /// Returns a key's value and expiry time, even if it has expired.
-    fn stored(&mut self, key: &Bytes) -> Result<Option<(Bytes, u64)>, EngineError> {
+    fn stored_value(&mut self, key: &Bytes) -> Result<Option<(Bytes, u64)>, EngineError> {
         let stored =
             self.pending.overlay.get(&self.pending.batch, self.applier.engine.as_ref(), key)?;
         let Some(mut stored) = stored else { return Ok(None) };
@@ -187,7 +188,7 @@ impl<T> DataWriter<'_, T> {
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Option<(Bytes, u64)>, EngineError> {
-        Ok(self.stored(key)?.filter(|(_, expires_ms)| *expires_ms > self.slot.time_ms))
+        Ok(self.stored_value(key)?.filter(|(_, expires_ms)| *expires_ms > self.slot.time_ms))
     }
 
     /// Increments a key, keeping its TTL. An absent key counts as 0.
@@ -205,10 +206,13 @@ impl<T> DataWriter<'_, T> {
     }
 
     fn expire(&mut self, expire: &Expire) -> Result<(), EngineError> {
-        self.pending.compacts |= expire.compact;
+        self.pending.needs_compaction |= expire.compact;
         for key in &expire.keys {
             // The key may have been rewritten since the leader's sweep.
-            if self.stored(key)?.is_some_and(|(_, expires_ms)| expires_ms <= self.slot.time_ms) {
+            if self
+                .stored_value(key)?
+                .is_some_and(|(_, expires_ms)| expires_ms <= self.slot.time_ms)
+            {
                 self.written.deletes += 1;
                 self.applier.directory.expired_keys.fetch_add(1, Ordering::Relaxed);
                 self.pending.batch.delete(Cf::Data, key.clone());

@@ -34,7 +34,7 @@ pub(in crate::core) struct AppliedRegion {
     /// The ranges that were changed outside MVCC since the safe point.
     pub(in crate::core) history_gaps: Vec<HistoryGap>,
     /// The lock and commit records in the pending batch, for change feeds. They are collected even
-    /// without a feed, because one may subscribe before the batch is written.
+    /// without a feed, because a feed may subscribe before the batch is written.
     pub(super) unpublished: Vec<AppliedWrite>,
     /// The totals of the pending batch. They are added to the region's statistics only after the
     /// batch is written, or a concurrent size measurement could miss the data and reset the count.

@@ -5,7 +5,8 @@
 //! [`Applier`], applies their entries in parallel with other workers, and attaches them again.
 //!
 //! Everything else may involve other regions: splits, merges, membership changes, ingestion,
-//! snapshots and repairs. It takes an exclusive lock, which waits until no region is detached.
+//! snapshots and repairs. These operations take an exclusive lock, which waits until no region is
+//! detached.
 
 use std::sync::Arc;
 

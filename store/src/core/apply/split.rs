@@ -51,8 +51,8 @@ impl<T> ApplyBatch<T> {
         let are_adjacent =
             |pair: &[KeyRange]| !pair[0].end.is_empty() && pair[0].end == pair[1].start;
         assert!(ranges.windows(2).all(are_adjacent), "the parts of {id} are not contiguous");
-        let spans = ranges[0].start == whole.start && parent.range.end == whole.end;
-        assert!(spans, "the parts of {id} do not cover its range");
+        let covers_range = ranges[0].start == whole.start && parent.range.end == whole.end;
+        assert!(covers_range, "the parts of {id} do not cover its range");
         let journals = applier.if_intact(slot, self, |slot, pending| {
             let old = &mut [&mut slot.journal];
             RegionJournal::repartition(old, &ranges, slot.time_ms, engine, &mut pending.batch)

@@ -83,7 +83,7 @@ impl FeedRead {
     fn refusal(&self) -> Option<ReadResult> {
         let has_changed = |ReadRegion { admitted, leadership, is_confirmed, .. }: &ReadRegion| {
             !is_confirmed
-                || !admitted.unchanged()
+                || !admitted.is_unchanged()
                 || admitted.local.view().term() != leadership.term
         };
         let changed = self.regions.iter().filter(|(_, region)| has_changed(region));
@@ -139,7 +139,7 @@ impl ChangeFeeds {
                 }
             };
             let lease = admitted.local.view().lease(now);
-            renewals.extend(lease.is_some_and(|lease| lease.renew).then_some(id));
+            renewals.extend(lease.is_some_and(|lease| lease.should_renew).then_some(id));
             let range = clip_to_region(watched.clone(), &admitted.region.range);
             let in_flight = transactions.first_commit_in_flight(id, leadership, &range, to_ts);
             end_ts = end_ts.min(in_flight.unwrap_or(Tso::MAX));

@@ -47,11 +47,11 @@ pub(in crate::core) fn encode_writes<I>(
         check_key(key)?;
         length += field_len(write_len(key, value));
     }
-    let whole = length + encoded_len_varint(length as u64);
-    if whole > MAX_ENTRY_BYTES {
-        return Err(CommandError::TooLarge(whole));
+    let total_length = length + encoded_len_varint(length as u64);
+    if total_length > MAX_ENTRY_BYTES {
+        return Err(CommandError::TooLarge(total_length));
     }
-    let mut out = Vec::with_capacity(whole);
+    let mut out = Vec::with_capacity(total_length);
     encode_varint(length as u64, &mut out);
     for (tag, number) in header {
         if number != 0 {

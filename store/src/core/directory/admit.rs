@@ -162,7 +162,7 @@ impl RegionDirectory {
         let mut paused = Vec::with_capacity(replaced.len());
         for other in &replaced {
             let conflict = RegionConflict::Overlap { region: region.id, other: other.id() };
-            paused.push(other.applying.try_lock().ok_or(conflict)?);
+            paused.push(other.apply_lock.try_lock().ok_or(conflict)?);
         }
         index.reservations.reserve(&local, &region, replaced.iter().map(|it| it.id()).collect())?;
         // Stop the merged replicas from applying entries, so that their ranges stay fixed.
@@ -260,7 +260,7 @@ impl AdmittedRegion {
         Stamp::of(&self.region, time_ms)
     }
     /// Returns true if the region has not been split, replaced or removed since admission.
-    pub fn unchanged(&self) -> bool {
+    pub fn is_unchanged(&self) -> bool {
         self.local.is_serving(&self.region)
     }
     pub(in crate::core) fn key_not_in_region(&self, key: &[u8]) -> RegionError {

@@ -60,12 +60,12 @@ pub struct LocalRegion {
     feeds: FeedSubscribers,
     history_gaps: Mutex<Vec<HistoryGap>>,
     safe_point: AtomicU64,
-    collected: AtomicU64,
+    collected_ts: AtomicU64,
     /// The region version and the timestamp up to which locks were resolved at that version.
-    resolved: Mutex<(u64, Tso)>,
+    resolved_ts: Mutex<(u64, Tso)>,
     pub(super) merged_into: OnceLock<MergedRegion>,
     /// Held while the replica applies entries, which may change its range.
-    pub(in crate::core) applying: Mutex<()>,
+    pub(in crate::core) apply_lock: Mutex<()>,
 }
 
 impl LocalRegion {
@@ -87,10 +87,10 @@ impl LocalRegion {
             feeds: FeedSubscribers::default(),
             history_gaps: Mutex::default(),
             safe_point: AtomicU64::new(0),
-            collected: AtomicU64::new(0),
-            resolved: Mutex::default(),
+            collected_ts: AtomicU64::new(0),
+            resolved_ts: Mutex::default(),
             merged_into: OnceLock::new(),
-            applying: Mutex::default(),
+            apply_lock: Mutex::default(),
         })
     }
     /// Returns the region id.
@@ -121,7 +121,7 @@ impl LocalRegion {
         }
     }
     /// Returns the region if the replica applies its log, that is, is `Serving` or `Merging`.
-    pub fn replicated(&self) -> Option<Arc<Region>> {
+    pub fn replicated_region(&self) -> Option<Arc<Region>> {
         match &**self.state.load() {
             ReplicaState::Serving(region) | ReplicaState::Merging(region, _) => {
                 Some(Arc::clone(region))
@@ -160,22 +160,22 @@ impl LocalRegion {
     /// Returns the timestamp up to which locks are resolved, or zero if it is not known for this
     /// epoch `version`. No transaction that started at or before it holds a lock in the region, or
     /// ever will.
-    pub fn resolved(&self, version: u64) -> Tso {
-        let (known, resolved) = *self.resolved.lock();
-        if known == version { resolved } else { Tso::ZERO }
+    pub fn resolved_ts(&self, version: u64) -> Tso {
+        let (resolved_version, resolved) = *self.resolved_ts.lock();
+        if resolved_version == version { resolved } else { Tso::ZERO }
     }
     pub(in crate::core) fn set_resolved(&self, version: u64, up_to: Tso) {
-        let mut resolved = self.resolved.lock();
+        let mut resolved = self.resolved_ts.lock();
         if *resolved < (version, up_to) {
             *resolved = (version, up_to);
         }
     }
     /// Returns the safe point up to which this store has run GC on the region.
-    pub fn collected(&self) -> Tso {
-        Tso(self.collected.load(Ordering::Relaxed))
+    pub fn collected_ts(&self) -> Tso {
+        Tso(self.collected_ts.load(Ordering::Relaxed))
     }
     pub(in crate::core) fn set_collected(&self, up_to: Tso) {
-        self.collected.store(up_to.0, Ordering::Relaxed);
+        self.collected_ts.store(up_to.0, Ordering::Relaxed);
     }
     /// Returns the region's clock and journal progress.
     pub fn raw(&self) -> &RawRegionState {
@@ -204,7 +204,9 @@ impl LocalRegion {
     /// Returns true if the replica still serves this exact `region` (compared by pointer).
     pub(in crate::core) fn is_serving(&self, region: &Arc<Region>) -> bool {
         match &**self.state.load() {
-            ReplicaState::Serving(now) => Arc::ptr_eq(now, region) && !self.view.is_quarantined(),
+            ReplicaState::Serving(current) => {
+                Arc::ptr_eq(current, region) && !self.view.is_quarantined()
+            }
             ReplicaState::Uninitialized { .. }
             | ReplicaState::Merging(..)
             | ReplicaState::Installing(_)
@@ -313,7 +315,7 @@ impl LocalRegionStats {
         }
     }
     /// Returns the estimated bytes and keys of each part after a split into `parts` equal parts.
-    pub(super) fn share(&self, parts: u64) -> (u64, u64) {
+    pub(super) fn size_per_part(&self, parts: u64) -> (u64, u64) {
         (self.bytes() / parts, self.keys() / parts)
     }
     pub(in crate::core) fn set_estimate(&self, (bytes, keys): (u64, u64)) {

@@ -21,7 +21,7 @@ pub struct PendingMerge {
     /// The merge commits only if the target is at exactly this epoch.
     pub target_epoch: Epoch,
     /// The log index of the source's `PrepareMerge` entry.
-    pub frozen: LogIndex,
+    pub frozen_index: LogIndex,
 }
 
 impl From<PendingMerge> for wire::Merging {
@@ -29,7 +29,7 @@ impl From<PendingMerge> for wire::Merging {
         Self {
             target_id: merging.target.0,
             target_epoch: Some(merging.target_epoch.into()),
-            frozen_index: merging.frozen.0,
+            frozen_index: merging.frozen_index.0,
         }
     }
 }
@@ -44,7 +44,7 @@ impl TryFrom<wire::Merging> for PendingMerge {
             return Err("its merge state lacks the target or the log index");
         }
         let (target, frozen) = (RegionId(merging.target_id), LogIndex(merging.frozen_index));
-        Ok(Self { target, target_epoch: target_epoch.into(), frozen })
+        Ok(Self { target, target_epoch: target_epoch.into(), frozen_index: frozen })
     }
 }
 
@@ -97,8 +97,11 @@ impl RegionDirectory {
         let region = source.state().region().cloned();
         let merged = region.map(|region| MergedRegion { into: after.id, region });
         self.add_tombstone(&mut index, source, merged);
-        let (ours, theirs) = (target.stats(), source.stats());
-        ours.set_estimate((ours.bytes() + theirs.bytes(), ours.keys() + theirs.keys()));
+        let (target_stats, source_stats) = (target.stats(), source.stats());
+        target_stats.set_estimate((
+            target_stats.bytes() + source_stats.bytes(),
+            target_stats.keys() + source_stats.keys(),
+        ));
         target.set(ReplicaState::Serving(Arc::clone(&after)));
         index.insert(target, &after);
     }
@@ -164,13 +167,13 @@ impl LocalRegion {
     }
 }
 
-/// Builds the merge record of a region that a snapshot of region `by` lists as merged. `old` is the
-/// local replica's metadata. Its final version is unknown, so the record assumes the highest
-/// possible one, just below the version of `by`.
-pub(super) fn merged_by_snapshot(by: &Region, old: &Region) -> MergedRegion {
-    let version = old.epoch.version.max(by.epoch.version.saturating_sub(1));
+/// Builds the merge record of a region that a snapshot of `target` lists as merged. `old` is the
+/// local replica's metadata. The merged region's final version is unknown, so the record assumes
+/// the highest possible one, just below the version of `target`.
+pub(super) fn merged_by_snapshot(target: &Region, old: &Region) -> MergedRegion {
+    let version = old.epoch.version.max(target.epoch.version.saturating_sub(1));
     let epoch = Epoch { version, ..old.epoch };
-    MergedRegion { into: by.id, region: Arc::new(Region { epoch, ..old.clone() }) }
+    MergedRegion { into: target.id, region: Arc::new(Region { epoch, ..old.clone() }) }
 }
 
 impl RegionIndex {
@@ -191,16 +194,16 @@ impl RegionIndex {
                 known.extend(local.merged_into.get().map(|merged| (local, merged)));
             }
         }
-        let mut into: BTreeSet<RegionId> = found.iter().map(|local| local.id()).collect();
-        into.insert(region.id);
+        let mut targets: BTreeSet<RegionId> = found.iter().map(|local| local.id()).collect();
+        targets.insert(region.id);
         loop {
             let before = found.len();
             known.retain(|(local, merged)| {
                 let version = merged.region.epoch.version;
-                let is_needed = !into.contains(&merged.into)
+                let is_needed = !targets.contains(&merged.into)
                     || (merged.into == region.id && version >= region.epoch.version);
                 if !is_needed {
-                    into.insert(local.id());
+                    targets.insert(local.id());
                     found.push(Arc::clone(local));
                 }
                 is_needed

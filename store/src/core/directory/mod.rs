@@ -59,7 +59,7 @@ pub(super) struct Tombstone {
 }
 
 /// A replica that a snapshot replaces, with its old metadata and its merge record.
-pub(super) type Replaced = (Arc<LocalRegion>, Arc<Region>, MergedRegion);
+pub(super) type ReplacedReplica = (Arc<LocalRegion>, Arc<Region>, MergedRegion);
 
 /// The reason why a replica or snapshot cannot be accepted on this store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -244,7 +244,7 @@ impl RegionDirectory {
     ) -> Vec<Arc<LocalRegion>> {
         let mut index = self.index.write();
         let old = parent.region().expect("a region that splits has data");
-        let share = parent.stats().share(children.len() as u64 + 1);
+        let share = parent.stats().size_per_part(children.len() as u64 + 1);
         index.ranges.remove(&old.range.start);
         // Shrink the parent first, so that lookups by id never find two overlapping regions.
         parent.set(ReplicaState::Serving(Arc::clone(&parent_region)));
@@ -282,7 +282,7 @@ impl RegionDirectory {
         local: &Arc<LocalRegion>,
         region: &Arc<Region>,
         merged_regions: &[RegionId],
-    ) -> Result<Vec<Replaced>, RegionConflict> {
+    ) -> Result<Vec<ReplacedReplica>, RegionConflict> {
         let mut index = self.index.write();
         // Include the regions found at admission. If A was merged into B and B into this region,
         // B's replica may have been destroyed since, and A could then no longer be found.

@@ -81,7 +81,7 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
 /// Returns an engine error.
 pub fn remove_stale_files(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
     let mut waiting = BTreeSet::new();
-    for name in engine.staged()? {
+    for name in engine.staged_files()? {
         let Some((region, epoch)) = parse_staged_name(&name) else { continue };
         let state = keys::read_region_state(engine, region)?;
         let state = state.filter(|state| state.state() != PeerState::Tombstone);
@@ -98,7 +98,7 @@ pub fn remove_stale_files(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, Eng
 
 /// Returns a command that invalidates the files staged on all replicas of `region`, by raising its
 /// version. Returns `None` unless this store leads the region.
-pub fn abort(directory: &RegionDirectory, region: RegionId, time_ms: u64) -> Option<Bytes> {
+pub fn abort_command(directory: &RegionDirectory, region: RegionId, time_ms: u64) -> Option<Bytes> {
     let region = directory.get(region).filter(|local| local.view().is_leader())?.region()?;
     // No merge is involved: `RefuseMerge` is used because it raises the version.
     command::refuse_merge(Stamp::of(&region, time_ms)).ok()

@@ -138,7 +138,7 @@ impl IngestWriter {
     /// # Errors
     /// Any [`IngestError`], after which the writer must be dropped.
     pub fn add(&mut self, records: Bytes) -> Result<(), IngestError> {
-        if !self.admitted.unchanged() {
+        if !self.admitted.is_unchanged() {
             let current = Vec::from_iter(self.admitted.local.region());
             return Err(RegionError::EpochNotMatch { current }.into());
         }

@@ -104,7 +104,7 @@ impl Feed {
         self.watch(keys, keeps_holes, time_ms + SUBSCRIPTION_MS, batch);
         let local_cursor = keys.intersection(&self.region).map(|keys| self.cursor(keys));
         let beyond = (!self.region.covers(keys))
-            .then(|| unsubscribed(self.region.end.clone(), keys.end.clone()));
+            .then(|| unsubscribed_cursor(self.region.end.clone(), keys.end.clone()));
         local_cursor.into_iter().chain(beyond).collect()
     }
 
@@ -132,7 +132,7 @@ impl Feed {
     fn watch(&mut self, keys: &KeyRange, keeps_holes: bool, until_ms: u64, batch: &mut WriteBatch) {
         let Some(keys) = keys.intersection(&self.region) else { return };
         let first =
-            || WatchedKeys::first(self.region.start.clone(), keys.clone(), keeps_holes, batch);
+            || WatchedKeys::with_range(self.region.start.clone(), keys.clone(), keeps_holes, batch);
         let watched = self.watched.get_or_insert_with(first);
         watched.add(keys, keeps_holes, batch);
         watched.until_ms = watched.until_ms.max(until_ms);
@@ -278,7 +278,7 @@ impl Feed {
 }
 
 /// Returns the cursor of a range that has no subscription yet.
-pub(in crate::core) fn unsubscribed(start: Bytes, end: Bytes) -> Cursor {
+pub(in crate::core) fn unsubscribed_cursor(start: Bytes, end: Bytes) -> Cursor {
     Cursor { feed_start: start.clone(), start, end, ..Cursor::default() }
 }
 
@@ -299,7 +299,8 @@ pub(in crate::core) fn read(
     bytes: usize,
 ) -> Result<FeedRecord, EngineError> {
     let key = |revision| super::key(&from.feed_start, RECORD_KEY_TAG, revision);
-    let (mut all, mut next, mut size, mut decode_error) = (FeedRecord::default(), from.revision, 0, None);
+    let (mut all, mut next, mut size, mut decode_error) =
+        (FeedRecord::default(), from.revision, 0, None);
     reader.scan(
         Cf::Journal,
         &key(next),

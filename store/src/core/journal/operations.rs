@@ -152,12 +152,13 @@ impl Operations {
             .collect())
     }
 
-    /// Checks that an operation not found by [`Self::find`] was never applied and may be now.
+    /// Checks that an operation not found by [`Self::find`] was never applied, and that it may be
+    /// applied now.
     pub(in crate::core) fn admit(&self, id: &OperationId, time_ms: u64) -> Result<(), RegionError> {
         let session = self.sessions.get(&*id.client);
-        let in_time =
+        let accepted_window =
             time_ms.saturating_sub(MAX_AGE_MS)..=time_ms.saturating_add(MAX_CLOCK_SKEW_MS);
-        if !in_time.contains(&id.issued_ms)
+        if !accepted_window.contains(&id.issued_ms)
             || session.is_some_and(|it| id.sequence < it.acked_below)
         {
             return Err(RegionError::OperationIdOutOfWindow { time_ms });
@@ -197,7 +198,8 @@ impl Operations {
         let Some(id) = &record.id else { return };
         let session = match self.sessions.get_mut(&*id.client) {
             Some(session) => session,
-            // A user-chosen id has a session with a single record, and there may be very many.
+            // A user-chosen id has a session with a single record, and there may be very many such
+            // ids, so allocate space for one record only.
             None => self.sessions.entry(id.client[..].into()).or_insert_with(|| ClientSession {
                 acked_below: 0,
                 records: VecDeque::with_capacity(1),

@@ -32,7 +32,7 @@ pub(super) struct WatchedKeys {
     ranges: BTreeMap<Bytes, KeyRange>,
     /// The single-key ranges, hashed because every write checks them and a tree lookup misses the
     /// CPU cache at each level. Deliberate collisions cost at most a scan of [`LOG_LIMITS`] keys.
-    single: HashSet<Bytes, FxBuildHasher>,
+    single_keys: HashSet<Bytes, FxBuildHasher>,
 }
 
 /// Returns the smallest range that contains both.
@@ -46,8 +46,15 @@ impl WatchedKeys {
     /// Restores the set from the stored state of the region that starts at `start`.
     pub(super) fn new(start: Bytes, covering_range: KeyRange, until_ms: u64, logged: u64) -> Self {
         let (ranges, single) = Default::default();
-        let mut watched =
-            Self { start, covering_range, until_ms, logged, logged_bytes: 0, ranges, single };
+        let mut watched = Self {
+            start,
+            covering_range,
+            until_ms,
+            logged,
+            logged_bytes: 0,
+            ranges,
+            single_keys: single,
+        };
         if logged == 0 {
             watched.insert(watched.covering_range.clone());
         }
@@ -55,7 +62,7 @@ impl WatchedKeys {
     }
 
     /// Creates a set with its first range; see [`Self::add`].
-    pub(super) fn first(
+    pub(super) fn with_range(
         start: Bytes,
         keys: KeyRange,
         keeps_holes: bool,
@@ -88,8 +95,8 @@ impl WatchedKeys {
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        match self.loaded().len() == self.single.len() {
-            true => self.single.contains(key),
+        match self.loaded().len() == self.single_keys.len() {
+            true => self.single_keys.contains(key),
             false => self.floor_range(key).is_some_and(|range| range.contains(key)),
         }
     }
@@ -142,11 +149,11 @@ impl WatchedKeys {
             let touching = last.filter(|(_, it)| it.end.is_empty() || it.end >= keys.start);
             let Some((start, other)) = touching else { break };
             keys = bounding_range(&keys, other);
-            self.single.remove(start);
+            self.single_keys.remove(start);
             self.ranges.remove(&start.clone());
         }
         if keys.end.split_last() == Some((&0, &keys.start)) {
-            self.single.insert(keys.start.clone());
+            self.single_keys.insert(keys.start.clone());
         }
         self.ranges.insert(keys.start.clone(), keys);
     }

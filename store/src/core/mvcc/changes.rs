@@ -18,7 +18,7 @@ pub struct TxnEffect<A> {
 }
 
 impl<A> TxnEffect<A> {
-    pub(in crate::core) fn none(output: A) -> Self {
+    pub(in crate::core) fn without_writes(output: A) -> Self {
         Self { writes: WriteBatch::new(), output }
     }
 }

@@ -24,7 +24,7 @@ pub fn commit(
     commit_ts: Tso,
 ) -> Result<TxnEffect<Tso>, TxnFailure> {
     check_order(start_ts, commit_ts)?;
-    let (mut writes, mut committed) = (WriteBatch::with_capacity(2 * keys.len()), commit_ts);
+    let (mut writes, mut actual_commit_ts) = (WriteBatch::with_capacity(2 * keys.len()), commit_ts);
     for user_key in keys {
         let key = Key::new(user_key);
         match view.lock(&key)? {
@@ -32,8 +32,8 @@ pub fn commit(
                 check_min_commit_ts(user_key, &lock, commit_ts)?;
                 commit_lock(&mut writes, &key, &lock, commit_ts);
             }
-            Some(_) | None => match view.commits_since(&key, start_ts)?.own {
-                Some(earlier) => committed = earlier,
+            Some(_) | None => match view.commits_since(&key, start_ts)?.own_commit_ts {
+                Some(earlier) => actual_commit_ts = earlier,
                 None => {
                     view.check_outcome_retained(&key, start_ts)?;
                     return Err(
@@ -43,7 +43,7 @@ pub fn commit(
             },
         }
     }
-    Ok(TxnEffect { writes, output: committed })
+    Ok(TxnEffect { writes, output: actual_commit_ts })
 }
 
 fn check_order(start_ts: Tso, commit_ts: Tso) -> Result<(), MvccError> {
@@ -99,9 +99,9 @@ pub(super) fn roll_back_key(
     lock: Option<&Lock>,
 ) -> Result<Option<Tso>, EngineError> {
     if lock.is_none() {
-        let own = view.commits_since(key, start_ts)?.own;
-        if own.is_some() || view.is_rolled_back(key, start_ts)? {
-            return Ok(own);
+        let commit_ts = view.commits_since(key, start_ts)?.own_commit_ts;
+        if commit_ts.is_some() || view.is_rolled_back(key, start_ts)? {
+            return Ok(commit_ts);
         }
     }
     roll_back(writes, key, start_ts, lock);
@@ -138,7 +138,7 @@ pub fn cleanup(
             return Err(MvccError::Locked(info()).into());
         }
         if lock.async_commit.is_some() {
-            return Ok(TxnEffect::none(CleanupOutcome::Unknown(info())));
+            return Ok(TxnEffect::without_writes(CleanupOutcome::Unknown(info())));
         }
     }
     let mut writes = WriteBatch::new();
@@ -182,7 +182,7 @@ pub fn resolve_locks(
 }
 
 /// Removes the pessimistic locks that a transaction took up to `for_update_ts`. No rollback record
-/// is written, so it may lock the keys again.
+/// is written, so the transaction may lock the keys again.
 ///
 /// # Errors
 /// The engine failed.

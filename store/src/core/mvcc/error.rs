@@ -187,7 +187,7 @@ pub enum MvccError {
         /// The user key whose lock is missing.
         key: Bytes,
     },
-    /// The transaction was rolled back, by its client or by another that it blocked.
+    /// The transaction was rolled back, by its own client or by a client that its lock blocked.
     #[error("transaction {start_ts} was rolled back on {}", key::display(key))]
     RolledBack {
         /// The transaction's start timestamp.

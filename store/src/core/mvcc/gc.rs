@@ -1,9 +1,9 @@
 //! MVCC garbage collection: finds the obsolete versions in a region.
 //!
 //! Reads below the safe point are rejected. So among a key's versions at or below the safe point,
-//! only the newest is needed, unless it is a deletion. Rollback records up to it are obsolete
-//! too, because every request of such a transaction is rejected ([`MvccError::TooOld`]). All locks
-//! up to the safe point must have been resolved first.
+//! only the newest is needed, and none if the newest is a deletion. Rollback records up to the safe
+//! point are obsolete too, because every request of such a transaction is rejected
+//! ([`MvccError::TooOld`]). All locks up to the safe point must have been resolved first.
 //!
 //! The leader plans the deletions page by page, and every replica applies the same ones. The safe
 //! point is replicated before the first page, so the region rejects older requests under any
@@ -55,7 +55,7 @@ struct KeyProgress {
     found_newest: bool,
     /// The engine key of that version, if it is a deletion. It is removed last, or an older value
     /// would reappear.
-    deleted: Option<Bytes>,
+    delete_record: Option<Bytes>,
 }
 
 /// Returns the next page of deletions in the memcomparable `range`, and the position to resume
@@ -74,25 +74,25 @@ pub fn collect(
     let rest = KeyRange::new(from.max(range.start.clone()), range.end.clone());
     let writes = WriteBatch::new();
     if in_rollbacks {
-        return rollbacks(view, &rest, safe_point, limits, writes);
+        return collect_rollbacks(view, &rest, safe_point, limits, writes);
     }
     let mut pass = GcPass { safe_point, writes, key, seen: 0 };
-    let (mut next, mut failed) = (None, None);
-    view.reader.sweep(Cf::Write, &rest.start, &rest.end, &mut |stored, value| {
+    let (mut next, mut failure) = (None, None);
+    view.reader.scan_uncached(Cf::Write, &rest.start, &rest.end, &mut |stored, value| {
         if pass.seen >= limits.records || pass.writes.len() >= limits.deletions {
             next = Some(Bytes::copy_from_slice(stored));
             return ControlFlow::Break(());
         }
         pass.seen += 1;
-        match pass.record(stored, value) {
+        match pass.visit_record(stored, value) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
-                failed = Some(error);
+                failure = Some(error);
                 ControlFlow::Break(())
             }
         }
     })?;
-    failed.map_or(Ok(()), Err)?;
+    failure.map_or(Ok(()), Err)?;
     let next = match next {
         Some(from) => GcCursor { in_rollbacks, from, key: pass.key.take() },
         None => {
@@ -112,7 +112,7 @@ struct GcPass {
 }
 
 impl GcPass {
-    fn record(&mut self, stored: &[u8], value: &[u8]) -> Result<(), EngineError> {
+    fn visit_record(&mut self, stored: &[u8], value: &[u8]) -> Result<(), EngineError> {
         if !self.key.as_ref().is_some_and(|cursor| cursor.key.owns_record(Cf::Write, stored)) {
             self.end_key();
         }
@@ -120,7 +120,7 @@ impl GcPass {
             Some(cursor) => cursor,
             none => {
                 let key = Key::parse(key_of(Cf::Write, stored))?;
-                none.insert(KeyProgress { key, found_newest: false, deleted: None })
+                none.insert(KeyProgress { key, found_newest: false, delete_record: None })
             }
         };
         let (commit_ts, WriteRecord { start_ts, kind }) = parse_write(stored, value)?;
@@ -132,7 +132,7 @@ impl GcPass {
             WriteKind::Put(_) if !cursor.found_newest => cursor.found_newest = true,
             WriteKind::Delete if !cursor.found_newest => {
                 cursor.found_newest = true;
-                cursor.deleted = Some(stored);
+                cursor.delete_record = Some(stored);
             }
             WriteKind::Put(None) => {
                 self.writes.delete(Cf::Value, cursor.key.start_ts_key(start_ts));
@@ -146,14 +146,14 @@ impl GcPass {
     }
 
     fn end_key(&mut self) {
-        if let Some(KeyProgress { deleted: Some(deleted), .. }) = self.key.take() {
-            self.writes.delete(Cf::Write, deleted);
+        if let Some(KeyProgress { delete_record: Some(delete_record), .. }) = self.key.take() {
+            self.writes.delete(Cf::Write, delete_record);
         }
     }
 }
 
 /// Deletes obsolete rollback records.
-fn rollbacks(
+fn collect_rollbacks(
     view: &MvccReader<'_>,
     rest: &KeyRange,
     safe_point: Tso,
@@ -161,7 +161,7 @@ fn rollbacks(
     mut writes: WriteBatch,
 ) -> Result<(WriteBatch, Option<GcCursor>), EngineError> {
     let (mut seen, mut next) = (0, None);
-    view.reader.sweep(Cf::Rollback, &rest.start, &rest.end, &mut |stored, _| {
+    view.reader.scan_uncached(Cf::Rollback, &rest.start, &rest.end, &mut |stored, _| {
         if seen >= limits.records || writes.len() >= limits.deletions {
             next = Some(Bytes::copy_from_slice(stored));
             return ControlFlow::Break(());

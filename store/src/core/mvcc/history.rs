@@ -102,8 +102,8 @@ pub(in crate::core) fn scan_commits(
     min_ts: u64,
     max_bytes: usize,
 ) -> Result<CommitPage, EngineError> {
-    let (mut page, mut failed) = (CommitPage::default(), None);
-    view.reader.sweep(Cf::Write, &range.start, &range.end, &mut |stored, value| {
+    let (mut page, mut parse_error) = (CommitPage::default(), None);
+    view.reader.scan_uncached(Cf::Write, &range.start, &range.end, &mut |stored, value| {
         if page.scanned_bytes > max_bytes {
             page.rest = Some(KeyRange::new(stored.to_vec(), range.end.clone()));
             return ControlFlow::Break(());
@@ -112,13 +112,13 @@ pub(in crate::core) fn scan_commits(
         match commit_position(stored, value, min_ts) {
             Ok(position) => page.positions.extend(position),
             Err(error) => {
-                failed = Some(error);
+                parse_error = Some(error);
                 return ControlFlow::Break(());
             }
         }
         ControlFlow::Continue(())
     })?;
-    failed.map_or(Ok(page), Err)
+    parse_error.map_or(Ok(page), Err)
 }
 
 /// Returns the change at a position, or `None` if its record has been removed.

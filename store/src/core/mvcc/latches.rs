@@ -42,13 +42,14 @@ struct LatchRequest {
 impl Latches {
     /// Queues a request for `keys`. Returns its ticket and whether it holds the latches already.
     pub fn acquire(&mut self, keys: Vec<Key>) -> (Ticket, bool) {
-        let mut before = BTreeSet::new();
+        let mut predecessors = BTreeSet::new();
         for key in &keys {
-            before.extend(self.last.get(key));
+            predecessors.extend(self.last.get(key));
             let contains_key = |range: &KeyRange| range.contains(key.encoded());
-            before.extend(self.ranges().filter(|(_, range)| contains_key(range)).map(|(at, _)| at));
+            predecessors
+                .extend(self.ranges().filter(|(_, range)| contains_key(range)).map(|(it, _)| it));
         }
-        let ticket = self.queue(before, keys, None);
+        let ticket = self.queue(predecessors, keys, None);
         let keys = &self.requests[&ticket.0].keys;
         self.last.extend(keys.iter().map(|key| (key.clone(), ticket.0)));
         ticket
@@ -57,17 +58,18 @@ impl Latches {
     /// Queues a request for a memcomparable range, like [`Self::acquire`].
     pub fn acquire_range(&mut self, range: KeyRange) -> (Ticket, bool) {
         let inside = self.last.iter().filter(|(key, _)| range.contains(key.encoded()));
-        let mut before: BTreeSet<Ticket> = inside.map(|(_, ticket)| *ticket).collect();
-        before.extend(self.ranges().filter(|(_, other)| other.overlaps(&range)).map(|(at, _)| at));
-        self.queue(before, Vec::new(), Some(range))
+        let mut predecessors: BTreeSet<Ticket> = inside.map(|(_, ticket)| *ticket).collect();
+        predecessors
+            .extend(self.ranges().filter(|(_, other)| other.overlaps(&range)).map(|(it, _)| it));
+        self.queue(predecessors, Vec::new(), Some(range))
     }
 
     /// Releases a request's latches once its writes are applied or never will be. Returns the
     /// requests that now hold theirs, oldest first.
     ///
     /// # Panics
-    /// Panics if the request does not hold its latches. A cancelled one must stay queued until it
-    /// does.
+    /// Panics if the request does not hold its latches. A cancelled request must stay queued until
+    /// it holds them.
     pub fn release(&mut self, ticket: Ticket) -> Vec<Ticket> {
         let request = self.requests.remove(&ticket).expect("a ticket is used once");
         assert!(request.waits_for == 0, "only a holder may release latches");
@@ -113,18 +115,18 @@ impl Latches {
 
     fn queue(
         &mut self,
-        before: BTreeSet<Ticket>,
+        predecessors: BTreeSet<Ticket>,
         keys: Vec<Key>,
         range: Option<KeyRange>,
     ) -> (Ticket, bool) {
         let ticket = Ticket(self.next);
         self.next += 1;
-        for other in &before {
+        for other in &predecessors {
             let request = self.requests.get_mut(other).expect("a predecessor is still queued");
             request.successors.push(ticket);
         }
         self.ranged.extend(range.is_some().then_some(ticket));
-        let waits_for = before.len();
+        let waits_for = predecessors.len();
         self.requests
             .insert(ticket, LatchRequest { keys, range, waits_for, successors: Vec::new() });
         (ticket, waits_for == 0)

@@ -33,7 +33,7 @@ pub(super) fn find_locks(
     wanted: &dyn Fn(&Key, &Lock) -> bool,
 ) -> Result<Locks, EngineError> {
     let direction = if reverse { Direction::Reverse } else { Direction::Forward };
-    let (mut found, mut scanned, mut failed) = (Locks::default(), 0, None);
+    let (mut found, mut scanned, mut parse_error) = (Locks::default(), 0, None);
     let mut bytes = 0;
     view.reader.scan(Cf::Lock, &range.start, &range.end, direction, &mut |stored, value| {
         let parsed = Key::parse(stored)
@@ -41,7 +41,7 @@ pub(super) fn find_locks(
         let (key, lock) = match parsed {
             Ok(parsed) => parsed,
             Err(error) => {
-                failed = Some(error);
+                parse_error = Some(error);
                 return ControlFlow::Break(());
             }
         };
@@ -57,7 +57,7 @@ pub(super) fn find_locks(
         }
         if found.last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    failed.map_or(Ok(found), Err)
+    parse_error.map_or(Ok(found), Err)
 }
 
 /// A page of locks, and the range that remains to be scanned.
@@ -78,8 +78,9 @@ impl LockPage {
     }
 }
 
-/// Returns one page of at most `limit` locks in a memcomparable range whose start timestamp is
-/// `wanted`. A caller that changes them must read each again under its latch.
+/// Returns one page of at most `limit` locks in a memcomparable range, skipping those whose start
+/// timestamp `wanted` rejects. A caller that changes the locks must read each again under its
+/// latch.
 ///
 /// # Errors
 /// The engine failed.

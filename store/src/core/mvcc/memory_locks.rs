@@ -25,8 +25,8 @@ pub struct MemoryLockId(u64);
 pub struct MemoryLocks {
     next: u64,
     /// The bound that a commit timestamp proposed by a client must exceed: the commit timestamp of
-    /// an earlier prewrite, with that prewrite's memory lock id. It was fetched in this term, so it
-    /// is above all reads under earlier leaders.
+    /// an earlier prewrite, with that prewrite's memory lock id. That timestamp was fetched in this
+    /// term, so it is above all reads under earlier leaders.
     floor: Option<(MemoryLockId, Tso)>,
     /// The value of `next` at the time of the last read at [`Tso::MAX`].
     newest_read: AtomicU64,
@@ -62,8 +62,8 @@ impl MemoryLocks {
         if let Some(locked) = self.by_id.get_mut(&id) {
             assert!(commit_ts >= locked.commit_ts, "commit_ts is below its lower bound");
             locked.commit_ts = commit_ts;
-            // Prefer a lower `floor`: a client may have pushed the commit timestamp that set the
-            // current one far ahead.
+            // Prefer a lower `floor`: the current one may come from a commit timestamp that a
+            // client pushed far ahead.
             if self.floor().is_none_or(|floor| commit_ts < floor) {
                 self.floor = Some((id, commit_ts));
             }

@@ -148,7 +148,7 @@ impl KeyLocker<'_> {
     fn check_history(&self) -> Result<Option<(Tso, Tso)>, TxnFailure> {
         let PessimisticLock { start_ts, for_update_ts, force, .. } = *self.request;
         let since = self.view.commits_since(&self.key, start_ts)?;
-        if let Some(commit_ts) = since.own {
+        if let Some(commit_ts) = since.own_commit_ts {
             // A late duplicate request would leave an orphaned lock.
             return Err(MvccError::Committed { start_ts, commit_ts }.into());
         }
@@ -184,7 +184,10 @@ impl KeyLocker<'_> {
     fn lock(&self, held: Option<Lock>, conflict_ts: Option<Tso>) -> Option<Lock> {
         let request = self.request;
         let is_own = |lock: &Lock| lock.start_ts == request.start_ts && lock.is_pessimistic();
-        assert!(held.as_ref().is_none_or(is_own), "a pessimistic lock may replace only its own");
+        assert!(
+            held.as_ref().is_none_or(is_own),
+            "the held lock must be this transaction's pessimistic lock"
+        );
         let for_update_ts = conflict_ts.unwrap_or_default().max(request.for_update_ts);
         if held.as_ref().is_some_and(|lock| lock.for_update_ts >= for_update_ts) {
             return None;

@@ -3,7 +3,7 @@
 //! A 2PC prewrite writes its locks immediately. 1PC and async commit (which commits as soon as all
 //! locks exist) need a timestamp above every timestamp at which their keys may have been read. They
 //! fetch a fresh one from placement **after** adding the keys to [`MemoryLocks`]: a later read
-//! finds those locks, and an earlier one correctly reads the old value. A new leader therefore
+//! finds those locks, and an earlier read correctly reads the old value. A new leader therefore
 //! needs no read history. A client can save that round trip by proposing its own timestamp
 //! ([`PendingPrewrite::offered`]), which is used if it is above all reads of the keys.
 //!
@@ -162,7 +162,7 @@ pub struct PendingPrewrite {
 /// # Errors
 /// The first error that fails the transaction permanently. Nothing is written.
 pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep, TxnFailure> {
-    let too_old = view.check_start(request.start_ts);
+    let start_check = view.check_start(request.start_ts);
     let (mut planned_locks, mut locked, mut assertion) = (Vec::new(), Vec::new(), None);
     let mut locked_bytes = 0;
     // Track the locks of earlier attempts: their highest `min_commit_ts`, and whether all are
@@ -178,7 +178,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
             Ok(KeyCheckResult::Repeated(_) | KeyCheckResult::Committed(_))
                 | Err(TxnFailure::Engine(_))
         ) {
-            too_old.clone()?;
+            start_check.clone()?;
         }
         match checked? {
             KeyCheckResult::Free(planned) => planned_locks.push(planned),
@@ -195,7 +195,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
             KeyCheckResult::Locked(_) => {}
             KeyCheckResult::AssertionFailed(error) => assertion = assertion.or(Some(error)),
             KeyCheckResult::Committed(commit_ts) => {
-                return Ok(PrewriteStep::Ready(TxnEffect::none(repeated_outcome(
+                return Ok(PrewriteStep::Ready(TxnEffect::without_writes(repeated_outcome(
                     &request.mode,
                     commit_ts,
                 ))));
@@ -203,7 +203,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
         }
     }
     if !locked.is_empty() {
-        return Ok(PrewriteStep::Ready(TxnEffect::none(PrewriteOutcome::Locked(locked))));
+        return Ok(PrewriteStep::Ready(TxnEffect::without_writes(PrewriteOutcome::Locked(locked))));
     }
     if let Some(error) = assertion {
         return Err(error.into());
@@ -229,7 +229,7 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
     // Nothing is written. The response must match the existing locks exactly, so that a client that
     // resolves the transaction computes the same commit timestamp.
     let at = if repeated { prior_min_commit_ts } else { pending.min_commit_ts() };
-    Ok(PrewriteStep::Ready(TxnEffect::none(repeated_outcome(&pending.request.mode, at))))
+    Ok(PrewriteStep::Ready(TxnEffect::without_writes(repeated_outcome(&pending.request.mode, at))))
 }
 
 /// Returns the outcome of a prewrite that has nothing left to write.
@@ -264,7 +264,7 @@ impl PendingPrewrite {
     /// save a round trip. Only an optimistic 1PC transaction can propose one, because all commits
     /// of its keys are then known to be earlier. The value from the Go client, which is recognized
     /// by its `max_commit_ts`, is ignored: placement may not have allocated that timestamp yet.
-    pub(in crate::core) fn offered(&self) -> Option<Tso> {
+    pub(in crate::core) fn proposed_commit_ts(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
         let is_unbounded_1pc = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
         (is_unbounded_1pc && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
@@ -284,7 +284,7 @@ impl PendingPrewrite {
 
     /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such
     /// as one fetched from placement after they were added.
-    pub fn at(self, fresh: Tso) -> TxnEffect<PrewriteOutcome> {
+    pub fn finish_at(self, fresh: Tso) -> TxnEffect<PrewriteOutcome> {
         let commit_ts = self.min_commit_ts().max(fresh);
         let is_within = |max: Tso| max.is_zero() || commit_ts <= max;
         match self.request.mode {

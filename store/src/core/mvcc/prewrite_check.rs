@@ -86,8 +86,8 @@ impl KeyCheck<'_> {
                 return self.plan_lock(own, strict);
             }
         }
-        let since = self.view.commits_since(&self.key, self.request.start_ts)?;
-        if let Some(commit_ts) = since.own {
+        let history = self.view.commits_since(&self.key, self.request.start_ts)?;
+        if let Some(commit_ts) = history.own_commit_ts {
             return Ok(KeyCheckResult::Committed(commit_ts));
         }
         if let Some(lock) = other {
@@ -97,14 +97,17 @@ impl KeyCheck<'_> {
                 false => Ok(KeyCheckResult::Locked(LockInfo { key, lock: Box::new(lock) })),
             };
         }
-        self.check_history(since)?;
-        let checks = self.checks_constraints();
-        if checks && self.must_not_exist() && self.view.version(&self.key, Tso::MAX)?.is_some() {
+        self.check_history(history)?;
+        let checks_constraints = self.checks_constraints();
+        if checks_constraints
+            && self.must_not_exist()
+            && self.view.version(&self.key, Tso::MAX)?.is_some()
+        {
             return Err(MvccError::AlreadyExists { key: self.mutation.key.clone() }.into());
         }
         let checks_assertion = match self.request.assertion_level {
             AssertionLevel::Off => false,
-            AssertionLevel::Fast => checks || expects_own_lock,
+            AssertionLevel::Fast => checks_constraints || expects_own_lock,
             AssertionLevel::Strict => true,
         };
         self.plan_lock(own, checks_assertion)
@@ -123,7 +126,7 @@ impl KeyCheck<'_> {
     }
 
     /// Checks the key's rollback and commit records for conflicts with the transaction.
-    fn check_history(&self, since: CommitHistory) -> Result<(), TxnFailure> {
+    fn check_history(&self, history: CommitHistory) -> Result<(), TxnFailure> {
         let Prewrite { start_ts, for_update_ts, is_retry, .. } = *self.request;
         let action = self.mutation.pessimistic;
         let expects_own_lock = action == PessimisticAction::Locked;
@@ -133,8 +136,8 @@ impl KeyCheck<'_> {
                 false => self.conflict((start_ts, start_ts), ConflictReason::SelfRolledBack),
             });
         }
-        let Some((commit_ts, by)) = since.newest else { return Ok(()) };
-        let conflict = |reason| Err(self.conflict((by, commit_ts), reason));
+        let Some((commit_ts, other_start_ts)) = history.newest else { return Ok(()) };
+        let conflict = |reason| Err(self.conflict((other_start_ts, commit_ts), reason));
         match (for_update_ts, action) {
             (None, _) if commit_ts > start_ts => conflict(ConflictReason::Optimistic),
             // The pessimistic lock is lost, which is harmless only if nothing has committed since.
@@ -144,15 +147,17 @@ impl KeyCheck<'_> {
             (Some(_), PessimisticAction::CheckConstraints) if commit_ts > start_ts => {
                 conflict(ConflictReason::LazyUniquenessCheck)
             }
-            (Some(seen), PessimisticAction::Skip) if is_retry && commit_ts > seen => {
+            (Some(for_update_ts), PessimisticAction::Skip)
+                if is_retry && commit_ts > for_update_ts =>
+            {
                 Err(self.lock_not_found())
             }
             (None | Some(_), _) => Ok(()),
         }
     }
 
-    /// Returns whether to check constraints. A first pessimistic attempt relies on its locks
-    /// instead.
+    /// Returns whether to check constraints. The first prewrite attempt of a pessimistic
+    /// transaction relies on its locks instead, unless it asks for the check.
     fn checks_constraints(&self) -> bool {
         match (self.request.for_update_ts, self.mutation.pessimistic) {
             (None, _) | (Some(_), PessimisticAction::CheckConstraints) => true,

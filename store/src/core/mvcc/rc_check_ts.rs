@@ -70,7 +70,8 @@ fn check_versions(
             return Ok(());
         }
         let key = Key::parse(key_of(Cf::Write, stored))?;
-        // A write record names no primary, but the Go client in API V2 cannot decode an empty one.
+        // A write record names no primary, but the Go client in API V2 cannot decode an empty
+        // primary, so report the key itself.
         Err(conflict(at, &key, record.start_ts, commit_ts, key.user_key()))
     };
     let mut result = Ok(());

@@ -20,7 +20,7 @@ pub struct ReadAt {
     pub ts: Tso,
     /// Whether to read committed data regardless of locks (isolation level RC).
     pub ignores_locks: bool,
-    /// A newer version or a lock is a write conflict (isolation level `RCCheckTS`).
+    /// Whether a newer version or a lock is a write conflict (isolation level `RCCheckTS`).
     pub rejects_newer: bool,
     /// Whether to return each value's commit timestamp.
     pub needs_commit_ts: bool,

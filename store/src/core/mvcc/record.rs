@@ -47,7 +47,7 @@ pub struct Lock {
     pub primary: Bytes,
     /// The transaction's start timestamp.
     pub start_ts: Tso,
-    /// Milliseconds since the start after which others may roll the transaction back.
+    /// The TTL in milliseconds from `start_ts`. After it, others may roll the transaction back.
     pub ttl_ms: u64,
     /// The timestamp up to which a pessimistic transaction checked for conflicts; otherwise zero.
     pub for_update_ts: Tso,

@@ -232,7 +232,7 @@ fn versions(
     loop {
         let mut run =
             VersionRun { at, reverse, limit, found: &mut found, key: None, seen: 0, value: None };
-        let (mut failed, mut needs_seek) = (None, false);
+        let (mut visit_error, mut needs_seek) = (None, false);
         let visit = &mut |stored: &[u8], value: &[u8]| match run.visit(stored, value) {
             Ok(ScanNext::More) => ControlFlow::Continue(()),
             Ok(ScanNext::Stop) => ControlFlow::Break(()),
@@ -241,12 +241,12 @@ fn versions(
                 ControlFlow::Break(())
             }
             Err(error) => {
-                failed = Some(error);
+                visit_error = Some(error);
                 ControlFlow::Break(())
             }
         };
         view.reader.scan(Cf::Write, &range.start, &range.end, direction, visit)?;
-        failed.map_or(Ok(()), Err)?;
+        visit_error.map_or(Ok(()), Err)?;
         if !needs_seek {
             run.end_key();
             return Ok(found);

@@ -28,7 +28,7 @@ pub fn heart_beat(
         return Err(MvccError::TxnNotFound { start_ts, primary: primary.clone() }.into());
     };
     if lock.ttl_ms >= ttl_ms {
-        return Ok(TxnEffect::none(lock.ttl_ms));
+        return Ok(TxnEffect::without_writes(lock.ttl_ms));
     }
     lock.ttl_ms = ttl_ms;
     let mut writes = WriteBatch::new();
@@ -119,7 +119,7 @@ fn with_lock(
         TxnStatus::Alive { lock, min_commit_ts_pushed }
     };
     if lock.async_commit.is_some() && !req.force_sync_commit {
-        return Ok(TxnEffect::none(alive(lock, false)));
+        return Ok(TxnEffect::without_writes(alive(lock, false)));
     }
     let mut writes = WriteBatch::new();
     if lock.is_expired(req.current_ts) {
@@ -143,7 +143,7 @@ fn without_lock(
     key: &Key,
     mut writes: WriteBatch,
 ) -> Result<TxnEffect<TxnStatus>, TxnFailure> {
-    let output = if let Some(commit_ts) = view.commits_since(key, req.start_ts)?.own {
+    let output = if let Some(commit_ts) = view.commits_since(key, req.start_ts)?.own_commit_ts {
         TxnStatus::Committed(commit_ts)
     } else if view.is_rolled_back(key, req.start_ts)? {
         TxnStatus::RolledBack
@@ -195,11 +195,12 @@ pub fn check_secondary_locks(
             }
             lock => {
                 let mut writes = WriteBatch::new();
-                let own = roll_back_key(view, &mut writes, &key, start_ts, lock.as_ref())?;
-                let output = own.map_or(SecondaryLocks::RolledBack, SecondaryLocks::Committed);
+                let commit_ts = roll_back_key(view, &mut writes, &key, start_ts, lock.as_ref())?;
+                let output =
+                    commit_ts.map_or(SecondaryLocks::RolledBack, SecondaryLocks::Committed);
                 return Ok(TxnEffect { writes, output });
             }
         }
     }
-    Ok(TxnEffect::none(SecondaryLocks::Locked(locks)))
+    Ok(TxnEffect::without_writes(SecondaryLocks::Locked(locks)))
 }

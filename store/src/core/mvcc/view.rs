@@ -46,7 +46,7 @@ pub(super) struct CommitHistory {
     /// The commit and start timestamps of the key's newest commit, however old.
     pub(super) newest: Option<(Tso, Tso)>,
     /// The commit timestamp of the transaction itself, if it has committed.
-    pub(super) own: Option<Tso>,
+    pub(super) own_commit_ts: Option<Tso>,
 }
 
 impl MvccReader<'_> {
@@ -146,10 +146,10 @@ impl MvccReader<'_> {
         self.visit_writes(key, Tso::MAX, &mut |commit_ts, record| {
             commits_since.newest.get_or_insert((commit_ts, record.start_ts));
             if commit_ts > start_ts && record.start_ts == start_ts {
-                commits_since.own = Some(commit_ts);
+                commits_since.own_commit_ts = Some(commit_ts);
             }
             // The transaction's own commit can only be above its start timestamp.
-            match commit_ts > start_ts && commits_since.own.is_none() {
+            match commit_ts > start_ts && commits_since.own_commit_ts.is_none() {
                 true => ControlFlow::Continue(()),
                 false => ControlFlow::Break(()),
             }

@@ -81,7 +81,7 @@ impl Collector {
         Ok(())
     }
     /// Returns the number of pairs and an upper bound on their encoded size.
-    pub(super) fn extent(&self) -> (usize, usize) {
+    pub(super) fn count_and_size(&self) -> (usize, usize) {
         (self.ends.len(), self.size.bytes)
     }
     /// Returns the pairs, which share one allocation.

@@ -16,12 +16,15 @@ use crate::core::command;
 use crate::core::value::{self, NEVER};
 
 impl AdmittedRead {
-    pub(in crate::core) fn at(self, time_ms: u64) -> Self {
+    pub(in crate::core) fn with_time(self, time_ms: u64) -> Self {
         Self { time_ms, ..self }
     }
 
     /// Returns the user's value and its expiry time, or `None` if it has expired.
-    pub(super) fn live<'a>(&self, stored: &'a [u8]) -> Result<Option<(&'a [u8], u64)>, ReadError> {
+    pub(super) fn unexpired_value<'a>(
+        &self,
+        stored: &'a [u8],
+    ) -> Result<Option<(&'a [u8], u64)>, ReadError> {
         let (value, expires_ms) = value::parse(stored)?;
         if expires_ms <= self.applied_ms {
             Ok(None)

@@ -57,7 +57,7 @@ pub struct FeedRound {
     /// Run the round once the feed reaches this revision or a new poll arrives.
     pub revision: u64,
     /// Run the round by this time at the latest. `None` if no poll is waiting.
-    pub latest: Option<Instant>,
+    pub deadline: Option<Instant>,
 }
 
 /// A page of changes starting at a cursor.
@@ -67,7 +67,7 @@ struct FeedPage {
     /// Indexes of the single-key changes, sorted by key.
     by_key: Vec<usize>,
     /// Indexes of the range deletions.
-    ranges: Vec<usize>,
+    range_deletions: Vec<usize>,
 }
 
 impl<T> Default for FeedPolls<T> {
@@ -84,7 +84,7 @@ impl<T> FeedPolls<T> {
 
     /// Responds to the polls that have changes or have timed out. May block on the disk. `now`
     /// must be read after the polls arrived.
-    pub fn round(
+    pub fn run_round(
         &mut self,
         reads: &ReadPath,
         now: Instant,
@@ -125,7 +125,7 @@ impl<T> FeedPolls<T> {
                 .map(|(poll, ..)| poll.cursor.revision)
                 .min()
                 .unwrap_or(u64::MAX),
-            latest: self.0.iter().map(|(.., deadline)| *deadline).min(),
+            deadline: self.0.iter().map(|(.., deadline)| *deadline).min(),
         }
     }
 }
@@ -180,7 +180,7 @@ impl FeedPoll {
             }
         };
         // If the region has changed, missing records may have moved and are not a gap.
-        if !admitted.unchanged() {
+        if !admitted.is_unchanged() {
             return Err(reads.region_changed_error(&admitted).into());
         }
         Ok(self.take(last.insert(page)))
@@ -208,7 +208,7 @@ impl FeedPoll {
         let lacks_times =
             self.is_timed && page.record.times.is_empty() && self.cursor.revision < page.end();
         if lacks_times || !page.has(&self.cursor) {
-            update.next.push(feed::unsubscribed(keys.start, keys.end));
+            update.next.push(feed::unsubscribed_cursor(keys.start, keys.end));
             return Some(update);
         }
         for change in page.changes(&keys, self.cursor.revision) {
@@ -249,7 +249,7 @@ impl FeedPage {
         let (ranges, mut by_key): (Vec<_>, Vec<_>) =
             (0..changes.len()).partition(|at| changes[*at].kind() == Kind::DeleteRange);
         by_key.sort_unstable_by_key(|at| &changes[*at].key);
-        Self { from, record, by_key, ranges }
+        Self { from, record, by_key, range_deletions: ranges }
     }
 
     /// Returns the revision after the page's last change.
@@ -268,7 +268,7 @@ impl FeedPage {
         let changes = &self.record.changes;
         let first = self.by_key.partition_point(|at| changes[*at].key < keys.start);
         let inside = self.by_key[first..].iter().take_while(|at| keys.contains(&changes[**at].key));
-        let mut positions: Vec<usize> = inside.chain(&self.ranges).copied().collect();
+        let mut positions: Vec<usize> = inside.chain(&self.range_deletions).copied().collect();
         positions.retain(|at| changes[*at].revision >= revision);
         positions.sort_unstable();
         positions.into_iter().filter_map(|at| feed::clip_change(&changes[at], keys))

@@ -22,7 +22,7 @@ use crate::core::keys;
 
 impl ReadPath {
     /// Computes the checksum of the region's part of `ranges` from one snapshot. With API V2, keys
-    /// are hashed in the client's form.
+    /// are hashed as the client sent them, without their memcomparable encoding.
     pub(in crate::core) fn checksum(
         &self,
         permit: &AdmittedRead,
@@ -36,8 +36,8 @@ impl ReadPath {
         let (snapshot, mut sum) = (self.engine.snapshot(), Checksum::default());
         for range in ranges.iter().filter_map(|range| range.intersection(permit.range())) {
             let mut result = Ok(());
-            snapshot.sweep(Cf::Data, &range.start, &range.end, &mut |key, stored| {
-                result = permit.live(stored).map(|live| {
+            snapshot.scan_uncached(Cf::Data, &range.start, &range.end, &mut |key, stored| {
+                result = permit.unexpired_value(stored).map(|live| {
                     let Some((value, _)) = live else { return };
                     let user_key = if is_v2 { memcomparable::decode(key).ok() } else { None };
                     sum += Checksum::of(user_key.as_deref().unwrap_or(key), value);
@@ -57,7 +57,7 @@ impl ReadPath {
     }
 
     /// Returns this replica's status of the raw write with this operation id.
-    pub(in crate::core) fn operation(
+    pub(in crate::core) fn operation_status(
         &self,
         permit: &AdmittedRead,
         id: &OperationId,

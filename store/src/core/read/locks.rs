@@ -28,7 +28,7 @@ impl LockScan {
 
 impl ReadPath {
     /// Returns the response to a `ScanLock`.
-    pub(in crate::core) fn locks(
+    pub(in crate::core) fn scan_locks(
         &self,
         permit: &AdmittedRead,
         scan: &LockScan,

@@ -5,20 +5,21 @@
 //!
 //! 1. [`ReadPath::admit`] validates the request against the directory and checks the leader lease
 //!    ([`ReadAdmission::Lease`]). Without a valid lease, as on a follower, the read needs a
-//!    ReadIndex ([`ReadAdmission::NeedsIndex`]): send `Event::Read`, wait for `Reply::ReadAt` and
-//!    continue with [`ReadPath::admit_at_index`].
+//!    ReadIndex ([`ReadAdmission::NeedsIndex`]): send `RaftEvent::Read`, wait for `Reply::ReadAt`
+//!    and continue with [`ReadPath::admit_at_index`].
 //! 2. [`ReadPath::get`] or another read method reads the engine. The result is provisional.
 //! 3. [`ReadPath::confirm`] checks, with a fresh clock reading, that the lease still holds and the
 //!    region is unchanged. Since step 1 the process may have been paused or lost leadership, or the
-//!    region may have been split, replaced by a snapshot or removed. The result is then discarded.
+//!    region may have been split, replaced by a snapshot or removed. In those cases the result is
+//!    discarded.
 //!
 //! A stale read ([`ReadPath::admit_stale`]) needs no round trip: the replica knows its closed
 //! timestamp and how old that is.
 //!
 //! A scan must start inside the region and stops at its end; the client continues in the next
 //! region. If clients get fewer rows than requested, they assume that the region has no more. So an
-//! oversized response is rejected ([`RegionError::ResponseTooLarge`]), never truncated. It can then
-//! be read page by page from an engine snapshot (module `snapshot`).
+//! oversized response is rejected ([`RegionError::ResponseTooLarge`]), never truncated. The rows
+//! can then be read page by page from an engine snapshot (module `snapshot`).
 
 mod collect;
 mod expiry;
@@ -154,11 +155,11 @@ impl AdmittedRead {
     pub fn region(&self) -> RegionId {
         self.admitted.region.id
     }
-    /// Returns true if the lease expires soon and the caller should send `Event::RenewLease`. Only
-    /// one of the concurrent readers gets true.
-    pub fn renew(&self) -> bool {
+    /// Returns true if the lease expires soon and the caller should send `RaftEvent::RenewLease`.
+    /// Only one of the concurrent readers gets true.
+    pub fn should_renew_lease(&self) -> bool {
         match self.guarantee {
-            ReadGuarantee::Lease(lease) => lease.renew,
+            ReadGuarantee::Lease(lease) => lease.should_renew,
             ReadGuarantee::Index | ReadGuarantee::Fresh(_) => false,
         }
     }
@@ -218,7 +219,7 @@ impl ReadPath {
             ReadGuarantee::Index => true,
             ReadGuarantee::Fresh(until) => now <= until,
         };
-        if !permit.admitted.unchanged() {
+        if !permit.admitted.is_unchanged() {
             return Err(ConfirmError::Region(self.region_changed_error(&permit.admitted)));
         }
         if let (ReadGuarantee::Fresh(_), false) = (permit.guarantee, is_still_valid) {
@@ -231,7 +232,9 @@ impl ReadPath {
         let id = admitted.region.id;
         let Some(local) = self.directory.get(id) else { return RegionError::RegionNotFound(id) };
         match (local.region().filter(|_| !local.view().is_quarantined()), local.merging()) {
-            (Some(now), _) => self.directory.epoch_not_match(&now, admitted.region.epoch.version),
+            (Some(current), _) => {
+                self.directory.epoch_not_match(&current, admitted.region.epoch.version)
+            }
             (None, Some(_)) => RegionError::Merging(id),
             (None, None) => RegionError::NotInitialized(id),
         }
@@ -262,10 +265,10 @@ impl ReadPath {
             ReadMode::Blocking => self.engine.get(Cf::Data, key)?,
         };
         permit.admitted.local.stats().record_read(1);
-        permit.admitted.local.sampler().read([key]);
+        permit.admitted.local.sampler().record_reads([key]);
         let Some(stored) = stored else { return Ok(None) };
         Ok(permit
-            .live(&stored)?
+            .unexpired_value(&stored)?
             .map(|(value, expires_ms)| (stored.slice(..value.len()), expires_ms)))
     }
 
@@ -305,7 +308,7 @@ impl ReadPath {
             };
             for (key, stored) in part.iter().zip(found) {
                 let Some(stored) = stored else { continue };
-                let Some((value, _)) = permit.live(&stored)? else { continue };
+                let Some((value, _)) = permit.unexpired_value(&stored)? else { continue };
                 let value = stored.slice(..value.len());
                 size.add(key.len() + value.len())?;
                 largest = largest.max(value.len());
@@ -314,7 +317,7 @@ impl ReadPath {
             chunk_len = (MAX_ANSWER_BYTES / largest).clamp(1, MAX_MULTI_GET_KEYS);
         }
         permit.admitted.local.stats().record_read(keys.len() as u64);
-        permit.admitted.local.sampler().read(keys);
+        permit.admitted.local.sampler().record_reads(keys);
         Ok(pairs)
     }
 
@@ -333,7 +336,7 @@ impl ReadPath {
         self.finish_scan(permit, collector)
     }
 
-    /// Scans like [`ReadPath::scan`], and appends its expiry time to each value.
+    /// Scans like [`ReadPath::scan`], and appends each key's expiry time to its value.
     pub(in crate::core) fn scan_with_expiry(
         &self,
         permit: &AdmittedRead,

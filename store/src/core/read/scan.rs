@@ -80,12 +80,12 @@ impl RawScan {
             return Ok(());
         }
         let mut left = self.limit;
-        let mut failed: Option<ReadError> = None;
+        let mut failure: Option<ReadError> = None;
         let mut visit = |key: &[u8], stored: &[u8]| {
-            match self.row(permit, key, stored, collector) {
+            match self.collect_row(permit, key, stored, collector) {
                 Ok(is_live) => left -= u32::from(is_live),
                 Err(error) => {
-                    failed = Some(error);
+                    failure = Some(error);
                     return ControlFlow::Break(());
                 }
             }
@@ -97,25 +97,25 @@ impl RawScan {
             }
             ReadMode::Blocking => reader.scan(Cf::Data, low, high, direction, &mut visit)?,
         }
-        failed.map_or(Ok(()), Err)
+        failure.map_or(Ok(()), Err)
     }
 
     /// Collects one row. Returns false if it has expired.
-    fn row(
+    fn collect_row(
         &self,
         permit: &AdmittedRead,
         key: &[u8],
         stored: &[u8],
         collector: &mut impl PairSink,
     ) -> Result<bool, ReadError> {
-        let Some((value, expires_ms)) = permit.live(stored)? else { return Ok(false) };
+        let Some((value, expires_ms)) = permit.unexpired_value(stored)? else { return Ok(false) };
         collector.push(key, if self.key_only { &[] } else { value }, expires_ms)?;
         Ok(true)
     }
 
     /// Clips the scan to the region. The scan must start inside the region, or rows would be
     /// skipped silently.
-    fn clip<'a>(&'a self, admitted: &'a AdmittedRegion) -> Result<Clipped<'a>, RegionError> {
+    fn clip<'a>(&'a self, admitted: &'a AdmittedRegion) -> Result<ClippedRange<'a>, RegionError> {
         let range = &admitted.region.range;
         let (start, end): (&[u8], &[u8]) = (&self.start, &self.end);
         if !self.reverse {
@@ -135,4 +135,4 @@ impl RawScan {
 }
 
 /// Lower bound, upper bound, direction.
-type Clipped<'a> = (&'a [u8], &'a [u8], Direction);
+type ClippedRange<'a> = (&'a [u8], &'a [u8], Direction);

@@ -43,11 +43,14 @@ impl ReadPath {
 
     /// Fails if the replica has changed since the snapshot was taken. This is needed because
     /// repairing a damaged replica deletes files that open snapshots still use.
-    pub(in crate::core) fn check_snapshot(&self, of: &RegionSnapshot) -> Result<(), RegionError> {
-        if of.permit.admitted.unchanged() {
+    pub(in crate::core) fn check_snapshot(
+        &self,
+        snapshot: &RegionSnapshot,
+    ) -> Result<(), RegionError> {
+        if snapshot.permit.admitted.is_unchanged() {
             Ok(())
         } else {
-            Err(self.region_changed_error(&of.permit.admitted))
+            Err(self.region_changed_error(&snapshot.permit.admitted))
         }
     }
 }
@@ -93,7 +96,7 @@ impl RegionSnapshot {
             PairPages { page: Collector::new(&self.permit), permit: &self.permit, sink };
         for key in keys {
             if let Some(stored) = self.reader.get(Cf::Data, key)?
-                && let Some((value, expires_ms)) = self.permit.live(&stored)?
+                && let Some((value, expires_ms)) = self.permit.unexpired_value(&stored)?
             {
                 pages.push(key, value, expires_ms)?;
             }
@@ -106,7 +109,7 @@ impl RegionSnapshot {
     ///
     /// # Panics
     /// The read is of a single key.
-    pub(in crate::core) fn transactional(
+    pub(in crate::core) fn txn_read(
         &self,
         read: &TxnRead,
         sink: PageSink<'_>,
@@ -120,7 +123,7 @@ impl RegionSnapshot {
         let mut pages = RowPages::new(|rows| sink(respond(Ok(rows)).into()));
         let mut visit = |row: Row| pages.push(mvcc::row_bytes(&row), row);
         let view = self.view();
-        let ended = match read {
+        let result = match read {
             TxnRead::Get(..) => panic!("a single value is not read in pages"),
             TxnRead::BatchGet(at, keys) => {
                 for key in keys {
@@ -138,7 +141,7 @@ impl RegionSnapshot {
                 &mut visit,
             ),
         };
-        match ended {
+        match result {
             Ok(_) => Ok(pages.finish().map(|()| None)?),
             Err(TxnFailure::Txn(error)) => Ok(Some(respond(Err(error)))),
             Err(TxnFailure::Engine(error)) => Err(error.into()),
@@ -146,7 +149,7 @@ impl RegionSnapshot {
     }
 
     /// Reads like [`ReadPath::locks`].
-    pub(in crate::core) fn locks(
+    pub(in crate::core) fn scan_locks(
         &self,
         scan: &LockScan,
         sink: PageSink<'_>,
@@ -182,7 +185,7 @@ impl PairPages<'_, '_> {
 impl PairSink for PairPages<'_, '_> {
     fn push(&mut self, key: &[u8], value: &[u8], expires_ms: u64) -> Result<(), RegionError> {
         self.page.push(key, value, expires_ms)?;
-        let (rows, bytes) = self.page.extent();
+        let (rows, bytes) = self.page.count_and_size();
         if rows >= PAGE_ROWS || bytes >= PAGE_BYTES { self.flush() } else { Ok(()) }
     }
 }

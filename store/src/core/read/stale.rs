@@ -25,7 +25,7 @@ pub struct StaleClock<'a> {
     pub now: Instant,
     /// An upper bound of placement's clock in milliseconds, or 0 if unknown.
     pub latest_ms: u64,
-    /// Returns the times that liveness heartbeats have confirmed for a quiescent group.
+    /// Returns the times up to which liveness heartbeats confirm that a group stayed quiescent.
     pub quiescence_proof: &'a dyn Fn(QuiescentPeriod) -> Option<QuiescenceProof>,
 }
 
@@ -65,7 +65,7 @@ fn closed_timestamp(admitted: &AdmittedRegion, clock: &StaleClock<'_>) -> Closed
     let voters: Vec<NodeId> = voters.map(|peer| peer.store.into()).collect();
     let time_ms = quorum_time(&proof.times, &voters);
     if time_ms > closed.time_ms {
-        ClosedTimestamp { time_ms, received_at: proof.received }
+        ClosedTimestamp { time_ms, received_at: proof.received_at }
     } else {
         closed
     }

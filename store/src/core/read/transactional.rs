@@ -42,14 +42,14 @@ impl TxnRead {
     }
 
     /// Returns the read timestamp.
-    pub(in crate::core) fn at(&self) -> Tso {
+    pub(in crate::core) fn read_ts(&self) -> Tso {
         match self {
             TxnRead::Get(at, _) | TxnRead::BatchGet(at, _) | TxnRead::Scan(at, _) => at.ts,
         }
     }
 
     /// Returns the maximum number of keys that the read may touch.
-    pub(in crate::core) fn items(&self) -> u64 {
+    pub(in crate::core) fn max_keys(&self) -> u64 {
         match self {
             TxnRead::Get(..) => 1,
             TxnRead::BatchGet(_, keys) => keys.len() as u64,
@@ -81,7 +81,7 @@ impl ReadPath {
     /// # Errors
     /// [`ReadError::CommitPending`], a key outside the region, an oversized response or an engine
     /// error.
-    pub fn transactional(
+    pub fn txn_read(
         &self,
         permit: &AdmittedRead,
         read: &TxnRead,
@@ -97,11 +97,11 @@ impl ReadPath {
                 // No snapshot needed: a commit applied between two engine reads is ordered after
                 // this read.
                 let get = |view: &MvccReader<'_>| mvcc::get(view, at, requested);
-                let found = match self.view(admitted, at, &*self.engine, mode, get) {
+                let found = match self.with_view(admitted, at, &*self.engine, mode, get) {
                     // A range deletion may have come between reading the commit record and its
-                    // value.
+                    // value, which looks like corruption. Retry on a snapshot.
                     Err(ReadError::Engine(EngineError::Corrupt { .. })) => {
-                        self.view(admitted, at, &*self.engine.snapshot(), mode, get)?
+                        self.with_view(admitted, at, &*self.engine.snapshot(), mode, get)?
                     }
                     found => found?,
                 };
@@ -112,7 +112,7 @@ impl ReadPath {
                 admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref()))?;
 
                 let snapshot = self.engine.snapshot();
-                let found = self.view(admitted, at, &*snapshot, mode, |view| {
+                let found = self.with_view(admitted, at, &*snapshot, mode, |view| {
                     let (mut rows, mut bytes) = (Vec::new(), 0);
                     // Read key by key, to detect an oversized response before all of it is in
                     // memory.
@@ -136,14 +136,18 @@ impl ReadPath {
                 let scan = parse_scan(req, &admitted.region.range, permit.max_bytes);
 
                 let snapshot = self.engine.snapshot();
-                let found =
-                    self.view(admitted, at, &*snapshot, mode, |view| mvcc::scan(view, at, &scan))?;
+                let found = self.with_view(admitted, at, &*snapshot, mode, |view| {
+                    mvcc::scan(view, at, &scan)
+                })?;
                 check_size(permit, !matches!(found, Ok(None)))?;
                 ResponseCmd::Scan(Box::new(scan_response(found.map(Option::unwrap_or_default))))
             }
         };
-        admitted.local.stats().record_read(read.items().min(1));
-        admitted.local.sampler().read(read.keys().iter().map(|key| memcomparable::encode(key)));
+        admitted.local.stats().record_read(read.max_keys().min(1));
+        admitted
+            .local
+            .sampler()
+            .record_reads(read.keys().iter().map(|key| memcomparable::encode(key)));
         Ok(response)
     }
 
@@ -155,7 +159,7 @@ impl ReadPath {
     ) -> Result<(), ReadError> {
         let (region, reads) = (permit.region(), &self.concurrency.reads);
         match read {
-            _ if read.at().is_max() => self.concurrency.record_newest_read(region),
+            _ if read.read_ts().is_max() => self.concurrency.record_newest_read(region),
             TxnRead::Get(at, key) => reads.record_key(key, at.ts),
             TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.record_key(key, at.ts)),
             TxnRead::Scan(at, _) => reads.record_region(region, at.ts),
@@ -193,7 +197,7 @@ impl ReadPath {
     }
 
     /// Runs `read` on an MVCC view of `reader`. The inner error is returned to the client.
-    fn view<T>(
+    fn with_view<T>(
         &self,
         admitted: &AdmittedRegion,
         at: &ReadAt,

@@ -55,7 +55,7 @@ impl ClientRequest {
                         if kind == RequestKind::Get
                             && permissions.check(Requirement::Reader).is_ok() =>
                     {
-                        read.refused_by_leader(denial.to_string())
+                        read.refuse_after_leader_check(denial.to_string())
                     }
                     _ => Err(RequestFailure::Invalid(denial.to_string())),
                 };
@@ -73,8 +73,8 @@ impl ClientRequest {
 /// that clients retry. The retry is authorized again. A write keeps its result, because the caller
 /// needs to know whether it was applied.
 pub(crate) fn after_revocation(kind: RequestKind, result: RequestResult) -> RequestResult {
-    // A pessimistic lock waits for other transactions and returns their values. Repeating it is
-    // safe.
+    // A pessimistic lock waits for other transactions and returns their values. So it is treated as
+    // a read, which is safe because it is idempotent.
     match result.is_ok() && (kind.is_read() || kind == RequestKind::PessimisticLock) {
         true => Err(RegionError::Busy("the caller's roles have changed").into()),
         false => result,
@@ -92,8 +92,10 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         RequestCmd::RawScan(req) => {
             read.raw(req.context).scan(&req.start_key, &req.end_key, req.reverse)
         }
-        RequestCmd::RawBatchScan(req) => read.raw(req.context).scans(&req.ranges, req.reverse),
-        RequestCmd::RawChecksum(req) => read.raw(req.context).scans(&req.ranges, false),
+        RequestCmd::RawBatchScan(req) => {
+            read.raw(req.context).check_scans(&req.ranges, req.reverse)
+        }
+        RequestCmd::RawChecksum(req) => read.raw(req.context).check_scans(&req.ranges, false),
         RequestCmd::Watch(req) => {
             let cursor = req.cursor.get_or_insert_default();
             read.range(&cursor.start, &cursor.end)
@@ -163,7 +165,7 @@ impl RoleCheck<'_> {
 
     fn key(self, key: &[u8]) -> AccessResult {
         self.permissions.check_key(self.role, key)?;
-        self.in_keyspace(key)
+        self.check_keyspace(key)
     }
 
     fn keys<'k>(self, keys: impl IntoIterator<Item = &'k Bytes>) -> AccessResult {
@@ -174,7 +176,7 @@ impl RoleCheck<'_> {
 
     fn range(self, start: &[u8], end: &[u8]) -> AccessResult {
         self.permissions.check_range(self.role, start, end)?;
-        self.in_keyspace(start).and(self.in_keyspace(end))
+        self.check_keyspace(start).and(self.check_keyspace(end))
     }
 
     /// Checks the range of a scan. A reverse scan starts at its upper bound.
@@ -182,14 +184,14 @@ impl RoleCheck<'_> {
         if reverse { self.range(end, start) } else { self.range(start, end) }
     }
 
-    fn scans(self, ranges: &[kvrpcpb::KeyRange], reverse: bool) -> AccessResult {
+    fn check_scans(self, ranges: &[kvrpcpb::KeyRange], reverse: bool) -> AccessResult {
         ranges.iter().try_for_each(|range| self.scan(&range.start_key, &range.end_key, reverse))?;
         self.permissions.check(Requirement::Reader)
     }
 
-    /// Requires the role on all keys for an API V2 key outside the raw keyspaces, because its
-    /// stored form may equal another user's V1 key.
-    fn in_keyspace(self, key: &[u8]) -> AccessResult {
+    /// If an API V2 key lies outside the raw keyspaces, requires the role on all keys, because the
+    /// key's stored form may equal another user's V1 key.
+    fn check_keyspace(self, key: &[u8]) -> AccessResult {
         match self.is_encoded && !key.starts_with(b"r\0") {
             true => self.permissions.check_range(self.role, b"", b""),
             false => Ok(()),

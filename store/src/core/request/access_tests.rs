@@ -93,12 +93,12 @@ fn ranges_cannot_cross_a_grant_boundary() {
     let v2 = Context { api_version: API_V2, ..Context::default() };
     let scan = |start, end| request!(RawScan RawScanRequest context: v2, start_key: Bytes::from(start), end_key: Bytes::from(end));
     assert!(is_allowed(scan("r\0\0\0", "r\0\0\x01")));
-    assert!(!is_allowed(scan("w", "x")), "the stored form of its end sorts after the key x");
+    assert!(!is_allowed(scan("w", "x")), "the encoded end of the scan sorts after the key x");
 }
 
 #[test]
 fn status_check_of_unreadable_key_verifies_primary() {
-    let mut requested = request!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
-    authorize(&mut requested, &app()).unwrap();
-    assert!(matches!(requested, RequestCmd::CheckTxnStatus(request) if request.verify_is_primary));
+    let mut cmd = request!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
+    authorize(&mut cmd, &app()).unwrap();
+    assert!(matches!(cmd, RequestCmd::CheckTxnStatus(request) if request.verify_is_primary));
 }

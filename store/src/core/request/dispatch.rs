@@ -90,7 +90,7 @@ pub fn check_not_stalled(region: RegionId, is_stalled: bool) -> Result<(), Reque
 }
 
 impl ClientRequest {
-    /// Starts a request that arrived at `now`. `full` lists the stores whose disks are full.
+    /// Starts a request that arrived at `now`. `full_stores` lists the stores whose disks are full.
     ///
     /// # Errors
     /// The request is rejected immediately.
@@ -98,23 +98,23 @@ impl ClientRequest {
     pub fn begin(
         self,
         directory: &RegionDirectory,
-        full: &[NodeId],
+        full_stores: &[NodeId],
         time: &PlacementTime,
         now: Instant,
     ) -> Result<FirstStep, RequestFailure> {
         directory.check_cluster(self.context().cluster_id).map_err(RequestFailure::Invalid)?;
-        self.check_space(directory, full)?;
+        self.check_space(directory, full_stores)?;
         Ok(match self {
-            Self::Read(read) if read.is_in_future(|| time.latest(now)) => {
+            Self::Read(read) if read.is_in_future(|| time.upper_bound_at(now)) => {
                 FirstStep::Wait(read.region(), PendingOp::TimestampCheck(Box::new(read)))
             }
-            Self::Read(read) => FirstStep::Read(read.at(time.at(now))),
+            Self::Read(read) => FirstStep::Read(read.with_time(time.at(now))),
             Self::Write(write) => {
                 let (region, command) = write.prepare_command(directory, time.at(now))?;
                 FirstStep::Wait(region, PendingOp::Propose(command))
             }
             Self::Transaction(mut task) => {
-                task.compare_with_clock(time.latest(now));
+                task.compare_with_clock(time.upper_bound_at(now));
                 FirstStep::Wait(task.region(), PendingOp::Transaction(task))
             }
             Self::Watch(poll) => FirstStep::Wait(poll.region(), PendingOp::Watch(poll)),

@@ -94,7 +94,7 @@ impl ReadRequest {
             cluster_id,
             ..TxnContext::default()
         };
-        let (context, version) = (Some(context), read.at().0);
+        let (context, version) = (Some(context), read.read_ts().0);
         ScanRequest { context, start_key, end_key, reverse, version, ..ScanRequest::default() }
     }
 }

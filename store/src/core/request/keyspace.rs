@@ -79,17 +79,17 @@ fn clamp(first: &mut Bytes, second: &mut Bytes) {
 }
 
 /// Returns the write with its keys in their stored form, for a region with the given range.
-pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
-    let pair = |pair: &RawPair| RawPair {
+pub(super) fn stored_write(write: &RawWrite, region: &KeyRange) -> RawWrite {
+    let encode_pair = |pair: &RawPair| RawPair {
         key: encoded(&pair.key),
         value: pair.value.clone(),
         ttl: pair.ttl,
     };
     match write {
-        RawWrite::Put(one) => RawWrite::Put(pair(one)),
-        RawWrite::BatchPut(pairs) => RawWrite::BatchPut(pairs.iter().map(pair).collect()),
-        RawWrite::CompareAndSwap(one, expected) => {
-            RawWrite::CompareAndSwap(pair(one), expected.clone())
+        RawWrite::Put(pair) => RawWrite::Put(encode_pair(pair)),
+        RawWrite::BatchPut(pairs) => RawWrite::BatchPut(pairs.iter().map(encode_pair).collect()),
+        RawWrite::CompareAndSwap(pair, expected) => {
+            RawWrite::CompareAndSwap(encode_pair(pair), expected.clone())
         }
         RawWrite::CompareAndDelete(key, expected) => {
             RawWrite::CompareAndDelete(encoded(key), expected.clone())
@@ -121,7 +121,7 @@ pub(super) fn execute(
 
 /// Returns a raw read with its keys in their stored form, or `None` for any other read.
 pub(super) fn stored_read(op: &ReadOp, region: &KeyRange) -> Option<ReadOp> {
-    let scan = |scan: &RawScan| RawScan {
+    let encode_scan = |scan: &RawScan| RawScan {
         start: encode_bound(&scan.start, region),
         end: encode_bound(&scan.end, region),
         ..*scan
@@ -129,9 +129,9 @@ pub(super) fn stored_read(op: &ReadOp, region: &KeyRange) -> Option<ReadOp> {
     Some(match op {
         ReadOp::Get(key) => ReadOp::Get(encoded(key)),
         ReadOp::BatchGet(keys) => ReadOp::BatchGet(keys.iter().map(encoded).collect()),
-        ReadOp::Scan(one) => ReadOp::Scan(scan(one)),
-        ReadOp::ExpiryScan(one) => ReadOp::ExpiryScan(scan(one)),
-        ReadOp::BatchScan(scans) => ReadOp::BatchScan(scans.iter().map(scan).collect()),
+        ReadOp::Scan(scan) => ReadOp::Scan(encode_scan(scan)),
+        ReadOp::ExpiryScan(scan) => ReadOp::ExpiryScan(encode_scan(scan)),
+        ReadOp::BatchScan(scans) => ReadOp::BatchScan(scans.iter().map(encode_scan).collect()),
         ReadOp::Ttl(key) => ReadOp::Ttl(encoded(key)),
         ReadOp::Checksum { ranges, .. } => {
             let ranges = ranges

@@ -237,7 +237,7 @@ fn with_operation_id(
 }
 
 /// Returns the context if its API version and column family are supported. `for_cas` is ignored,
-/// because the log already orders every write with compare-and-swaps.
+/// because the Raft log already serializes compare-and-swaps with all other writes.
 fn validated_context(context: Option<Context>, cf: &str) -> Result<Context, RequestFailure> {
     let context = context.unwrap_or_default();
     keyspace::check_version(context.api_version)?;

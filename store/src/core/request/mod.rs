@@ -98,7 +98,7 @@ pub enum RequestFailure {
 }
 
 /// Converts a Raft refusal to the failure of a request of this kind.
-pub fn refused(
+pub fn refusal_to_failure(
     directory: &RegionDirectory,
     kind: RequestKind,
     region: RegionId,
@@ -118,7 +118,7 @@ pub fn proposal_refused(
 ) -> RequestFailure {
     RequestFailure::Region(match refusal {
         RaftRefusal::NotLeader { leader } => {
-            let known = directory.get(region).and_then(|local| local.replicated());
+            let known = directory.get(region).and_then(|local| local.replicated_region());
             let leader = leader.and_then(|id| known?.peer(id).copied());
             RegionError::NotLeader { region, leader }
         }

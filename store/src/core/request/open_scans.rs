@@ -78,10 +78,10 @@ impl ReadRequest {
             false => permit.range().contains(key),
         };
         let (mut op, mut rows) = (self.op.clone(), Vec::new());
-        let (mut output, mut bytes, mut last_rows) = (RequestOutput::Done, 0, 0);
+        let (mut output, mut bytes, mut previous_row_count) = (RequestOutput::Done, 0, 0);
         for (index, range) in self.readable.iter().enumerate() {
             let Some((start, end, limit)) = scan_fields(&mut op) else { break };
-            *limit -= last_rows;
+            *limit -= previous_row_count;
             if index > 0 && (*limit == 0 || !is_in_region(&range.start)) {
                 break;
             }
@@ -93,7 +93,7 @@ impl ReadRequest {
                 let (region, limit) = (permit.region(), MAX_READ_BYTES);
                 return Err(RegionError::ResponseTooLarge { region, limit }.into());
             }
-            last_rows = found.len() as u32;
+            previous_row_count = found.len() as u32;
             rows.append(found);
         }
         if let Some(last) = rows_of(&mut output) {

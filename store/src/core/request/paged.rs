@@ -1,10 +1,11 @@
 //! Responses that are too large to be built in memory (ADR 0061).
 //!
-//! A gRPC message starts with its length, and concatenated protobuf messages decode as one message
-//! with the rows of all. So such a read takes a snapshot and passes over it twice, page by page:
-//! once to [measure](PagedRead::measure) the response, and once to [encode](PagedRead::encode) it
-//! as fast as the client receives it. The first pass finds every error that can be reported to the
-//! client.
+//! A gRPC message starts with its length, so the size of a response must be known before it is
+//! sent. The response can be encoded in pages, because concatenated protobuf messages decode as one
+//! message that has all their rows. A paged read therefore takes a snapshot and passes over it
+//! twice: once to [measure](PagedRead::measure) the response, and once to
+//! [encode](PagedRead::encode) it as fast as the client receives it. The first pass finds every
+//! error that can be reported to the client.
 
 use bytes::Bytes;
 use prost::Message;
@@ -65,8 +66,8 @@ impl ReadRequest {
     }
 
     /// Prepares the read for a client that accepts responses of any size. If this returns true,
-    /// [`Self::execute`] fails early with [`RegionError::ResponseTooLarge`], and [`Self::paged`]
-    /// takes over.
+    /// [`Self::execute`] gives up early on a large response with [`RegionError::ResponseTooLarge`],
+    /// and the caller continues with [`Self::paged`].
     pub fn allow_paging(&mut self) -> bool {
         // A scan that the caller's roles restrict to several key ranges is assembled in memory.
         if !self.readable.is_empty() {
@@ -86,7 +87,7 @@ impl ReadRequest {
             | ReadOp::Transactional(TxnRead::Get(..)) => return false,
         }
         // Tiny rows take several times their encoded size in memory, and are slow to encode.
-        let has_many_rows = self.items() > MAX_BATCH_ITEMS as u64;
+        let has_many_rows = self.max_keys() > MAX_BATCH_ITEMS as u64;
         self.max_bytes = if has_many_rows { MAX_ANSWER_BYTES / 8 } else { MAX_ANSWER_BYTES };
         true
     }
@@ -127,7 +128,7 @@ impl PagedRead {
     /// Makes the first pass. A response of more than `limit` bytes is refused.
     pub fn measure(&self, reads: &ReadPath, limit: usize) -> Measurement {
         let (region, mut size, mut rows) = (self.snapshot.region(), ResponseSize::default(), 0);
-        let ended = self.pages(&mut |page| {
+        let result = self.pages(&mut |page| {
             size.field = page.field;
             size.bytes += page.bytes;
             size.largest_page = size.largest_page.max(page.bytes);
@@ -142,7 +143,7 @@ impl PagedRead {
             return Measurement::Failed(Err(changed.into()));
         }
         self.snapshot.record_read(rows);
-        match ended {
+        match result {
             Ok(None) => Measurement::Size(size),
             Ok(Some(response)) => Measurement::Failed(Ok(response.into())),
             Err(ReadError::Expiring) => match self.snapshot.tick() {
@@ -178,8 +179,8 @@ impl PagedRead {
             ReadOp::Scan(scan) => self.snapshot.scan(std::slice::from_ref(scan), sink)?,
             ReadOp::BatchScan(scans) => self.snapshot.scan(scans, sink)?,
             ReadOp::BatchGet(keys) => self.snapshot.batch_get(keys, sink)?,
-            ReadOp::Locks(scan) => self.snapshot.locks(scan, sink)?,
-            ReadOp::Transactional(read) => return self.snapshot.transactional(read, sink),
+            ReadOp::Locks(scan) => self.snapshot.scan_locks(scan, sink)?,
+            ReadOp::Transactional(read) => return self.snapshot.txn_read(read, sink),
             ReadOp::Get(_)
             | ReadOp::ExpiryScan(_)
             | ReadOp::Ttl(_)

@@ -93,7 +93,10 @@ impl ReadRequest {
     /// Refuses a `RawGet`, but checks region and leadership first. The Java client looks for a
     /// leader by reading the region's start key from each replica, and assumes that any response
     /// without a region error comes from the leader.
-    pub(super) fn refused_by_leader(self, reason: String) -> Result<ClientRequest, RequestFailure> {
+    pub(super) fn refuse_after_leader_check(
+        self,
+        reason: String,
+    ) -> Result<ClientRequest, RequestFailure> {
         match self.context.region_id {
             0 => Err(RequestFailure::Invalid(reason)),
             _ => Ok(ClientRequest::Read(Self { refusal: Some(reason.into()), ..self })),
@@ -102,7 +105,7 @@ impl ReadRequest {
 
     /// Sets placement's time at arrival. Keys that have expired by then are hidden.
     #[must_use]
-    pub fn at(self, time_ms: u64) -> Self {
+    pub fn with_time(self, time_ms: u64) -> Self {
         Self { time_ms, ..self }
     }
 
@@ -134,17 +137,15 @@ impl ReadRequest {
         if !self.is_blocked_by_memory_lock(reads) {
             return MemoryLockStep::Ready;
         }
-        let is_busy = transactions.watch(self.region(), waker);
+        let has_latch_table = transactions.watch(self.region(), waker);
         // Check again: the lock may have been released before the waker was registered.
         if !self.is_blocked_by_memory_lock(reads) {
             return MemoryLockStep::Ready;
         }
         match directory.get(self.region()).and_then(|local| local.region()) {
-            Some(region) if !is_busy => MemoryLockStep::RunBarrier(Box::new(TxnTask::maintenance(
-                &region,
-                directory.store(),
-                MaintenanceTask::Barrier,
-            ))),
+            Some(region) if !has_latch_table => MemoryLockStep::RunBarrier(Box::new(
+                TxnTask::maintenance(&region, directory.store(), MaintenanceTask::Barrier),
+            )),
             Some(_) | None => MemoryLockStep::Wait,
         }
     }
@@ -177,7 +178,7 @@ impl ReadRequest {
 
     fn timestamp(&self) -> Option<Tso> {
         let ReadOp::Transactional(read) = &self.op else { return None };
-        Some(read.at()).filter(|at| !at.is_max())
+        Some(read.read_ts()).filter(|at| !at.is_max())
     }
 
     /// Returns the next step, on arrival or after a wait for the read index or a blocking thread.
@@ -209,7 +210,7 @@ impl ReadRequest {
     }
 
     fn execute_step(&self, permit: AdmittedRead) -> ReadStep {
-        ReadStep::Execute(permit.at(self.time_ms).limited_to(self.max_bytes))
+        ReadStep::Execute(permit.with_time(self.time_ms).limited_to(self.max_bytes))
     }
 
     /// Returns the step without a lease: a stale read uses local data, others need a ReadIndex.
@@ -218,7 +219,7 @@ impl ReadRequest {
     }
 
     /// Admits a stale read. `default_staleness_ms` is the staleness bound if the client gave none.
-    pub fn stale(
+    pub fn admit_stale(
         &self,
         reads: &ReadPath,
         default_staleness_ms: u64,
@@ -270,7 +271,8 @@ impl ReadRequest {
         now: Instant,
     ) -> ReadStep {
         // A read index covers only acknowledged writes. Commits in flight are visible only as
-        // memory locks, which do not survive a term change, so reject the read after one.
+        // memory locks, which do not survive a term change, so reject the read if the term has
+        // changed.
         if self.read_index_applied
             && self.current_term(reads).is_some_and(|term| term != self.term.get())
         {
@@ -279,7 +281,7 @@ impl ReadRequest {
         match reads.confirm(permit, now) {
             Ok(()) if matches!(found, Err(ReadError::Expiring)) => match permit.tick() {
                 Ok(command) => ReadStep::Tick(permit.region(), command),
-                Err(refused) => ReadStep::refuse(refused),
+                Err(error) => ReadStep::refuse(error),
             },
             Ok(()) => ReadStep::Respond(found.map_err(RequestFailure::from)),
             Err(ConfirmError::NeedsIndex(region)) => self.without_lease(region),
@@ -288,13 +290,13 @@ impl ReadRequest {
     }
 
     /// Returns the maximum number of keys that the read may touch.
-    pub fn items(&self) -> u64 {
-        self.op.items()
+    pub fn max_keys(&self) -> u64 {
+        self.op.max_keys()
     }
 
     /// Returns true if the read may skip over much data that it does not return.
     pub fn is_scan(&self) -> bool {
-        self.op.scans()
+        self.op.is_scan()
     }
 }
 
@@ -360,8 +362,8 @@ impl ReadOp {
             ReadOp::Checksum { ranges, is_v2 } => {
                 reads.checksum(permit, ranges, *is_v2).map(Into::into)
             }
-            ReadOp::Operation(id) => reads.operation(permit, id).map(Into::into),
-            ReadOp::Locks(scan) => reads.locks(permit, scan).map(Into::into),
+            ReadOp::Operation(id) => reads.operation_status(permit, id).map(Into::into),
+            ReadOp::Locks(scan) => reads.scan_locks(permit, scan).map(Into::into),
             ReadOp::ExpiryScan(scan) => {
                 reads.scan_with_expiry(permit, scan, mode).map(RequestOutput::Pairs)
             }
@@ -370,23 +372,23 @@ impl ReadOp {
                 reads.batch_scan(permit, scans, mode).map(RequestOutput::Pairs)
             }
             ReadOp::Transactional(read) => {
-                reads.transactional(permit, read, mode).map(Box::new).map(RequestOutput::Wire)
+                reads.txn_read(permit, read, mode).map(Box::new).map(RequestOutput::Wire)
             }
         }
     }
 
-    pub(super) fn items(&self) -> u64 {
+    pub(super) fn max_keys(&self) -> u64 {
         match self {
             ReadOp::Get(_) | ReadOp::Ttl(_) => 1,
             ReadOp::Checksum { .. } | ReadOp::Operation(_) | ReadOp::Locks(_) => u64::MAX,
             ReadOp::BatchGet(keys) => keys.len() as u64,
             ReadOp::Scan(scan) | ReadOp::ExpiryScan(scan) => u64::from(scan.limit),
             ReadOp::BatchScan(scans) => scans.iter().map(|scan| u64::from(scan.limit.max(1))).sum(),
-            ReadOp::Transactional(read) => read.items(),
+            ReadOp::Transactional(read) => read.max_keys(),
         }
     }
 
-    pub(super) fn scans(&self) -> bool {
+    pub(super) fn is_scan(&self) -> bool {
         match self {
             ReadOp::Get(_) | ReadOp::BatchGet(_) | ReadOp::Ttl(_) => false,
             ReadOp::Scan(_)

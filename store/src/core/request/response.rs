@@ -47,7 +47,8 @@ impl WriteOutput {
 
 /// Converts a result to its response. A retryable failure is sent as `region_error`. An invalid
 /// request is reported in the response's error field, or in its first pair if it has no such field.
-/// If some client ignores that field, the response also has a `final_error`.
+/// If some client ignores that field, the response also has a non-retryable region error (see
+/// `final_error`).
 pub fn to_wire(kind: RequestKind, result: RequestResult) -> ResponseCmd {
     let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
     let (mut region_error, mut error) = (None, String::new());
@@ -57,7 +58,7 @@ pub fn to_wire(kind: RequestKind, result: RequestResult) -> ResponseCmd {
         Ok(RequestOutput::Value(None)) => not_found = true,
         Ok(RequestOutput::Pairs(found)) => pairs = found,
         Ok(RequestOutput::Wire(response)) => return *response,
-        Err(RequestFailure::Region(refused)) => region_error = Some(Box::new(refused.to_wire())),
+        Err(RequestFailure::Region(refusal)) => region_error = Some(Box::new(refusal.to_wire())),
         Err(RequestFailure::Undetermined(region)) => {
             region_error = Some(Box::new(undetermined(region)))
         }

@@ -1,5 +1,5 @@
 //! Checks that a client routed its request with region boundaries in the right key encoding, and
-//! converts boundaries to that form.
+//! converts boundaries to that encoding.
 //!
 //! Transactional and API V2 clients decode boundaries, so they need them *rounded* up to valid
 //! memcomparable keys. Raw API V1 clients need them exact. Placement sometimes has to guess the
@@ -17,17 +17,17 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::keyspace::API_V2;
 
-/// Removes the tag from the region id. `decodes` is true if the request's keys are stored in their
-/// memcomparable form.
+/// Removes the tag from the region id. `is_memcomparable` is true if the request's keys are stored
+/// in their memcomparable form.
 ///
 /// If the tag does not match the request, the epoch is removed too. No region has version 0, so
 /// admission then fails with `epoch_not_match`.
-pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
+pub(in crate::core) fn resolve(context: Context, is_memcomparable: bool) -> Context {
     let (region, tag) = RouteTag::detach(context.region_id);
     let fits = match tag {
         None => return context,
-        Some(RouteTag::Rounded { .. }) => decodes,
-        Some(RouteTag::Exact) => !decodes,
+        Some(RouteTag::Rounded { .. }) => is_memcomparable,
+        Some(RouteTag::Exact) => !is_memcomparable,
     };
     Context { region_id: region.0, region_epoch: context.region_epoch.filter(|_| fits), ..context }
 }
@@ -67,7 +67,7 @@ fn raw_context(cmd: &RequestCmd) -> Option<&Context> {
     }
 }
 
-/// Converts the region error in the response to a raw API V2 request to the client's form.
+/// Rounds the boundaries in the region error of a raw API V2 response.
 pub fn round_raw_error(response: &mut ResponseCmd) {
     let error = match response {
         ResponseCmd::RawGet(it) => &mut it.region_error,
@@ -84,11 +84,11 @@ pub fn round_raw_error(response: &mut ResponseCmd) {
         ResponseCmd::RawChecksum(it) => &mut it.region_error,
         _ => return,
     };
-    *error = error.take().map(rounded);
+    *error = error.take().map(round_boundaries);
 }
 
 /// Rounds the boundaries in a region error for a client that decodes them.
-pub(super) fn rounded(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
+pub(super) fn round_boundaries(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
     if let Some(changed) = &mut error.epoch_not_match {
         round_regions(&mut changed.current_regions);
     }

@@ -25,7 +25,7 @@ pub struct RequestedSplit {
     /// The new boundaries, ascending. Empty if the region already starts at the only key.
     pub boundaries: Vec<Bytes>,
     /// True if the client expects region boundaries in memcomparable form.
-    decodes: bool,
+    is_memcomparable: bool,
 }
 
 impl RequestedSplit {
@@ -54,7 +54,7 @@ impl RequestedSplit {
             let version = context.api_version;
             return Err(invalid(format!("api_version {version} is not supported; use V1 or V2")));
         }
-        let decodes = !request.is_raw_kv || context.api_version == keyspace::API_V2;
+        let is_memcomparable = !request.is_raw_kv || context.api_version == keyspace::API_V2;
         let mut keys = request.split_keys;
         if keys.is_empty() && !request.split_key.is_empty() {
             keys.push(request.split_key);
@@ -64,7 +64,8 @@ impl RequestedSplit {
             return Err(invalid(format!("a split takes 1 to {MAX_SPLIT_KEYS} keys, not {count}")));
         }
         for key in &keys {
-            let length = if decodes { memcomparable::encoded_len(key.len()) } else { key.len() };
+            let length =
+                if is_memcomparable { memcomparable::encoded_len(key.len()) } else { key.len() };
             let limit = directory.size_limits().key;
             if length > limit {
                 return Err(invalid(format!(
@@ -74,13 +75,14 @@ impl RequestedSplit {
         }
         let refuse = |error: RegionError| {
             let error = Box::new(error.to_wire());
-            if decodes { route::rounded(error) } else { error }
+            if is_memcomparable { route::round_boundaries(error) } else { error }
         };
-        let admitted = directory.admit(&route::resolve(context, decodes)).map_err(refuse)?;
+        let admitted =
+            directory.admit(&route::resolve(context, is_memcomparable)).map_err(refuse)?;
         admitted.check_leader().map_err(refuse)?;
         // The region's first key needs no split, which makes a repeated request succeed.
         let mut first = admitted.region.range.start.to_vec();
-        if decodes {
+        if is_memcomparable {
             keys.iter_mut().for_each(|key| *key = memcomparable::encode(key).into());
             first = memcomparable::up(&first).max(memcomparable::encode(&[]));
         }
@@ -88,7 +90,7 @@ impl RequestedSplit {
         keys.retain(|key| *key != first);
         keys.sort();
         keys.dedup();
-        Ok(Self { region: Region::clone(&admitted.region), boundaries: keys, decodes })
+        Ok(Self { region: Region::clone(&admitted.region), boundaries: keys, is_memcomparable })
     }
 
     /// Builds the response from the resulting regions in key order, or from the reason for a
@@ -99,7 +101,7 @@ impl RequestedSplit {
             // Some boundaries may exist by now. The retry skips them.
             Err(reason) => return refusal(busy(&format!("the split is incomplete: {reason}"))),
         };
-        if self.decodes {
+        if self.is_memcomparable {
             route::round_regions(&mut regions);
         }
         let (left, right) = match regions.as_slice() {

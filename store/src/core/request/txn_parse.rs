@@ -226,10 +226,10 @@ pub(super) fn error_response(
     region_error: Option<Box<errorpb::Error>>,
     message: String,
 ) -> ResponseCmd {
-    let region_error = region_error.map(route::rounded);
+    let region_error = region_error.map(route::round_boundaries);
     let abort = || KeyError { abort: message.clone(), ..KeyError::default() };
     let error = (!message.is_empty()).then(abort);
-    // The Rust client checks only the errors in pairs.
+    // TiKV's Rust client checks only the per-pair errors, so repeat the error in a pair.
     let pairs = error.iter().map(|error| {
         let error = Some(Box::new(error.clone()));
         KvPair { error, ..KvPair::default() }

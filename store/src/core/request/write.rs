@@ -64,7 +64,7 @@ impl WriteRequest {
         region.check_leader()?;
         self.check_supported(directory.version(), time_ms, region.local.raw().time_ms())?;
         let is_v2 = self.context.api_version == keyspace::API_V2;
-        let stored = is_v2.then(|| keyspace::stored(&self.change, &region.region.range));
+        let stored = is_v2.then(|| keyspace::stored_write(&self.change, &region.region.range));
         let change = stored.as_ref().unwrap_or(&self.change);
         // A previous leader's clock may have been ahead, which must not shorten a TTL. An unknown
         // time stays 0, so that a timed watch does not date the write too early.
@@ -102,7 +102,7 @@ impl WriteRequest {
             |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS;
         let refuses_id =
             self.operation.as_ref().is_some_and(|id| is_version_too_low || cannot_check_age(id));
-        match self.change.feature().or(has_user_chosen_id.then_some("a named operation")) {
+        match self.change.required_feature().or(has_user_chosen_id.then_some("a named operation")) {
             Some(_) if time_ms == 0 => {
                 Err(RegionError::Busy("this store is waiting for placement's time").into())
             }
@@ -122,7 +122,7 @@ impl WriteRequest {
 
 impl RawWrite {
     /// Returns the feature that this write needs beyond plain puts and deletes, if any.
-    fn feature(&self) -> Option<&'static str> {
+    fn required_feature(&self) -> Option<&'static str> {
         match self {
             Self::Put(pair) => (pair.ttl != 0).then_some("a time to live"),
             Self::BatchPut(pairs) => {
@@ -151,12 +151,12 @@ impl RawWrite {
 
     fn sample(&self, sampler: &KeySampler) {
         match self {
-            Self::Put(pair) | Self::CompareAndSwap(pair, _) => sampler.write([&pair.key]),
+            Self::Put(pair) | Self::CompareAndSwap(pair, _) => sampler.record_writes([&pair.key]),
             Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
-                sampler.write([key]);
+                sampler.record_writes([key]);
             }
-            Self::BatchPut(pairs) => sampler.write(pairs.iter().map(|pair| &pair.key)),
-            Self::BatchDelete(keys) => sampler.write(keys),
+            Self::BatchPut(pairs) => sampler.record_writes(pairs.iter().map(|pair| &pair.key)),
+            Self::BatchDelete(keys) => sampler.record_writes(keys),
             Self::DeleteRange(..) | Self::Subscribe(..) => {}
         }
     }
@@ -171,7 +171,7 @@ impl RawWrite {
         let delete =
             |keys: &[Bytes]| command::encode_writes(stamp, operation, keys, |key| (key, None));
         let put = |pairs: &[RawPair], raw: Option<Raw>| {
-            if self.feature().is_none() {
+            if self.required_feature().is_none() {
                 return command::encode_writes(stamp, operation, pairs, |it| {
                     (&it.key, Some(&it.value))
                 });
@@ -180,7 +180,7 @@ impl RawWrite {
                 return Err(CommandError::TooManyItems(pairs.len()));
             }
             let writes =
-                pairs.iter().map(|pair| pair.write(stamp.time_ms)).collect::<Result<_, _>>()?;
+                pairs.iter().map(|pair| pair.to_write(stamp.time_ms)).collect::<Result<_, _>>()?;
             command::encode(Command { writes, raw, ..empty() })
         };
         match self {
@@ -222,7 +222,7 @@ impl RawWrite {
 }
 
 impl RawPair {
-    fn write(&self, time_ms: u64) -> Result<Write, CommandError> {
+    fn to_write(&self, time_ms: u64) -> Result<Write, CommandError> {
         limits::check_key(&self.key)?;
         limits::check_value(&self.value)?;
         let expires_ms = match self.ttl {

@@ -1,8 +1,8 @@
 //! Picks the keys that divide a region's load into equal parts.
 //!
-//! The keys are chosen from one sample of the requests and verified on a second, later one. A split
-//! is declined unless it divides both: the first is not divided if one key takes most of the load,
-//! and the second is not if the load moves on, as with ascending keys.
+//! The keys are chosen from one sample of the requests and verified on a second, later sample. A
+//! split is declined unless it balances the load of both samples. It fails on the first sample if
+//! one key takes most of the load, and on the second if the hotspot moves, as with ascending keys.
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
@@ -15,7 +15,7 @@ use super::sampler::SampledKey;
 const MIN_SAMPLES: usize = 32;
 /// Maximum share of the load that one part may keep, in percent.
 const MAX_SHARE_PERCENT: u64 = 80;
-/// A part must get at least an equal share of the load divided by this.
+/// Each part must get at least `total load / parts / MIN_SHARE_DIVISOR`.
 const MIN_SHARE_DIVISOR: u64 = 4;
 
 /// The reason why a split would not divide a region's load.

@@ -79,9 +79,9 @@ const MIN_REMOVED_KEYS: u64 = 1_024;
 
 /// Returns true if this store leads the region and [`check`] is worth its cost, because:
 ///
-/// - it was not measured since the process started or installed a snapshot of it;
-/// - its estimate exceeds a threshold, and an eighth of a threshold was written since the last
-///   check;
+/// - the region was not measured since the process started or installed a snapshot of it;
+/// - its estimated size exceeds a threshold, and an eighth of a threshold was written since the
+///   last check;
 /// - a quarter of its keys may have been deleted, which the estimate does not reflect; or
 /// - it is the cluster's last region (the sentinel) and was written to.
 pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
@@ -112,8 +112,8 @@ pub fn check(
 ) -> Result<Option<SplitPlan>, EngineError> {
     let Some(region) = local.region() else { return Ok(None) };
     let stats = local.stats();
-    let is_last = region.is_sentinel();
-    if !stats.is_measured() && !is_last {
+    let is_sentinel = region.is_sentinel();
+    if !stats.is_measured() && !is_sentinel {
         let range = &region.range;
         let bytes = engine.approximate_region_size(&range.start, &range.end)?;
         // Allow for a compression ratio of up to 4.
@@ -126,14 +126,14 @@ pub fn check(
     let written_before = stats.written_keys();
     let snapshot = engine.snapshot();
     let mut plan = plan_split(snapshot.as_ref(), &region, options)?;
-    if is_last {
+    if is_sentinel {
         plan.split_keys.extend(sentinel::next_sentinel_start(snapshot.as_ref(), &region.range)?);
     }
     if plan.split_keys.is_empty() {
         stats.set_measured(plan.bytes, plan.keys);
         // The scan has missed data that arrived meanwhile. In the sentinel, a single key matters.
-        let is_replaced = local.region().is_none_or(|now| !Arc::ptr_eq(&now, &region));
-        if is_replaced || (is_last && stats.written_keys() != written_before) {
+        let is_replaced = local.region().is_none_or(|current| !Arc::ptr_eq(&current, &region));
+        if is_replaced || (is_sentinel && stats.written_keys() != written_before) {
             stats.invalidate_measurement();
         }
         return Ok(None);
@@ -175,7 +175,7 @@ pub fn command(
 ) -> Result<Bytes, SplitError> {
     let keys = validate_keys(&admitted.region, keys)?;
     admitted.check_leader()?;
-    if !admitted.unchanged() {
+    if !admitted.is_unchanged() {
         let current = admitted.local.region().unwrap_or_else(|| admitted.region.clone());
         return Err(RegionError::EpochNotMatch { current: vec![current] }.into());
     }

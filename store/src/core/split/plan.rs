@@ -68,7 +68,8 @@ pub fn plan_split(
     Ok(plan)
 }
 
-/// Plans a split into two halves by size. The plan has no key if the region has fewer than two.
+/// Plans a split into two halves by size. The plan has no split key if the region has fewer than
+/// two keys.
 ///
 /// # Errors
 /// The engine failed.
@@ -92,7 +93,7 @@ fn scan_region(
 ) -> Result<(SplitPlan, Vec<KeySample>), EngineError> {
     let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
     let mut all: Vec<(KeySample, Cf)> = Vec::new();
-    for (cf, range) in Cf::contents(&region.range.start, &region.range.end) {
+    for (cf, range) in Cf::user_data_ranges(&region.range.start, &region.range.end) {
         let remaining = (max_bytes - plan.bytes.min(max_bytes), max_keys - plan.keys.min(max_keys));
         let (part, samples) = scan_family(reader, cf, &range, remaining.0, remaining.1)?;
         plan.bytes += part.bytes;

@@ -1,9 +1,9 @@
 //! Samples the keys of the requests that a replica serves, for a split by load.
 //!
-//! A sampler is off unless placement has ordered such a split, and then costs a request one relaxed
-//! atomic load. While it is on, it keeps a uniform sample of at most [`MAX_SAMPLES`] keys
-//! (reservoir sampling). A hash of the key count replaces the random numbers, so that runs are
-//! repeatable but a periodic access pattern does not bias the sample.
+//! A sampler is off unless placement has ordered such a split. While it is off, it costs each
+//! request one relaxed atomic load. While it is on, it keeps a uniform sample of at most
+//! [`MAX_SAMPLES`] keys (reservoir sampling). A hash of the key count replaces the random numbers,
+//! so that runs are repeatable but a periodic access pattern does not bias the sample.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -53,7 +53,7 @@ impl KeySampler {
 
     /// Records point reads.
     #[inline]
-    pub(in crate::core) fn read(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+    pub(in crate::core) fn record_reads(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         if self.is_on() {
             self.offer(keys, 1);
         }
@@ -69,7 +69,7 @@ impl KeySampler {
 
     /// Records writes.
     #[inline]
-    pub(in crate::core) fn write(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+    pub(in crate::core) fn record_writes(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         if self.is_on() {
             self.offer(keys, WRITE_WEIGHT);
         }
@@ -89,7 +89,7 @@ impl Reservoir {
     fn offer(&mut self, key: &[u8], weight: u64) {
         self.seen += 1;
         // Copy the key, which would otherwise keep its request's buffer alive. An encoded key can
-        // be too long for a boundary, but any prefix of it is a valid one.
+        // be too long for a region boundary, so truncate it: any prefix is a valid boundary.
         let sample = || SampledKey {
             key: Bytes::copy_from_slice(&key[..key.len().min(MAX_KEY_BYTES)]),
             weight,

@@ -22,7 +22,7 @@ pub(super) fn next_sentinel_start(
     range: &KeyRange,
 ) -> Result<Option<Bytes>, EngineError> {
     let mut longest_ff_prefix = None;
-    for (cf, range) in Cf::contents(&range.start, &range.end) {
+    for (cf, range) in Cf::user_data_ranges(&range.start, &range.end) {
         reader.scan(cf, &range.start, &range.end, Direction::Reverse, &mut |key, _| {
             longest_ff_prefix =
                 longest_ff_prefix.max(Some(key.iter().take_while(|byte| **byte == 0xff).count()));

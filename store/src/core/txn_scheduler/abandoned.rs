@@ -18,10 +18,10 @@ use crate::core::mvcc::{
 /// The shortest lock TTL that clients use, in milliseconds.
 const MIN_LOCK_TTL_MS: u64 = 3_000;
 
-/// Runs [`mvcc::check_txn_status`] but never returns `TxnNotFound`, which fails reads in the Rust
-/// clients. An unknown transaction younger than [`MIN_LOCK_TTL_MS`] is reported as alive. An older
-/// one is rolled back, unless `may_wait` is set: then `None` is returned, and the caller waits for
-/// the transaction's prewrite.
+/// Runs [`mvcc::check_txn_status`] but never returns `TxnNotFound`, which makes reads fail in
+/// TiKV's Rust clients. An unknown transaction younger than [`MIN_LOCK_TTL_MS`] is reported as
+/// alive. An older one is rolled back, unless `may_wait` is set: then `None` is returned, and the
+/// caller waits for the transaction's prewrite.
 pub(super) fn check_status(
     view: &MvccReader<'_>,
     req: &CheckTxnStatus,
@@ -48,7 +48,7 @@ pub(super) fn check_status(
         return (!should_wait).then(|| mvcc::check_txn_status(view, &req));
     }
     let lock = mvcc::LockInfo { key: req.primary.clone(), lock: Box::new(lock) };
-    Some(Ok(TxnEffect::none(TxnStatus::Alive { lock, min_commit_ts_pushed: false })))
+    Some(Ok(TxnEffect::without_writes(TxnStatus::Alive { lock, min_commit_ts_pushed: false })))
 }
 
 /// Returns the lock in the response if it is the expired primary lock of an async commit.
@@ -59,12 +59,14 @@ pub(super) fn abandoned_primary<'a>(
 ) -> Option<&'a LockInfo> {
     if let TxnCommand::CheckStatus(req) = req {
         // The Rust client's `gc` uses the maximum timestamp and would decide from the secondaries
-        // alone: it could commit earlier than the primary allows, or despite a missing lock.
+        // alone: it could commit earlier than the primary allows, or despite a missing lock. So
+        // judge the lock's expiry by the request's timestamp too, which makes the store resolve the
+        // transaction first.
         now_ms = now_ms.max(req.current_ts.physical_ms());
     }
     let lock = match response {
         ResponseCmd::CheckTxnStatus(status) => status.lock_info.as_ref()?,
-        ResponseCmd::Cleanup(cleaned) => match &cleaned.error {
+        ResponseCmd::Cleanup(cleanup) => match &cleanup.error {
             Some(KeyError { locked: Some(lock), .. }) => lock,
             Some(_) | None => return None,
         },

@@ -152,14 +152,16 @@ impl TxnCommand {
 
     /// Returns the approximate memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let of_mutation = |one: &mvcc::Mutation| match &one.kind {
-            MutationKind::Put(value) | MutationKind::Insert(value) => one.key.len() + value.len(),
+        let mutation_bytes = |mutation: &mvcc::Mutation| match &mutation.kind {
+            MutationKind::Put(value) | MutationKind::Insert(value) => {
+                mutation.key.len() + value.len()
+            }
             MutationKind::Delete | MutationKind::Lock | MutationKind::CheckNotExists => {
-                one.key.len()
+                mutation.key.len()
             }
         };
         if let TxnCommand::Prewrite(req) = self {
-            return req.mutations.iter().map(of_mutation).sum();
+            return req.mutations.iter().map(mutation_bytes).sum();
         }
         self.keys().iter().map(|key| key.encoded().len()).sum()
     }
@@ -215,7 +217,7 @@ impl TxnCommand {
             TxnCommand::Maintenance(task) => return Ok(Some(task.scope(region))),
             TxnCommand::Resolve(outcomes, LockSelection::Range { rest, page, .. }) => {
                 let outcomes = &*outcomes;
-                fill_page(&view, region, rest, page, |by| outcomes.contains_key(&by))?;
+                fill_page(&view, region, rest, page, |lock_ts| outcomes.contains_key(&lock_ts))?;
             }
             TxnCommand::Unlock {
                 start_ts,
@@ -223,7 +225,7 @@ impl TxnCommand {
                 ..
             } => {
                 let start_ts = *start_ts;
-                fill_page(&view, region, rest, page, |by| by == start_ts)?;
+                fill_page(&view, region, rest, page, |lock_ts| lock_ts == start_ts)?;
             }
             TxnCommand::Prewrite(_)
             | TxnCommand::Commit { .. }
@@ -244,7 +246,7 @@ impl TxnCommand {
     /// Advances to the next page, given the response for the current one. Returns true if that page
     /// succeeded and more may follow.
     pub(super) fn next_page(&mut self, response: &ResponseCmd) -> bool {
-        let (locked, is_done) = match (self, response) {
+        let (locked, page_succeeded) = match (self, response) {
             (TxnCommand::Maintenance(task), _) => return task.next_page(),
             (TxnCommand::Resolve(_, locked), ResponseCmd::ResolveLock(response)) => {
                 (locked, response.error.is_none())
@@ -255,7 +257,7 @@ impl TxnCommand {
             _ => return false,
         };
         match locked {
-            LockSelection::Range { rest, page, .. } if is_done => {
+            LockSelection::Range { rest, page, .. } if page_succeeded => {
                 page.clear();
                 rest.is_some()
             }
@@ -421,7 +423,7 @@ fn to_evaluation<A, R>(
     Ok(Evaluation::Done(writes, wrap(Box::new(response(result)))))
 }
 
-/// Fills an empty `page` with the next locked keys whose start timestamp is `wanted`.
+/// Fills an empty `page` with the next locked keys whose lock's start timestamp satisfies `wanted`.
 fn fill_page(
     view: &MvccReader<'_>,
     region: &KeyRange,

@@ -8,8 +8,8 @@ use quorate_proto::{RegionId, Tso};
 use super::scheduler::Leadership;
 use crate::core::mvcc::{MemoryLockId, MemoryLocks, PendingPrewrite, ReadTimestamps};
 
-/// The [`MemoryLocks`] of each region. A reader ignores those of another term or version: their
-/// commits were applied before the read was admitted, or never will be.
+/// The [`MemoryLocks`] of each region. A reader ignores the locks of another Raft term or epoch
+/// version: their commits were applied before the read was admitted, or never will be.
 #[derive(Debug, Default)]
 pub struct ConcurrencyManager {
     regions: RwLock<BTreeMap<RegionId, (Leadership, MemoryLocks)>>,
@@ -70,7 +70,7 @@ impl ConcurrencyManager {
             let memory_lock = locks.add(prewrite);
             // `floor` is above the reads that `self.reads` lacks: those under earlier leaders and
             // those at the maximum timestamp.
-            let accepted = prewrite.offered().filter(|at| {
+            let accepted = prewrite.proposed_commit_ts().filter(|at| {
                 locks.floor().is_some_and(|floor| *at > floor)
                     && *at > self.reads.latest(region, prewrite.user_keys())
             });

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A command's writes are valid only in the term and region version in which it held its latches
-//! (`scheduler`). So leadership need not be confirmed before proposing: a deposed leader's
+//! (see `scheduler.rs`). So leadership need not be confirmed before proposing: a deposed leader's
 //! proposal is rejected at apply time.
 //!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
@@ -94,7 +94,7 @@ impl<W: Clone> TxnRuntime<W> {
 
     /// Registers `waker` to be woken by the next change in the region. A read that a memory lock
     /// blocks calls this and then checks again. Returns false if the region has no latch table: the
-    /// lock is then left from a proposal with an unknown outcome, which
+    /// lock is then left over from a proposal with an unknown outcome, which
     /// [`MaintenanceTask::Barrier`] resolves.
     pub fn watch(&self, region: RegionId, waker: W) -> bool {
         self.scheduler.lock().watch(region, waker)

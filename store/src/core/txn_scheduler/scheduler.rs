@@ -73,7 +73,8 @@ pub(super) enum LatchStatus {
 /// The latch tables of a store. `W` wakes a waiting request.
 #[derive(Debug)]
 pub(super) struct TxnScheduler<W> {
-    next: u64,
+    /// The last number given to a table or a lock waiter.
+    last_number: u64,
     tables: BTreeMap<RegionId, LatchTable<W>>,
     concurrency: Arc<ConcurrencyManager>,
 }
@@ -85,7 +86,7 @@ struct LatchTable<W> {
     leadership: Leadership,
     latches: Latches,
     /// The requests that wait for their latches.
-    waiting: BTreeMap<Ticket, W>,
+    latch_waiters: BTreeMap<Ticket, W>,
     /// The requests that hold their latches.
     holders: BTreeSet<Ticket>,
     /// A proposal's outcome is unknown, so no more latches are granted.
@@ -93,7 +94,7 @@ struct LatchTable<W> {
     /// Requests that wait for any change in the region.
     watchers: Vec<W>,
     /// Requests that wait for a key to change, in FIFO order per key.
-    waiters: BTreeMap<(Key, u64), W>,
+    lock_waiters: BTreeMap<(Key, u64), W>,
 }
 
 /// A request's entry in the wait queue of a locked key.
@@ -105,29 +106,29 @@ pub(super) struct LockWaiter {
 }
 
 impl<W> LatchTable<W> {
-    /// Wakes the lock waiters on the keys that `by` has just changed.
-    fn wake(&mut self, by: Ticket, to_wake: &mut Vec<W>) {
-        if self.waiters.is_empty() {
+    /// Wakes the lock waiters on the keys that the request with `ticket` has just changed.
+    fn wake(&mut self, ticket: Ticket, to_wake: &mut Vec<W>) {
+        if self.lock_waiters.is_empty() {
             return;
         }
-        let (keys, range) = self.latches.scope(by);
+        let (keys, range) = self.latches.scope(ticket);
         let waiter_range = |key: &Key| (key.clone(), 0)..=(key.clone(), u64::MAX);
         let mut changed: Vec<(Key, u64)> = keys
             .iter()
-            .flat_map(|key| self.waiters.range(waiter_range(key)))
+            .flat_map(|key| self.lock_waiters.range(waiter_range(key)))
             .map(|it| it.0.clone())
             .collect();
         if let Some(range) = range {
-            let inside = self.waiters.keys().filter(|(key, _)| range.contains(key.encoded()));
+            let inside = self.lock_waiters.keys().filter(|(key, _)| range.contains(key.encoded()));
             changed.extend(inside.cloned());
         }
-        to_wake.extend(changed.iter().filter_map(|waiter| self.waiters.remove(waiter)));
+        to_wake.extend(changed.iter().filter_map(|waiter| self.lock_waiters.remove(waiter)));
     }
 }
 
 impl<W: Clone> TxnScheduler<W> {
     pub(super) fn new(concurrency: Arc<ConcurrencyManager>) -> Self {
-        Self { next: 0, tables: BTreeMap::new(), concurrency }
+        Self { last_number: 0, tables: BTreeMap::new(), concurrency }
     }
 
     /// Requests the latches of `scope`. Keeps `waker` if the request must wait. The caller must
@@ -164,7 +165,7 @@ impl<W: Clone> TxnScheduler<W> {
             table.holders.insert(ticket);
             return AcquireResult::Acquired(handle);
         }
-        table.waiting.insert(ticket, waker.clone());
+        table.latch_waiters.insert(ticket, waker.clone());
         AcquireResult::Queued(handle)
     }
 
@@ -182,8 +183,8 @@ impl<W: Clone> TxnScheduler<W> {
                 self.concurrency.forget(region);
             }
         }
-        self.next += 1;
-        let number = self.next;
+        self.last_number += 1;
+        let number = self.last_number;
         let mut latches = Latches::default();
         // Latch the whole range until the table is open.
         let (ticket, _) = latches.acquire_range(KeyRange::default());
@@ -191,11 +192,11 @@ impl<W: Clone> TxnScheduler<W> {
             number,
             leadership,
             latches,
-            waiting: BTreeMap::new(),
+            latch_waiters: BTreeMap::new(),
             holders: BTreeSet::from([ticket]),
             poisoned: false,
             watchers: Vec::new(),
-            waiters: BTreeMap::new(),
+            lock_waiters: BTreeMap::new(),
         };
         self.tables.insert(region, table);
         LatchHandle { region, table: number, ticket }
@@ -203,9 +204,9 @@ impl<W: Clone> TxnScheduler<W> {
 
     fn close(&mut self, region: RegionId, to_wake: &mut Vec<W>) {
         if let Some(table) = self.tables.remove(&region) {
-            to_wake.extend(table.waiting.into_values());
+            to_wake.extend(table.latch_waiters.into_values());
             to_wake.extend(table.watchers);
-            to_wake.extend(table.waiters.into_values());
+            to_wake.extend(table.lock_waiters.into_values());
         }
     }
 
@@ -214,7 +215,7 @@ impl<W: Clone> TxnScheduler<W> {
     }
 
     /// Returns the table in which `handle` holds its latches, unless it is closed.
-    fn held(&mut self, handle: LatchHandle) -> Option<&mut LatchTable<W>> {
+    fn holder_table(&mut self, handle: LatchHandle) -> Option<&mut LatchTable<W>> {
         let table = self.table(handle)?;
         assert!(table.holders.contains(&handle.ticket), "{handle:?} does not hold its latches");
         Some(table)
@@ -222,7 +223,7 @@ impl<W: Clone> TxnScheduler<W> {
 
     /// Opens the table once its empty command is applied, and clears the earlier memory locks.
     pub(super) fn on_opened(&mut self, handle: LatchHandle, to_wake: &mut Vec<W>) {
-        if let Some(table) = self.held(handle) {
+        if let Some(table) = self.holder_table(handle) {
             // Internal tasks without latches do not wait for the table to open.
             let mut others = table.holders.iter().filter(|ticket| **ticket != handle.ticket);
             let hold_no_keys = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
@@ -236,14 +237,14 @@ impl<W: Clone> TxnScheduler<W> {
     pub(super) fn status(&mut self, handle: LatchHandle) -> LatchStatus {
         match self.table(handle) {
             Some(table) if table.holders.contains(&handle.ticket) => LatchStatus::Held,
-            Some(table) if table.waiting.contains_key(&handle.ticket) => LatchStatus::Waiting,
+            Some(table) if table.latch_waiters.contains_key(&handle.ticket) => LatchStatus::Waiting,
             Some(_) | None => LatchStatus::TableClosed,
         }
     }
 
     /// Releases the latches. If `changed` is set, also wakes the requests that wait for a change.
     pub(super) fn release(&mut self, handle: LatchHandle, changed: bool, to_wake: &mut Vec<W>) {
-        let Some(table) = self.held(handle) else { return };
+        let Some(table) = self.holder_table(handle) else { return };
         table.holders.remove(&handle.ticket);
         if table.poisoned {
             if table.holders.is_empty() {
@@ -256,7 +257,7 @@ impl<W: Clone> TxnScheduler<W> {
             table.wake(handle.ticket, to_wake);
         }
         for ticket in table.latches.release(handle.ticket) {
-            let waker = table.waiting.remove(&ticket);
+            let waker = table.latch_waiters.remove(&ticket);
             table.holders.insert(ticket);
             to_wake.push(waker.expect("a queued request has a waker"));
         }
@@ -267,7 +268,7 @@ impl<W: Clone> TxnScheduler<W> {
     pub(super) fn release_undetermined(&mut self, handle: LatchHandle, to_wake: &mut Vec<W>) {
         let Some(table) = self.table(handle) else { return };
         table.poisoned = true;
-        to_wake.extend(std::mem::take(&mut table.waiting).into_values());
+        to_wake.extend(std::mem::take(&mut table.latch_waiters).into_values());
         self.release(handle, true, to_wake);
     }
 
@@ -283,26 +284,26 @@ impl<W: Clone> TxnScheduler<W> {
     }
 
     /// Registers `waker` to be woken when `key` changes. The caller holds the key's latch, so no
-    /// change is missed. `before` is the request's previous wait; if that was for the same key, the
-    /// request keeps its queue position.
+    /// change is missed. `previous` is the request's previous wait; if that was for the same key,
+    /// the request keeps its queue position.
     pub(super) fn wait(
         &mut self,
         handle: LatchHandle,
         key: Key,
-        before: Option<LockWaiter>,
+        previous: Option<LockWaiter>,
         waker: W,
     ) -> Option<LockWaiter> {
-        self.next += 1;
-        let number = before.filter(|it| it.key == key).map_or(self.next, |it| it.number);
-        let table = self.held(handle)?;
-        table.waiters.insert((key.clone(), number), waker);
+        self.last_number += 1;
+        let number = previous.filter(|it| it.key == key).map_or(self.last_number, |it| it.number);
+        let table = self.holder_table(handle)?;
+        table.lock_waiters.insert((key.clone(), number), waker);
         Some(LockWaiter { handle, key, number })
     }
 
     /// Removes a request from a key's wait queue.
     pub(super) fn stop_waiting(&mut self, waiter: &LockWaiter) {
         if let Some(table) = self.table(waiter.handle) {
-            table.waiters.remove(&(waiter.key.clone(), waiter.number));
+            table.lock_waiters.remove(&(waiter.key.clone(), waiter.number));
         }
     }
 
@@ -313,7 +314,7 @@ impl<W: Clone> TxnScheduler<W> {
         handle: LatchHandle,
         prewrite: &PendingPrewrite,
     ) -> Option<(MemoryLockId, Option<Tso>)> {
-        let leadership = self.held(handle)?.leadership;
+        let leadership = self.holder_table(handle)?.leadership;
         self.concurrency.add_memory_lock(handle.region, leadership, prewrite)
     }
 
@@ -323,7 +324,7 @@ impl<W: Clone> TxnScheduler<W> {
         memory_lock: MemoryLockId,
         at: Tso,
     ) {
-        if let Some(leadership) = self.held(handle).map(|table| table.leadership) {
+        if let Some(leadership) = self.holder_table(handle).map(|table| table.leadership) {
             self.concurrency
                 .change(handle.region, leadership, |locks| locks.set_commit_ts(memory_lock, at));
         }
@@ -337,7 +338,7 @@ impl<W: Clone> TxnScheduler<W> {
         memory_lock: MemoryLockId,
         to_wake: &mut Vec<W>,
     ) {
-        if let Some(table) = self.held(handle) {
+        if let Some(table) = self.holder_table(handle) {
             to_wake.append(&mut table.watchers);
             let leadership = table.leadership;
             self.concurrency.change(handle.region, leadership, |locks| locks.remove(memory_lock));

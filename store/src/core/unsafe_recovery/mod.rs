@@ -55,12 +55,12 @@ pub enum RecoveryOrderError {
 
 /// A parsed recovery order.
 struct ParsedOrder {
-    retire: Vec<(RegionId, PeerId)>,
+    to_retire: Vec<(RegionId, PeerId)>,
     /// The regions of the retired replicas, in key order.
     retired_regions: Vec<Region>,
-    create: Vec<Region>,
+    to_create: Vec<Region>,
     /// Replicas without data here, which get a tombstone so that they are never initialized.
-    bar: Vec<(RegionId, PeerId)>,
+    to_tombstone: Vec<(RegionId, PeerId)>,
     time_ms: u64,
 }
 
@@ -70,31 +70,37 @@ impl ParsedOrder {
             return Err(format!("it is for s{}, and this is {store}", order.store_id));
         }
         let create = order.create.iter().cloned().map(Region::try_from);
-        let create: Vec<_> = create.collect::<Result<_, _>>().map_err(|bad| bad.to_string())?;
+        let create: Vec<_> = create.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
         let retire = order.retire.iter().map(|it| (it.region_id(), PeerId(it.peer_id)));
         let retire: Vec<_> = retire.collect();
         let retired_regions =
             order.retire.iter().map(|it| Region::try_from(it.region.clone().unwrap_or_default()));
         let mut retired_regions: Vec<_> =
-            retired_regions.collect::<Result<_, _>>().map_err(|bad| bad.to_string())?;
+            retired_regions.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
         retired_regions.sort_by(|one, other| one.range.start.cmp(&other.range.start));
         let bar = order.bar.iter().map(|it| (RegionId(it.region_id), PeerId(it.peer_id)));
         let bar: Vec<_> = bar.collect();
 
-        let is_alone = |it: &Region| {
+        let has_only_local_voter = |it: &Region| {
             it.peers.len() == 1 && it.voters() == (1, 1) && it.peers[0].store == store
         };
         let are_in_order = |left: &Region, right: &Region| {
             !left.range.end.is_empty() && left.range.end <= right.range.start
         };
-        if !create.iter().all(is_alone) || !create.is_sorted_by(are_in_order) {
+        if !create.iter().all(has_only_local_voter) || !create.is_sorted_by(are_in_order) {
             return Err("new regions must be sorted and have one voter, on this store".to_owned());
         }
         let mut seen = BTreeSet::new();
         let mut ids = retire.iter().chain(&bar).map(|it| it.0).chain(create.iter().map(|it| it.id));
         match ids.find(|id| !seen.insert(*id)) {
             Some(id) => Err(format!("it names {id} twice")),
-            None => Ok(Self { retire, retired_regions, create, bar, time_ms: order.time_ms }),
+            None => Ok(Self {
+                to_retire: retire,
+                retired_regions,
+                to_create: create,
+                to_tombstone: bar,
+                time_ms: order.time_ms,
+            }),
         }
     }
 }
@@ -109,8 +115,8 @@ impl Applier {
         mut order: RecoveryOrder,
     ) -> Result<RecoveredGroups, RecoveryOrderError> {
         let directory = Arc::clone(&self.directory);
-        let has_begun = |id| directory.get(id).is_some() || directory.tombstone(id).is_some();
-        if order.create.iter().any(|region| has_begun(RegionId(region.id))) {
+        let was_created = |id| directory.get(id).is_some() || directory.tombstone(id).is_some();
+        if order.create.iter().any(|region| was_created(RegionId(region.id))) {
             return Ok(RecoveredGroups::default());
         }
         if order.create.is_empty() {
@@ -125,8 +131,8 @@ impl Applier {
         let mut batch = WriteBatch::new();
         batch.put(Cf::Meta, ORDER_KEY, order.encode_to_vec());
         self.engine.write_synced(batch)?;
-        let ended = parsed.retire.iter().chain(&parsed.bar);
-        let locals: Vec<_> = ended.filter_map(|(id, _)| directory.get(*id)).collect();
+        let to_remove = parsed.to_retire.iter().chain(&parsed.to_tombstone);
+        let locals: Vec<_> = to_remove.filter_map(|(id, _)| directory.get(*id)).collect();
         for local in &locals {
             directory.retire(local);
             self.slots.remove(&local.id());
@@ -134,9 +140,9 @@ impl Applier {
         replay::finish(&self.engine, directory.store(), &parsed)?;
 
         let mut groups = RecoveredGroups::default();
-        // `bar` lists peers that must never be created here. Insert their tombstones before freeing
+        // These peers must never be created here. Insert their tombstones before freeing
         // the ranges, or a Raft message could create them.
-        for (id, peer) in &parsed.bar {
+        for (id, peer) in &parsed.to_tombstone {
             if directory.get(*id).is_none() && directory.tombstone(*id) < Some(*peer) {
                 directory.insert_tombstone(*id, *peer, None);
             }
@@ -145,7 +151,7 @@ impl Applier {
             directory.remove(local);
             groups.retired.push((local.id(), local.peer()));
         }
-        for region in &parsed.create {
+        for region in &parsed.to_create {
             let group = self.load_region(region.id)?;
             assert!(group.is_some(), "{} was persisted but cannot be loaded", region.id);
             groups.created.extend(group);
@@ -161,16 +167,16 @@ impl Applier {
     ) -> Result<(), RecoveryOrderError> {
         for planned in &order.retire {
             let id = planned.region_id();
-            let now = survey::replica(self.engine.as_ref(), id)?;
-            if !now.is_some_and(|now| now.is_same(planned)) {
+            let current = survey::survey_replica(self.engine.as_ref(), id)?;
+            if !current.is_some_and(|current| current.is_same(planned)) {
                 return Err(RecoveryOrderError::Changed(id));
             }
         }
-        let retired: BTreeSet<_> = parsed.retire.iter().map(|(id, _)| *id).collect();
-        let tombstoned: BTreeSet<_> = parsed.bar.iter().map(|(id, _)| *id).collect();
+        let retired: BTreeSet<_> = parsed.to_retire.iter().map(|(id, _)| *id).collect();
+        let tombstoned: BTreeSet<_> = parsed.to_tombstone.iter().map(|(id, _)| *id).collect();
         for local in self.directory.all().iter().filter(|local| !retired.contains(&local.id())) {
             let overlaps_new_region =
-                |old: &Arc<Region>| !replay::overlapping(&parsed.create, &old.range).is_empty();
+                |old: &Arc<Region>| !replay::overlapping(&parsed.to_create, &old.range).is_empty();
             if tombstoned.contains(&local.id())
                 || local.state().region().is_some_and(overlaps_new_region)
             {

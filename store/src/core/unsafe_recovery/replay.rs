@@ -2,8 +2,8 @@
 //!
 //! A follower learns late that an entry is committed, so the unapplied part of its log may contain
 //! acknowledged writes. The whole log is therefore applied, by a separate applier that knows only
-//! the retired replicas. Regions that they split off or merge are visible only to it and are
-//! retired too.
+//! the retired replicas. Regions that those replicas split off or merge are visible only to that
+//! applier and are retired too.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -44,16 +44,16 @@ pub(super) fn finish(
         }
     }
     // The target of a merge waits for its source, so it may take several rounds.
-    let mut made_progress = !order.create.is_empty();
+    let mut made_progress = !order.to_create.is_empty();
     while std::mem::take(&mut made_progress) {
-        for (id, _) in &order.retire {
+        for (id, _) in &order.to_retire {
             while old.replay_batch(*id)? {
                 made_progress = true;
             }
         }
     }
 
-    for (region, _) in order.retire.iter().filter(|_| !order.create.is_empty()) {
+    for (region, _) in order.to_retire.iter().filter(|_| !order.to_create.is_empty()) {
         let last = last_entry(engine.as_ref(), *region)?.unwrap_or_default();
         if let Some(slot) = old.slots.get(region).filter(|slot| slot.index < last) {
             tracing::warn!(%region, applied = %slot.index, %last, "log replay stopped early; later entries are lost");
@@ -65,18 +65,18 @@ pub(super) fn finish(
     let regions: Vec<Region> = slots.iter().map(|slot| slot.region.as_ref().clone()).collect();
     let mut batch = WriteBatch::new();
     for region in &regions {
-        erase(region, &order.create, &mut batch);
+        erase(region, &order.to_create, &mut batch);
     }
     let erased: BTreeSet<RegionId> = regions.iter().map(|region| region.id).collect();
     // `bar` lists replicas that have no data here and must never be initialized.
-    for (id, peer) in order.retire.iter().chain(&order.bar) {
+    for (id, peer) in order.to_retire.iter().chain(&order.to_tombstone) {
         let known = keys::read_region_state(engine.as_ref(), *id)?.map_or(0, |it| it.peer_id);
         if known <= peer.0 || erased.contains(id) {
             let state = RegionState { retired: true, ..tombstone_state(None, *peer, None) };
             keys::put_region_state(&mut batch, *id, &state);
         }
     }
-    for region in &order.create {
+    for region in &order.to_create {
         let before = &slots[overlapping(&regions, &region.range)];
         if before.iter().any(|slot| slot.local.view().is_quarantined()) {
             tracing::error!(region = %region.id, "recovered from a damaged replica: keys may be missing");
@@ -131,7 +131,8 @@ pub(super) fn overlapping(regions: &[Region], range: &KeyRange) -> Range<usize> 
 }
 
 impl Applier {
-    /// Applies the next entries of a replica's log, committed or not. Returns false if none can be.
+    /// Applies the next entries of a replica's log, committed or not. Returns false if no entry can
+    /// be applied.
     fn replay_batch(&mut self, group: RegionId) -> Result<bool, EngineError> {
         let Some(slot) = self.slots.get(&group) else { return Ok(false) };
         let log = self.engine.snapshot();
@@ -180,7 +181,8 @@ impl Applier {
             if let Some(merge) = command.commit_merge {
                 let (source, frozen) =
                     (merge.source.unwrap_or_default(), LogIndex(merge.frozen_index));
-                let expected_merge = Some(PendingMerge { target, target_epoch: epoch, frozen });
+                let expected_merge =
+                    Some(PendingMerge { target, target_epoch: epoch, frozen_index: frozen });
                 let source_slot = self.slots.get(&RegionId(source.id));
                 if !source_slot.is_some_and(|it| {
                     it.merging == expected_merge && source == it.region.as_ref().into()

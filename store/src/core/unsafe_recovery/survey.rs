@@ -19,32 +19,32 @@ pub fn survey(
     reader: &dyn Reader,
     directory: &RegionDirectory,
 ) -> Result<StoreSurvey, EngineError> {
-    let mut all = StoreSurvey { store_id: directory.store().0, ..StoreSurvey::default() };
+    let mut survey = StoreSurvey { store_id: directory.store().0, ..StoreSurvey::default() };
     for (id, state) in keys::region_states(reader)? {
         let peers = state.region.iter().flat_map(|region| &region.peers).map(|peer| peer.id);
-        all.highest_id = peers.chain([id.0, state.peer_id]).fold(all.highest_id, u64::max);
-        let Some(mut replica) = replica(reader, id)? else {
-            all.tombstones.push(ReplicaId { region_id: id.0, peer_id: state.peer_id });
+        survey.highest_id = peers.chain([id.0, state.peer_id]).fold(survey.highest_id, u64::max);
+        let Some(mut replica) = survey_replica(reader, id)? else {
+            survey.tombstones.push(ReplicaId { region_id: id.0, peer_id: state.peer_id });
             continue;
         };
         if let Some(local) = directory.get(id) {
             replica.leads = local.view().is_leader();
             replica.merge_target =
                 local.known_merged().map_or(replica.merge_target, |it| it.into.0);
-            all.safe_point = all.safe_point.max(local.safe_point().0);
+            survey.safe_point = survey.safe_point.max(local.safe_point().0);
         }
-        all.time_ms = all.time_ms.max(replica.time_ms);
-        all.replicas.push(replica);
+        survey.time_ms = survey.time_ms.max(replica.time_ms);
+        survey.replicas.push(replica);
     }
     for local in directory.hosted().iter().filter(|local| local.state().region().is_none()) {
-        all.highest_id = all.highest_id.max(local.peer().0);
-        all.uninitialized.push(ReplicaId { region_id: local.id().0, peer_id: local.peer().0 });
+        survey.highest_id = survey.highest_id.max(local.peer().0);
+        survey.uninitialized.push(ReplicaId { region_id: local.id().0, peer_id: local.peer().0 });
     }
-    Ok(all)
+    Ok(survey)
 }
 
 /// Surveys one stored replica. Returns `None` if it was removed.
-pub(super) fn replica(
+pub(super) fn survey_replica(
     reader: &dyn Reader,
     id: RegionId,
 ) -> Result<Option<ReplicaSurvey>, EngineError> {

@@ -25,7 +25,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Serves change feeds to clients without the SDK.
 pub(crate) struct FeedGateway {
     placement: Arc<PlacementHandle>,
-    streams: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
 }
 
 impl FeedGateway {
@@ -34,7 +34,7 @@ impl FeedGateway {
         limits: &StoreLimitsConfig,
     ) -> ChangeFeedServer<Self> {
         let streams = Arc::new(Semaphore::new(limits.answer_bytes as usize / BUFFER_BYTES));
-        ChangeFeedServer::new(Self { placement, streams })
+        ChangeFeedServer::new(Self { placement, stream_permits: streams })
     }
 }
 
@@ -50,7 +50,7 @@ impl ChangeFeed for FeedGateway {
         let WatchRequest { start_key, end_key, after_ts, previous_values } = request.into_inner();
         let range = KeyRange::new(start_key, end_key);
         authorize(&mut permissions, &range)?;
-        let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
+        let permit = Arc::clone(&self.stream_permits).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(
                 "this store serves one feed per MiB of `limits.answer_bytes`, and all are in use: \
                  call another store, or raise that setting",

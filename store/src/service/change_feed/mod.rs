@@ -23,7 +23,7 @@ fn authorize(permissions: &mut LivePermissions, range: &KeyRange) -> Result<(), 
         Ok(()) => Ok(()),
         Err(denial @ AccessDenial::Pending) => Err(Status::unavailable(denial.to_string())),
         Err(denial) => {
-            permissions.caller.security().denied(&permissions.caller, &denial);
+            permissions.caller.security().record_denial(&permissions.caller, &denial);
             Err(Status::permission_denied(denial.to_string()))
         }
     }

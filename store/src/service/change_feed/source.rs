@@ -41,7 +41,7 @@ const CLOSE_GAPS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Serves the reads of change feeds.
 pub(crate) struct FeedSourceService {
     handler: Arc<RequestHandler>,
-    readers: Arc<Semaphore>,
+    reader_permits: Arc<Semaphore>,
 }
 
 impl FeedSourceService {
@@ -54,7 +54,10 @@ impl FeedSourceService {
             }
         });
         let readers = Arc::new(Semaphore::new(CONCURRENT_READS));
-        Delivery(FeedSourceServer::new(Self { handler: Arc::clone(handler), readers }))
+        Delivery(FeedSourceServer::new(Self {
+            handler: Arc::clone(handler),
+            reader_permits: readers,
+        }))
     }
 
     async fn serve(&self, request: ReadRequest, quota: ResponseQuota) -> ReadResult {
@@ -65,8 +68,8 @@ impl FeedSourceService {
         let _permit = handler.budget.take(0);
         let to_ts = Tso(request.to_ts);
         // The store's estimate of placement's clock can lag, so only placement can tell for sure.
-        if to_ts.physical_ms() > handler.time.latest(clock::now()) {
-            match handler.cluster.timestamp().await {
+        if to_ts.physical_ms() > handler.time.upper_bound_at(clock::now()) {
+            match handler.cluster.fetch_timestamp().await {
                 Some(fresh) if to_ts <= fresh => {}
                 Some(_) => {
                     return ReadResult::Invalid(format!("timestamp {to_ts} is in the future"));
@@ -89,7 +92,7 @@ impl FeedSourceService {
     async fn execute(&self, read: FeedRead, quota: ResponseQuota) -> Option<ReadResult> {
         let handler = Arc::clone(&self.handler);
         let (mut reservation, read_permit) =
-            handler.budget.reserve(read.limit_bytes(), &quota, &self.readers).await?;
+            handler.budget.reserve(read.limit_bytes(), &quota, &self.reader_permits).await?;
         let task = self.handler.runtime.spawn_blocking(move || {
             let _read_permit = read_permit;
             handler.feeds.execute(&read).unwrap_or_else(|error| {

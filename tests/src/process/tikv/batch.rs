@@ -134,7 +134,7 @@ impl TikvConnection {
     ///
     /// # Errors
     /// Returns the gRPC status if the RPC fails.
-    pub async fn batches(&mut self) -> Result<BatchStream, Status> {
+    pub async fn open_batch_stream(&mut self) -> Result<BatchStream, Status> {
         self.ready().await?;
         let path = PathAndQuery::from_static("/tikvpb.Tikv/BatchCommands");
         let codec = ProstCodec::<BatchCommandsRequest, BatchCommandsResponse>::default();

@@ -182,9 +182,9 @@ impl CachingClient {
             self.stores.remove(&attempted.store_id);
         }
         for region in error.epoch_not_match.into_iter().flat_map(|error| error.current_regions) {
-            let here =
+            let same_store_peer =
                 region.peers.iter().find(|peer| peer.store_id == attempted.store_id).cloned();
-            if let Some(peer) = here {
+            if let Some(peer) = same_store_peer {
                 self.regions.insert(region.start_key.clone(), (region, peer));
             }
         }

@@ -8,7 +8,7 @@ pub(crate) struct ClockReadings(RefCell<Vec<(u64, u64)>>);
 
 impl ClockReadings {
     /// Records that a store read `time_ms` at virtual time `now`.
-    pub(crate) fn read(&self, time_ms: u64, now: u64) {
+    pub(crate) fn record(&self, time_ms: u64, now: u64) {
         let mut readings = self.0.borrow_mut();
         if readings.last().is_none_or(|(highest, _)| time_ms > *highest) {
             readings.push((time_ms, now));
@@ -17,7 +17,7 @@ impl ClockReadings {
 
     /// Returns the virtual time at which any store's estimate first reached `time_ms`. No closed
     /// timestamp can have reached `time_ms` before then.
-    pub(crate) fn reached(&self, time_ms: u64) -> Option<u64> {
+    pub(crate) fn first_reached_at(&self, time_ms: u64) -> Option<u64> {
         let readings = self.0.borrow();
         readings.get(readings.partition_point(|(read, _)| *read < time_ms)).map(|(_, at)| *at)
     }

@@ -1,8 +1,8 @@
 //! Checks that everything a process acknowledged survives a power loss.
 //!
-//! Append responses and votes may be sent only after the state is durable. Forgetting that state
-//! loses an acknowledged write only if several faults coincide, so each disk is inspected directly
-//! after a crash.
+//! Append responses and votes may be sent only after the state is durable. Clients would notice the
+//! loss of that state only if several faults coincided, so each disk is inspected directly after a
+//! crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,11 +37,11 @@ pub(super) struct Acknowledged {
 impl Checks {
     /// Records the vote or append acknowledgement in an outgoing message.
     pub(crate) fn record_acknowledgement(&mut self, node: NodeId, message: &Envelope) {
-        let votes = message.kind == MessageType::MsgRequestVoteResponse as u32;
-        if message.reject || !(votes || message.kind == MessageType::MsgAppendResponse as u32) {
+        let is_vote = message.kind == MessageType::MsgRequestVoteResponse as u32;
+        if message.reject || !(is_vote || message.kind == MessageType::MsgAppendResponse as u32) {
             return;
         }
-        let index = if votes { 0 } else { message.index };
+        let index = if is_vote { 0 } else { message.index };
         let (term, last) = self
             .acknowledged
             .logs
@@ -69,13 +69,13 @@ impl Checks {
         *frozen = at.max(*frozen);
     }
 
-    pub(super) fn merged(&mut self, region: &Arc<Region>) {
+    pub(super) fn record_merged_region(&mut self, region: &Arc<Region>) {
         self.acknowledged.merged.push(Arc::clone(region));
     }
 
     /// Checks that every replica of a merged region has the log up to the freeze, since no leader
     /// may remain to send it.
-    pub(crate) fn merged_with_all_logs<'a>(
+    pub(crate) fn check_logs_of_merged_regions<'a>(
         &mut self,
         disk_of: impl Fn(NodeId) -> Option<&'a MemoryEngine>,
     ) {

@@ -66,13 +66,13 @@ impl Lifecycle {
 
 impl Checks {
     /// Records that a process is permanently lost.
-    pub(crate) fn lost(&mut self, node: NodeId) {
+    pub(crate) fn record_lost(&mut self, node: NodeId) {
         self.lifecycle.lost.insert(node);
     }
 
     /// Records that unsafe recovery reassigned the region's range to another region.
     pub(crate) fn retire(&mut self, region: RegionId) {
-        self.newest.remove(&region);
+        self.newest_regions.remove(&region);
         self.merged_away.entry(region).or_insert(u64::MAX);
     }
 
@@ -112,7 +112,7 @@ impl Checks {
             PersistedStoreState::Left => {
                 self.lifecycle.fenced.insert(store);
                 self.lifecycle.left.insert(store);
-                let listed = self.newest.values().find(|it| it.peer_on(store).is_some());
+                let listed = self.newest_regions.values().find(|it| it.peer_on(store).is_some());
                 if let Some(region) = listed.filter(|_| !self.lifecycle.is_disaster).cloned() {
                     let (id, peers) = (region.id, &region.peers);
                     self.fail(|| format!("{store} has left, and {id} has {peers:?}"));

@@ -18,9 +18,9 @@ impl Checks {
     /// Checks that a received snapshot's `ConfState` lists the peers of its region descriptor.
     pub(crate) fn check_snapshot_conf(&mut self, node: NodeId, message: &Envelope) {
         let Some(SnapshotMeta { conf, state, id, .. }) = &message.snapshot else { return };
-        let named = parse_state(state.clone()).map(|state| conf_of(&members(&state.region)));
-        if named.as_ref().ok() != conf.as_ref() {
-            self.fail(|| format!("{node} got {id} with the members {conf:?}, not {named:?}"));
+        let expected = parse_state(state.clone()).map(|state| conf_of(&members(&state.region)));
+        if expected.as_ref().ok() != conf.as_ref() {
+            self.fail(|| format!("{node} got {id} with the members {conf:?}, not {expected:?}"));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Checks the *vote promise* across restarts: after responding to a leader, a peer must grant no
 //! pre-vote for `vote_promise_ms`. The leader lease depends on this.
 //!
-//! The check is direct because a violation rarely shows as two leaders: that needs an election to
-//! finish while the lease is in use.
+//! The messages themselves are checked, because a violation rarely shows as two leaders: that needs
+//! an election to finish while the lease is in use.
 
 use std::collections::BTreeMap;
 

@@ -54,10 +54,12 @@ impl MemberRole {
                 }
                 Command::ChangeMembers { members, .. } => {
                     // A rejected change has no matching reconfiguration.
-                    let matches_command = |now: &&Vec<GroupMember>| -> bool {
-                        now.len() == members.len()
+                    let matches_command = |configuration: &&Vec<GroupMember>| -> bool {
+                        configuration.len() == members.len()
                             && members.iter().all(|(id, role)| {
-                                now.iter().any(|member| member.node == *id && member.role == *role)
+                                configuration
+                                    .iter()
+                                    .any(|member| member.node == *id && member.role == *role)
                             })
                     };
                     if let Some(at) = changes.iter().position(matches_command) {
@@ -83,7 +85,7 @@ impl MemberRole {
         self.check_state(host)?;
         for (token, response) in replies {
             if let Some(waiting) = self.waiting.remove(&token.0) {
-                self.ended(waiting, RaftOutcome::Applied(response), host);
+                self.notify_waiter(waiting, RaftOutcome::Applied(response), host);
             }
         }
         Ok(outcome)
@@ -115,7 +117,7 @@ impl MemberRole {
         let loaded = self.applied.install(&self.engine, install)?;
         self.state.replace(loaded);
         self.check_state(host)?;
-        let members = self.applied.raft();
+        let members = self.applied.raft_members();
         host.cx.checks.check_placement_voters(host.node, &members);
         Ok(InstallOutcome { members, merged: Vec::new() })
     }

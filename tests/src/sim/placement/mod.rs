@@ -40,7 +40,7 @@ use crate::sim::process::role::Host;
 use crate::sim::random::{LinkLane, StreamId};
 
 /// The base of the members' node ids. Store ids, which placement allocates, stay below it.
-pub(crate) const MEMBERS: u64 = 100_000;
+pub(crate) const MEMBER_ID_BASE: u64 = 100_000;
 /// The default MVCC retention, longer than any run.
 const DEFAULT_RETENTION_MS: u64 = 3_600_000;
 
@@ -56,7 +56,7 @@ pub(crate) struct MemberRole {
     /// Requests that resume after a delay or on the next state change.
     pending: BTreeMap<u64, PendingCall>,
     /// The last number given to a token or a pending request.
-    next: u64,
+    last_number: u64,
     /// The offset of the wall clock from the monotonic clock, in milliseconds.
     wall_offset: u64,
     /// The Raft group, held back until this member's membership is confirmed.
@@ -73,23 +73,23 @@ enum PlacementWaiter {
 
 /// Returns the initial placement members.
 pub(crate) fn initial_members(count: u64) -> Vec<GroupMember> {
-    (MEMBERS + 1..=MEMBERS + count)
+    (MEMBER_ID_BASE + 1..=MEMBER_ID_BASE + count)
         .map(|id| command::PlacementMember::peer(NodeId(id), Role::Voter))
         .collect()
 }
 
 /// Returns a member's address.
 fn address(member: NodeId, data_id: u64) -> String {
-    match member.0 > MEMBERS {
-        true => format!("m{}:1", member.0 - MEMBERS),
+    match member.0 > MEMBER_ID_BASE {
+        true => format!("m{}:1", member.0 - MEMBER_ID_BASE),
         false => format!("p{data_id}:1"),
     }
 }
 
 /// Returns the placement member with this address.
 fn member_at(address: &str, cx: &SimContext) -> Option<NodeId> {
-    let of = |node: &&NodeId| self::address(**node, data_id(**node, cx)) == address;
-    cx.members.iter().find(of).copied()
+    let has_address = |node: &&NodeId| self::address(**node, data_id(**node, cx)) == address;
+    cx.members.iter().find(has_address).copied()
 }
 
 fn data_id(node: NodeId, cx: &SimContext) -> u64 {
@@ -101,19 +101,19 @@ impl MemberRole {
         ClockReading { now: host.now, wall_ms: self.wall_offset + host.now.0 / MS }
     }
 
-    fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
-    fn token(&mut self, waiting: PlacementWaiter) -> SimToken {
-        let number = self.number();
+    fn new_token(&mut self, waiting: PlacementWaiter) -> SimToken {
+        let number = self.next_number();
         self.waiting.insert(number, waiting);
         SimToken(number)
     }
 
     fn propose(&mut self, command: bytes::Bytes, waiting: PlacementWaiter, host: &mut Host<'_>) {
-        host.propose(GROUP, command, self.token(waiting), false);
+        host.propose(GROUP, command, self.new_token(waiting), false);
     }
 
     /// Steps the driver with an event and executes its effects.
@@ -164,14 +164,14 @@ impl MemberRole {
         for effect in effects {
             match effect {
                 DriverEffect::Propose(number, command) => {
-                    let command = mutants::proposal(command, host.cx);
+                    let command = mutants::mutate_proposal(command, host.cx);
                     self.observe_proposal(command.clone(), host);
                     self.propose(command, PlacementWaiter::Own(number), host);
                 }
                 DriverEffect::ChangeMembers(number, members, command) => {
                     host.cx.note(format_args!("{node} proposes the members {members:?}"));
-                    let (group, token) = (GROUP, self.token(PlacementWaiter::Own(number)));
-                    host.mail.push(multi_raft::RaftEvent::ChangeMembers {
+                    let (group, token) = (GROUP, self.new_token(PlacementWaiter::Own(number)));
+                    host.raft_events.push(multi_raft::RaftEvent::ChangeMembers {
                         group,
                         members,
                         command,
@@ -179,11 +179,12 @@ impl MemberRole {
                     });
                 }
                 DriverEffect::RenewLease => {
-                    host.mail.push(multi_raft::RaftEvent::RenewLease { group: GROUP })
+                    host.raft_events.push(multi_raft::RaftEvent::RenewLease { group: GROUP })
                 }
                 DriverEffect::TransferLeader(to) => {
                     host.cx.note(format_args!("{node} transfers placement leadership to {to}"));
-                    host.mail.push(multi_raft::RaftEvent::TransferLeader { group: GROUP, to });
+                    host.raft_events
+                        .push(multi_raft::RaftEvent::TransferLeader { group: GROUP, to });
                 }
                 DriverEffect::Push(store, orders) => {
                     self.respond(NodeId::from(store), 0, PdReply::Orders(orders), host);
@@ -192,7 +193,8 @@ impl MemberRole {
                     host.cx.note(format_args!("{node} leads placement: {term:?}"))
                 }
                 DriverEffect::WakeCalls => {
-                    let waits = self.pending.iter().filter(|(_, pending)| pending.waits);
+                    let waits =
+                        self.pending.iter().filter(|(_, pending)| pending.awaits_state_change);
                     for number in waits.map(|(number, _)| *number).collect::<Vec<u64>>() {
                         let pending = self.pending.remove(&number);
                         pending.into_iter().for_each(|pending| self.resume(pending, host));
@@ -215,13 +217,14 @@ impl MemberRole {
                     host.cx.note(format_args!(
                         "{node} has its membership confirmed: {membership_status:?}"
                     ));
-                    let create = |group| host.mail.push(multi_raft::RaftEvent::Create(group));
+                    let create =
+                        |group| host.raft_events.push(multi_raft::RaftEvent::Create(group));
                     self.deferred_group.take().into_iter().for_each(create);
                 }
-                DriverEffect::Exit(ending) => {
+                DriverEffect::Exit(reason) => {
                     if !host.cx.checks.lifecycle.is_retired(node) {
                         host.cx.checks.fail(|| {
-                            format!("{node} is still a member, but was ordered to exit: {ending:?}")
+                            format!("{node} is still a member, but was ordered to exit: {reason:?}")
                         });
                     }
                     host.end();
@@ -245,10 +248,10 @@ impl MemberRole {
         mut pending: PendingCall,
         host: &mut Host<'_>,
     ) {
-        pending.waits = waits;
-        let number = self.number();
+        pending.awaits_state_change = waits;
+        let number = self.next_number();
         self.pending.insert(number, pending);
-        host.job(after, number);
+        host.schedule_job(after, number);
     }
 
     fn respond(&self, to: NodeId, call: u64, pd_reply: PdReply, host: &mut Host<'_>) {
@@ -279,20 +282,20 @@ impl MemberRole {
     }
 
     /// Runs the next step of a request.
-    pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
+    pub(crate) fn run_job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(mut pending) = self.pending.remove(&job) else { return };
         let at = self.read_clocks(host);
         let step = pending.call.step(&mut self.driver, &self.state, at);
-        let effects = self.driver.effects();
+        let effects = self.driver.take_effects();
         match step {
             CallStep::Again => self.resume(pending, host),
             CallStep::ReadIndex if host.cx.has_mutant(Mutant::PlacementSkipsReadIndex) => {
-                pending.call.ended(RaftOutcome::ReadAt);
+                pending.call.on_raft_outcome(RaftOutcome::ReadAt);
                 self.resume(pending, host);
             }
             CallStep::ReadIndex => {
-                let token = self.token(PlacementWaiter::Call(pending));
-                host.mail.push(multi_raft::RaftEvent::Read { group: GROUP, token });
+                let token = self.new_token(PlacementWaiter::Call(pending));
+                host.raft_events.push(multi_raft::RaftEvent::Read { group: GROUP, token });
             }
             CallStep::Propose(command) => {
                 self.propose(command, PlacementWaiter::Call(pending), host)
@@ -301,7 +304,8 @@ impl MemberRole {
                 self.resume_after(pause.as_nanos() as u64, true, pending, host)
             }
             CallStep::Done(result) => {
-                let pd_reply = result.unwrap_or_else(|refusal| pending.refused(refusal, host.cx));
+                let pd_reply =
+                    result.unwrap_or_else(|refusal| pending.refusal_reply(refusal, host.cx));
                 self.respond(pending.from, pending.number, pd_reply, host);
             }
         }
@@ -310,7 +314,7 @@ impl MemberRole {
     }
 
     /// Passes the outcome of a proposal or ReadIndex request to its waiter.
-    fn ended(&mut self, waiting: PlacementWaiter, ended: RaftOutcome, host: &mut Host<'_>) {
+    fn notify_waiter(&mut self, waiting: PlacementWaiter, ended: RaftOutcome, host: &mut Host<'_>) {
         let ended = match ended {
             RaftOutcome::Applied(CommandOutcome::Time { .. })
                 if host.cx.has_mutant(Mutant::TimestampsBeyondCeiling) =>
@@ -327,25 +331,25 @@ impl MemberRole {
                 self.step_driver(DriverEvent::ProposalResult(number, ended), host)
             }
             PlacementWaiter::Call(mut pending) => {
-                pending.call.ended(ended);
+                pending.call.on_raft_outcome(ended);
                 self.resume(pending, host);
             }
         }
     }
 
     /// Handles Raft's reply to a proposal or ReadIndex request.
-    pub(crate) fn reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
+    pub(crate) fn on_raft_reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
         let Some(waiting) = self.waiting.remove(&token.0) else {
             let node = host.node;
             host.cx.checks.fail(|| format!("{node} replied to {token:?} twice"));
             return;
         };
-        self.ended(waiting, reply.into(), host);
+        self.notify_waiter(waiting, reply.into(), host);
     }
 
     /// Handles another member's response to a membership check.
     pub(crate) fn on_placement_reply(&mut self, call: u64, pd_reply: PdReply, host: &mut Host<'_>) {
-        let pd_reply = match pd_reply {
+        let response = match pd_reply {
             PdReply::MemberJoined { .. } => MemberResponse::Accepted(LogIndex(0)),
             PdReply::Refused(refusal) => {
                 MemberResponse::Refused(self.mutate_membership_error(refusal, host.cx))
@@ -361,7 +365,7 @@ impl MemberRole {
             | PdReply::Done => return,
         };
         let node = host.node;
-        host.cx.note(format_args!("{node} gets a membership response: {pd_reply:?}"));
-        self.step_driver(DriverEvent::MemberResponse(call, pd_reply), host);
+        host.cx.note(format_args!("{node} gets a membership response: {response:?}"));
+        self.step_driver(DriverEvent::MemberResponse(call, response), host);
     }
 }

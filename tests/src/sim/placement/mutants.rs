@@ -14,7 +14,7 @@ use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
 /// Mutates a proposal of the leader.
-pub(super) fn proposal(command: Bytes, cx: &SimContext) -> Bytes {
+pub(super) fn mutate_proposal(command: Bytes, cx: &SimContext) -> Bytes {
     let is_mutated = cx.has_mutant(Mutant::RemovalIgnoresUnknownRegions)
         || cx.has_mutant(Mutant::ReplicaRemovalNotAwaited);
     if is_mutated && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
@@ -72,9 +72,11 @@ impl MemberRole {
     fn is_drained_for_mutant(&self, store: &StoreInfo, host: &Host<'_>) -> bool {
         let Some(leader) = self.driver.leader_state() else { return false };
         let (cx, tree) = (&host.cx, leader.tree());
-        let records = leader.members().iter().filter(|(_, it)| it.node == store.id.into());
+        let records = leader.lifecycles().iter().filter(|(_, it)| it.node == store.id.into());
         let (ignored, checked): (Vec<_>, Vec<_>) = records
-            .filter(|(_, record)| record.state != MemberState::Removed || record.seen == 0)
+            .filter(|(_, record)| {
+                record.state != MemberState::Removed || record.first_conf_ver == 0
+            })
             .partition(|(region, record)| match (record.state, record.intent) {
                 _ if cx.has_mutant(Mutant::RemovalIgnoresUnknownRegions) => {
                     tree.get(*region).is_none()

@@ -29,7 +29,7 @@ pub(super) struct PendingCall {
     is_membership_check: bool,
     pub(super) call: Box<dyn SimCall>,
     /// Whether the request resumes on the next state change.
-    pub(super) waits: bool,
+    pub(super) awaits_state_change: bool,
 }
 
 /// A leader call whose response is converted to a `PdReply`.
@@ -40,7 +40,7 @@ pub(super) trait SimCall {
         state: &ClusterState,
         at: ClockReading,
     ) -> CallStep<PdReply>;
-    fn ended(&mut self, ended: RaftOutcome);
+    fn on_raft_outcome(&mut self, ended: RaftOutcome);
 }
 
 struct MappedCall<R: LeaderRequest, F>(LeaderCall<R>, F);
@@ -55,7 +55,7 @@ impl<R: LeaderRequest, F: Fn(R::Response) -> PdReply> SimCall for MappedCall<R, 
         self.0.step(driver, state, at).map(&self.1)
     }
 
-    fn ended(&mut self, ended: RaftOutcome) {
+    fn on_raft_outcome(&mut self, ended: RaftOutcome) {
         self.0.raft_result(ended);
     }
 }
@@ -69,7 +69,7 @@ fn mapped_call<R: LeaderRequest + 'static>(
 }
 
 /// Wraps a request whose response carries no needed data.
-fn done<R: LeaderRequest + 'static>(request: R, now: Instant) -> Box<dyn SimCall> {
+fn ack_only_call<R: LeaderRequest + 'static>(request: R, now: Instant) -> Box<dyn SimCall> {
     mapped_call(request, now, |_| PdReply::Done)
 }
 
@@ -99,13 +99,13 @@ impl PendingCall {
             }
             PdRequest::SplitIds(request) => mapped_call(request, now, |it| PdReply::Ids(it.ids)),
             PdRequest::Fence(lost) => {
-                done(recovery::FenceRequest { lost, ..Default::default() }, now)
+                ack_only_call(recovery::FenceRequest { lost, ..Default::default() }, now)
             }
             PdRequest::PrepareRecovery(response) => mapped_call(
                 recovery::PrepareRequest { lost: Vec::new(), ids: 200 },
                 now,
-                move |known| {
-                    response.get_or_init(|| known);
+                move |prepare_response| {
+                    response.get_or_init(|| prepare_response);
                     PdReply::Done
                 },
             ),
@@ -113,7 +113,9 @@ impl PendingCall {
                 // Placement returns the highest timestamp of the batch.
                 let count = u64::from(count);
                 let lowest = move |highest: u64| PdReply::Timestamp(highest + 1 - count);
-                mapped_call(Timestamps(vec![count]), now, move |given| lowest(given[0].composed()))
+                mapped_call(Timestamps(vec![count]), now, move |timestamps| {
+                    lowest(timestamps[0].composed())
+                })
             }
             PdRequest::Deadlock(wait) => {
                 let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: Some(wait) };
@@ -121,23 +123,23 @@ impl PendingCall {
             }
             PdRequest::Region(region_key) => {
                 let request = pdpb::GetRegionRequest { header: None, region_key };
-                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, region_reply)
+                mapped_call(Lookup { request, encoding: KeyEncoding::Plain }, now, region_reply)
             }
             PdRequest::RegionById(id) => {
                 let request = pdpb::GetRegionByIdRequest { header: None, region_id: id.0 };
-                mapped_call(Lookup { request, form: KeyEncoding::Plain }, now, region_reply)
+                mapped_call(Lookup { request, encoding: KeyEncoding::Plain }, now, region_reply)
             }
             PdRequest::Split(key) => {
                 let request = wire::SplitRegionRequest { keys: vec![key], region_id: 0 };
-                done(SplitRegions::from(request), now)
+                ack_only_call(SplitRegions::from(request), now)
             }
             PdRequest::Merge(source) => {
-                done(wire::MergeRegionRequest { source_id: source.0, target_id: 0 }, now)
+                ack_only_call(wire::MergeRegionRequest { source_id: source.0, target_id: 0 }, now)
             }
-            PdRequest::Transfer(request) => done(TransferRegionLeader::from(request), now),
-            PdRequest::DiskLatency(report) => done(report, now),
-            PdRequest::Replica(request) => done(request, now),
-            PdRequest::RemoveStore(request) => done(request, now),
+            PdRequest::Transfer(request) => ack_only_call(TransferRegionLeader::from(request), now),
+            PdRequest::DiskLatency(report) => ack_only_call(report, now),
+            PdRequest::Replica(request) => ack_only_call(request, now),
+            PdRequest::RemoveStore(request) => ack_only_call(request, now),
             PdRequest::JoinMember(joining) => {
                 let data_id = joining.data_id;
                 let request = wire::JoinPlacementRequest {
@@ -161,14 +163,14 @@ impl PendingCall {
                     with_node_id: with.0,
                     ..wire::ChangeMemberRequest::default()
                 };
-                done(request, now)
+                ack_only_call(request, now)
             }
         };
-        Ok(Self { from, number, is_membership_check, call, waits: false })
+        Ok(Self { from, number, is_membership_check, call, awaits_state_change: false })
     }
 
     /// Converts an error into a reply.
-    pub(super) fn refused(&self, refusal: PlacementRefusal, cx: &SimContext) -> PdReply {
+    pub(super) fn refusal_reply(&self, refusal: PlacementRefusal, cx: &SimContext) -> PdReply {
         if refusal.kind == RefusalKind::Unavailable && !self.is_membership_check {
             return PdReply::NotLeader(refusal.leader.and_then(|leader| member_at(&leader, cx)));
         }

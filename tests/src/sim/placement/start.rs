@@ -88,7 +88,7 @@ impl MemberRole {
                 cx.checks
                     .fail(|| format!("{id} is missing from its own configuration: {members:?}"));
             }
-            cx.ended.push(id);
+            cx.pending_stops.push(id);
         }
         if cx.has_mutant(Mutant::LearnersCountedAsVoters) {
             for member in members.iter_mut().filter(|member| member.role == Role::Learner) {
@@ -97,7 +97,7 @@ impl MemberRole {
         }
         cx.checks.check_placement_voters(id, members);
         let membership_status = membership_status.unwrap_or(MembershipStatus::NoCheckNeeded);
-        let is_removed = cx.ended.contains(&id);
+        let is_removed = cx.pending_stops.contains(&id);
         let (deferred, groups) = match membership_status {
             _ if is_removed => (None, Vec::new()),
             MembershipStatus::Unchecked => (Some(Box::new(group)), Vec::new()),
@@ -113,7 +113,7 @@ impl MemberRole {
             driver: PlacementDriver::new(Arc::new(local), membership_status),
             waiting: BTreeMap::new(),
             pending: BTreeMap::new(),
-            next: 0,
+            last_number: 0,
             // Wall clocks differ by seconds between machines, and jump on restart.
             wall_offset: WALL_MS + cx.random_in(StreamId::Services(id), (0, 10_000)),
             deferred_group: deferred,

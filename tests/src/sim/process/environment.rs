@@ -42,7 +42,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     type StateMachine = Self;
 
     fn now(&self) -> Instant {
-        self.process.local(self.cx)
+        self.process.local_time(self.cx)
     }
 
     fn placement_ms(&self, now: Instant) -> u64 {
@@ -61,8 +61,8 @@ impl Environment<SimToken> for SimEnvironment<'_> {
 
     fn reply(&mut self, token: SimToken, reply: Reply) {
         self.process.with_role(self.cx, |role, host| match role {
-            SimRole::Store(store) => store.reply(token, reply, host),
-            SimRole::Member(member) => member.reply(token, reply, host),
+            SimRole::Store(store) => store.on_raft_reply(token, reply, host),
+            SimRole::Member(member) => member.on_raft_reply(token, reply, host),
         });
     }
 
@@ -80,7 +80,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         });
     }
 
-    fn changed(&mut self, group: RegionId) {
+    fn report_change(&mut self, group: RegionId) {
         self.process.with_store(self.cx, |store, _| store.changed.insert(group));
     }
 
@@ -140,7 +140,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         Ok(())
     }
 
-    fn discard(&mut self, id: &str) {
+    fn discard_staged(&mut self, id: &str) {
         // Only a failed disk returns an error, and then the next write stops the process.
         let _ = self.process.disk.discard_staged(id);
     }
@@ -156,7 +156,7 @@ impl StateMachine for SimEnvironment<'_> {
     fn apply(&mut self, tasks: Vec<ApplyTask<SimToken>>) -> Result<ApplyOutcome, EngineError> {
         let node = self.process.id;
         for task in &tasks {
-            self.cx.checks.entries(node, task);
+            self.cx.checks.check_entries(node, task);
         }
         let mut outcome = self.process.with_role(self.cx, |role, host| match role {
             SimRole::Store(store) => store.apply(tasks, host),
@@ -217,13 +217,16 @@ impl StateMachine for SimEnvironment<'_> {
         let range = known.map(|snapshot| snapshot.range.clone()).unwrap_or_default();
         if let Some(hash) = checks::ignore_damage(data_hash(&disk, &range))? {
             let found = checks::SnapshotContent { group, index: index.0, range, hash };
-            self.cx.checks.installed(node, &id, &found);
+            self.cx.checks.check_installed_snapshot(node, &id, &found);
         }
         installed.merged = self.groups_to_stop(installed.merged);
         Ok(installed)
     }
 
-    fn merged(&mut self, notice: MergeNotice) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+    fn on_merge_notice(
+        &mut self,
+        notice: MergeNotice,
+    ) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
         let gone = self
             .process
             .with_store(self.cx, |store, _| store.applier.on_merge_notification(notice));
@@ -255,7 +258,7 @@ impl SimEnvironment<'_> {
 
     /// Returns whether the message is a leader transfer from a leader that was demoted to learner.
     fn is_transfer_from_learner(&self, message: &Envelope) -> bool {
-        let region = self.cx.checks.newest(RegionId(message.group));
+        let region = self.cx.checks.newest_region(RegionId(message.group));
         let sender = region.and_then(|region| region.peer_on(self.process.id.into()));
         message.kind == MessageType::MsgTimeoutNow as u32
             && sender.is_some_and(|peer| peer.role == Role::Learner)
@@ -282,7 +285,7 @@ impl Process {
         for message in messages {
             let e = &message.envelope;
             cx.checks.record_acknowledgement(self.id, e);
-            let promise = (self.local(cx), cx.settings.raft.vote_promise_ms);
+            let promise = (self.local_time(cx), cx.settings.raft.vote_promise_ms);
             cx.checks.check_vote_promise((self.id, self.run_number), e, promise);
             cx.note(format_args!(
                 "{}→{} r{} kind {} t{} i{} c{} n{} {}",

@@ -1,7 +1,8 @@
 //! A simulated process: its disk, clock, Raft workers, and role (store or placement member).
 //!
 //! The production worker and snapshot code (`consensus/src/{worker,snapshot}`) decides what happens
-//! in which order. This module executes that on a simulated disk and network, in virtual time.
+//! in which order. This module executes those steps on a simulated disk and network, in virtual
+//! time.
 
 mod environment;
 mod monitor;
@@ -103,7 +104,7 @@ impl Process {
     }
 
     /// Returns the current time on this process's clock.
-    pub(crate) fn local(&self, cx: &SimContext) -> Instant {
+    pub(crate) fn local_time(&self, cx: &SimContext) -> Instant {
         self.clock.read(cx.now())
     }
 
@@ -112,7 +113,7 @@ impl Process {
         self.run_number += 1;
         let (node, run_number) = (self.id, self.run_number);
         let incarnation = incarnation(node, run_number);
-        let mut now = self.local(cx);
+        let mut now = self.local_time(cx);
         if cx.has_mutant(Mutant::VotesRightAfterRestart) {
             now = Instant(now.0.saturating_sub(10_000 * MS).max(1));
         }
@@ -136,18 +137,20 @@ impl Process {
                 MultiRaft::new(options.clone(), engine.clone(), incarnation, raft_logger(), now);
             multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
             multi_raft.share_support(Arc::clone(&support));
-            threads
-                .push(Thread::new(Worker::new(multi_raft, tick, limits, self.local(cx)), cx.now()));
+            threads.push(Thread::new(
+                Worker::new(multi_raft, tick, limits, self.local_time(cx)),
+                cx.now(),
+            ));
         }
         let delay = cx.random_in(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
-        cx.after(delay, SimEvent::SendHeartbeats { node, run_number });
-        cx.after(delay, SimEvent::Tick { node, run_number });
+        cx.schedule_after(delay, SimEvent::SendHeartbeats { node, run_number });
+        cx.schedule_after(delay, SimEvent::Tick { node, run_number });
         let mut snapshots = cx.settings.snapshots;
         if role.member().is_some() {
             snapshots.rate *= 100;
         }
         let sending = OutgoingSnapshots::new(&snapshots, incarnation);
-        let receiving = IncomingSnapshots::new(&snapshots, &self.disk, self.local(cx))?;
+        let receiving = IncomingSnapshots::new(&snapshots, &self.disk, self.local_time(cx))?;
         let liveness = StoreLiveness::new(node, incarnation, support);
         let monitor = SimMonitor::new();
         self.up = Some(RunningProcess {
@@ -206,7 +209,7 @@ impl Process {
 
     /// Returns false if this is a store that does not know the address of `node`.
     fn knows_address_of(&self, node: NodeId) -> bool {
-        self.store().is_none_or(|store| store.known.address(node).is_some())
+        self.store().is_none_or(|store| store.cluster_cache.address(node).is_some())
     }
 
     /// Returns whether an incoming snapshot is admitted.
@@ -268,7 +271,7 @@ impl Process {
             true => incarnation(from, 1),
             false => beat.incarnation,
         };
-        let now = self.local(cx);
+        let now = self.local_time(cx);
         let up = self.running();
         up.monitor.full.update(
             from,
@@ -277,19 +280,22 @@ impl Process {
         );
         up.monitor.pressures.record(from, Pressure::reported_by(beat), now);
         if !cx.has_mutant(Mutant::FollowerReplicasNotReported) && incarnation == beat.incarnation {
-            up.liveness.received(from, beat, now, &up.quiescent);
+            up.liveness.on_heartbeat(from, beat, now, &up.quiescent);
         }
         self.post_to_all(|| multi_raft::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
     }
 
-    pub(crate) fn unreachable(&mut self, node: NodeId, cx: &mut SimContext) {
+    pub(crate) fn on_unreachable(&mut self, node: NodeId, cx: &mut SimContext) {
         self.post_to_all(|| multi_raft::RaftEvent::Unreachable { node }, cx);
     }
 
     /// Runs the services' periodic work.
     pub(crate) fn tick(&mut self, cx: &mut SimContext) {
         let (node, run_number) = (self.id, self.run_number);
-        cx.after(self.clock.to_virtual(TICK_INTERVAL), SimEvent::Tick { node, run_number });
+        cx.schedule_after(
+            self.clock.to_virtual(TICK_INTERVAL),
+            SimEvent::Tick { node, run_number },
+        );
         self.sample_disk(cx);
         self.with_role(cx, |role, host| match role {
             SimRole::Store(store) => store.tick(host),
@@ -298,7 +304,7 @@ impl Process {
     }
 
     /// Handles an incoming frame of Raft messages.
-    pub(crate) fn frame(&mut self, from: NodeId, envelopes: Vec<Envelope>, cx: &mut SimContext) {
+    pub(crate) fn on_frame(&mut self, from: NodeId, envelopes: Vec<Envelope>, cx: &mut SimContext) {
         for mut envelope in envelopes {
             if cx.has_mutant(Mutant::ClosedTimestampBeforeApplied) {
                 envelope.fresh_commit = 0;
@@ -328,8 +334,9 @@ impl Process {
     }
 
     pub(crate) fn send_heartbeats(&mut self, cx: &mut SimContext) {
-        let (node, run_number, now, local) = (self.id, self.run_number, cx.now(), self.local(cx));
-        cx.after(
+        let (node, run_number, now, local) =
+            (self.id, self.run_number, cx.now(), self.local_time(cx));
+        cx.schedule_after(
             self.clock.to_virtual(HEARTBEAT_INTERVAL),
             SimEvent::SendHeartbeats { node, run_number },
         );
@@ -369,7 +376,7 @@ impl Process {
     /// Returns the store's estimate of placement's clock, used for closed timestamps.
     fn placement_ms(&self, now: Instant, cx: &SimContext) -> u64 {
         let time_ms = self.store().map_or(0, |store| store.time_ms(now));
-        cx.checks.clock.read(time_ms, cx.now());
+        cx.checks.clock.record(time_ms, cx.now());
         time_ms
     }
 
@@ -379,14 +386,23 @@ impl Process {
         cx: &mut SimContext,
         act: impl FnOnce(&mut SimRole, &mut Host<'_>) -> R,
     ) -> R {
-        let now = self.local(cx);
+        let now = self.local_time(cx);
         let (node, run_number) = (self.id, self.run_number);
         let up = self.up.as_mut().expect("only a running process is stepped");
         let (disk, monitor, liveness) = (&self.disk, &up.monitor, &up.liveness);
-        let mut host =
-            Host { node, run_number, now, cx, disk, monitor, liveness, mail: Vec::new(), pause: 0 };
+        let mut host = Host {
+            node,
+            run_number,
+            now,
+            cx,
+            disk,
+            monitor,
+            liveness,
+            raft_events: Vec::new(),
+            pause: 0,
+        };
         let result = act(&mut up.role, &mut host);
-        let (mail, pause) = (host.mail, host.pause);
+        let (mail, pause) = (host.raft_events, host.pause);
         if pause > 0 {
             cx.note(format_args!("{node} stalls for {} ms", pause / MS));
             self.paused_until = self.paused_until.max(cx.now() + pause);

@@ -36,11 +36,11 @@ impl SimMonitor {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.detector.holds(ConditionKind::DiskFull)
+        self.detector.is_active(ConditionKind::DiskFull)
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
-        self.detector.holds(ConditionKind::DiskStalled)
+        self.detector.is_active(ConditionKind::DiskStalled)
     }
 }
 
@@ -48,7 +48,7 @@ impl Process {
     /// Samples the disk state if a sample is due. A full disk still has reserved space, so writes
     /// do not fail.
     pub(super) fn sample_disk(&mut self, cx: &SimContext) {
-        let (node, now) = (self.id, self.local(cx));
+        let (node, now) = (self.id, self.local_time(cx));
         let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };
         let up = self.running();
         if now < up.monitor.due {

@@ -60,7 +60,7 @@ impl IncomingSnapshots {
     ) -> Result<Self, EngineError> {
         let mut registry =
             ReceiveRegistry::new(settings.receiving, Duration::from_nanos(settings.resume));
-        let unfinished = disk.unfinished()?;
+        let unfinished = disk.unfinished_files()?;
         let restored_ids = unfinished.iter().map(|(id, _)| id.clone()).collect();
         for id in registry.restore_all(unfinished, now) {
             disk.discard_staged(&id)?;
@@ -81,7 +81,7 @@ impl IncomingSnapshots {
     /// Returns the open streams that have staged at least one chunk.
     pub(crate) fn started_streams(&self) -> impl Iterator<Item = SnapshotCall> {
         let has_started = |(_, incoming): &(&SnapshotCall, &SnapshotReceiving)| {
-            incoming.staging.position().next > 0
+            incoming.staging.position().next_chunk > 0
         };
         self.calls.iter().filter(has_started).map(|(call, _)| *call)
     }
@@ -96,11 +96,11 @@ impl Process {
         header: SnapshotHeader,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
-        let up = self.running();
-        let has_space = up
+        let running = self.running();
+        let has_space = running
             .monitor
             .detector
-            .has_space_for(up.receiving.registry.space_needed(header.total_bytes));
+            .has_space_for(running.receiving.registry.space_needed(header.total_bytes));
         let reason = match TransferRequest::of(from, header) {
             Ok(_) if !has_space => "not enough disk space".to_owned(),
             Ok((transfer, message)) if self.admits(&message) => {
@@ -134,7 +134,7 @@ impl Process {
         message: Envelope,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
-        let now = self.local(cx);
+        let now = self.local_time(cx);
         let response = match self.running().receiving.registry.admit(transfer.clone(), now) {
             Admission::Resume { from, superseded } => {
                 for id in superseded {
@@ -167,7 +167,7 @@ impl Process {
         message: Envelope,
         cx: &mut SimContext,
     ) -> Result<u64, EngineError> {
-        let (id, now) = (transfer.id.clone(), self.local(cx));
+        let (id, now) = (transfer.id.clone(), self.local_time(cx));
         let bytes = cx.settings.snapshots.checkpoint_bytes;
         let mut staging = ChunkWriter::open(&self.disk, transfer.clone(), expected, bytes)?;
         let at = staging.position();
@@ -185,14 +185,14 @@ impl Process {
         }
         let receiving = &mut self.running().receiving;
         receiving.registry.record_progress(&id, at, now);
-        if receiving.restored_ids.remove(&id) && at.next > 0 {
+        if receiving.restored_ids.remove(&id) && at.next_chunk > 0 {
             cx.checks.transfers.restored += 1;
         }
         let (reorder_buffer, chunks) = (ReorderBuffer::open(), VecDeque::new());
         receiving
             .calls
             .insert(call, SnapshotReceiving { transfer, message, staging, reorder_buffer, chunks });
-        Ok(at.next)
+        Ok(at.next_chunk)
     }
 
     /// Queues a received chunk, to be written when the rate limit allows.
@@ -210,7 +210,7 @@ impl Process {
     }
 
     fn schedule_write(&mut self, call: SnapshotCall, cx: &mut SimContext) {
-        let now = self.local(cx);
+        let now = self.local_time(cx);
         let receiving = &mut self.running().receiving;
         let incoming = receiving.calls.get(&call);
         let Some(chunk) = incoming.and_then(|incoming| incoming.chunks.front()) else { return };
@@ -220,17 +220,17 @@ impl Process {
     }
 
     /// Writes the next queued chunk.
-    pub(super) fn write(
+    pub(super) fn write_next_chunk(
         &mut self,
         call: SnapshotCall,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
-        let (node, now) = (self.id, self.local(cx));
+        let (node, now) = (self.id, self.local_time(cx));
         let receiving = &mut self.running().receiving;
         let Some(incoming) = receiving.calls.get_mut(&call) else { return Ok(()) };
         let Some(chunk) = incoming.chunks.pop_front() else { return Ok(()) };
-        let taken = match incoming.staging.take(chunk) {
-            Ok(taken) => taken,
+        let chunk_outcome = match incoming.staging.write_chunk(chunk) {
+            Ok(chunk_outcome) => chunk_outcome,
             Err(ended) => return self.finish(call, Err(ended), cx),
         };
         cx.checks.transfers.chunks += 1;
@@ -238,9 +238,9 @@ impl Process {
         if cx.net.faulty && cx.random_bool(StreamId::Transfers(node), cx.settings.snapshots.crashes)
         {
             let down = cx.random_in(StreamId::Transfers(node), DOWNTIME);
-            cx.after(0, SimEvent::Fault(Fault::Kill { node, down }));
+            cx.schedule_after(0, SimEvent::Fault(Fault::Kill { node, down }));
         }
-        match taken {
+        match chunk_outcome {
             ChunkOutcome::More => {
                 self.schedule_write(call, cx);
                 Ok(())
@@ -250,7 +250,7 @@ impl Process {
     }
 
     /// Closes an interrupted stream and keeps its partial data.
-    pub(super) fn interrupt(
+    pub(super) fn interrupt_receive(
         &mut self,
         call: SnapshotCall,
         reason: &str,
@@ -274,30 +274,30 @@ impl Process {
     fn finish(
         &mut self,
         call: SnapshotCall,
-        taken: Result<(), ReceiveOutcome>,
+        stream_result: Result<(), ReceiveOutcome>,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
-        let (node, now, disk) = (self.id, self.local(cx), self.disk.clone());
+        let (node, now, disk) = (self.id, self.local_time(cx), self.disk.clone());
         let receiving = &mut self.running().receiving;
         let Some(incoming) = receiving.calls.remove(&call) else { return Ok(()) };
         let SnapshotReceiving {
             transfer: TransferRequest { id, from, .. }, message, staging, ..
         } = incoming;
-        let (durable, ended) = staging.end(taken, &disk);
-        cx.note(format_args!("{node} has staged {id} up to {}: {ended:?}", durable.next));
+        let (durable, ended) = staging.end(stream_result, &disk);
+        cx.note(format_args!("{node} has staged {id} up to {}: {ended:?}", durable.next_chunk));
         let mut delivered = false;
         let deliver = || {
             delivered = true;
             true
         };
-        let outcome = receiving.registry.ended(&id, ended, durable, now, deliver);
+        let outcome = receiving.registry.on_call_ended(&id, ended, durable, now, deliver);
         if delivered {
             if self.store().is_some() {
                 cx.checks.check_snapshot_conf(node, &message);
             }
-            self.frame(from, vec![message], cx);
+            self.on_frame(from, vec![message], cx);
         }
-        if !outcome.keep {
+        if !outcome.keep_staged {
             disk.discard_staged(&id)?;
         }
         // The first response had number 0; this one closes the stream.
@@ -316,8 +316,11 @@ impl Process {
     }
 
     /// Removes expired partial snapshots.
-    pub(crate) fn expire(&mut self, cx: &mut SimContext) -> Result<(), EngineError> {
-        let now = self.local(cx);
+    pub(crate) fn expire_partial_snapshots(
+        &mut self,
+        cx: &mut SimContext,
+    ) -> Result<(), EngineError> {
+        let now = self.local_time(cx);
         for id in self.running().receiving.registry.expire(now) {
             cx.checks.transfers.abandoned += 1;
             cx.note(format_args!("{} removes {id}: its transfer was not resumed", self.id));

@@ -29,7 +29,7 @@ pub(crate) struct Host<'a> {
     pub(crate) monitor: &'a SimMonitor,
     pub(crate) liveness: &'a StoreLiveness,
     /// Events to post to this process's Raft groups.
-    pub(crate) mail: Vec<multi_raft::RaftEvent<SimToken>>,
+    pub(crate) raft_events: Vec<multi_raft::RaftEvent<SimToken>>,
     /// If nonzero, the process is paused for this long.
     pub(crate) pause: u64,
 }
@@ -37,7 +37,7 @@ pub(crate) struct Host<'a> {
 impl Host<'_> {
     /// Stops the process permanently, because it was removed from the cluster.
     pub(crate) fn end(&mut self) {
-        self.cx.ended.push(self.node);
+        self.cx.pending_stops.push(self.node);
     }
 
     /// Posts a proposal to its group.
@@ -48,13 +48,18 @@ impl Host<'_> {
         token: SimToken,
         suspends_lease: bool,
     ) {
-        self.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
+        self.raft_events.push(multi_raft::RaftEvent::Propose {
+            group,
+            command,
+            token,
+            suspends_lease,
+        });
     }
 
     /// Schedules a service job after `after` nanoseconds.
-    pub(crate) fn job(&mut self, after: u64, job: u64) {
+    pub(crate) fn schedule_job(&mut self, after: u64, job: u64) {
         let (node, run_number) = (self.node, self.run_number);
-        self.cx.after(after, SimEvent::Job { node, run_number, job });
+        self.cx.schedule_after(after, SimEvent::Job { node, run_number, job });
     }
 }
 

@@ -90,8 +90,8 @@ impl Process {
     }
 
     /// Executes all due tasks of the queue.
-    pub(super) fn dispatch(&mut self, cx: &mut SimContext) -> Result<(), EngineError> {
-        let now = self.local(cx);
+    pub(super) fn poll_send_queue(&mut self, cx: &mut SimContext) -> Result<(), EngineError> {
+        let now = self.local_time(cx);
         self.running().sending.due = None;
         while let Some(task) = self.running().sending.queue.next(now) {
             match task {
@@ -190,7 +190,7 @@ impl Process {
         response: SnapshotAnswer,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
-        let (node, now) = (self.id, self.local(cx));
+        let (node, now) = (self.id, self.local_time(cx));
         let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get_mut(&call) else { return Ok(()) };
         let resume_point = match outgoing.next {
@@ -200,7 +200,7 @@ impl Process {
         let (next, sent) = match resume_point {
             Ok(resume_point) => resume_point,
             Err(outcome) => {
-                self.ended(call, outcome, cx);
+                self.on_send_ended(call, outcome, cx);
                 return Ok(());
             }
         };
@@ -216,7 +216,7 @@ impl Process {
 
     /// Reads the next chunk and schedules it for when the rate limit allows.
     fn read_next(&mut self, call: SnapshotCall, cx: &mut SimContext) -> Result<(), EngineError> {
-        let now = self.local(cx);
+        let now = self.local_time(cx);
         let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get_mut(&call) else { return Ok(()) };
         let Some(sequence) = outgoing.next else { return Ok(()) };
@@ -228,7 +228,11 @@ impl Process {
         });
         if checks::ignore_damage(result)?.is_none() {
             cx.break_stream(call, &[outgoing.request.node]);
-            self.ended(call, DeliveryOutcome::Refused("the data is damaged".to_owned()), cx);
+            self.on_send_ended(
+                call,
+                DeliveryOutcome::Refused("the data is damaged".to_owned()),
+                cx,
+            );
             return Ok(());
         }
         let Some(chunk) = read else { return Ok(()) };
@@ -246,7 +250,7 @@ impl Process {
         mut chunk: SnapshotChunk,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
-        let (random_stream, now) = (StreamId::Transfers(self.id), self.local(cx));
+        let (random_stream, now) = (StreamId::Transfers(self.id), self.local_time(cx));
         let sending = &mut self.running().sending;
         let Some(outgoing) = sending.calls.get(&call) else { return Ok(()) };
         sending.queue.record_progress(outgoing.ticket, (chunk.sequence, 0), now);
@@ -300,19 +304,19 @@ impl Process {
     }
 
     /// Handles the end of a stream.
-    pub(super) fn ended(
+    pub(super) fn on_send_ended(
         &mut self,
         call: SnapshotCall,
         outcome: DeliveryOutcome,
         cx: &mut SimContext,
     ) {
-        let (node, now) = (self.id, self.local(cx));
+        let (node, now) = (self.id, self.local_time(cx));
         let sending = &mut self.running().sending;
         let Some(SnapshotSending { ticket, snapshot, .. }) = sending.calls.remove(&call) else {
             return;
         };
         cx.note(format_args!("{node} sent {}: {outcome:?}", snapshot.name()));
-        sending.queue.ended(ticket, &outcome, Some(snapshot), now);
+        sending.queue.on_call_ended(ticket, &outcome, Some(snapshot), now);
         self.schedule_dispatch(0, cx);
     }
 

@@ -53,15 +53,15 @@ impl Process {
         if matches!(message, SnapshotMessage::Unknown) {
             return self.on_stream_broken(call, cx);
         }
-        let is_ours = call.from == self.id;
-        let up = self.running();
-        let reorder_buffer = if is_ours {
-            up.sending.reorder_buffer(call)
+        let is_sender = call.from == self.id;
+        let state = self.running();
+        let reorder_buffer = if is_sender {
+            state.sending.reorder_buffer(call)
         } else {
-            up.receiving.reorder_buffer(call)
+            state.receiving.reorder_buffer(call)
         };
         let Some(reorder_buffer) = reorder_buffer else {
-            if let (SnapshotMessage::Open(header), 0, false) = (&message, number, is_ours) {
+            if let (SnapshotMessage::Open(header), 0, false) = (&message, number, is_sender) {
                 return self.on_header(from, call, (**header).clone(), cx);
             }
             cx.send_snapshot_packet(
@@ -100,10 +100,10 @@ impl Process {
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         if call.from == self.id {
-            self.ended(call, DeliveryOutcome::Interrupted(reason.to_owned()), cx);
+            self.on_send_ended(call, DeliveryOutcome::Interrupted(reason.to_owned()), cx);
             return Ok(());
         }
-        self.interrupt(call, reason, cx)
+        self.interrupt_receive(call, reason, cx)
     }
 
     /// Schedules `step` after `wait` on this process's clock plus `duration` of virtual time.
@@ -115,23 +115,25 @@ impl Process {
         cx: &mut SimContext,
     ) {
         let wait = self.clock.to_virtual(wait.as_nanos() as u64);
-        cx.after(
+        cx.schedule_after(
             wait + duration,
             SimEvent::Transfer { node: self.id, run_number: self.run_number, step },
         );
     }
 
     /// Runs a scheduled step of a snapshot transfer.
-    pub(crate) fn transfer(
+    pub(crate) fn run_transfer_step(
         &mut self,
         step: SnapshotStep,
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         match step {
-            SnapshotStep::Dispatch => self.dispatch(cx)?,
+            SnapshotStep::Dispatch => self.poll_send_queue(cx)?,
             SnapshotStep::SendChunk(call, chunk) => self.send_chunk(call, *chunk, cx)?,
-            SnapshotStep::Write(call) => self.write(call, cx)?,
-            SnapshotStep::Cancel(call) => self.interrupt(call, "the call was given up", cx)?,
+            SnapshotStep::Write(call) => self.write_next_chunk(call, cx)?,
+            SnapshotStep::Cancel(call) => {
+                self.interrupt_receive(call, "the call was given up", cx)?
+            }
             SnapshotStep::ReportStatus(SnapshotRequest { group, to, .. }, delivered) => {
                 self.post_event(RaftEvent::SnapshotSent { group, to, delivered }, cx);
             }

@@ -85,11 +85,11 @@ impl Process {
         let (node, run_number) = (self.id, self.run_number);
         let thread = &mut self.running().threads[worker];
         thread.event += 1;
-        cx.after(after, SimEvent::Turn { node, run_number, worker, number: thread.event });
+        cx.schedule_after(after, SimEvent::Turn { node, run_number, worker, number: thread.event });
     }
 
     /// Resumes a worker thread.
-    pub(crate) fn turn(
+    pub(crate) fn run_turn(
         &mut self,
         index: usize,
         number: u64,
@@ -116,13 +116,13 @@ impl Process {
     ) -> Result<u64, EngineError> {
         let random_stream = StreamId::Process(self.id);
         loop {
-            if worker.next().is_some() {
+            if worker.peek_step().is_some() {
                 worker.step(&mut SimEnvironment { process: self, worker: index, cx })?;
             } else if !self.begin_turn(worker, index, cx) {
                 self.running().threads[index].is_idle = true;
                 return Ok(100 * MS);
             }
-            if worker.next().is_none() {
+            if worker.peek_step().is_none() {
                 break;
             }
             // Usually no delay, but sometimes the thread waits for a CPU.
@@ -133,7 +133,7 @@ impl Process {
             }
         }
         self.start_jobs(worker, index, cx);
-        let (now, clock) = (self.local(cx), self.clock);
+        let (now, clock) = (self.local_time(cx), self.clock);
         let thread = &mut self.running().threads[index];
         let has_input = !thread.mail.is_empty() || !thread.outcomes.is_empty();
         match worker.sleeps_until().filter(|_| !has_input) {
@@ -157,7 +157,7 @@ impl Process {
             worker.finish_job(outcome, &mut SimEnvironment { process: self, worker: index, cx });
         }
         let is_hung =
-            worker.is_hung(self.local(cx)) && !cx.has_mutant(Mutant::HungLeaderKeepsLeading);
+            worker.is_hung(self.local_time(cx)) && !cx.has_mutant(Mutant::HungLeaderKeepsLeading);
         if is_hung || (cx.has_mutant(Mutant::TurnsWaitForDisk) && worker.writing_since().is_some())
         {
             return false;
@@ -165,7 +165,7 @@ impl Process {
         let thread = &mut self.running().threads[index];
         thread.last_turn = cx.now();
         let mut mail = std::mem::take(&mut thread.mail);
-        worker.begin(&mut mail, &mut SimEnvironment { process: self, worker: index, cx });
+        worker.begin_turn(&mut mail, &mut SimEnvironment { process: self, worker: index, cx });
         true
     }
 
@@ -177,7 +177,7 @@ impl Process {
         if matches!(self.running().threads[index].jobs[0], Some(RunningJob::Syncing(None))) {
             return;
         }
-        while let Some(job) = worker.take_job(self.local(cx)) {
+        while let Some(job) = worker.take_job(self.local_time(cx)) {
             let delay = match (&job, job.lane()) {
                 (DiskJob::Apply(_) | DiskJob::Install(_), _) => {
                     let stall = cx.net.faulty && cx.random_bool(disk, cx.settings.apply_stall);
@@ -201,7 +201,7 @@ impl Process {
         cx: &mut SimContext,
     ) {
         self.running().threads[worker].jobs[lane as usize] = Some(job);
-        cx.after(
+        cx.schedule_after(
             after,
             SimEvent::DiskJob { node: self.id, run_number: self.run_number, worker, lane },
         );

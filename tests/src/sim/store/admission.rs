@@ -26,7 +26,7 @@ pub(super) struct PendingWrite {
     /// because a store has already confirmed its transaction's rollback.
     pub(super) expected: Expected,
     /// The commit timestamp that the client offered.
-    pub(super) offered: Option<Tso>,
+    pub(super) offered_commit_ts: Option<Tso>,
 }
 
 impl StoreRole {
@@ -50,15 +50,15 @@ impl StoreRole {
     }
 
     pub(super) fn start_write(&mut self, write: PendingWrite, host: &mut Host<'_>) {
-        let PendingWrite { caller, kind, region, op, expected, offered } = write;
+        let PendingWrite { caller, kind, region, op, expected, offered_commit_ts: offered } = write;
         if let PendingOp::Propose(command) = op {
-            let token = self.token(TokenWaiter::Write { caller, region });
+            let token = self.new_token(TokenWaiter::Write { caller, region });
             host.propose(region, command, token, false);
             // Does nothing unless the injected bug `Mutant::AcknowledgedBeforeApplied` is enabled.
             self.ack_before_apply(caller, host);
         } else if let PendingOp::Transaction(task) = op {
             let task = self.begin_task(TaskOrigin::Client(caller, kind), expected, task, host);
-            self.tasks.entry(task).and_modify(|task| task.offered = offered);
+            self.tasks.entry(task).and_modify(|task| task.offered_commit_ts = offered);
         } else {
             unreachable!("{op:?} is not a write");
         }

@@ -55,7 +55,7 @@ pub(super) fn options(cx: &SimContext) -> AgentOptions {
     AgentOptions {
         report_interval: Duration::from_millis(200),
         reconnect_backoff: Backoff::new(Duration::from_millis(50), Duration::from_millis(200)),
-        split: cx.settings.split(),
+        split: cx.settings.split_options(),
         split_interval: Duration::from_millis(150),
         split_pause: Duration::from_millis(500),
         collect_interval: Duration::from_millis(200),
@@ -84,14 +84,14 @@ impl StoreRole {
         match effect {
             // Stores join in order, so that each gets the expected id.
             AgentEffect::Connect
-                if (host.cx.joined + 2..=host.cx.settings.stores).contains(&node.0) =>
+                if (host.cx.joined_stores + 2..=host.cx.settings.stores).contains(&node.0) =>
             {
                 return Some(AgentEvent::Disconnected("another store joins first".to_owned()));
             }
             AgentEffect::Connect => {
-                self.stream = self.number();
+                self.stream = self.next_number();
                 let StoreIdentity { store, data_id, .. } = self.identity;
-                let request = PdRequest::Join(joining(store, data_id, self.incarnation));
+                let request = PdRequest::Join(store_join_request(store, data_id, self.incarnation));
                 self.ask_placement(request, RequestPurpose::Join, host);
             }
             AgentEffect::Disconnect => {
@@ -102,7 +102,7 @@ impl StoreRole {
                     .retain(|_, (purpose, _)| *purpose != RequestPurpose::Report);
             }
             AgentEffect::Report(mut report) => {
-                mutants::report(&mut report, host.cx);
+                mutants::mutate_report(&mut report, host.cx);
                 for refusal in &report.refusals {
                     host.cx.note(format_args!("{node} refuses: {}", refusal.reason));
                 }
@@ -131,13 +131,13 @@ impl StoreRole {
             AgentEffect::Measure(measurement) => return Some(measurement.run(host.disk)),
             AgentEffect::Propose { call, region: group, command, suspends_lease } => {
                 host.cx.note(format_args!("{node} proposes a change of {group}"));
-                host.propose(group, command, self.proposal(call), suspends_lease);
+                host.propose(group, command, self.proposal_token(call), suspends_lease);
             }
             AgentEffect::ChangeMembers { call, region: group, members, command } => {
                 if self.may_change(group, &members, host.cx) {
                     host.cx.note(format_args!("{node} changes {group}: {members:?}"));
-                    let token = self.proposal(call);
-                    host.mail.push(multi_raft::RaftEvent::ChangeMembers {
+                    let token = self.proposal_token(call);
+                    host.raft_events.push(multi_raft::RaftEvent::ChangeMembers {
                         group,
                         members,
                         command,
@@ -148,11 +148,13 @@ impl StoreRole {
             AgentEffect::Maintenance(call, task) => self.begin_maintenance(call, task, host),
             AgentEffect::ResolveLocks(_, locks) => host.cx.stale_locks.extend(locks),
             AgentEffect::TransferLeader(group, to) => {
-                host.mail.push(multi_raft::RaftEvent::TransferLeader { group, to });
+                host.raft_events.push(multi_raft::RaftEvent::TransferLeader { group, to });
             }
-            AgentEffect::Create(group) => host.mail.push(multi_raft::RaftEvent::Create(group)),
+            AgentEffect::Create(group) => {
+                host.raft_events.push(multi_raft::RaftEvent::Create(group))
+            }
             AgentEffect::Destroy(group, peer) => {
-                host.mail.push(multi_raft::RaftEvent::Destroy { group, peer });
+                host.raft_events.push(multi_raft::RaftEvent::Destroy { group, peer });
             }
             AgentEffect::LeadersDrained(left) => {
                 host.cx.note(format_args!("{node} has {left} leaders left"));
@@ -162,8 +164,8 @@ impl StoreRole {
     }
 
     /// Allocates the token for a proposal of the agent.
-    pub(super) fn proposal(&mut self, call: u64) -> SimToken {
-        let number = self.number();
+    pub(super) fn proposal_token(&mut self, call: u64) -> SimToken {
+        let number = self.next_number();
         self.proposed.insert(number, call);
         SimToken(number)
     }
@@ -194,7 +196,7 @@ impl StoreRole {
         purpose: RequestPurpose,
         host: &mut Host<'_>,
     ) {
-        let call = self.number();
+        let call = self.next_number();
         self.placement_requests.insert(call, (purpose, host.now));
         let body = Body::PdRequest { call, request: Box::new(req) };
         host.cx.send(host.node, self.placement, LinkLane::Services, body);
@@ -264,7 +266,7 @@ impl StoreRole {
             (Some(RequestPurpose::SplitIds(id)), PdReply::Ids(ids)) => {
                 AgentEvent::SplitIds(id, Ok(ids))
             }
-            (Some(RequestPurpose::Join), PdReply::Joined(joined)) => self.join(*joined, host),
+            (Some(RequestPurpose::Join), PdReply::Joined(joined)) => self.on_joined(*joined, host),
             (Some(RequestPurpose::Join), PdReply::Refused(refusal))
                 if refusal.kind != RefusalKind::Undetermined =>
             {
@@ -311,7 +313,7 @@ impl StoreRole {
     }
 
     fn on_orders(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
-        crate::sim::api_mutants::orders(&mut orders, host.cx);
+        crate::sim::api_mutants::mutate_orders(&mut orders, host.cx);
         if !host.cx.settings.schedulers_run {
             // If the simulation gives placement an old cluster version, it does so only to disable
             // scheduling. Stores still use the newest version.
@@ -323,30 +325,30 @@ impl StoreRole {
             let node = host.node;
             host.cx.checks.fail(|| format!("{node} got no cluster version from placement"));
         }
-        if let Some(event) =
-            self.known.pending_update(&mut orders, Vec::new(), WALL_MS + host.cx.now() / MS)
+        if let Some(update) =
+            self.cluster_cache.pending_update(&mut orders, Vec::new(), WALL_MS + host.cx.now() / MS)
         {
             // A disk that has failed stops the process at its next write.
-            let _ = self.known.persist(event, &self.directory);
+            let _ = self.cluster_cache.persist(update, &self.directory);
         }
-        let gc_safe_point = &mut host.cx.checks.promises.collected_up_to;
+        let gc_safe_point = &mut host.cx.checks.txn_guarantees.collected_up_to;
         *gc_safe_point = orders.safe_points.map_or(0, |points| points.gc).max(*gc_safe_point);
         let steps = orders.orders.iter().filter_map(|order| order.step.as_ref());
-        steps.for_each(|step| host.cx.ordered(host.node, step));
+        steps.for_each(|step| host.cx.record_order(host.node, step));
         AgentEvent::Orders(self.commit_merges_unchecked(orders, host))
     }
 
     /// Handles a successful join, and bootstraps the first regions if there are any.
-    fn join(&mut self, joined: JoinResponse, host: &mut Host<'_>) -> AgentEvent {
+    fn on_joined(&mut self, joined: JoinResponse, host: &mut Host<'_>) -> AgentEvent {
         let id = self.id;
         let confirmed = self.identity.confirm(&joined, host.disk, Path::new(""));
         if confirmed.is_err() || self.identity.store != id {
             host.cx.checks.fail(|| format!("{id} joined as s{}: {confirmed:?}", joined.store_id));
         }
-        if let Ok(Err(why)) = self.known.on_joined(&joined) {
+        if let Ok(Err(why)) = self.cluster_cache.on_joined(&joined) {
             host.cx.checks.fail(|| format!("{id} rejected the join response: {why}"));
         }
-        host.cx.joined = host.cx.joined.max(id.0);
+        host.cx.joined_stores = host.cx.joined_stores.max(id.0);
         if self.is_bootstrapped {
             return AgentEvent::Connected;
         }
@@ -357,7 +359,7 @@ impl StoreRole {
         match self.applier.bootstrap(regions) {
             Ok(groups) => {
                 let create = |group| multi_raft::RaftEvent::Create(Box::new(group));
-                host.mail.extend(groups.into_iter().map(create));
+                host.raft_events.extend(groups.into_iter().map(create));
                 self.is_bootstrapped = true;
                 self.check_directory(host);
             }
@@ -383,7 +385,11 @@ impl StoreRole {
 }
 
 /// Builds a store's join request.
-pub(crate) fn joining(store: StoreId, data_id: u64, incarnation: u64) -> StoreJoinRequest {
+pub(crate) fn store_join_request(
+    store: StoreId,
+    data_id: u64,
+    incarnation: u64,
+) -> StoreJoinRequest {
     let (store_id, address) = (store.0, format!("d{data_id}:1"));
     JoinRequest { store_id, address, incarnation, data_id, ..JoinRequest::default() }.into()
 }

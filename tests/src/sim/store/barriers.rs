@@ -27,7 +27,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         read.is_on_follower = true;
-        let call = self.token(TokenWaiter::Read(read)).0;
+        let call = self.new_token(TokenWaiter::Read(read)).0;
         if host.cx.has_mutant(Mutant::FollowerWithoutBarrier) {
             let cleared = ResponseCmd::Scan(Box::<ScanResponse>::default());
             return self.on_barrier_response(call, Some(&cleared), host);

@@ -64,9 +64,9 @@ impl StoreRole {
             Ok(read) => read,
             Err(refusal) => return respond(caller, refusal, host),
         };
-        host.mail
+        host.raft_events
             .extend(read.lease_renewals().iter().map(|&group| RaftEvent::RenewLease { group }));
-        let (number, tasks) = (self.number(), read.take_tasks());
+        let (number, tasks) = (self.next_number(), read.take_tasks());
         self.feed_reads
             .insert(number, PendingFeedRead { caller, read, running_tasks: tasks.len() });
         if tasks.is_empty() {

@@ -25,8 +25,8 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         let tick = command::tick(Stamp::of(region, self.time_ms(host.now)));
-        // The agent never uses call number 0, so it ignores the result.
-        host.propose(region.id, mark(tick, check.id), self.proposal(0), false);
+        // The store's placement agent never uses call number 0, so it ignores the result.
+        host.propose(region.id, mark(tick, check.id), self.proposal_token(0), false);
     }
 
     /// Applies entries, and computes a checksum at the marker of the running check.

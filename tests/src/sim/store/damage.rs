@@ -5,7 +5,7 @@ use quorate_consensus::multi_raft::RaftEvent;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::RegionId;
 use quorate_store::core::keys;
-use quorate_store::core::quarantine::{Containment, rebuilding};
+use quorate_store::core::quarantine::{Containment, rebuilding_regions};
 
 use super::StoreRole;
 use crate::sim::mutant::Mutant;
@@ -15,20 +15,21 @@ use crate::sim::random::StreamId;
 impl StoreRole {
     /// Returns true if the store has damage, or replicas that wait for a rebuild.
     pub(crate) fn is_damaged(&self, disk: &dyn Engine) -> bool {
-        !disk.damage().is_empty() || !rebuilding(&self.directory).is_empty()
+        !disk.damage().is_empty() || !rebuilding_regions(&self.directory).is_empty()
     }
 
     /// Quarantines a replica that a consistency check has found to differ.
     pub(crate) fn rebuild(&mut self, group: RegionId, host: &mut Host<'_>) {
         self.applier.quarantine(group).expect("a healed disk accepts writes");
-        host.mail.push(RaftEvent::Wake { group });
+        host.raft_events.push(RaftEvent::Wake { group });
     }
 
     pub(crate) fn repair(&mut self, host: &mut Host<'_>) -> Result<(), EngineError> {
         // Includes damage found while installing a snapshot.
         let found = self.applier.take_findings().into_iter().flat_map(|finding| finding.regions);
-        host.mail.extend(found.map(|group| RaftEvent::Wake { group }));
-        let Some(damage) = host.disk.damage().into_iter().next().or(self.excising.last().cloned())
+        host.raft_events.extend(found.map(|group| RaftEvent::Wake { group }));
+        let Some(damage) =
+            host.disk.damage().into_iter().next().or(self.pending_excisions.last().cloned())
         else {
             return Ok(());
         };
@@ -38,12 +39,12 @@ impl StoreRole {
         if host.cx.has_mutant(Mutant::ExcisedWithoutQuarantine) {
             return host.disk.excise(&damage);
         }
-        if let Some(damage) = self.excising.pop() {
+        if let Some(damage) = self.pending_excisions.pop() {
             host.disk.excise(&damage)?;
-            self.applier.excised(&damage);
+            self.applier.finish_excision(&damage);
             return Ok(());
         }
-        let Containment { quarantined: regions, excise, .. } =
+        let Containment { quarantined: regions, to_excise: excise, .. } =
             self.applier.contain(&damage, None)?;
         if excise.is_empty() {
             return Ok(());
@@ -55,7 +56,7 @@ impl StoreRole {
             regions.iter().for_each(|region| batch.delete(Cf::Meta, keys::quarantine(*region)));
             host.disk.write_synced(batch)?;
         }
-        self.excising = excise;
+        self.pending_excisions = excise;
         Ok(())
     }
 }

@@ -57,7 +57,7 @@ impl StoreRole {
     }
 
     /// Proposes the staged `files` after a random delay, or fails the put if staging failed.
-    pub(crate) fn staged(
+    pub(crate) fn on_files_staged(
         &mut self,
         ingestion: &SimIngestion,
         files: Option<IngestFiles>,

@@ -41,7 +41,7 @@ use quorate_store::core::{
 use quorate_store::identity::StoreIdentity;
 
 use self::background::RequestPurpose;
-pub(crate) use self::background::joining;
+pub(crate) use self::background::store_join_request;
 use self::change_feed::PendingFeedRead;
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
@@ -50,7 +50,7 @@ use crate::sim::checks::{ignore_damage, region_hash};
 use crate::sim::cx::SimContext;
 use crate::sim::messages::{OpOutput, SimToken};
 use crate::sim::mutant::Mutant;
-use crate::sim::placement::MEMBERS;
+use crate::sim::placement::MEMBER_ID_BASE;
 use crate::sim::process::role::Host;
 
 /// The state machine and services of a store.
@@ -73,7 +73,7 @@ pub(crate) struct StoreRole {
     /// For a mutant: the previous timestamp fetched for a transaction.
     previous_timestamp: Option<Tso>,
     /// The last number given to a token, job, task or call.
-    next: u64,
+    last_number: u64,
     /// The last region epochs seen in this incarnation.
     epochs: BTreeMap<RegionId, Epoch>,
     /// For a mutant: regions whose joint configuration this store entered.
@@ -88,7 +88,7 @@ pub(crate) struct StoreRole {
     proposed: BTreeMap<u64, u64>,
     identity: StoreIdentity,
     /// What the store has learned from placement, such as addresses and the cluster version.
-    pub(crate) known: ClusterCache,
+    pub(crate) cluster_cache: ClusterCache,
     /// Whether the store has bootstrapped its first regions.
     is_bootstrapped: bool,
     incarnation: u64,
@@ -103,7 +103,7 @@ pub(crate) struct StoreRole {
     /// Queued reports. Only one is in flight, to preserve the order of a stream.
     reports: VecDeque<StoreReport>,
     /// Corrupt ranges to excise next. Their replicas are already quarantined.
-    excising: Vec<Damage>,
+    pending_excisions: Vec<Damage>,
 }
 
 /// Loads or creates the store's identity on `disk`.
@@ -127,7 +127,7 @@ impl StoreRole {
         let known = ClusterCache::open(engine.clone())?;
         directory.set_cluster_version(known.version());
         let mut epochs = BTreeMap::new();
-        cx.checks.directory(node, &directory, &mut epochs);
+        cx.checks.check_directory(node, &directory, &mut epochs);
         let time = Arc::new(PlacementTime::default());
         let agent = Agent::new(Arc::clone(&directory), Arc::clone(&time), background::options(cx));
         let reads = ReadPath::new(Arc::clone(&directory), engine.clone());
@@ -152,7 +152,7 @@ impl StoreRole {
             waiting: BTreeMap::new(),
             jobs: BTreeMap::new(),
             // Keeps token, job and call numbers unique across incarnations.
-            next: incarnation << 32,
+            last_number: incarnation << 32,
             epochs,
             joint_entered: BTreeSet::new(),
             agent,
@@ -160,26 +160,26 @@ impl StoreRole {
             changed: BTreeSet::new(),
             proposed: BTreeMap::new(),
             identity,
-            known,
+            cluster_cache: known,
             is_bootstrapped: !groups.is_empty(),
             incarnation,
-            placement: NodeId(MEMBERS + 1),
+            placement: NodeId(MEMBER_ID_BASE + 1),
             stream: 0,
-            reports_to: NodeId(MEMBERS + 1),
+            reports_to: NodeId(MEMBER_ID_BASE + 1),
             placement_requests: BTreeMap::new(),
             reports: VecDeque::new(),
-            excising: Vec::new(),
+            pending_excisions: Vec::new(),
         };
         Ok((role, groups))
     }
 
-    pub(crate) fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    pub(crate) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
-    pub(crate) fn token(&mut self, waiting: TokenWaiter) -> SimToken {
-        let number = self.number();
+    pub(crate) fn new_token(&mut self, waiting: TokenWaiter) -> SimToken {
+        let number = self.next_number();
         self.waiting.insert(number, waiting);
         SimToken(number)
     }
@@ -190,7 +190,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) -> Result<ApplyOutcome, EngineError> {
         let mut results = Vec::new();
-        let committed = self::versions::committed(&tasks, host);
+        let committed = self::versions::committed_keys(&tasks, host);
         let outcome = self.apply_checked(tasks, &mut results, host);
         // If this store is damaged, intact replicas record the same versions.
         if !committed.is_empty() && !self.is_damaged(host.disk) {
@@ -257,7 +257,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) -> Result<(), EngineError> {
         let local = self.directory.get(group).filter(|local| !local.view().is_quarantined());
-        if let Some(region) = local.and_then(|local| local.replicated())
+        if let Some(region) = local.and_then(|local| local.replicated_region())
             && host.cx.consistency.injected != Some((host.node, group))
             && let Some(hash) = ignore_damage(region_hash(host.disk, &region))?
         {
@@ -297,7 +297,7 @@ impl StoreRole {
         if keeps_data || !self.applier.remove_replica(group, peer)? {
             return Ok(());
         }
-        host.cx.checks.destroyed(host.node, group, peer);
+        host.cx.checks.record_destroyed(host.node, group, peer);
         if host.cx.has_mutant(Mutant::DestroyedWithoutTombstone) {
             let mut batch = WriteBatch::new();
             batch.delete(Cf::Meta, keys::region_state(group));
@@ -314,7 +314,7 @@ impl StoreRole {
 
     /// Checks the invariants of this store's region directory.
     pub(crate) fn check_directory(&mut self, host: &mut Host<'_>) {
-        host.cx.checks.directory(host.node, &self.directory, &mut self.epochs);
+        host.cx.checks.check_directory(host.node, &self.directory, &mut self.epochs);
     }
 
     /// Returns the store's estimate of placement's clock, in milliseconds.

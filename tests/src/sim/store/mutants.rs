@@ -13,7 +13,7 @@ use crate::sim::process::role::Host;
 use crate::sim::random::StreamId;
 
 /// Mutates an outgoing report.
-pub(super) fn report(report: &mut StoreReport, cx: &SimContext) {
+pub(super) fn mutate_report(report: &mut StoreReport, cx: &SimContext) {
     if cx.has_mutant(Mutant::MergeCommitBeforeReplicated) {
         let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
         merging.for_each(|merging| merging.everywhere = true);
@@ -50,7 +50,7 @@ impl StoreRole {
             let target = merging.target_epoch;
             let seen = Epoch { version: target.version + 1, ..target };
             let stamp = self.stamp(&region, host);
-            let command = command::rollback_merge(stamp, merging.frozen, seen);
+            let command = command::rollback_merge(stamp, merging.frozen_index, seen);
             self.propose(region.id, command, false, host);
         }
     }
@@ -76,7 +76,7 @@ impl StoreRole {
     fn commit(&mut self, step: &CommitMergeStep, host: &mut Host<'_>) {
         let local = self.directory.get(RegionId(step.region_id));
         let local = local.filter(|local| local.view().is_leader());
-        let target = local.and_then(|local| local.replicated());
+        let target = local.and_then(|local| local.replicated_region());
         let source = Region::try_from(step.source.clone().unwrap_or_default());
         if let (Some(target), Ok(source)) = (target, source) {
             let stamp = self.stamp(&target, host);
@@ -119,7 +119,7 @@ impl StoreRole {
     ) {
         if let Ok(command) = command {
             // The agent never uses call number 0, so it ignores the result.
-            host.propose(group, command, self.proposal(0), suspends_lease);
+            host.propose(group, command, self.proposal_token(0), suspends_lease);
         }
     }
 }

@@ -17,7 +17,7 @@ type ReadResult = Result<RequestOutput, ReadError>;
 
 impl StoreRole {
     /// Calls [`ReadRequest::next`]. A mutant hides committed entries that are not yet applied.
-    pub(super) fn next(&self, read: &ReadRequest, host: &Host<'_>) -> ReadStep {
+    pub(super) fn next_read_step(&self, read: &ReadRequest, host: &Host<'_>) -> ReadStep {
         let local = self.directory.get(read.region());
         let Some(local) = local.filter(|_| host.cx.has_mutant(Mutant::LeaseBeforeApplied)) else {
             return read.next(&self.reads, host.now);

@@ -21,9 +21,9 @@ pub(crate) struct PendingRead {
     arrived_after_merge: bool,
     /// Whether ReadIndex has completed.
     pub(super) has_read_index: bool,
-    /// Whether it has had to wait before. Only the first wait checks for a stalled disk.
+    /// Whether the read has had to wait before. Only the first wait checks for a stalled disk.
     pub(super) has_waited: bool,
-    /// Whether it has sent a read barrier.
+    /// Whether the read has sent a read barrier to the leader, which only a follower does.
     pub(super) is_on_follower: bool,
     /// For a stale read: it must see all writes acknowledged before this virtual time.
     fresh_as_of: Option<u64>,
@@ -93,14 +93,18 @@ impl PendingRead {
 
 impl StoreRole {
     /// Advances a stale read, which is served locally if the replica is fresh enough.
-    pub(super) fn stale(&self, pending: &mut PendingRead, host: &Host<'_>) -> ReadStep {
+    pub(super) fn advance_stale_read(
+        &self,
+        pending: &mut PendingRead,
+        host: &Host<'_>,
+    ) -> ReadStep {
         let quiescence_proof = |quiesced| host.liveness.proof(quiesced);
-        let latest_ms = self.time.latest(host.now);
+        let latest_ms = self.time.upper_bound_at(host.now);
         let clock = StaleClock { now: host.now, latest_ms, quiescence_proof: &quiescence_proof };
         let bound_ms = pending.request.context.stale_ms;
-        let fresh_as_of = host.cx.checks.clock.reached(latest_ms.saturating_sub(bound_ms));
+        let fresh_as_of = host.cx.checks.clock.first_reached_at(latest_ms.saturating_sub(bound_ms));
         pending.fresh_as_of =
             fresh_as_of.into_iter().chain(pending.fresh_as_of).min().or(Some(host.cx.now()));
-        pending.read.stale(&self.reads, bound_ms, &clock)
+        pending.read.admit_stale(&self.reads, bound_ms, &clock)
     }
 }

@@ -88,16 +88,16 @@ impl StoreRole {
         }
         let may_stall =
             host.cx.net.faulty && matches!(job, ServingJob::Execute(..) | ServingJob::FeedRead(_));
-        let stalls = may_stall && host.cx.random_bool(services, host.cx.settings.stall_in_read);
+        let is_stalled = may_stall && host.cx.random_bool(services, host.cx.settings.stall_in_read);
         let step = if host.cx.random_bool(services, 0.05) { SLOW_STEP_DELAY } else { STEP_DELAY };
-        let after = host.cx.random_in(services, (0, if stalls { STALL } else { step }));
+        let after = host.cx.random_in(services, (0, if is_stalled { STALL } else { step }));
         self.schedule_after(after, job, host);
     }
 
     pub(super) fn schedule_after(&mut self, after: u64, job: ServingJob, host: &mut Host<'_>) {
-        let number = self.number();
+        let number = self.next_number();
         self.jobs.insert(number, job);
-        host.job(after, number);
+        host.schedule_job(after, number);
     }
 
     pub(super) fn respond(
@@ -111,7 +111,12 @@ impl StoreRole {
     }
 
     /// Handles a raw client's request.
-    pub(crate) fn request(&mut self, client: NodeId, incoming: StoreRequest, host: &mut Host<'_>) {
+    pub(crate) fn on_raw_request(
+        &mut self,
+        client: NodeId,
+        incoming: StoreRequest,
+        host: &mut Host<'_>,
+    ) {
         let caller = SimCaller { client, call: incoming.call, kind: None };
         if !self.begin_ingestion(caller, &incoming, host) {
             self.serve(client, incoming.call, to_wire_request(&incoming), Some(incoming), host);
@@ -128,8 +133,8 @@ impl StoreRole {
         plain: Option<StoreRequest>,
         host: &mut Host<'_>,
     ) {
-        let expected = host.cx.checks.promises.expect(&incoming);
-        let offered = api_mutants::offered(&incoming);
+        let expected = host.cx.checks.txn_guarantees.expect(&incoming);
+        let offered = api_mutants::offered_commit_ts(&incoming);
         let Some((kind, request)) = request::ClientRequest::parse(incoming) else { return };
         let caller = SimCaller { client, call, kind: plain.is_none().then_some(kind) };
         let pending = |read, host: &Host<'_>| PendingRead::new(caller, plain.clone(), read, host);
@@ -139,7 +144,7 @@ impl StoreRole {
             Ok(FirstStep::Wait(_, PendingOp::TimestampCheck(read))) => {
                 let mut read = pending(*read, host);
                 if self.read_may_wait(&mut read, host) {
-                    let token = self.token(TokenWaiter::Read(read));
+                    let token = self.new_token(TokenWaiter::Read(read));
                     self.ask_placement(
                         PdRequest::Timestamps(1),
                         RequestPurpose::Time(token.0),
@@ -153,7 +158,14 @@ impl StoreRole {
             )) => {
                 if self.may_wait(caller, region, host) {
                     self.admit_write(
-                        PendingWrite { caller, kind, region, op, expected, offered },
+                        PendingWrite {
+                            caller,
+                            kind,
+                            region,
+                            op,
+                            expected,
+                            offered_commit_ts: offered,
+                        },
                         host,
                     );
                 }
@@ -192,11 +204,11 @@ impl StoreRole {
     }
 
     /// Runs a scheduled step.
-    pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
+    pub(crate) fn run_job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(job) = self.jobs.remove(&job) else { return };
         let (mut read, next) = match job {
             ServingJob::Next(read) => {
-                let next = self.next(&read.read, host);
+                let next = self.next_read_step(&read.read, host);
                 if !read.has_read_index && matches!(next, ReadStep::Execute(_)) {
                     host.cx.checks.read_under_lease(host.node, read.read.region());
                 }
@@ -218,14 +230,14 @@ impl StoreRole {
                 return self.on_barrier_response(token, None, host);
             }
             ServingJob::Admitted(write) => return self.start_write(*write, host),
-            ServingJob::Transaction(task) => return self.task(task, host),
+            ServingJob::Transaction(task) => return self.run_task(task, host),
             ServingJob::WatchRound(region) => return self.serve_feed(region, host),
             ServingJob::FeedRead(read) => return self.execute_feed_read(read, host),
             ServingJob::Ingest(caller, region, command) => {
-                let token = self.token(TokenWaiter::Write { caller, region });
+                let token = self.new_token(TokenWaiter::Write { caller, region });
                 return host.propose(region, command, token, false);
             }
-            ServingJob::Wake(task) => return self.call(task, host),
+            ServingJob::Wake(task) => return self.wake_waiter(task, host),
             ServingJob::Propose(task, group, command) => {
                 return self.propose_for(task, group, command, host);
             }
@@ -234,7 +246,11 @@ impl StoreRole {
                 (read, next)
             }
         };
-        let next = if matches!(next, ReadStep::Stale) { self.stale(&mut read, host) } else { next };
+        let next = if matches!(next, ReadStep::Stale) {
+            self.advance_stale_read(&mut read, host)
+        } else {
+            next
+        };
         let next = self.mutate_read_step(&mut read, next, host);
         let waits =
             matches!(next, ReadStep::ReadIndex(_) | ReadStep::SendBarrier(..) | ReadStep::Tick(..));
@@ -243,20 +259,21 @@ impl StoreRole {
         }
         match next {
             ReadStep::Execute(admitted) => {
-                if admitted.renew() {
-                    host.mail.push(multi_raft::RaftEvent::RenewLease { group: admitted.region() });
+                if admitted.should_renew_lease() {
+                    host.raft_events
+                        .push(multi_raft::RaftEvent::RenewLease { group: admitted.region() });
                 }
                 self.schedule(ServingJob::Execute(read, admitted), host);
             }
             ReadStep::ReadIndex(group) => {
-                let token = self.token(TokenWaiter::Read(read));
-                host.mail.push(multi_raft::RaftEvent::Read { group, token });
+                let token = self.new_token(TokenWaiter::Read(read));
+                host.raft_events.push(multi_raft::RaftEvent::Read { group, token });
             }
             ReadStep::SendBarrier(leader, barrier) => {
                 self.send_barrier(leader, barrier, read, host)
             }
             ReadStep::Tick(group, command) => {
-                host.propose(group, command, self.token(TokenWaiter::Read(read)), false)
+                host.propose(group, command, self.new_token(TokenWaiter::Read(read)), false)
             }
             ReadStep::Stale => unreachable!("stale reads were resolved above"),
             ReadStep::Respond(response) if read.caller.kind.is_some() => {
@@ -302,7 +319,7 @@ impl StoreRole {
     }
 
     /// Handles Raft's reply to a proposal or ReadIndex request.
-    pub(crate) fn reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
+    pub(crate) fn on_raft_reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
         if self.on_agent_proposal_reply(token, &reply, host) {
             return;
         }
@@ -318,7 +335,8 @@ impl StoreRole {
             }
             (TokenWaiter::Read(read), Reply::Refused(refusal)) => {
                 let region = read.read.region();
-                let failure = request::refused(&self.directory, RequestKind::Get, region, refusal);
+                let failure =
+                    request::refusal_to_failure(&self.directory, RequestKind::Get, region, refusal);
                 self.fail(read.caller, failure, host);
             }
             (TokenWaiter::Write { caller, region }, Reply::Refused(refusal)) => {

@@ -38,7 +38,7 @@ pub(super) struct Task {
     /// The lock wait that was sent to the deadlock detector.
     wait: Option<WaitFor>,
     /// The commit timestamp that its client offered.
-    pub(super) offered: Option<Tso>,
+    pub(super) offered_commit_ts: Option<Tso>,
 }
 
 /// How long a task waits for another transaction to be resolved.
@@ -77,7 +77,7 @@ impl StoreRole {
         transaction: Box<TxnTask>,
         host: &mut Host<'_>,
     ) -> u64 {
-        let (task, next) = (self.number(), TaskWait::Advance);
+        let (task, next) = (self.next_number(), TaskWait::Advance);
         self.tasks.insert(
             task,
             Task {
@@ -88,7 +88,7 @@ impl StoreRole {
                 term: Term::default(),
                 is_outdated: false,
                 wait: None,
-                offered: None,
+                offered_commit_ts: None,
             },
         );
         self.schedule(ServingJob::Transaction(task), host);
@@ -97,7 +97,7 @@ impl StoreRole {
 
     /// Starts a maintenance task, such as GC, for the agent.
     pub(super) fn begin_maintenance(&mut self, call: u64, task: Box<TxnTask>, host: &mut Host<'_>) {
-        let expected = Expected::LocksAfter(host.cx.checks.promises.collected_up_to);
+        let expected = Expected::LocksAfter(host.cx.checks.txn_guarantees.collected_up_to);
         self.begin_task(TaskOrigin::Agent(call), expected, task, host);
     }
 
@@ -119,7 +119,7 @@ impl StoreRole {
     }
 
     /// Runs the next step of a task, unless it is blocked.
-    pub(super) fn task(&mut self, number: u64, host: &mut Host<'_>) {
+    pub(super) fn run_task(&mut self, number: u64, host: &mut Host<'_>) {
         let Some(task) = self.tasks.get(&number) else { return };
         let clock = (host.now, self.time_ms(host.now));
         match task.next {
@@ -134,9 +134,9 @@ impl StoreRole {
     }
 
     /// Wakes the blocked read or the task with this number.
-    pub(super) fn call(&mut self, number: u64, host: &mut Host<'_>) {
+    pub(super) fn wake_waiter(&mut self, number: u64, host: &mut Host<'_>) {
         if self.jobs.contains_key(&number) {
-            return host.job(0, number);
+            return host.schedule_job(0, number);
         }
         if let Some(task) = self.tasks.get_mut(&number)
             && task.next == TaskWait::Wakeup
@@ -162,7 +162,8 @@ impl StoreRole {
                 self.previous_timestamp.replace(timestamp.unwrap_or_default()).or(timestamp);
         }
         if host.cx.has_mutant(Mutant::ClientCommitTsAlwaysUsed) {
-            timestamp = self.tasks.get(&number).and_then(|task| task.offered).or(timestamp);
+            timestamp =
+                self.tasks.get(&number).and_then(|task| task.offered_commit_ts).or(timestamp);
         }
         let is_mutated = host.cx.has_mutant(Mutant::ReadersNotWoken) && timestamp.is_none();
         let lost_wakeups: Vec<u64> = self.jobs.keys().copied().filter(|_| is_mutated).collect();
@@ -173,7 +174,7 @@ impl StoreRole {
         });
     }
 
-    /// Handles the deadlock detector's response. A non-empty `cycle` is a wait-for cycle.
+    /// Handles the deadlock detector's response. `cycle` is empty if there is no deadlock.
     pub(super) fn on_deadlock_result(
         &mut self,
         number: u64,
@@ -187,7 +188,7 @@ impl StoreRole {
         };
         let cycle = cycle.into_iter().map(WaitFor::from).collect();
         self.step(number, host, |transaction, runtime, _| {
-            transaction.deadlocked(runtime, wait, cycle)
+            transaction.fail_with_deadlock(runtime, wait, cycle)
         });
     }
 
@@ -202,7 +203,7 @@ impl StoreRole {
         if let Some(task) = self.tasks.get_mut(&task) {
             task.is_outdated = task.term != term;
         }
-        host.propose(group, command, self.token(TokenWaiter::Transaction(task, group)), false);
+        host.propose(group, command, self.new_token(TokenWaiter::Transaction(task, group)), false);
     }
 
     fn term(&self, region: RegionId) -> Term {
@@ -242,7 +243,8 @@ impl StoreRole {
                 TaskWait::Advance
             }
             TxnStep::ConfirmLease(renew) => {
-                host.mail.extend(renew.map(|group| multi_raft::RaftEvent::RenewLease { group }));
+                host.raft_events
+                    .extend(renew.map(|group| multi_raft::RaftEvent::RenewLease { group }));
                 is_runnable = true;
                 TaskWait::Confirm
             }
@@ -269,7 +271,7 @@ impl StoreRole {
                 TaskWait::Completion
             }
             TxnStep::Propose(group, command) => {
-                let command = api_mutants::command(command, host.cx);
+                let command = api_mutants::mutate_proposal(command, host.cx);
                 let thread = StreamId::Services(host.node);
                 if host.cx.net.faulty && host.cx.random_bool(thread, 0.02) {
                     // Stall the thread, so that leadership can be lost and regained meanwhile.
@@ -286,7 +288,7 @@ impl StoreRole {
             TxnStep::Respond(response) => {
                 if let Ok(request::RequestOutput::Wire(response)) = &response
                     && let Err(message) =
-                        host.cx.checks.promises.check_response(task.expected, response)
+                        host.cx.checks.txn_guarantees.check_response(task.expected, response)
                 {
                     host.cx.checks.fail(|| message);
                 }
@@ -303,7 +305,7 @@ impl StoreRole {
                         self.on_feed_task_done(read, succeeded, host)
                     }
                 }
-                return woken.into_iter().for_each(|number| self.call(number, host));
+                return woken.into_iter().for_each(|number| self.wake_waiter(number, host));
             }
         };
         self.tasks.insert(number, task);
@@ -314,7 +316,7 @@ impl StoreRole {
             let after = until.since(host.now).as_nanos() as u64;
             self.schedule_after(after, ServingJob::Wake(number), host);
         }
-        woken.into_iter().for_each(|number| self.call(number, host));
+        woken.into_iter().for_each(|number| self.wake_waiter(number, host));
     }
 
     /// Resumes a read with placement's current timestamp, or `None` if the request failed.
@@ -328,7 +330,7 @@ impl StoreRole {
 
     /// Blocks a read on a commit in flight, and retries it afterwards.
     pub(super) fn await_commit(&mut self, read: Box<PendingRead>, host: &mut Host<'_>) {
-        let number = self.number();
+        let number = self.next_number();
         match read.read.wait_for_memory_lock(
             &self.directory,
             &self.reads,
@@ -350,7 +352,8 @@ impl StoreRole {
         self.jobs.values().any(|job| matches!(job, ServingJob::AwaitCommit(_)))
     }
 
-    /// Resumes a read after the task that determines the outcome of the commit that blocks it.
+    /// Resumes a read when its barrier task ends. That task determines the outcome of the commit
+    /// that blocked the read.
     fn on_barrier_task_done(
         &mut self,
         read: u64,

@@ -13,15 +13,15 @@ use crate::sim::process::role::Host;
 use crate::snapshot_isolation::Version;
 
 /// Returns the user keys to which these entries commit a version.
-pub(super) fn committed<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTreeSet<Vec<u8>> {
+pub(super) fn committed_keys<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTreeSet<Vec<u8>> {
     let entries = tasks.iter().flat_map(|task| &task.entries);
     let commands = entries.flat_map(|entry| Commands::new(entry.data.clone())).flatten();
     let writes = commands.flat_map(|command| command.writes);
     let records = writes.filter(|it| Cf::from_number(it.family) == Some(Cf::Write));
     let (collected, records): (Vec<_>, Vec<_>) = records.partition(|it| it.delete);
-    host.cx.checks.promises.collected += collected.len() as u64;
-    let plain = |key: Bytes| memcomparable::decode(key_of(Cf::Write, &key));
-    records.into_iter().map(|write| plain(write.key).expect("a key is memcomparable")).collect()
+    host.cx.checks.txn_guarantees.collected += collected.len() as u64;
+    let user_key = |key: Bytes| memcomparable::decode(key_of(Cf::Write, &key));
+    records.into_iter().map(|write| user_key(write.key).expect("a key is memcomparable")).collect()
 }
 
 /// Records all current versions of these keys.

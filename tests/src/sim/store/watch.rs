@@ -29,10 +29,10 @@ impl StoreRole {
 
     pub(super) fn serve_feed(&mut self, region: RegionId, host: &mut Host<'_>) {
         let Some(mut polls) = self.polls.remove(&region) else { return };
-        let next = polls.round(&self.reads, host.now, |caller, response| {
+        let next = polls.run_round(&self.reads, host.now, |caller, response| {
             self.respond_wire(caller, RequestKind::Watch, response, host)
         });
-        if next.latest.is_some() {
+        if next.deadline.is_some() {
             self.polls.insert(region, polls);
             self.schedule_after(PASS_INTERVAL, ServingJob::WatchRound(region), host);
         }

@@ -43,7 +43,7 @@ impl TxnClient {
     async fn consume(&self, log: &mut FeedLog, mutant: Option<Mutant>) -> FeedEnd {
         let buffer_bytes = if self.sim.once_in(3) { 1 } else { 64 << 10 };
         let options = FeedOptions::default().previous_values(true).buffer_bytes(buffer_bytes);
-        let ids = (0, self.sim.below(u64::MAX));
+        let ids = (0, self.sim.random_below(u64::MAX));
         let mut merger = FeedMerger::new(ids, log.range.clone(), Tso(log.position), options);
         let (mut routes, mut last_ts) = (Vec::new(), u64::MAX);
         while log.position < last_ts {
@@ -95,7 +95,7 @@ impl TxnClient {
             }
             if merger.next_round() != NextRound::Now {
                 let longest_ms = if self.sim.once_in(100) { 4_000 } else { 40 };
-                self.sim.sleep(self.sim.below(longest_ms)).await;
+                self.sim.sleep(self.sim.random_below(longest_ms)).await;
             }
         }
         FeedEnd::Finished

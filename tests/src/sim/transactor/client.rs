@@ -10,8 +10,8 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::SimHandle;
-use super::lists::list;
-use super::lock::{changes_primary, note};
+use super::lists::list_key;
+use super::lock::{changes_primary, index_key};
 use super::routes::{RegionCache, Undetermined};
 use crate::sim::event_queue::MS;
 use crate::snapshot_isolation::{Outcome, Step, Transaction};
@@ -69,25 +69,25 @@ impl TxnClient {
                 return;
             }
             let name = format!("t{}.{number}", self.number);
-            match self.sim.below(9) {
-                0 => drop(self.sum(self.begin(name).await).await),
+            match self.sim.random_below(9) {
+                0 => drop(self.check_total(self.begin(name).await).await),
                 8 => {
                     if let Some(txn) = long_reader.replace(self.begin(name).await) {
-                        self.sum(txn).await;
+                        self.check_total(txn).await;
                     }
                 }
                 1 => self.read_latest(name).await,
                 2 | 3 => self.edit_lists(name).await,
                 _ => self.transfer(name).await,
             }
-            let pause = self.sim.below(200);
+            let pause = self.sim.random_below(200);
             self.sim.sleep(pause).await;
         }
     }
 
     /// Reads all accounts, which resolves all remaining locks.
     pub(super) async fn sweep(self) {
-        while !self.sum(self.begin(format!("t{}.last", self.number)).await).await {}
+        while !self.check_total(self.begin(format!("t{}.last", self.number)).await).await {}
     }
 
     pub(super) async fn begin(&self, name: String) -> OpenTxn {
@@ -119,7 +119,7 @@ impl TxnClient {
         let (started_at, steps) = (self.sim.now(), Vec::new());
         let mut txn =
             OpenTxn { name, started_at, start: u64::MAX, for_update: 0, steps, sets_bounds: false };
-        let key = self.key(self.sim.below(self.accounts));
+        let key = self.key(self.sim.random_below(self.accounts));
         let outcome = match self.read(&mut txn, &key).await {
             Ok(_) => Outcome::Committed(0),
             Err(Undetermined) => Outcome::Aborted,
@@ -128,12 +128,12 @@ impl TxnClient {
     }
 
     /// Checks that the total balance in a snapshot is unchanged. Returns false if the read failed.
-    async fn sum(&self, mut txn: OpenTxn) -> bool {
+    async fn check_total(&self, mut txn: OpenTxn) -> bool {
         // The final read must also resolve the locks on `note` keys, which `read_all` skips.
         let is_final_read = self.sim.0.borrow().stopped;
-        let read = match self.sim.below(3) {
+        let read = match self.sim.random_below(3) {
             0 if !is_final_read => self.read_all(&mut txn).await,
-            way => self.read_regions(&mut txn, way == 1).await,
+            choice => self.read_regions(&mut txn, choice == 1).await,
         };
         let outcome = match read {
             Ok(sum) if sum == INITIAL_BALANCE * self.accounts as i64 => Outcome::Committed(0),
@@ -151,7 +151,7 @@ impl TxnClient {
         let mut sum = 0;
         for account in 0..self.accounts {
             sum += self.read(txn, &self.key(account)).await?;
-            self.get(txn, &list(account)).await?;
+            self.get(txn, &list_key(account)).await?;
         }
         Ok(sum)
     }
@@ -200,7 +200,7 @@ impl TxnClient {
 
     /// Sums all accounts with one scan or batch get per region.
     async fn read_regions(&self, txn: &mut OpenTxn, scans: bool) -> Result<i64, Undetermined> {
-        let keys = (0..self.accounts).flat_map(|it| [self.key(it), list(it), note(it)]);
+        let keys = (0..self.accounts).flat_map(|it| [self.key(it), list_key(it), index_key(it)]);
         let keys: Vec<Bytes> = keys.collect();
         let (mut from, mut found) = (b"k".to_vec(), BTreeMap::new());
         while !from.is_empty() && from.as_slice() < b"l".as_slice() {
@@ -257,8 +257,9 @@ impl TxnClient {
     }
 
     async fn run_transfer(&self, txn: &mut OpenTxn) -> Outcome {
-        let count = 2 + self.sim.below(2);
-        let mut accounts: Vec<u64> = (0..count).map(|_| self.sim.below(self.accounts)).collect();
+        let count = 2 + self.sim.random_below(2);
+        let mut accounts: Vec<u64> =
+            (0..count).map(|_| self.sim.random_below(self.accounts)).collect();
         accounts.sort_unstable();
         accounts.dedup();
         let is_pessimistic = self.sim.once_in(3);
@@ -267,7 +268,7 @@ impl TxnClient {
             accounts.reverse();
         }
         let keys: Vec<Bytes> = accounts.iter().map(|account| self.key(*account)).collect();
-        let (mut puts, amount) = (Vec::new(), 1 + self.sim.below(9) as i64);
+        let (mut puts, amount) = (Vec::new(), 1 + self.sim.random_below(9) as i64);
         let others = accounts.len() as i64 - 1;
         if is_pessimistic
             && changes_primary(txn.start)
@@ -296,7 +297,7 @@ impl TxnClient {
             puts.push(Mutation { key: key.clone(), value, ..Mutation::default() });
         }
         if is_pessimistic && self.sim.once_in(2) {
-            let (key, value) = (note(accounts[0]), txn.name.clone().into());
+            let (key, value) = (index_key(accounts[0]), txn.name.clone().into());
             puts.push(Mutation { key, value, ..Mutation::default() });
         }
         self.write(txn, &puts).await
@@ -304,9 +305,9 @@ impl TxnClient {
 
     pub(super) async fn write(&self, txn: &mut OpenTxn, mutations: &[Mutation]) -> Outcome {
         let since = txn.start.max(txn.for_update);
-        for one in mutations {
-            let value = (one.op() != Op::Del).then(|| one.value.to_vec());
-            txn.steps.push(Step::Write { key: one.key.to_vec(), since, value });
+        for mutation in mutations {
+            let value = (mutation.op() != Op::Del).then(|| mutation.value.to_vec());
+            txn.steps.push(Step::Write { key: mutation.key.to_vec(), since, value });
         }
         self.commit(txn, mutations).await
     }

@@ -9,7 +9,7 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::client::{OpenTxn, RESERVED_TIMESTAMPS, TxnClient};
-use super::lock::NOTE;
+use super::lock::INDEX_SUFFIX;
 use super::routes::Undetermined;
 use crate::snapshot_isolation::Outcome;
 
@@ -36,7 +36,7 @@ impl TxnClient {
     pub(super) async fn commit(&self, txn: &OpenTxn, puts: &[Mutation]) -> Outcome {
         let route = self.routes.find(&self.sim, &puts[0].key).await;
         let is_one_region = puts.iter().all(|Mutation { key, .. }| route.has(key));
-        let protocol = match self.sim.below(3) {
+        let protocol = match self.sim.random_below(3) {
             0 if is_one_region => CommitProtocol::OnePhase,
             1 => CommitProtocol::Async,
             _ => CommitProtocol::TwoPhase,
@@ -140,7 +140,7 @@ impl TxnClient {
                     false => self.sim.timestamp().await,
                 };
                 if self.sim.once_in(2) {
-                    self.sim.sleep(self.sim.below(300)).await;
+                    self.sim.sleep(self.sim.random_below(300)).await;
                 }
                 (offered, 0)
             }
@@ -148,10 +148,11 @@ impl TxnClient {
         };
         let offered = min_commit_ts;
         let locked = part.iter().filter(|_| txn.for_update > 0);
-        let actions = locked.map(|Mutation { key, .. }| match key.ends_with(NOTE.as_bytes()) {
-            true => PessimisticAction::SkipPessimisticCheck,
-            false => PessimisticAction::DoPessimisticCheck,
-        });
+        let actions =
+            locked.map(|Mutation { key, .. }| match key.ends_with(INDEX_SUFFIX.as_bytes()) {
+                true => PessimisticAction::SkipPessimisticCheck,
+                false => PessimisticAction::DoPessimisticCheck,
+            });
         let actions: Vec<i32> = actions.map(i32::from).collect();
         loop {
             let request = self.routes.call(&self.sim, &part[0].key, |_, context| {
@@ -208,7 +209,7 @@ impl TxnClient {
             });
             match request.await {
                 Ok(ResponseCmd::BatchRollback(response)) if response.error.is_none() => {}
-                // Another client may have committed it.
+                // Another client may have committed the transaction.
                 Ok(_) | Err(Undetermined) => return Outcome::Unknown,
             }
         }

@@ -13,7 +13,7 @@ use crate::snapshot_isolation::Outcome;
 
 /// Returns the key of a list. It sorts next to an account's key and spans more than one 8-byte
 /// memcomparable group.
-pub(super) fn list(number: u64) -> Bytes {
+pub(super) fn list_key(number: u64) -> Bytes {
     format!("k{number:03}/list").into()
 }
 
@@ -25,7 +25,7 @@ impl TxnClient {
     }
 
     async fn edit(&self, txn: &mut OpenTxn) -> Result<Outcome, Undetermined> {
-        let [key, other] = [(); 2].map(|()| list(self.sim.below(self.accounts)));
+        let [key, other] = [(); 2].map(|()| list_key(self.sim.random_below(self.accounts)));
         self.get(txn, &other).await?;
 
         let before = self.get(txn, &key).await?;

@@ -12,12 +12,12 @@ use super::routes::Undetermined;
 use crate::snapshot_isolation::Step;
 
 /// The suffix of a [`note`] key.
-pub(super) const NOTE: &str = "/note";
+pub(super) const INDEX_SUFFIX: &str = "/note";
 
 /// Returns a key that, like a row's index entry, is written under its account's lock but never
 /// locked itself.
-pub(super) fn note(account: u64) -> Bytes {
-    format!("k{account:03}{NOTE}").into()
+pub(super) fn index_key(account: u64) -> Bytes {
+    format!("k{account:03}{INDEX_SUFFIX}").into()
 }
 
 /// Returns whether this transaction imitates a TiDB transaction whose first statement failed. It
@@ -97,7 +97,7 @@ impl TxnClient {
         let _ = request.await;
     }
 
-    /// Stays open beyond its TTL while sending heartbeats.
+    /// Keeps the transaction open beyond its initial lock TTL by sending heartbeats.
     pub(super) async fn heartbeat_past_ttl(&self, txn: &OpenTxn, primary: &Bytes) {
         for _ in 0..4 {
             self.sim.sleep(TTL_MS / 2).await;
@@ -109,7 +109,7 @@ impl TxnClient {
                     advise_lock_ttl: self.lock_ttl(txn),
                 }))
             });
-            // If another client has rolled it back, the next step fails.
+            // If another client has rolled the transaction back, the next step fails.
             let _ = request.await;
         }
     }

@@ -37,7 +37,7 @@ use super::event_queue::MS;
 use super::feed_checker::FeedLog;
 use super::messages::{Body, PdReply, PdRequest, SimEvent};
 use super::mutant::Mutant;
-use super::placement::MEMBERS;
+use super::placement::MEMBER_ID_BASE;
 use super::random::{LinkLane, happens, random_in, stream};
 use super::settings::SimSettings;
 use crate::snapshot_isolation::Transaction;
@@ -95,7 +95,7 @@ pub(crate) struct TxnClientDriver {
     last_placement_call: u64,
     shared: Rc<RefCell<SharedState>>,
     /// Delayed or duplicated requests that have yet to be sent.
-    late: BTreeMap<u64, (NodeId, Body)>,
+    delayed_requests: BTreeMap<u64, (NodeId, Body)>,
     task: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
@@ -144,7 +144,7 @@ impl SimHandle {
     }
 
     /// Returns a random number below `end`.
-    fn below(&self, end: u64) -> u64 {
+    fn random_below(&self, end: u64) -> u64 {
         random_in(&mut self.0.borrow_mut().rng, (0, end - 1))
     }
 
@@ -188,11 +188,11 @@ impl TxnClientDriver {
         }
         Self {
             number,
-            placement: NodeId(MEMBERS + 1),
+            placement: NodeId(MEMBER_ID_BASE + 1),
             last_placement_call: 0,
             shared,
             task,
-            late: BTreeMap::new(),
+            delayed_requests: BTreeMap::new(),
         }
     }
 
@@ -270,13 +270,13 @@ impl TxnClientDriver {
                 IoRequest::Store(store, mut request) => {
                     api_mutants::mutate_request(&mut request, cx);
                     if self.duplicate_later(store, call, &request, cx) {
-                        cx.after(
+                        cx.schedule_after(
                             REQUEST_TIMEOUT,
                             SimEvent::TxnClient { client: self.number, call },
                         );
                         continue;
                     }
-                    // A store holds a watch poll for a second.
+                    // A store holds a watch poll for a second, so the poll needs a longer timeout.
                     let times = if matches!(*request, RequestCmd::Watch(_)) { 3 } else { 1 };
                     (store.into(), Body::KvRequest { call, request }, times * REQUEST_TIMEOUT)
                 }
@@ -284,12 +284,12 @@ impl TxnClientDriver {
                     (NodeId(request.store_id), Body::FeedRequest { call, request }, REQUEST_TIMEOUT)
                 }
                 IoRequest::Sleep(time) => {
-                    cx.after(time, SimEvent::TxnClient { client: self.number, call });
+                    cx.schedule_after(time, SimEvent::TxnClient { client: self.number, call });
                     continue;
                 }
             };
             cx.send(self.node(), to, LinkLane::Services, body);
-            cx.after(timeout, SimEvent::TxnClient { client: self.number, call });
+            cx.schedule_after(timeout, SimEvent::TxnClient { client: self.number, call });
         }
     }
 
@@ -299,24 +299,24 @@ impl TxnClientDriver {
         &mut self,
         store: StoreId,
         call: u64,
-        requested: &RequestCmd,
+        request: &RequestCmd,
         cx: &mut SimContext,
     ) -> bool {
         let sim = SimHandle(Rc::clone(&self.shared));
         if !cx.net.faulty || !sim.once_in(5) {
             return false;
         }
-        let latest_ms = if sim.once_in(3) { 5_000 } else { 600 };
+        let max_delay_ms = if sim.once_in(3) { 5_000 } else { 600 };
         let copy = u64::MAX - call;
-        self.late.insert(
+        self.delayed_requests.insert(
             copy,
-            (store.into(), Body::KvRequest { call, request: Box::new(requested.clone()) }),
+            (store.into(), Body::KvRequest { call, request: Box::new(request.clone()) }),
         );
-        cx.after(
-            sim.below(latest_ms) * MS,
+        cx.schedule_after(
+            sim.random_below(max_delay_ms) * MS,
             SimEvent::TxnClient { client: self.number, call: copy },
         );
-        matches!(requested, RequestCmd::Prewrite(_) | RequestCmd::Commit(_) | RequestCmd::Once(_))
+        matches!(request, RequestCmd::Prewrite(_) | RequestCmd::Commit(_) | RequestCmd::Once(_))
             && sim.once_in(3)
     }
 
@@ -333,7 +333,7 @@ impl TxnClientDriver {
         if call == 0 {
             return self.poll(cx);
         }
-        if let Some((to, body)) = self.late.remove(&call) {
+        if let Some((to, body)) = self.delayed_requests.remove(&call) {
             if !self.shared.borrow().stopped {
                 cx.send(self.node(), to, LinkLane::Services, body);
             }

@@ -66,7 +66,9 @@ impl TxnClient {
                 if let Ok(ResponseCmd::ResolveLock(response)) = request.await
                     && let Some(error) = response.error
                 {
-                    self.fail(format!("{start_version} is not resolved: {error:?}"));
+                    self.fail(format!(
+                        "ResolveLock failed for transaction {start_version}: {error:?}"
+                    ));
                 }
             }
             Ok(TxnStatus::Alive) | Err(Undetermined) => self.sim.sleep(20).await,
@@ -89,7 +91,10 @@ impl TxnClient {
             None => Ok(TxnStatus::Ended(response.commit_version)),
             Some(error) if error.locked.is_some() => Ok(TxnStatus::Alive),
             Some(error) => {
-                self.fail(format!("{} is not cleaned up: {error:?}", lock.lock_version));
+                self.fail(format!(
+                    "Cleanup failed for transaction {}: {error:?}",
+                    lock.lock_version
+                ));
                 Err(Undetermined)
             }
         }
@@ -150,7 +155,7 @@ impl TxnClient {
             {
                 return Ok(TxnStatus::Alive);
             }
-            match self.secondaries(&primary).await? {
+            match self.check_secondaries(&primary).await? {
                 Some(commit_ts) => return Ok(TxnStatus::Ended(commit_ts)),
                 // The transaction fell back to 2PC.
                 None => force_sync_commit = true,
@@ -160,7 +165,7 @@ impl TxnClient {
 
     /// Checks the secondaries of an async commit. Returns its commit timestamp, 0 if it is rolled
     /// back, or `None` if some lock is not an async commit lock.
-    async fn secondaries(&self, primary: &LockInfo) -> Result<Option<u64>, Undetermined> {
+    async fn check_secondaries(&self, primary: &LockInfo) -> Result<Option<u64>, Undetermined> {
         let (mut commit_ts, mut all_async) = (primary.min_commit_ts, true);
         for key in &primary.secondaries {
             let request = self.routes.call(&self.sim, key, |_, context| {

@@ -30,7 +30,7 @@ impl CachedRegion {
     /// Returns the leader, or a random peer if it is unknown.
     pub(super) fn target(&self, sim: &SimHandle) -> Peer {
         let peers = &self.region.peers;
-        self.leader.unwrap_or_else(|| peers[sim.below(peers.len() as u64) as usize])
+        self.leader.unwrap_or_else(|| peers[sim.random_below(peers.len() as u64) as usize])
     }
 
     /// Returns the region's exclusive end as a user key, or empty if it is unbounded.
@@ -118,7 +118,7 @@ impl RegionCache {
         while sim.now() < until {
             let route = self.find(sim, user_key).await;
             let peers = &route.region.peers;
-            let random_peer = peers[sim.below(peers.len() as u64) as usize];
+            let random_peer = peers[sim.random_below(peers.len() as u64) as usize];
             let replica_read = !self.is_raw && !is_retry_request && sim.once_in(replica_odds);
             let peer = route.leader.filter(|_| !replica_read).unwrap_or(random_peer);
             let context = TxnContext {

@@ -19,7 +19,8 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use super::SimHandle;
 use super::routes::RegionCache;
 
-/// A marker byte in these clients' keys, which interleave with those of other clients.
+/// A byte that marks the keys of single-writer clients, which interleave with those of other
+/// clients.
 pub(crate) const SINGLE_WRITER_MARKER: u8 = b'~';
 
 pub(super) struct SingleWriter {
@@ -33,7 +34,8 @@ pub(super) struct SingleWriter {
     is_done: Cell<bool>,
     /// The last known placement time. In the simulator it can jump by up to 17 minutes. That is
     /// enough for stores to reject an operation id as too old, but not for them to forget it, so
-    /// this client can safely retry with a newer timestamp. The SDK would have to give up.
+    /// this client can safely retry the same id with a newer `issued_ms`. The SDK would have to
+    /// give up.
     time_ms: Cell<u64>,
 }
 
@@ -120,7 +122,7 @@ impl SingleWriter {
         let send = || self.call(key, |region, context| wrap(&id(), make(region, context)));
         let first = send().await;
         if self.sim.once_in(3) {
-            self.sim.sleep(self.sim.below(800)).await;
+            self.sim.sleep(self.sim.random_below(800)).await;
             expect("a repeated write", key, &send().await, &first)?;
         }
         Ok(first)
@@ -167,14 +169,14 @@ impl SingleWriter {
         self.refresh_time().await;
         while !self.sim.0.borrow().stopped {
             let id = session.begin(self.time_ms.get());
-            let key = &self.counters[self.sim.below(self.counters.len() as u64) as usize];
+            let key = &self.counters[self.sim.random_below(self.counters.len() as u64) as usize];
             let (before, fresh) = (values.get(key).copied(), 1_000 * id.sequence as i64);
             let mut set = |key: &Bytes, value: Option<i64>| {
                 self.expect_event(key, value);
                 values.remove(key);
                 values.extend(value.map(|value| (key.clone(), value)));
             };
-            match self.sim.below(8) {
+            match self.sim.random_below(8) {
                 0 => expect("a get", key, self.get(key).await, before.map(text))?,
                 1 => {
                     set(key, None);
@@ -220,8 +222,8 @@ impl SingleWriter {
                 // Once a read has seen the key as expired, no later leader may return it.
                 4 | 5 if self.get(&self.ttl_key).await.is_none() => {
                     self.expect_event(&self.ttl_key, Some(fresh));
-                    let taken = self.swap(&id, &self.ttl_key, (None, text(fresh)), 1).await?;
-                    expect("a put-if-absent", &self.ttl_key, taken, true)?;
+                    let swapped = self.swap(&id, &self.ttl_key, (None, text(fresh)), 1).await?;
+                    expect("a put-if-absent", &self.ttl_key, swapped, true)?;
                 }
                 _ => {
                     let value = before.unwrap_or(0) + 1;
@@ -236,7 +238,7 @@ impl SingleWriter {
                 }
             }
             session.end(&id);
-            self.sim.sleep(self.sim.below(100)).await;
+            self.sim.sleep(self.sim.random_below(100)).await;
         }
         self.is_done.set(true);
         Ok(())
@@ -306,7 +308,7 @@ impl SingleWriter {
                     }
                 }
             }
-            self.sim.sleep(self.sim.below(200)).await;
+            self.sim.sleep(self.sim.random_below(200)).await;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_proto::wire::consistency::{CheckReport, StateChecksum};
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
 use quorate_store::core::keys::PLAIN;
-use quorate_store::core::quarantine::rebuilding;
+use quorate_store::core::quarantine::rebuilding_regions;
 
 use super::World;
 use crate::sim::event_queue::MS;
@@ -40,7 +40,7 @@ pub(crate) struct SimConsistency {
     /// Checks in which two or more checksums were compared.
     pub(crate) compared: u64,
     /// Injected divergences that were found.
-    pub(crate) found: u64,
+    pub(crate) divergences_found: u64,
     peers: Vec<Peer>,
     started: u64,
     count: u64,
@@ -93,20 +93,22 @@ impl World {
         let (node, mut put) = (victim.store.into(), WriteBatch::new());
         put.put(family, key, vec![b'x', PLAIN]);
 
-        self.until(2 * TIMEOUT, "the end of a check", |it| it.cx.consistency.running.is_none());
+        self.wait_or_fail(2 * TIMEOUT, "the end of a check", |it| {
+            it.cx.consistency.running.is_none()
+        });
         self.cx.note(format_args!("{} of {} diverges in {family:?}", victim.id, region.id));
         self.cx.consistency.injected = Some((node, region.id));
         self.processes[&node].disk.write_synced(put).expect("a healed disk accepts writes");
         match self.check_until_complete(region.id) {
             Some(ConsistencyVerdict::Divergent { minority, .. }) if minority == [victim.id] => {
-                self.cx.consistency.found += 1;
+                self.cx.consistency.divergences_found += 1;
             }
             other => self.cx.checks.fail(|| format!("{} diverged; found {other:?}", victim.id)),
         }
         let process = self.processes.get_mut(&node).expect("the divergent replica's store exists");
         process.with_store(&mut self.cx, |store, host| store.rebuild(region.id, host));
-        self.until(REBUILD_TIMEOUT, "the rebuild of a divergent replica", |world| {
-            world.stores().all(|store| rebuilding(&store.directory).is_empty())
+        self.wait_or_fail(REBUILD_TIMEOUT, "the rebuild of a divergent replica", |world| {
+            world.stores().all(|store| rebuilding_regions(&store.directory).is_empty())
         });
         self.cx.consistency.injected = None;
         let outcome = self.check_until_complete(region.id);

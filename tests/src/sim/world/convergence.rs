@@ -26,7 +26,7 @@ const CHECK_INTERVAL: u64 = 50 * MS;
 impl World {
     /// Waits for the cluster to converge, then checks quiescence and wake-up.
     pub(crate) fn converge(&mut self) {
-        let timeout = match (self.cx.settings.moving(), self.cx.settings.down_ms > 0) {
+        let timeout = match (self.cx.settings.moves_replicas(), self.cx.settings.down_ms > 0) {
             // A stuck operator times out after ten minutes.
             (_, true) => 900_000 * MS,
             (true, false) => 60_000 * MS,
@@ -39,25 +39,29 @@ impl World {
             if due {
                 last_check.set(world.cx.now());
             }
-            due && world.differences().is_none()
+            due && world.convergence_problem().is_none()
         };
-        if !self.until(timeout, "equal replicas of all regions", has_converged) {
-            let differences = self.differences().unwrap_or_default();
-            self.cx.checks.violation =
-                self.cx.checks.violation.take().map(|message| format!("{message}: {differences}"));
+        if !self.wait_or_fail(timeout, "equal replicas of all regions", has_converged) {
+            let convergence_problem = self.convergence_problem().unwrap_or_default();
+            self.cx.checks.violation = self
+                .cx
+                .checks
+                .violation
+                .take()
+                .map(|message| format!("{message}: {convergence_problem}"));
             return;
         }
         if self.cx.settings.raft.sleep_after_ticks == 0 {
             return;
         }
-        // Late packets, splits and leader transfers may still wake regions, but eventually no
-        // messages may be sent.
+        // Late packets, splits and leader transfers may still wake regions, but eventually all
+        // Raft messages must stop.
         let mut sent = 0;
         for _ in 0..6 {
-            if !self.until(20_000 * MS, "all regions to become quiescent", |world| {
-                world.awake().is_empty()
+            if !self.wait_or_fail(20_000 * MS, "all regions to become quiescent", |world| {
+                world.awake_replicas().is_empty()
             }) {
-                let awake = self.awake();
+                let awake = self.awake_replicas();
                 let first_violation = self.cx.checks.violation.take();
                 self.cx.checks.violation =
                     first_violation.map(|message| format!("{message}: {awake:?}"));
@@ -82,16 +86,16 @@ impl World {
             start.is_empty() || (start.contains(&b'k') && !start.contains(&SINGLE_WRITER_MARKER))
         };
         // Keys cannot be empty, so use the smallest valid key.
-        let first = |key: Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key };
+        let non_empty = |key: Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key };
         let gets = starts
             .into_iter()
             .filter(is_raw_client_key)
-            .map(|key| ClientOp::Get { key: first(key) });
+            .map(|key| ClientOp::Get { key: non_empty(key) });
         self.run_scripted_ops(gets);
     }
 
     /// Returns the replicas that are not quiescent.
-    fn awake(&self) -> Vec<(NodeId, RegionId)> {
+    fn awake_replicas(&self) -> Vec<(NodeId, RegionId)> {
         let mut awake = Vec::new();
         for store in self.stores() {
             let locals = store.directory.all();
@@ -102,7 +106,7 @@ impl World {
     }
 
     /// Returns why the cluster has not converged, if it has not.
-    fn differences(&self) -> Option<String> {
+    fn convergence_problem(&self) -> Option<String> {
         let mut hosts: BTreeMap<RegionId, BTreeMap<StoreId, PeerId>> = BTreeMap::new();
         for process in self.processes.values() {
             let Some(up) = &process.up else { return Some(format!("{} is down", process.id)) };
@@ -125,23 +129,23 @@ impl World {
         }
         // A store that was down may have missed a region's merge, and also its own removal from it.
         if let Some((id, host_stores)) =
-            hosts.iter().find(|(id, _)| self.cx.checks.newest(**id).is_none())
+            hosts.iter().find(|(id, _)| self.cx.checks.newest_region(**id).is_none())
         {
             return Some(format!("{id} no longer exists, but is hosted on {host_stores:?}"));
         }
         self.store_lifecycle_problem()
             .or_else(|| self.membership_problem())
-            .or_else(|| self.uncovered())
+            .or_else(|| self.coverage_problem())
             .or_else(|| {
                 self.cx.checks.regions().find_map(|region| {
                     let hosts = hosts.get(&region.id).cloned().unwrap_or_default();
-                    self.difference(region, &hosts)
+                    self.region_problem(region, &hosts)
                 })
             })
     }
 
     /// Describes a gap or overlap between regions, if there is one.
-    fn uncovered(&self) -> Option<String> {
+    fn coverage_problem(&self) -> Option<String> {
         let mut end = Some(Bytes::new());
         for region in self.cx.checks.regions_by_key() {
             if end.as_ref() != Some(&region.range.start) {
@@ -153,7 +157,7 @@ impl World {
     }
 
     /// Returns why a region has not converged: its replicas are misplaced or differ.
-    fn difference(&self, region: &Region, hosts: &BTreeMap<StoreId, PeerId>) -> Option<String> {
+    fn region_problem(&self, region: &Region, hosts: &BTreeMap<StoreId, PeerId>) -> Option<String> {
         let id = region.id;
         let wanted: BTreeMap<StoreId, PeerId> =
             region.peers.iter().map(|peer| (peer.store, peer.id)).collect();
@@ -163,7 +167,7 @@ impl World {
         if region.peers.iter().any(|peer| !matches!(peer.role, Role::Voter | Role::Learner)) {
             return Some(format!("{id} is in a joint configuration"));
         }
-        if let Some(why) = self.lacks_voters(region) {
+        if let Some(why) = self.voter_count_problem(region) {
             return Some(why);
         }
         let mut first = None;
@@ -174,7 +178,7 @@ impl World {
                 return Some(format!("{id} is uninitialized on {store}"));
             };
             if replica.is_sentinel()
-                && count_in(&process.disk, Cf::contents(&replica.range.start, b"")) > 0
+                && count_in(&process.disk, Cf::user_data_ranges(&replica.range.start, b"")) > 0
             {
                 return Some(format!("{id} is the last region, and has keys on {store}"));
             }
@@ -192,8 +196,8 @@ impl World {
 fn stray_data(process: &Process, store: &StoreRole) -> Option<String> {
     let node = process.id;
     let locals = store.directory.all();
-    let inside = locals.iter().filter_map(|local| local.region());
-    let keys: u64 = inside.map(|region| count_keys(&process.disk, &region.range)).sum();
+    let regions = locals.iter().filter_map(|local| local.region());
+    let keys: u64 = regions.map(|region| count_keys(&process.disk, &region.range)).sum();
     let all = count_keys(&process.disk, &KeyRange::default());
     if keys != all {
         return Some(format!("{node} has {} keys outside of its regions", all - keys));

@@ -38,7 +38,7 @@ pub struct DisasterOutcome {
 
 impl World {
     /// Runs the scenario, starting at the end of the fault phase.
-    pub(super) fn disaster(&mut self) {
+    pub(super) fn run_disaster(&mut self) {
         // Lose the stores during a merge, if one starts soon.
         let freezes_before = self.cx.checks.merge_freezes.len();
         self.wait(3_000 * MS, |it| it.cx.checks.merge_freezes.len() > freezes_before);
@@ -59,7 +59,7 @@ impl World {
         // Stop advancing the GC safe point, or regions would never become quiescent.
         self.cx.settings.retention_ms = 0;
         self.run_for(self.cx.net.late_until.saturating_sub(self.cx.now()) + 4_000 * MS);
-        self.until(10_000 * MS, "the end of all operations", World::is_idle);
+        self.wait_or_fail(10_000 * MS, "the end of all operations", World::is_idle);
 
         let mut remaining_problem = String::new();
         for _ in 0..MAX_PLANS {
@@ -95,7 +95,7 @@ impl World {
         for order in &plan.orders {
             // Execute each order twice, like an administrator who repeats the command.
             for may_crash in [true, false] {
-                self.until(5_000 * MS, "all stores", |it| {
+                self.wait_or_fail(5_000 * MS, "all stores", |it| {
                     it.processes.values().all(|it| it.up.is_some())
                 });
                 let surveys = self.surveys().ok_or("a store is down")?;
@@ -123,13 +123,14 @@ impl World {
         response.get().filter(|_| lost.iter().all(has_left)).cloned()
     }
 
-    /// Returns each store's description of its replicas, or `None` if one cannot give it.
+    /// Returns each store's description of its replicas, or `None` if a store is down or its survey
+    /// fails.
     fn surveys(&self) -> Option<Vec<StoreSurvey>> {
-        let of = |node| {
+        let survey_of = |node| {
             let process = &self.processes[&node];
             survey(&process.disk, &process.store()?.directory).ok()
         };
-        self.store_nodes().into_iter().map(of).collect()
+        self.store_nodes().into_iter().map(survey_of).collect()
     }
 
     /// Retires the regions that the plan replaces, and records whether any of them loses entries.
@@ -167,8 +168,8 @@ impl World {
             match store.applier.execute_recovery(order.clone()) {
                 Ok(groups) => {
                     let destroy = |(group, peer)| RaftEvent::Destroy { group, peer };
-                    host.mail.extend(groups.retired.into_iter().map(destroy));
-                    host.mail
+                    host.raft_events.extend(groups.retired.into_iter().map(destroy));
+                    host.raft_events
                         .extend(groups.created.into_iter().map(Box::new).map(RaftEvent::Create));
                     store.check_directory(host);
                 }

@@ -15,19 +15,19 @@ const DETECTION_TIME: u64 = 1_000 * MS;
 
 impl World {
     pub(super) fn inject_disk_fault(&mut self) {
-        let (node, until) = (self.victim(), self.cx.now() + self.draw(FAULT_DURATION));
+        let (node, until) = (self.pick_victim(), self.cx.now() + self.draw(FAULT_DURATION));
         match self.draw((0, 1)) {
-            0 => self.fill(node, until),
-            _ => self.hang(node, until),
+            0 => self.fill_disk(node, until),
+            _ => self.hang_disk(node, until),
         }
     }
 
-    fn fill(&mut self, node: NodeId, until: u64) {
+    fn fill_disk(&mut self, node: NodeId, until: u64) {
         self.cx.note(format_args!("the disk of {node} is full until {} ms", until / MS));
         self.processes.entry(node).and_modify(|process| process.full_until = until);
     }
 
-    pub(super) fn hang(&mut self, node: NodeId, until: u64) {
+    pub(super) fn hang_disk(&mut self, node: NodeId, until: u64) {
         self.cx.note(format_args!("the disk of {node} hangs until {} ms", until / MS));
         self.processes.entry(node).and_modify(|process| process.hangs_until = until);
     }
@@ -51,13 +51,13 @@ impl World {
         ]);
     }
 
-    /// Hangs a leader's disk under load. The other voters must campaign before it recovers.
+    /// Hangs a leader's disk under load. The other voters must campaign before the disk recovers.
     fn check_disk_stall(&mut self) {
         let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         let Some(node) = self.leader_of(region.id) else { return };
         let start = self.cx.now();
-        self.hang(node, start + FAULT_DURATION.1);
+        self.hang_disk(node, start + FAULT_DURATION.1);
         self.queue_scripted_ops([ClientOp::Put { key, value: "hangs".into() }].into_iter());
         self.start_clients(0);
         self.run_for(FAULT_DURATION.1 - MS);
@@ -105,13 +105,16 @@ impl World {
     /// transfer.
     fn is_undisturbed(&self, region: &Region, since: u64) -> bool {
         let transfer = self.cx.last_transfers.get(&region.id);
-        self.cx.checks.newest(region.id).is_some_and(|now| now.epoch == region.epoch)
+        self.cx.checks.newest_region(region.id).is_some_and(|current| current.epoch == region.epoch)
             && region.peers.iter().all(|peer| peer.role == Role::Voter)
             && transfer.is_none_or(|at| at + DETECTION_TIME < since)
     }
 
     fn has_campaigned(&self, region: &Region, since: u64) -> bool {
-        region.peers.iter().any(|peer| self.cx.campaigns.of(region.id, peer.store.into()).1 > since)
+        region
+            .peers
+            .iter()
+            .any(|peer| self.cx.campaigns.last_two(region.id, peer.store.into()).1 > since)
     }
 
     /// Checks that while one replica's disk is full, its region serves reads and deletes, and a put
@@ -120,20 +123,20 @@ impl World {
         let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         let node = NodeId::from(self.one_of(&region.peers).store);
-        self.fill(node, u64::MAX);
+        self.fill_disk(node, u64::MAX);
         self.run_for(DETECTION_TIME);
         let allowed = [ClientOp::Get { key: key.clone() }, ClientOp::Delete { key: key.clone() }];
         self.run_scripted_ops(allowed.into_iter());
         let put = ClientOp::Put { key: key.clone(), value: "too much".into() };
         self.queue_scripted_ops([put].into_iter());
         self.run_for(DETECTION_TIME);
-        let is_unchanged = self.cx.checks.region_of(&key).is_some_and(|now| now == region);
+        let is_unchanged = self.cx.checks.region_of(&key).is_some_and(|current| current == region);
         if is_unchanged && World::is_idle(self) {
             self.cx.checks.fail(|| format!("{} accepted a put while {node} is full", region.id));
         }
         let written = self.clients[0].written + u64::from(!World::is_idle(self));
-        self.fill(node, 0);
-        self.until(20_000 * MS, "a put after space is freed", |it| {
+        self.fill_disk(node, 0);
+        self.wait_or_fail(20_000 * MS, "a put after space is freed", |it| {
             it.clients[0].written == written
         });
     }

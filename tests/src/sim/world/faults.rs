@@ -5,12 +5,12 @@ use quorate_proto::wire::placement::RemoveStoreRequest;
 use quorate_proto::{NodeId, RegionId, StoreId};
 
 use super::World;
-use super::store_removal::removal;
+use super::store_removal::remove_store_request;
 use super::targeted_faults::TargetedFault;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{PdRequest, SimEvent};
 use crate::sim::random::LinkLane;
-use crate::sim::store::joining;
+use crate::sim::store::store_join_request;
 
 /// A fault or an administrative action. Times are in nanoseconds.
 #[derive(Debug, Clone)]
@@ -82,12 +82,12 @@ impl World {
     /// Executes a fault now.
     pub(super) fn perform(&mut self, fault: Fault) {
         // Joins and shutdowns complete even after the fault phase.
-        let continues = match fault {
+        let runs_after_fault_phase = match fault {
             // Skip a store that was stopped twice and has already restarted.
             Fault::End { node, .. } => self.store(node).is_none_or(|store| store.is_stopping),
             _ => matches!(fault, Fault::JoinStore | Fault::JoinMember { .. } | Fault::Administer),
         };
-        if !self.cx.net.faulty && !continues {
+        if !self.cx.net.faulty && !runs_after_fault_phase {
             return;
         }
         match fault {
@@ -133,15 +133,19 @@ impl World {
             Fault::Targeted(targeted) => self.poll_targeted_fault(targeted),
             Fault::LateMergeOrder { source } => self.send_late_merge_order(source),
             Fault::JoinStore => {
-                if let Some(data_id) = self.joining {
-                    self.ask_placement(&PdRequest::Join(joining(StoreId(0), data_id, 1)));
+                if let Some(data_id) = self.joining_dir_id {
+                    self.ask_placement(&PdRequest::Join(store_join_request(
+                        StoreId(0),
+                        data_id,
+                        1,
+                    )));
                     self.schedule_fault(JOIN_RETRY, Fault::JoinStore);
                 }
             }
             Fault::JoinMember { data_id } => self.request_membership(data_id),
             Fault::Administer => self.administer(),
             Fault::DeclareDead { store } => {
-                let request = RemoveStoreRequest { dead: true, ..removal(store) };
+                let request = RemoveStoreRequest { dead: true, ..remove_store_request(store) };
                 self.ask_placement(&PdRequest::RemoveStore(request));
             }
             Fault::HealAll => {
@@ -164,7 +168,7 @@ impl World {
 
     fn attack(&mut self, attack: VotePromiseAttack) {
         let now = self.cx.now();
-        let (before, last) = self.cx.campaigns.of(attack.group, attack.candidate);
+        let (before, last) = self.cx.campaigns.last_two(attack.group, attack.candidate);
         // The gap before the first campaign is not representative, so assume the default.
         let period = if before >= attack.since { last - before } else { 600 * MS };
         if last < attack.since || now < last + period.saturating_sub(KILL_LEAD_TIME) {
@@ -193,7 +197,7 @@ impl World {
     }
 
     pub(super) fn schedule_fault(&mut self, after: u64, fault: Fault) {
-        self.cx.after(after, SimEvent::Fault(fault));
+        self.cx.schedule_after(after, SimEvent::Fault(fault));
     }
 
     /// Kills a process; it starts again after `down`.
@@ -206,16 +210,16 @@ impl World {
             if let Some((to, body)) = stream {
                 self.cx.send(node, to, LinkLane::Services, body);
             }
-            self.cx.after(down, SimEvent::Start(node));
+            self.cx.schedule_after(down, SimEvent::Start(node));
             self.break_streams_with(node);
         }
     }
 
     /// Breaks the snapshot streams that other processes have with a dead process.
-    pub(super) fn break_streams_with(&mut self, gone: NodeId) {
+    pub(super) fn break_streams_with(&mut self, dead_node: NodeId) {
         for process in self.processes.values() {
             let Some(up) = &process.up else { continue };
-            for call in up.sending.calls_to(gone).chain(up.receiving.calls_from(gone)) {
+            for call in up.sending.calls_to(dead_node).chain(up.receiving.calls_from(dead_node)) {
                 self.cx.break_stream(call, &[process.id]);
             }
         }

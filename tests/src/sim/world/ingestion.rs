@@ -20,7 +20,9 @@ impl World {
         });
         let leader = self.processes.get_mut(&ingestion.leader).expect("the leader has just run");
         leader
-            .with_store(&mut self.cx, |store, host| store.staged(&ingestion, files.flatten(), host))
+            .with_store(&mut self.cx, |store, host| {
+                store.on_files_staged(&ingestion, files.flatten(), host)
+            })
             .expect("the leader is a running store");
     }
 }

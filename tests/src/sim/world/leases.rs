@@ -19,22 +19,22 @@ impl World {
             return;
         }
         self.next_lease_check = self.cx.now() + CHECK_INTERVAL;
-        let mut held = Vec::new();
+        let mut leases = Vec::new();
         let mut leaders: BTreeMap<RegionId, (Term, NodeId)> = BTreeMap::new();
         for process in self.processes.values() {
             let Some(up) = &process.up else { continue };
-            let now = process.local(&self.cx);
+            let now = process.local_time(&self.cx);
             let replicas = up.role.store().into_iter().flat_map(|store| store.directory.all());
             let mut views: Vec<_> = replicas.map(|local| local.view().clone()).collect();
             views.extend(up.role.member().and_then(|_| up.role.view(GROUP)));
             for view in views.iter().filter(|view| view.is_leader()) {
-                let (group, leads) = (view.group(), (view.term(), process.id));
-                let newest = leaders.entry(group).or_insert(leads);
-                *newest = leads.max(*newest);
-                held.extend(view.holds_lease(now).then_some((group, leads)));
+                let (group, leadership) = (view.group(), (view.term(), process.id));
+                let newest = leaders.entry(group).or_insert(leadership);
+                *newest = leadership.max(*newest);
+                leases.extend(view.holds_lease(now).then_some((group, leadership)));
             }
         }
-        for (group, (term, node)) in held {
+        for (group, (term, node)) in leases {
             let (newer, leader) = leaders[&group];
             if newer > term {
                 let message = || format!("{node} has a lease on {group}, which {leader} now leads");

@@ -1,7 +1,7 @@
 //! Drives merges if placement's schedulers are off. Each poll inspects both regions on their
 //! leaders and orders one step.
 //!
-//! It keeps placement's guarantees to the stores:
+//! This driver keeps placement's guarantees to the stores:
 //! - A source is frozen only after its last configuration is in placement's log.
 //! - A merge is committed only after all replicas have the source's log.
 //! - Neither region takes part in another merge meanwhile.
@@ -49,7 +49,7 @@ impl World {
             return;
         }
         let next = self.cx.random_in(StreamId::Merger, POLL_INTERVAL);
-        self.cx.after(next, SimEvent::Merge);
+        self.cx.schedule_after(next, SimEvent::Merge);
         for merge in std::mem::take(&mut self.planned_merges) {
             if self.advance_merge(&merge) {
                 self.planned_merges.push(merge);
@@ -136,14 +136,14 @@ impl World {
             self.roll_back_with_random_proof(store, region, merging);
         }
         let Some((target_leader, target)) = self.local_at_leader(merging.target) else { return };
-        let Some(target) = target.replicated() else { return };
+        let Some(target) = target.replicated_region() else { return };
         let (region_id, epoch) = (target.id.0, Some(target.epoch.into()));
         if target.epoch != merging.target_epoch {
             self.roll_back(store, region, merging, &target);
         } else if faulty && self.cx.random_bool(StreamId::Merger, 0.1) {
             self.order(target_leader, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
-        } else if source.view().lowest_match() >= merging.frozen {
-            let (source, frozen_index) = (Some(region.into()), merging.frozen.0);
+        } else if source.view().lowest_match() >= merging.frozen_index {
+            let (source, frozen_index) = (Some(region.into()), merging.frozen_index.0);
             let step = CommitMergeStep { region_id, epoch, source, frozen_index };
             self.order(target_leader, Step::CommitMerge(step));
         }
@@ -157,7 +157,7 @@ impl World {
         merging: PendingMerge,
     ) {
         let locals = self.stores().filter_map(|other| other.directory.get(merging.target));
-        let known: Vec<_> = locals.filter_map(|local| local.replicated()).collect();
+        let known: Vec<_> = locals.filter_map(|local| local.replicated_region()).collect();
         if !known.is_empty() {
             let target = known[self.cx.random_index(StreamId::Merger, known.len())].clone();
             self.roll_back(store, region, merging, &target);
@@ -174,7 +174,7 @@ impl World {
         let step = RollbackMergeStep {
             region_id: region.id.0,
             epoch: Some(region.epoch.into()),
-            frozen_index: merging.frozen.0,
+            frozen_index: merging.frozen_index.0,
             target: Some(target.into()),
         };
         self.order(store, Step::RollbackMerge(step));

@@ -59,13 +59,13 @@ pub(crate) struct World {
     /// Number of requests that the nemesis has sent to placement.
     pub(crate) calls: u64,
     /// The data directory id of the store that is joining, usually to replace a lost one.
-    pub(crate) joining: Option<u64>,
+    pub(crate) joining_dir_id: Option<u64>,
     /// Number of stores and members added during the run, including those still joining.
     pub(crate) added_processes: u64,
     /// The data directory ids of processes that are asking to join placement.
     pub(crate) candidates: BTreeSet<u64>,
     /// All processes that have ever existed.
-    pub(crate) known: BTreeSet<NodeId>,
+    pub(crate) all_node_ids: BTreeSet<NodeId>,
     /// Removed processes that have been restarted once.
     pub(crate) restarted_after_removal: BTreeSet<NodeId>,
     /// Number of replicas that the simulator's own replica moves (`mover`) have created.
@@ -107,10 +107,10 @@ impl World {
             timestamp_clients: ts_clients,
             txn_clients,
             calls: 0,
-            joining: None,
+            joining_dir_id: None,
             added_processes: 0,
             candidates: BTreeSet::new(),
-            known: BTreeSet::new(),
+            all_node_ids: BTreeSet::new(),
             restarted_after_removal: BTreeSet::new(),
             created_replicas: 0,
             planned_merges: Vec::new(),
@@ -141,10 +141,10 @@ impl World {
             rate: self.cx.random_in(random_stream, self.cx.settings.rates),
             origin: self.cx.random_in(random_stream, (1_000 * MS, 1_000_000 * MS)),
         };
-        self.known.insert(node);
+        self.all_node_ids.insert(node);
         self.processes.insert(node, Process::new(node, clock));
         let delay = self.cx.random_in(random_stream, (0, within));
-        self.cx.after(delay, SimEvent::Start(node));
+        self.cx.schedule_after(delay, SimEvent::Start(node));
     }
 
     fn step(&mut self) {
@@ -158,8 +158,8 @@ impl World {
         self.stage_files();
         self.run_consistency_checks();
         self.compare_leases();
-        self.cx.checks.merged_with_all_logs(|node| Some(&self.processes.get(&node)?.disk));
-        while let Some(node) = self.cx.ended.pop() {
+        self.cx.checks.check_logs_of_merged_regions(|node| Some(&self.processes.get(&node)?.disk));
+        while let Some(node) = self.cx.pending_stops.pop() {
             self.end(node);
         }
         if !self.cx.stale_locks.is_empty() {
@@ -169,8 +169,8 @@ impl World {
             match error {
                 EngineError::Fatal { .. } | EngineError::Full { .. } => {
                     self.cx.note(format_args!("{node} stops: {error}"));
-                    let down = self.cx.random_in(StreamId::Disk(node), (5 * MS, 1_000 * MS));
-                    self.kill(node, down);
+                    let downtime = self.cx.random_in(StreamId::Disk(node), (5 * MS, 1_000 * MS));
+                    self.kill(node, downtime);
                 }
                 error => self.cx.checks.fail(|| format!("{node}: {error}")),
             }
@@ -184,7 +184,7 @@ impl World {
         if self.restarted_after_removal.insert(node) {
             process.crash(&mut self.cx);
             let after = self.cx.random_in(StreamId::Process(node), (MS, 1_000 * MS));
-            self.cx.after(after, SimEvent::Start(node));
+            self.cx.schedule_after(after, SimEvent::Start(node));
         } else {
             self.remove(node);
         }
@@ -200,7 +200,7 @@ impl World {
     fn lose_permanently(&mut self, node: NodeId) {
         self.cx.note(format_args!("{node} is lost permanently"));
         self.remove(node);
-        self.cx.checks.lost(node);
+        self.cx.checks.record_lost(node);
     }
 
     fn dispatch_event(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
@@ -216,7 +216,7 @@ impl World {
             SimEvent::StreamBroken { node, .. } => {
                 (*node, self.processes.get(node).map_or(0, |process| process.run_number))
             }
-            SimEvent::Packet(_) => return self.packet(event),
+            SimEvent::Packet(_) => return self.deliver_packet(event),
             SimEvent::Start(node) => return self.start(*node),
             SimEvent::Client { client, wake } => {
                 let client = &mut self.clients[*client as usize - 1];
@@ -232,7 +232,7 @@ impl World {
                 return Ok(());
             }
             SimEvent::Nemesis => {
-                self.nemesis();
+                self.run_nemesis();
                 return Ok(());
             }
             SimEvent::Move => {
@@ -256,33 +256,33 @@ impl World {
         }
         if cx.now() < process.paused_until {
             let rest = process.paused_until - cx.now();
-            cx.after(rest, event);
+            cx.schedule_after(rest, event);
             return Ok(());
         }
         let result = match event {
-            SimEvent::Turn { worker, number, .. } => process.turn(worker, number, cx),
+            SimEvent::Turn { worker, number, .. } => process.run_turn(worker, number, cx),
             SimEvent::DiskJob { worker, lane, .. } => process.advance_job(worker, lane, cx),
             SimEvent::SendHeartbeats { .. } => {
                 process.send_heartbeats(cx);
                 Ok(())
             }
             SimEvent::ConnectionBroken { to, .. } => {
-                process.unreachable(to, cx);
+                process.on_unreachable(to, cx);
                 Ok(())
             }
             SimEvent::Job { job, .. } => {
                 process.with_role(cx, |role, host| match role {
-                    SimRole::Store(store) => store.job(job, host),
-                    SimRole::Member(member) => member.job(job, host),
+                    SimRole::Store(store) => store.run_job(job, host),
+                    SimRole::Member(member) => member.run_job(job, host),
                 });
                 Ok(())
             }
             SimEvent::Tick { .. } => {
                 process.tick(cx);
                 let repaired = process.with_store(cx, StoreRole::repair).unwrap_or(Ok(()));
-                repaired.and_then(|()| process.expire(cx))
+                repaired.and_then(|()| process.expire_partial_snapshots(cx))
             }
-            SimEvent::Transfer { step, .. } => process.transfer(step, cx),
+            SimEvent::Transfer { step, .. } => process.run_transfer_step(step, cx),
             SimEvent::StreamBroken { call, .. } => process.on_stream_broken(call, cx),
             SimEvent::Packet(_)
             | SimEvent::Start(_)

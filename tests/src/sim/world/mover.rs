@@ -1,8 +1,9 @@
-//! Moves replicas: each poll inspects a region on its leader and orders one step.
+//! The *mover*, with which the simulator moves replicas itself. Each poll inspects a region on its
+//! leader and orders one step.
 //!
 //! During the fault phase the steps are random, including invalid ones that stores must reject.
-//! After healing it only repairs: it leaves joint configurations and replaces replicas on lost
-//! stores.
+//! After the faults are healed, the mover only repairs: it completes joint configurations and
+//! replaces replicas on lost stores.
 
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ const HEALED_INTERVAL: u64 = 100 * MS;
 impl World {
     /// Runs one poll and schedules the next.
     pub(super) fn move_replicas(&mut self) {
-        if !self.cx.settings.moving() {
+        if !self.cx.settings.moves_replicas() {
             return;
         }
         let faulty = self.cx.net.faulty;
@@ -41,7 +42,7 @@ impl World {
         } else {
             HEALED_INTERVAL
         };
-        self.cx.after(next, SimEvent::Move);
+        self.cx.schedule_after(next, SimEvent::Move);
         let regions: Vec<RegionId> = self.cx.checks.regions().map(|region| region.id).collect();
         let chosen = if faulty { vec![self.choose(&regions)] } else { regions };
         for id in chosen {
@@ -95,7 +96,7 @@ impl World {
     fn ask_for_move(&mut self, id: RegionId) {
         let Some((_, region)) = self.region_at_leader(id) else { return };
         let from = self.choose(&region.peers).store;
-        let spare = self.spare(&region);
+        let spare = self.spare_stores(&region);
         let (add_store_id, remove_store_id) = match self.cx.random_in(StreamId::Mover, (0, 5)) {
             0..=2 if !spare.is_empty() => (self.choose(&spare).0, from.0),
             3 | 4 if !spare.is_empty() => (self.choose(&spare).0, 0),
@@ -107,7 +108,7 @@ impl World {
     }
 
     /// Returns the remaining stores that have no replica of the region.
-    pub(super) fn spare(&self, region: &Region) -> Vec<StoreId> {
+    pub(super) fn spare_stores(&self, region: &Region) -> Vec<StoreId> {
         let stores = self.store_nodes().into_iter().map(StoreId::from);
         stores.filter(|store| region.peer_on(*store).is_none()).collect()
     }
@@ -168,7 +169,7 @@ impl World {
     }
 
     fn add_learner(&mut self, region: &Region) -> Option<Change> {
-        let spare = self.spare(region);
+        let spare = self.spare_stores(region);
         if spare.is_empty() {
             return None;
         }
@@ -186,7 +187,7 @@ impl World {
 
     /// Sends destroy orders to a random subset of the stores with a removed replica of the region.
     fn destroy_stale_replicas(&mut self, id: RegionId) {
-        let Some(newest) = self.cx.checks.newest(id).cloned() else { return };
+        let Some(newest) = self.cx.checks.newest_region(id).cloned() else { return };
         let hosts = self.stores().filter_map(|it| Some((it.id, it.directory.get(id)?.peer())));
         let stale_replicas: Vec<_> =
             hosts.filter(|(_, peer)| newest.peer(*peer).is_none()).collect();

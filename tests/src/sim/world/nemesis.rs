@@ -36,19 +36,19 @@ pub(super) type Action = fn(&mut World);
 
 impl World {
     /// Injects one fault and schedules the next.
-    pub(super) fn nemesis(&mut self) {
+    pub(super) fn run_nemesis(&mut self) {
         if !self.cx.net.faulty {
             return;
         }
         let next = self.draw(self.cx.settings.nemesis);
-        self.cx.after(next, SimEvent::Nemesis);
+        self.cx.schedule_after(next, SimEvent::Nemesis);
         self.run_weighted(&actions(&self.cx.settings.fault_weights));
     }
 
     /// Runs one action, chosen at random by weight.
     pub(super) fn run_weighted(&mut self, actions: &[(u64, Action)]) {
-        let all: u64 = actions.iter().map(|(weight, _)| weight).sum();
-        let mut at = self.draw((0, all.max(1) - 1));
+        let total_weight: u64 = actions.iter().map(|(weight, _)| weight).sum();
+        let mut at = self.draw((0, total_weight.max(1) - 1));
         for &(weight, act) in actions {
             if at < weight {
                 return act(self);
@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Picks a process for a fault, often the leader of a region that clients use.
-    pub(super) fn victim(&mut self) -> NodeId {
+    pub(super) fn pick_victim(&mut self) -> NodeId {
         let (region, any_node) = (self.random_region(), self.any_node());
         let targets_leader = self.cx.random_bool(StreamId::Nemesis, 0.5);
         let leader = region.filter(|_| targets_leader).and_then(|region| self.leader_of(region.id));
@@ -90,32 +90,32 @@ impl World {
     }
 
     fn kill_process(&mut self) {
-        let (node, down) = (self.victim(), self.draw((5 * MS, 2_500 * MS)));
+        let (node, down) = (self.pick_victim(), self.draw((5 * MS, 2_500 * MS)));
         self.perform(Fault::Kill { node, down });
     }
 
     /// Restarts a store gracefully, with a random drain timeout.
     fn restart_gracefully(&mut self) {
-        let (node, timeout) = (self.victim(), self.draw((50 * MS, 3_000 * MS)));
+        let (node, timeout) = (self.pick_victim(), self.draw((50 * MS, 3_000 * MS)));
         let down = self.draw((5 * MS, 800 * MS));
         self.perform(Fault::Stop { node });
         self.schedule_fault(timeout, Fault::End { node, down });
     }
 
     fn pause_process(&mut self) {
-        let (node, pause) = (self.victim(), self.draw((50 * MS, 2_000 * MS)));
+        let (node, pause) = (self.pick_victim(), self.draw((50 * MS, 2_000 * MS)));
         self.perform(Fault::Pause { node, pause });
     }
 
     fn cut_a_link(&mut self) {
-        let (from, to) = (self.victim(), self.any_node());
+        let (from, to) = (self.pick_victim(), self.any_node());
         self.perform(Fault::Cut { from, to });
         let after = self.draw(CUT_DURATION);
         self.schedule_fault(after, Fault::HealLink { from, to });
     }
 
     fn isolate_process(&mut self) {
-        let node = self.victim();
+        let node = self.pick_victim();
         self.cut_off(node);
     }
 
@@ -178,7 +178,7 @@ impl World {
     }
 
     /// Requests a leader transfer of a random region.
-    fn transfer(&mut self) {
+    fn transfer_random_leader(&mut self) {
         let Some(region) = self.random_region() else { return };
         let (region_id, to_store) = (region.id.0, self.one_of(&region.peers).store.0);
         self.ask_placement(&PdRequest::Transfer(TransferLeaderRequest { region_id, to_store }));
@@ -236,7 +236,7 @@ impl World {
         // healthy only with the `allow_uninitialized_voters` setting. Such a voter may have missed
         // the split that created the region, and placement may not know of that split yet.
         let is_healthy = |it: &Arc<Region>| !is_degraded(it) && self.has_all_replicas(it);
-        self.joining.is_none() && self.cx.checks.regions().all(is_healthy)
+        self.joining_dir_id.is_none() && self.cx.checks.regions().all(is_healthy)
     }
 
     /// Permanently loses a store and adds another to take over its replicas.
@@ -305,18 +305,18 @@ impl World {
 
     /// Interrupts a partly staged snapshot transfer, waiting for one until `until`.
     pub(super) fn interrupt_snapshot(&mut self, until: u64) {
-        let mut calls = Vec::new();
+        let mut streams = Vec::new();
         for process in self.processes.values() {
             let Some(up) = &process.up else { continue };
-            calls.extend(up.receiving.started_streams().map(|call| (call, process.id)));
+            streams.extend(up.receiving.started_streams().map(|call| (call, process.id)));
         }
-        if calls.is_empty() {
+        if streams.is_empty() {
             if self.cx.now() < until {
                 self.schedule_fault(SNAPSHOT_POLL, Fault::InterruptSnapshot { until });
             }
             return;
         }
-        let (call, to) = self.one_of(&calls);
+        let (call, to) = self.one_of(&streams);
         let (kind, down) = (self.draw((0, 5)), self.draw((5 * MS, 800 * MS)));
         match kind {
             0..=2 => self.perform(Fault::Kill { node: to, down }),
@@ -347,7 +347,7 @@ fn actions(weights: &FaultWeights) -> [(u64, Action); 25] {
         (weights.cut, World::cut_a_link),
         (weights.cut_off, World::isolate_process),
         (weights.heal, |world| world.perform(Fault::HealAll)),
-        (weights.transfer, World::transfer),
+        (weights.transfer, World::transfer_random_leader),
         (weights.placement_transfer, World::transfer_placement_leader),
         (weights.split, World::split_at_random_key),
         (weights.blackout, World::blackout),

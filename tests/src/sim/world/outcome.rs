@@ -16,7 +16,7 @@ pub struct SeedOutcome {
     /// Completed client operations.
     pub completed: u64,
     /// Completed stale reads.
-    pub stale: u64,
+    pub stale_reads: u64,
     /// Requests redirected by a store with a stalled disk.
     pub redirected: u64,
     /// Transactional reads that a follower served.
@@ -30,7 +30,7 @@ pub struct SeedOutcome {
     /// Changes that the change feed delivered.
     pub feed_changes: u64,
     /// Old versions that were removed, over all replicas.
-    pub collected: u64,
+    pub collected_versions: u64,
     /// Entries applied over all replicas.
     pub applied: u64,
     /// Elections won.
@@ -46,7 +46,7 @@ pub struct SeedOutcome {
     /// Replicas that were quarantined because of damage.
     pub quarantined: u64,
     /// Consistency checks that compared two or more checksums.
-    pub compared: u64,
+    pub consistency_checks: u64,
     /// Injected divergences that a check found.
     pub divergences: u64,
     /// Snapshots installed.
@@ -66,7 +66,7 @@ pub struct SeedOutcome {
     /// Stores that were removed.
     pub removals: u64,
     /// Stores and placement members that were permanently lost and replaced.
-    pub lost: u64,
+    pub lost_processes: u64,
     /// Voters that joined placement after bootstrap.
     pub joined_voters: u64,
     /// Statistics of the unsafe recovery, if any.
@@ -97,7 +97,7 @@ impl World {
             lines: 0,
             violation: None,
             completed: self.clients.iter().map(|client| client.completed).sum(),
-            stale: self.clients.iter().map(|client| client.stale).sum(),
+            stale_reads: self.clients.iter().map(|client| client.stale_reads).sum(),
             transactions: self.txn_clients.iter().map(TxnClientDriver::committed).sum(),
             client_commit_ts_used: self
                 .txn_clients
@@ -106,7 +106,7 @@ impl World {
                 .sum(),
             deadlocks: self.txn_clients.iter().map(TxnClientDriver::deadlocks).sum(),
             feed_changes: self.txn_clients.iter().map(TxnClientDriver::feed_changes).sum(),
-            collected: checks.promises.collected,
+            collected_versions: checks.txn_guarantees.collected,
             redirected: checks.redirected,
             follower_reads: checks.follower_reads,
             applied: checks.applied,
@@ -116,8 +116,8 @@ impl World {
             load_splits: self.cx.load_splits,
             delayed_writes: self.cx.delayed_writes,
             quarantined: self.cx.quarantined,
-            compared: self.cx.consistency.compared,
-            divergences: self.cx.consistency.found,
+            consistency_checks: self.cx.consistency.compared,
+            divergences: self.cx.consistency.divergences_found,
             installs: checks.installs,
             transfers: checks.transfers,
             merges: checks.merges,
@@ -127,7 +127,7 @@ impl World {
             targeted_faults: checks.targeted_faults,
             configurations: checks.configurations,
             removals: checks.lifecycle.removals(),
-            lost: checks.lifecycle.losses(),
+            lost_processes: checks.lifecycle.losses(),
             recovered: self.recovered,
             joined_voters: self.joined_voters(),
         }

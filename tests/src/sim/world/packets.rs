@@ -14,13 +14,13 @@ use crate::sim::timestamp_client::FIRST_TIMESTAMP_CLIENT;
 use crate::sim::transactor::FIRST_TXN_CLIENT;
 
 impl World {
-    pub(super) fn packet(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
+    pub(super) fn deliver_packet(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
         let SimEvent::Packet(packet) = event else { return Ok(()) };
         let Packet { from, to, .. } = *packet;
         if to.0 >= NEMESIS_NODE {
             match packet.body {
                 Body::PdResponse { reply: PdReply::Joined(joined), .. } => {
-                    self.has_joined(StoreId(joined.store_id));
+                    self.on_store_joined(StoreId(joined.store_id));
                 }
                 Body::PdResponse { reply: PdReply::MemberJoined { member, data_id }, .. } => {
                     self.member_has_joined(member, data_id);
@@ -50,16 +50,16 @@ impl World {
         };
         if self.cx.now() < process.paused_until {
             let rest = process.paused_until - self.cx.now();
-            self.cx.after(rest, SimEvent::Packet(packet));
+            self.cx.schedule_after(rest, SimEvent::Packet(packet));
             return Ok(());
         }
         let cx = &mut self.cx;
-        let is_fenced = process.store().is_some_and(|store| store.known.is_fenced(from));
+        let is_fenced = process.store().is_some_and(|store| store.cluster_cache.is_fenced(from));
         match packet.body {
             Body::Frame(_) | Body::Beat(_) | Body::SnapshotPacket(_) if is_fenced => {
                 self.refuse_connection(*packet);
             }
-            Body::Frame(envelopes) => process.frame(from, envelopes, cx),
+            Body::Frame(envelopes) => process.on_frame(from, envelopes, cx),
             Body::Beat(beat) => process.on_heartbeat(from, &beat, cx),
             Body::SnapshotPacket(snapshot_packet) => {
                 process
@@ -67,7 +67,7 @@ impl World {
                     .map_err(|error| (to, error))?;
             }
             Body::Request(request) => {
-                process.with_store(cx, |store, host| store.request(from, *request, host));
+                process.with_store(cx, |store, host| store.on_raw_request(from, *request, host));
             }
             Body::PdRequest { call, request: req } => process.with_role(cx, |role, host| {
                 if let SimRole::Member(member) = role {
@@ -95,13 +95,13 @@ impl World {
     }
 
     /// Starts a new store that placement has accepted, as if its join response had been lost.
-    fn has_joined(&mut self, store: StoreId) {
+    fn on_store_joined(&mut self, store: StoreId) {
         let node = NodeId::from(store);
         // The response may be for a store that joined earlier.
-        if self.known.contains(&node) {
+        if self.all_node_ids.contains(&node) {
             return;
         }
-        let Some(data_id) = self.joining.take() else { return };
+        let Some(data_id) = self.joining_dir_id.take() else { return };
         self.cx.data_ids.insert(node, data_id);
         self.add(node, 200 * MS);
     }
@@ -157,11 +157,14 @@ impl World {
                 if let Some(process) = self.processes.get_mut(&from)
                     && process.up.is_some()
                 {
-                    process.unreachable(to, &mut self.cx);
+                    process.on_unreachable(to, &mut self.cx);
                 }
             }
             Body::SnapshotPacket(snapshot_packet) => {
-                self.cx.after(0, SimEvent::StreamBroken { node: from, call: snapshot_packet.call });
+                self.cx.schedule_after(
+                    0,
+                    SimEvent::StreamBroken { node: from, call: snapshot_packet.call },
+                );
             }
             Body::Request(request) => {
                 let body =

@@ -17,25 +17,25 @@ impl World {
             ts_client.send_request(&mut self.cx);
         }
         for client in 1..=self.txn_clients.len() as u64 {
-            self.cx.after(1_000 * MS, SimEvent::TxnClient { client, call: 0 });
+            self.cx.schedule_after(1_000 * MS, SimEvent::TxnClient { client, call: 0 });
         }
-        if !self.until(30_000 * MS, "a first write of each client", |world| {
+        if !self.wait_or_fail(30_000 * MS, "a first write of each client", |world| {
             let mut unpinned = world.clients.iter().filter(|client| client.follows_leader());
             unpinned.all(|client| client.written > 0 || client.completed > 20)
         }) {
             return;
         }
         self.cx.net.faulty = true;
-        self.cx.after(0, SimEvent::Nemesis);
-        self.cx.after(0, SimEvent::Move);
-        self.cx.after(0, SimEvent::Merge);
+        self.cx.schedule_after(0, SimEvent::Nemesis);
+        self.cx.schedule_after(0, SimEvent::Move);
+        self.cx.schedule_after(0, SimEvent::Merge);
         if self.cx.settings.down_ms > 0 {
             self.begin_growth();
             self.perform(Fault::Administer);
         }
         self.run_for(self.cx.settings.fault_phase);
         if self.cx.settings.disaster {
-            return self.disaster();
+            return self.run_disaster();
         }
         self.heal();
         // Late packets from cut links can delay elections.
@@ -45,7 +45,7 @@ impl World {
         }
         self.end_transactions();
         // A store that is still shutting down could fail one of the final reads.
-        self.until(20_000 * MS, "graceful shutdowns to finish", |world| {
+        self.wait_or_fail(20_000 * MS, "graceful shutdowns to finish", |world| {
             world.stores().all(|store| !store.is_stopping)
         });
         self.read_all_keys();
@@ -64,14 +64,14 @@ impl World {
     pub(super) fn start_clients(&mut self, after: u64) {
         for (client, it) in (1..).zip(&mut self.clients) {
             it.stopped = false;
-            self.cx.after(after, SimEvent::Client { client, wake: ClientWake::Next });
+            self.cx.schedule_after(after, SimEvent::Client { client, wake: ClientWake::Next });
         }
     }
 
     /// Checks that each client makes progress, then stops the raw clients.
     pub(super) fn check_progress(&mut self) -> bool {
         let before: Vec<u64> = self.clients.iter().map(|client| client.completed).collect();
-        if !self.until(
+        if !self.wait_or_fail(
             20_000 * MS,
             "progress of each client after all faults are healed",
             |world| {
@@ -85,7 +85,7 @@ impl World {
         }
         let before: Vec<u64> =
             self.timestamp_clients.iter().map(|ts_client| ts_client.received).collect();
-        if !self.until(20_000 * MS, "timestamps after all faults are healed", |world| {
+        if !self.wait_or_fail(20_000 * MS, "timestamps after all faults are healed", |world| {
             let mut ts_clients = world.timestamp_clients.iter().zip(&before);
             ts_clients.all(|(ts_client, before)| {
                 !ts_client.follows_leader() || ts_client.received > *before
@@ -96,7 +96,7 @@ impl World {
         for client in &mut self.clients {
             client.stopped = true;
         }
-        self.until(10_000 * MS, "the end of all operations", World::is_idle)
+        self.wait_or_fail(10_000 * MS, "the end of all operations", World::is_idle)
     }
 
     pub(super) fn read_all_keys(&mut self) {
@@ -108,7 +108,7 @@ impl World {
     /// Runs scripted operations on the first client. All must succeed.
     pub(crate) fn run_scripted_ops(&mut self, operations: impl Iterator<Item = ClientOp>) {
         let wanted = self.queue_scripted_ops(operations);
-        self.until(30_000 * MS, "scripted operations to finish", World::is_idle);
+        self.wait_or_fail(30_000 * MS, "scripted operations to finish", World::is_idle);
         let failed = wanted - self.clients[0].completed;
         if failed > 0 {
             self.cx
@@ -121,7 +121,7 @@ impl World {
     /// have once all of them have succeeded.
     pub(super) fn queue_scripted_ops(&mut self, operations: impl Iterator<Item = ClientOp>) -> u64 {
         self.clients[0].scripted_ops = operations.collect();
-        self.cx.after(0, SimEvent::Client { client: 1, wake: ClientWake::Next });
+        self.cx.schedule_after(0, SimEvent::Client { client: 1, wake: ClientWake::Next });
         self.clients[0].completed + self.clients[0].scripted_ops.len() as u64
     }
 
@@ -138,13 +138,13 @@ impl World {
             process.paused_until = process.paused_until.min(now);
             (process.hangs_until, process.full_until) = (0, 0);
             if process.up.is_none() {
-                self.cx.after(0, SimEvent::Start(process.id));
+                self.cx.schedule_after(0, SimEvent::Start(process.id));
             }
         }
     }
 
     /// Like [`World::wait`], but a timeout is a violation.
-    pub(crate) fn until(
+    pub(crate) fn wait_or_fail(
         &mut self,
         within: u64,
         what: &str,
@@ -178,7 +178,7 @@ impl World {
     pub(super) fn check_history(&mut self) {
         let mut history = self.history.history();
         for client in &mut self.clients {
-            history.append(&mut client.reads);
+            history.append(&mut client.extra_history);
         }
         // With a dozen clients on one key, one seed in thousands exceeds the default budget.
         match check_kv_within(&history, 10 * DEFAULT_BUDGET) {

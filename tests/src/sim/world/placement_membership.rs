@@ -121,9 +121,9 @@ impl World {
         let joining_count =
             self.candidates.len() + self.cx.joined_members.keys().filter(is_joining).count();
         let has_members = self.cx.settings.placement_grows && !members.is_empty();
-        let wanted =
+        let needs_member =
             surviving + joining_count < TARGET_MEMBERS || standby_count + joining_count < lost;
-        if has_members && wanted && self.added_processes < MAX_ADDED_PROCESSES {
+        if has_members && needs_member && self.added_processes < MAX_ADDED_PROCESSES {
             self.add_a_member(0);
         }
     }
@@ -141,10 +141,10 @@ impl World {
         if let Some((node, role)) = lost_member {
             return Some(format!("placement has {node} as {role:?}, which is lost"));
         }
-        let other = self.processes.keys().find(|node| {
+        let non_member = self.processes.keys().find(|node| {
             self.cx.is_member(**node) && members.iter().all(|(member, _)| member != *node)
         });
-        if let Some(node) = other {
+        if let Some(node) = non_member {
             return Some(format!("{node} is still running outside placement's group"));
         }
         let voters = members.iter().filter(|(_, role)| *role == Role::Voter).count();
@@ -156,9 +156,9 @@ impl World {
 
     /// Returns the number of voters that joined placement after bootstrap.
     pub(super) fn joined_voters(&self) -> u64 {
-        let votes = |(node, role): &&(NodeId, Role)| {
+        let is_joined_voter = |(node, role): &&(NodeId, Role)| {
             self.cx.joined_members.contains_key(node) && *role == Role::Voter
         };
-        self.placement_members().iter().filter(votes).count() as u64
+        self.placement_members().iter().filter(is_joined_voter).count() as u64
     }
 }

@@ -12,7 +12,7 @@ use super::nemesis::Action;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{ClientOp, PdRequest};
 
-/// Timeout of one step. The scenario continues without a step that times out.
+/// Timeout of one step. If a step times out, the scenario continues with the next one.
 const STEP_TIMEOUT: u64 = 5_000 * MS;
 const POLL_INTERVAL: u64 = 20 * MS;
 /// A downtime too short for failure detection to notice.
@@ -26,7 +26,7 @@ const MAX_WRITES: u64 = 60;
 
 /// The kind of replica that misses its removal.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Removed {
+enum RemovedReplica {
     /// Any existing replica.
     Any,
     /// A learner that has no data yet.
@@ -89,32 +89,37 @@ impl World {
     fn miss_a_removal(&mut self) {
         let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
-        if self.spare(&region).is_empty() {
+        if self.spare_stores(&region).is_empty() {
             self.join_a_store();
-            self.wait(STEP_TIMEOUT, |it| it.joining.is_none());
+            self.wait(STEP_TIMEOUT, |it| it.joining_dir_id.is_none());
         }
-        let (Some(mut store), Some(other)) = (self.spare(&region).pop(), self.split_after(&key))
+        let (Some(mut store), Some(other)) =
+            (self.spare_stores(&region).pop(), self.split_after(&key))
         else {
             return;
         };
         self.run_for(UNDETECTED_ABSENCE);
-        let removed =
-            self.one_of(&[Removed::Any, Removed::Empty, Removed::Learner, Removed::Quiescent]);
+        let removed = self.one_of(&[
+            RemovedReplica::Any,
+            RemovedReplica::Empty,
+            RemovedReplica::Learner,
+            RemovedReplica::Quiescent,
+        ]);
         match removed {
-            Removed::Any => store = self.one_of(&region.peers).store,
-            Removed::Empty => self.join_as_a_learner(region.id, store, false),
-            Removed::Learner | Removed::Quiescent => {
+            RemovedReplica::Any => store = self.one_of(&region.peers).store,
+            RemovedReplica::Empty => self.join_as_a_learner(region.id, store, false),
+            RemovedReplica::Learner | RemovedReplica::Quiescent => {
                 self.join_as_a_learner(other, store, true);
                 self.join_as_a_learner(region.id, store, true);
             }
         }
         self.isolate(store.into());
-        let is_brief = removed == Removed::Quiescent;
+        let is_brief = removed == RemovedReplica::Quiescent;
         let halves = if is_brief { &[region.id][..] } else { &[region.id, other] };
         let is_removed =
             self.repeat_until(if is_brief { UNDETECTED_ABSENCE } else { STEP_TIMEOUT }, |it| {
                 let if_on_store =
-                    |id: &RegionId| it.cx.checks.newest(*id)?.peer_on(store).map(|_| *id);
+                    |id: &RegionId| it.cx.checks.newest_region(*id)?.peer_on(store).map(|_| *id);
                 let still_on_store: Vec<RegionId> = halves.iter().filter_map(if_on_store).collect();
                 still_on_store.iter().for_each(|id| it.order_next_change(*id, false, Some(store)));
                 still_on_store.is_empty()
@@ -155,7 +160,8 @@ impl World {
 
     fn merge_into(&mut self, source: RegionId, target: RegionId) {
         self.repeat_until(STEP_TIMEOUT, |it| {
-            let [source, target] = [source, target].map(|id| it.cx.checks.newest(id).cloned());
+            let [source, target] =
+                [source, target].map(|id| it.cx.checks.newest_region(id).cloned());
             let Some((source, target)) = source.zip(target) else { return true };
             it.plan_merge(&source, &target);
             false
@@ -175,7 +181,7 @@ impl World {
 
     /// Returns the region's voters other than its leader.
     fn followers(&self, id: RegionId) -> Vec<NodeId> {
-        let peers = self.cx.checks.newest(id).into_iter().flat_map(|region| &region.peers);
+        let peers = self.cx.checks.newest_region(id).into_iter().flat_map(|region| &region.peers);
         let voters = peers.filter(|peer| peer.role == Role::Voter).map(|peer| peer.store.into());
         voters.filter(|node| self.leader_of(id) != Some(*node)).collect()
     }
@@ -184,12 +190,13 @@ impl World {
     fn leave_with_a_hung_disk(&mut self) {
         let node = self.one_of(&self.store_nodes());
         let until = self.cx.now() + DRAIN_TIME;
-        self.hang(node, until);
+        self.hang_disk(node, until);
         let store = StoreId::from(node);
         self.repeat_until(DRAIN_TIME, |it| {
-            let leaves = it.leaving().contains(&store) || it.cx.checks.lifecycle.is_fenced(store);
-            (!leaves).then(|| it.decommission_store(store));
-            leaves
+            let is_leaving =
+                it.leaving_stores().contains(&store) || it.cx.checks.lifecycle.is_fenced(store);
+            (!is_leaving).then(|| it.decommission_store(store));
+            is_leaving
         });
         self.run_for(until.saturating_sub(self.cx.now()));
     }
@@ -227,19 +234,19 @@ impl World {
         let mut voters = self.members_with_role(Role::Voter);
         // An initial member does not check its membership, so restart a later one.
         voters.sort_by_key(|node| self.cx.joined_members.contains_key(node));
-        let (&[member, lost, restarted], &[with]) =
+        let (&[member, lost, restarted], &[replacement]) =
             (&voters[..], &self.members_with_role(Role::Learner)[..])
         else {
             return;
         };
-        self.ask_placement(&PdRequest::ReplaceMember { member, with });
-        self.wait(STEP_TIMEOUT, |it| it.members_with_role(Role::IncomingVoter) == [with]);
-        self.isolate(with);
-        self.kill(with, POLL_INTERVAL);
+        self.ask_placement(&PdRequest::ReplaceMember { member, with: replacement });
+        self.wait(STEP_TIMEOUT, |it| it.members_with_role(Role::IncomingVoter) == [replacement]);
+        self.isolate(replacement);
+        self.kill(replacement, POLL_INTERVAL);
         let is_replaced = |it: &World| {
             let known = it.processes.get(&restarted).and_then(|process| process.member());
             let role = |node| known?.state.members().get(&node).map(|it| it.role);
-            role(with) == Some(Role::Voter) && role(lost) == Some(Role::Voter)
+            role(replacement) == Some(Role::Voter) && role(lost) == Some(Role::Voter)
         };
         self.wait(STEP_TIMEOUT / 4, is_replaced);
         if is_replaced(self) {

@@ -15,7 +15,8 @@ use crate::sim::messages::PdRequest;
 const DELAY: u64 = 100 * MS;
 
 impl World {
-    /// Slows down all disks and then a leader's, and lets that one recover.
+    /// Slows down all disks, then only the disk of one store that leads a region, and finally lets
+    /// that disk recover.
     pub(super) fn check_slow_disks(&mut self) {
         let stores = self.store_nodes();
         self.start_clients(0);

@@ -1,7 +1,8 @@
 //! Store removal, loss and addition, and the faults aimed at them.
 //!
-//! Active only if placement schedules and has short timeouts ([`SimSettings::cluster_settings`]).
-//! After healing, every removal must complete, and a removed store must be rejected if it restarts.
+//! Active only if placement's schedulers run and its timeouts are short
+//! ([`SimSettings::cluster_settings`]). After healing, every removal must complete, and a removed
+//! store must be rejected if it restarts.
 //!
 //! [`SimSettings::cluster_settings`]: crate::sim::settings::SimSettings::cluster_settings
 
@@ -38,15 +39,15 @@ impl World {
     }
 
     /// Returns the live stores that are being removed.
-    pub(super) fn leaving(&self) -> Vec<StoreId> {
+    pub(super) fn leaving_stores(&self) -> Vec<StoreId> {
         let stores = self.placement_state().into_iter().flat_map(|state| state.stores().values());
-        let leaves = stores.filter(|store| match store.persisted_state {
+        let leaving = stores.filter(|store| match store.persisted_state {
             PersistedStoreState::Leaving { dead, .. } => !dead,
             PersistedStoreState::Joining
             | PersistedStoreState::Active
             | PersistedStoreState::Left => false,
         });
-        leaves.map(|store| store.id).collect()
+        leaving.map(|store| store.id).collect()
     }
 
     /// Allocates the data directory id of a new process.
@@ -57,13 +58,13 @@ impl World {
 
     /// Adds a store, unless one is already joining.
     pub(super) fn join_a_store(&mut self) {
-        if self.joining.is_none() {
-            self.joining = Some(self.next_data_id());
+        if self.joining_dir_id.is_none() {
+            self.joining_dir_id = Some(self.next_data_id());
             self.perform(Fault::JoinStore);
         }
     }
 
-    /// If placement schedules, sometimes declares a lost store dead before placement does.
+    /// If placement's schedulers run, sometimes declares a lost store dead before placement does.
     pub(super) fn maybe_declare_dead(&mut self, store: StoreId) {
         let down = self.cx.settings.down_ms * MS;
         if self.cx.settings.schedulers_run && self.cx.random_bool(StreamId::Nemesis, 0.5) {
@@ -82,13 +83,13 @@ impl World {
     pub(super) fn decommission_store(&mut self, store: StoreId) {
         match self.usable_stores() <= self.cx.settings.replicas as usize {
             true => self.add_store_if_allowed(),
-            false => self.ask_placement(&PdRequest::RemoveStore(removal(store))),
+            false => self.ask_placement(&PdRequest::RemoveStore(remove_store_request(store))),
         }
     }
 
     /// Returns the number of stores that are neither removed nor being removed.
     fn usable_stores(&self) -> usize {
-        let leaving = self.leaving();
+        let leaving = self.leaving_stores();
         self.unfenced_stores().iter().filter(|store| !leaving.contains(store)).count()
     }
 
@@ -113,15 +114,15 @@ impl World {
             let (node, down) = (self.one_of(&fenced), self.draw((5 * MS, 1_000 * MS)));
             return self.perform(Fault::Kill { node, down });
         }
-        let leaving = self.leaving();
+        let leaving = self.leaving_stores();
         if leaving.is_empty() {
             return self.decommission_random_store();
         }
         let store = self.one_of(&leaving);
-        let (what, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));
-        match what {
+        let (choice, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));
+        match choice {
             0 => {
-                let request = RemoveStoreRequest { cancel: true, ..removal(store) };
+                let request = RemoveStoreRequest { cancel: true, ..remove_store_request(store) };
                 self.ask_placement(&PdRequest::RemoveStore(request));
             }
             1 => self.cut_off(store.into()),
@@ -147,9 +148,9 @@ impl World {
             }
         }
         let is_lost = |store: StoreId| self.cx.checks.lifecycle.is_lost(store.into());
-        let named = self.cx.checks.regions().flat_map(|region| &region.peers);
-        let has_lost = named.map(|peer| peer.store).any(is_lost);
-        let needs_capacity = has_lost || !self.leaving().is_empty();
+        let peers = self.cx.checks.regions().flat_map(|region| &region.peers);
+        let has_lost = peers.map(|peer| peer.store).any(is_lost);
+        let needs_capacity = has_lost || !self.leaving_stores().is_empty();
         if needs_capacity && self.usable_stores() < self.cx.settings.replicas as usize {
             self.add_store_if_allowed();
         }
@@ -164,10 +165,10 @@ impl World {
         if self.placement_state().is_none() {
             return Some("placement has no leader".to_owned());
         }
-        if let Some(data_id) = self.joining {
+        if let Some(data_id) = self.joining_dir_id {
             return Some(format!("the store with data id {data_id} has not joined"));
         }
-        if let Some(store) = self.leaving().first() {
+        if let Some(store) = self.leaving_stores().first() {
             return Some(self.removal_blockers(*store));
         }
         self.fenced_nodes().first().map(|node| format!("{node} was removed but is still running"))
@@ -191,7 +192,7 @@ impl World {
     fn last_decision(&self, region: RegionId) -> String {
         let last =
             self.placement_leader_state().and_then(|leader| leader.history().of(region).last());
-        last.map(|last| format!("; {}: {}", last.by, last.what)).unwrap_or_default()
+        last.map(|last| format!("; {}: {}", last.decided_by, last.description)).unwrap_or_default()
     }
 
     /// Returns the in-memory state of placement's leader.
@@ -201,7 +202,7 @@ impl World {
     }
 
     /// Returns a description if a region has the wrong number of voters for the available stores.
-    pub(super) fn lacks_voters(&self, region: &Region) -> Option<String> {
+    pub(super) fn voter_count_problem(&self, region: &Region) -> Option<String> {
         if self.cx.settings.down_ms == 0 {
             return None;
         }
@@ -218,7 +219,7 @@ impl World {
 }
 
 /// Builds a request to remove a store.
-pub(super) fn removal(store: StoreId) -> RemoveStoreRequest {
+pub(super) fn remove_store_request(store: StoreId) -> RemoveStoreRequest {
     RemoveStoreRequest { store_id: store.0, ..RemoveStoreRequest::default() }
 }
 

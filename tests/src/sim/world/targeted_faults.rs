@@ -22,7 +22,7 @@ use crate::sim::random::{Span, StreamId};
 const STEP_WAIT: Span = (500 * MS, 3_000 * MS);
 const POLL_INTERVAL: u64 = MS;
 /// The delay of a duplicated order.
-const LATE: Span = (0, 250 * MS);
+const LATE_ORDER_DELAY: Span = (0, 250 * MS);
 /// An isolation long enough to miss a message but too short for failure detection.
 const BRIEF_ISOLATION: Span = (20 * MS, 600 * MS);
 /// Number of late duplicates of each merge order.
@@ -41,7 +41,7 @@ impl World {
     pub(super) fn start_targeted_fault(&mut self) {
         let mut steps =
             vec![CriticalStep::PrepareMerge, CriticalStep::CommitMerge, CriticalStep::CommitMerge];
-        if self.cx.settings.moving() {
+        if self.cx.settings.moves_replicas() {
             steps.extend([CriticalStep::EnterJoint, CriticalStep::Remove, CriticalStep::Remove]);
         }
         let step = self.one_of(&steps);
@@ -73,8 +73,9 @@ impl World {
     /// Injects the fault if the step has been ordered, and otherwise polls again.
     pub(super) fn poll_targeted_fault(&mut self, fault: TargetedFault) {
         let mut ordered = self.cx.ordered.iter();
-        let it = ordered.find(|it| it.at >= fault.since && it.step == fault.step).copied();
-        match it {
+        let matching_step =
+            ordered.find(|it| it.at >= fault.since && it.step == fault.step).copied();
+        match matching_step {
             Some(ordered) => self.inject_at_step(ordered),
             None if self.cx.now() < fault.until => {
                 self.schedule_fault(POLL_INTERVAL, Fault::Targeted(fault))
@@ -88,8 +89,8 @@ impl World {
         self.cx.checks.targeted_faults += 1;
         let settings = &self.cx.settings;
         // Time the fault to hit while the command is replicated, persisted or applied.
-        let soon = (0, 2 * settings.delay.1 + settings.sync.1 + settings.apply.1);
-        let soon = self.draw(soon);
+        let delay_span = (0, 2 * settings.delay.1 + settings.sync.1 + settings.apply.1);
+        let delay = self.draw(delay_span);
         let (kind, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));
         match (step, kind) {
             // The store may miss its removal and the destroy order, and return undetected.
@@ -109,20 +110,21 @@ impl World {
                 CriticalStep::PrepareMerge | CriticalStep::CommitMerge | CriticalStep::EnterJoint,
                 4,
             ) => {
-                self.schedule_fault(soon, Fault::CutOff { node });
-                self.schedule_fault(soon + down, Fault::Reconnect { node });
+                self.schedule_fault(delay, Fault::CutOff { node });
+                self.schedule_fault(delay + down, Fault::Reconnect { node });
             }
             (
                 CriticalStep::PrepareMerge | CriticalStep::CommitMerge | CriticalStep::EnterJoint,
                 _,
             ) => {
-                self.schedule_fault(soon, Fault::Kill { node, down });
+                self.schedule_fault(delay, Fault::Kill { node, down });
             }
         }
     }
 
     fn cut_a_follower_off(&mut self, group: RegionId, leader: NodeId) {
-        let peers = self.cx.checks.newest(group).into_iter().flat_map(|region| &region.peers);
+        let peers =
+            self.cx.checks.newest_region(group).into_iter().flat_map(|region| &region.peers);
         let others: Vec<NodeId> =
             peers.map(|peer| peer.store.into()).filter(|node| *node != leader).collect();
         if !others.is_empty() {
@@ -139,8 +141,8 @@ impl World {
         let (region_id, epoch) = (target.0, Some(region.epoch.into()));
         self.order(store, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
         for _ in 0..LATE_ORDERS {
-            let late = self.draw(LATE);
-            self.schedule_fault(late, Fault::LateMergeOrder { source });
+            let delay = self.draw(LATE_ORDER_DELAY);
+            self.schedule_fault(delay, Fault::LateMergeOrder { source });
         }
     }
 
@@ -151,14 +153,14 @@ impl World {
         let Some((region, merging)) = local.merging() else { return };
         let Some(leader) = self.leader_of(merging.target) else { return };
         // A merge may be committed only after all replicas have the source's log.
-        if local.view().lowest_match() < merging.frozen {
+        if local.view().lowest_match() < merging.frozen_index {
             return;
         }
         let step = CommitMergeStep {
             region_id: merging.target.0,
             epoch: Some(merging.target_epoch.into()),
             source: Some(region.as_ref().into()),
-            frozen_index: merging.frozen.0,
+            frozen_index: merging.frozen_index.0,
         };
         self.order(leader.into(), Step::CommitMerge(step));
     }

@@ -1,5 +1,5 @@
-//! Finishes all transactions and checks their history for snapshot isolation, and against the
-//! change feed.
+//! Finishes all transactions, checks their history for snapshot isolation, and compares the change
+//! feed with the committed versions.
 
 use super::World;
 use crate::sim::event_queue::MS;
@@ -21,21 +21,26 @@ impl World {
         if let Some(newest) = newest.filter(|_| self.cx.settings.retention_ms > 0) {
             // The timeout is long because an earlier placement leader's clock may have been ahead,
             // and the safe point advances only once the current leader's clock has caught up.
-            let is_collected = |world: &World| world.cx.checks.promises.collected_up_to >= newest;
-            self.until(120_000 * MS, "GC of the versions from the fault phase", is_collected);
+            let is_collected =
+                |world: &World| world.cx.checks.txn_guarantees.collected_up_to >= newest;
+            self.wait_or_fail(
+                120_000 * MS,
+                "GC of the versions from the fault phase",
+                is_collected,
+            );
         }
         self.txn_clients.iter().for_each(TxnClientDriver::stop);
         // Stop advancing the GC safe point, or regions would never become quiescent.
         self.cx.settings.retention_ms = 0;
         let is_idle = |world: &World| world.txn_clients.iter().all(TxnClientDriver::is_idle);
-        if !self.until(60_000 * MS, "the end of all transactions", is_idle) {
+        if !self.wait_or_fail(60_000 * MS, "the end of all transactions", is_idle) {
             return;
         }
         if let Some(first) =
             self.txn_clients.first_mut().filter(|_| self.cx.settings.single_writers == 0)
         {
             first.sweep(self.cx.settings.accounts, &mut self.cx);
-            self.until(60_000 * MS, "the final read of all accounts", is_idle);
+            self.wait_or_fail(60_000 * MS, "the final read of all accounts", is_idle);
         }
     }
 

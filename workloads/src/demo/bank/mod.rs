@@ -36,8 +36,8 @@ const MIN_TRANSFERS: u64 = 5;
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
     let mut cluster = DemoCluster::start("bank", common, &shape).await?;
-    let names = cluster.records.spread(ACCOUNTS);
-    let bank = BankWorkload::open(cluster.local.cluster().placement(), &names)?;
+    let names = cluster.records.evenly_spaced_keys(ACCOUNTS);
+    let bank = BankWorkload::open(cluster.local.cluster().placement_addresses(), &names)?;
     let accounts = bank.accounts().to_vec();
     wait_for_transfers(&mut cluster, &bank, "the accounts are opened").await?;
     cluster.screen.println(&format!(
@@ -50,10 +50,10 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let stores = cluster.stores();
     let rounds = stores.len() + 1;
     split(&cluster, &accounts, 0, rounds).await?;
-    cluster.balanced().await?;
+    cluster.wait_until_balanced().await?;
     let warm_up_end = cluster.screen.elapsed() + WARM_UP;
     while cluster.screen.elapsed() < warm_up_end {
-        cluster.screen.rows(vec![bank.line()]);
+        cluster.screen.set_rows(vec![bank.progress_line()]);
         cluster.pause().await;
     }
     for (round, name) in (1..).zip(&stores) {
@@ -107,7 +107,7 @@ async fn wait_for_transfers(
     let before = bank.transfers();
     while !bank.transfers().iter().zip(&before).all(|(now, before)| *now >= before + MIN_TRANSFERS)
     {
-        cluster.screen.rows(vec![bank.line()]);
+        cluster.screen.set_rows(vec![bank.progress_line()]);
         bank.check_running()?;
         cluster.check_deadline(what)?;
         cluster.pause().await;
@@ -116,13 +116,14 @@ async fn wait_for_transfers(
 }
 
 fn check_report(outcome: &mut DemoOutcome, report: &Report) {
-    let Report { transfers, lost, audits, wrong, undetermined, failures, p50, p99 } = report;
+    let Report { transfers, lost, audits, violations: wrong, undetermined, failures, p50, p99 } =
+        report;
     outcome.add_measurement(format!("{lost} of {transfers} transfers lost"));
     outcome.add_measurement(format!("{} of {audits} sums wrong", wrong.len()));
     outcome.add_measurement(format!(
         "transfers p50 {} p99 {}",
-        output::time(*p50),
-        output::time(*p99)
+        output::format_duration(*p50),
+        output::format_duration(*p99)
     ));
     if *undetermined > 0 {
         outcome.add_measurement(format!("{undetermined} transfers undetermined"));
@@ -144,7 +145,7 @@ mod tests {
         Report { transfers: 1_000, audits: 100, ..Report::default() }
     }
 
-    fn failed(report: &Report) -> Vec<String> {
+    fn failed_checks(report: &Report) -> Vec<String> {
         let mut outcome = DemoOutcome::default();
         check_report(&mut outcome, report);
         outcome.failed
@@ -152,13 +153,13 @@ mod tests {
 
     #[test]
     fn the_demo_passes_with_no_losses_and_enough_audits() {
-        assert!(failed(&report()).is_empty());
+        assert!(failed_checks(&report()).is_empty());
         let undetermined = Report { undetermined: 2, ..report() };
-        assert!(failed(&undetermined).is_empty());
-        let wrong = vec!["the sum was 1".to_owned()];
-        assert_eq!(failed(&Report { wrong, ..report() }), ["the sum was 1"]);
-        assert_eq!(failed(&Report { lost: 1, ..report() }).len(), 1);
-        assert_eq!(failed(&Report { transfers: 10, ..report() }).len(), 1);
-        assert_eq!(failed(&Report { audits: 10, ..report() }).len(), 1);
+        assert!(failed_checks(&undetermined).is_empty());
+        let violations = vec!["the sum was 1".to_owned()];
+        assert_eq!(failed_checks(&Report { violations, ..report() }), ["the sum was 1"]);
+        assert_eq!(failed_checks(&Report { lost: 1, ..report() }).len(), 1);
+        assert_eq!(failed_checks(&Report { transfers: 10, ..report() }).len(), 1);
+        assert_eq!(failed_checks(&Report { audits: 10, ..report() }).len(), 1);
     }
 }

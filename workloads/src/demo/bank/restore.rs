@@ -29,20 +29,22 @@ const HISTORY_MS: u64 = 3_000;
 pub(in crate::demo) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 1, stores: 3, store_settings: SETTINGS };
     let mut cluster = DemoCluster::start("restore", common, &shape).await?;
-    let bank =
-        BankWorkload::open(cluster.local.cluster().placement(), &cluster.records.spread(ACCOUNTS))?;
+    let bank = BankWorkload::open(
+        cluster.local.cluster().placement_addresses(),
+        &cluster.records.evenly_spaced_keys(ACCOUNTS),
+    )?;
     let accounts = bank.accounts().to_vec();
     wait_for_transfers(&mut cluster, &bank, "the accounts are opened").await?;
     let expected = ACCOUNTS as u64 * workload::DEPOSIT;
     cluster.screen.println(&format!("{ACCOUNTS} accounts hold {expected}; tellers transfer"));
 
     fs::create_dir_all(cluster.dir().join("backups")).map_err(io_failure)?;
-    let mut stream = Subprocess::announced(&cluster, &STREAM)?;
+    let mut stream = Subprocess::show_and_start(&cluster, &STREAM)?;
     let window_start = wait_for_window(&cluster, &mut stream, Timestamp::from_u64(0)).await?;
     cluster.screen.println(&format!("kill -9 {}: the backup stream", stream.child.id()));
     drop(stream);
     split(&cluster, &accounts, 0, 1).await?;
-    let mut stream = Subprocess::announced(&cluster, &STREAM)?;
+    let mut stream = Subprocess::show_and_start(&cluster, &STREAM)?;
     while cluster.placement.timestamp().await?.physical_ms < window_start.physical_ms + HISTORY_MS {
         wait_for_transfers(&mut cluster, &bank, "all tellers transfer").await?;
     }
@@ -52,28 +54,28 @@ pub(in crate::demo) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let mistake = cluster.placement.timestamp().await?;
     let (first, end) = (key::display(&accounts[ACCOUNTS / 2]), workload::ACCOUNTS.1);
     let delete = ["kv", "delete-range", &first, end, "--txn", "--yes"];
-    Subprocess::announced(&cluster, &delete)?.output(&cluster).await?;
+    Subprocess::show_and_start(&cluster, &delete)?.output(&cluster).await?;
     let after = cluster.placement.timestamp().await?;
-    let damaged = balances(&cluster, "", after).await?;
+    let remaining_accounts = balances(&cluster, "", after).await?;
     cluster.screen.println(&format!(
         "a mistake: {} accounts hold {}",
-        damaged.len(),
-        total(&damaged)
+        remaining_accounts.len(),
+        total(&remaining_accounts)
     ));
     wait_for_window(&cluster, &mut stream, after).await?;
 
     let at = Timestamp { physical_ms: mistake.physical_ms - 1_000, ..mistake };
     let time = at.as_u64().to_string();
     let restore = ["backup", "restore", "backups", "--at", &time, "--into-prefix", PREFIX];
-    Subprocess::announced(&cluster, &restore)?.output(&cluster).await?;
+    Subprocess::show_and_start(&cluster, &restore)?.output(&cluster).await?;
     let restored = balances(&cluster, PREFIX, cluster.placement.timestamp().await?).await?;
 
     let mut outcome = DemoOutcome::default();
     outcome.add_measurement(format!("{} transfers", report.transfers));
-    outcome.add_measurement(format!("{} accounts deleted", ACCOUNTS - damaged.len()));
+    outcome.add_measurement(format!("{} accounts deleted", ACCOUNTS - remaining_accounts.len()));
     outcome.add_measurement(format!("{} restored as of 1 s earlier", restored.len()));
     outcome.add_measurement(format!("total {} of {expected}", total(&restored)));
-    outcome.check(damaged.len() < ACCOUNTS, "the mistake deleted nothing");
+    outcome.check(remaining_accounts.len() < ACCOUNTS, "the mistake deleted nothing");
     outcome.check(total(&restored) == expected, "the restored total is wrong");
     outcome.check(
         restored == balances(&cluster, "", at).await?,
@@ -131,7 +133,7 @@ struct Subprocess {
 
 impl Subprocess {
     /// Shows the command line and starts the command.
-    fn announced(cluster: &DemoCluster, arguments: &[&str]) -> CliResult<Self> {
+    fn show_and_start(cluster: &DemoCluster, arguments: &[&str]) -> CliResult<Self> {
         cluster.screen.println(&format!("$ quorate {}", arguments.join(" ")));
         Self::start(cluster, arguments)
     }
@@ -141,7 +143,7 @@ impl Subprocess {
             ["out", "log"].map(|kind| cluster.dir().join(format!("logs/{}.{kind}", arguments[1])));
         let mut command = Command::new(std::env::current_exe().map_err(io_failure)?);
         command.args(arguments).current_dir(cluster.dir()).stdin(Stdio::null());
-        command.env("QUORATE_PLACEMENT", cluster.local.cluster().placement().join(","));
+        command.env("QUORATE_PLACEMENT", cluster.local.cluster().placement_addresses().join(","));
         for variable in ["QUORATE_TLS_CA", "QUORATE_TLS_CERT", "QUORATE_TLS_KEY"] {
             command.env_remove(variable);
         }

@@ -43,7 +43,7 @@ pub(super) struct Report {
     /// Number of audits, each a sum of all accounts.
     pub(super) audits: u64,
     /// Descriptions of the invariant violations found.
-    pub(super) wrong: Vec<String>,
+    pub(super) violations: Vec<String>,
     /// Transfers whose outcome is unknown.
     pub(super) undetermined: u64,
     /// Counts of other failures, by kind.
@@ -61,12 +61,13 @@ struct Shared {
     /// For each teller, the number of acknowledged and of undetermined transfers.
     tellers: Vec<(AtomicU64, AtomicU64)>,
     audits: AtomicU64,
-    wrong: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
     failures: Mutex<BTreeMap<String, u64>>,
     timeline: Mutex<WriteTimeline>,
 }
 
-/// The running bank workload. Dropping it without [`BankWorkload::close`] stops it unchecked.
+/// The running bank workload. Dropping it without [`BankWorkload::close`] stops it and discards the
+/// results.
 pub(super) struct BankWorkload {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<CliResult<Report>>>,
@@ -85,11 +86,11 @@ impl BankWorkload {
             accounts: names.iter().map(account).collect(),
             tellers: (0..TELLERS).map(|_| Default::default()).collect(),
             audits: AtomicU64::new(0),
-            wrong: Mutex::default(),
+            violations: Mutex::default(),
             failures: Mutex::default(),
             timeline: Mutex::new(WriteTimeline::new(TELLERS)),
         });
-        let work = Arc::clone(&shared);
+        let thread_shared = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("bank".to_owned())
             .spawn(move || {
@@ -99,7 +100,7 @@ impl BankWorkload {
                     .map_err(|error| {
                         CliFailure::error(format!("cannot start the bank's runtime: {error}"))
                     })?;
-                runtime.block_on(run(work, placement))
+                runtime.block_on(run(thread_shared, placement))
             })
             .map_err(|error| CliFailure::error(format!("the bank cannot be started: {error}")))?;
         Ok(Self { shared, thread: Some(thread) })
@@ -116,16 +117,16 @@ impl BankWorkload {
     }
 
     /// Returns a one-line progress summary.
-    pub(super) fn line(&self) -> String {
+    pub(super) fn progress_line(&self) -> String {
         let now = self.shared.origin.elapsed();
-        let second = now.saturating_sub(Duration::from_secs(1));
-        let stats = self.shared.timeline.lock().stats(second, now);
+        let one_second_ago = now.saturating_sub(Duration::from_secs(1));
+        let stats = self.shared.timeline.lock().stats(one_second_ago, now);
         format!(
             "{} transfers/s, p99 {}, {} audits, {} wrong",
             output::count(stats.rate),
-            output::time(stats.p99),
+            output::format_duration(stats.p99),
             self.shared.audits.load(Ordering::Relaxed),
-            self.shared.wrong.lock().len()
+            self.shared.violations.lock().len()
         )
     }
 
@@ -174,7 +175,7 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn failed(&self, error: &TxnError) {
+    fn record_failure(&self, error: &TxnError) {
         let kind = match error {
             TxnError::Conflict { .. } => "still a conflict after many attempts".to_owned(),
             TxnError::Blocked { .. } => "blocked by a transaction that did not end".to_owned(),
@@ -190,11 +191,11 @@ impl Shared {
 async fn run(shared: Arc<Shared>, placement: Vec<String>) -> CliResult<Report> {
     let client = Client::connect(&placement, ClientOptions::default()).await?;
     let accounts = &shared.accounts;
-    let opened = client.transaction(|txn| async move {
+    let open_accounts = client.transaction(|txn| async move {
         accounts.iter().try_for_each(|account| txn.put(account.clone(), DEPOSIT.to_string()))
     });
-    if let Err(error) = opened.await {
-        shared.failed(&error);
+    if let Err(error) = open_accounts.await {
+        shared.record_failure(&error);
         return Err(error.into());
     }
     let mut tasks = JoinSet::new();
@@ -218,16 +219,17 @@ async fn transfer(shared: Arc<Shared>, client: Client, teller: usize) {
         let (from, to) = (&shared.accounts[from], &shared.accounts[to]);
         let amount = random.random_range(1..=MAX_AMOUNT);
         let started_at = Instant::now();
-        let done = client.transaction(|txn| async move {
-            let (from_balance, to_balance) = (number(&txn, from).await?, number(&txn, to).await?);
+        let transaction = client.transaction(|txn| async move {
+            let (from_balance, to_balance) =
+                (read_number(&txn, from).await?, read_number(&txn, to).await?);
             // No overdrafts.
             let amount = amount.min(from_balance);
             txn.put(from.clone(), (from_balance - amount).to_string())?;
             txn.put(to.clone(), (to_balance + amount).to_string())?;
-            let count = number(&txn, &counter(teller)).await?;
+            let count = read_number(&txn, &counter(teller)).await?;
             txn.put(counter(teller), (count + 1).to_string())
         });
-        match done.await {
+        match transaction.await {
             Ok(()) => {
                 committed.fetch_add(1, Ordering::Relaxed);
                 let at = shared.origin.elapsed();
@@ -237,7 +239,7 @@ async fn transfer(shared: Arc<Shared>, client: Client, teller: usize) {
                 if error.is_undetermined() {
                     maybe_committed.fetch_add(1, Ordering::Relaxed);
                 } else {
-                    shared.failed(&error);
+                    shared.record_failure(&error);
                 }
             }
         }
@@ -250,10 +252,10 @@ fn counter(teller: usize) -> Bytes {
 }
 
 /// Reads a key as a number. A missing key is 0.
-async fn number(txn: &Transaction, at: &Bytes) -> TxnResult<u64> {
+async fn read_number(txn: &Transaction, at: &Bytes) -> TxnResult<u64> {
     let Some(value) = txn.get(at.clone()).await? else { return Ok(0) };
-    let text = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
-    text.ok_or_else(|| {
+    let parsed = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
+    parsed.ok_or_else(|| {
         let (at, value) = (key::display(at), key::display(&value));
         TxnError::stop(format!("{at} holds {value}, which was never written"))
     })
@@ -278,11 +280,11 @@ async fn sum(shared: &Shared, client: &Client) -> bool {
         Ok((at, found)) => {
             shared.audits.fetch_add(1, Ordering::Relaxed);
             let value = |value: &Bytes| str::from_utf8(value).ok()?.parse::<u64>().ok();
-            let sum: Option<u64> = found.iter().map(|(_, held)| value(held)).sum();
+            let sum: Option<u64> = found.iter().map(|(_, balance)| value(balance)).sum();
             let expected = shared.accounts.len() as u64 * DEPOSIT;
             if sum != Some(expected) || found.len() != shared.accounts.len() {
                 let sum = sum.map_or("a non-numeric value".to_owned(), |sum| sum.to_string());
-                shared.wrong.lock().push(format!(
+                shared.violations.lock().push(format!(
                     "at {} the {} accounts held {sum}, not {expected}",
                     at.as_u64(),
                     found.len()
@@ -291,7 +293,7 @@ async fn sum(shared: &Shared, client: &Client) -> bool {
             true
         }
         Err(error) => {
-            shared.failed(&error);
+            shared.record_failure(&error);
             false
         }
     }
@@ -307,20 +309,20 @@ async fn final_check(shared: &Shared, client: &Client) -> CliResult<Report> {
     for (teller, (committed, maybe_committed)) in shared.tellers.iter().enumerate() {
         let (committed, maybe_committed) =
             (committed.load(Ordering::Relaxed), maybe_committed.load(Ordering::Relaxed));
-        let counted = number(&txn, &counter(teller)).await?;
+        let counted = read_number(&txn, &counter(teller)).await?;
         report.transfers += committed;
         report.undetermined += maybe_committed;
         report.lost += committed.saturating_sub(counted);
         if counted > committed + maybe_committed {
             let message =
                 format!("teller {teller} made {committed} transfers, and {counted} are counted");
-            shared.wrong.lock().push(message);
+            shared.violations.lock().push(message);
         }
     }
     let stats = shared.timeline.lock().stats(Duration::ZERO, shared.origin.elapsed());
     (report.p50, report.p99) = (stats.p50, stats.p99);
     report.audits = shared.audits.load(Ordering::Relaxed);
-    report.wrong = shared.wrong.lock().clone();
+    report.violations = shared.violations.lock().clone();
     report.failures = shared.failures.lock().clone();
     Ok(report)
 }

@@ -81,7 +81,7 @@ pub fn begin(
 ///
 /// # Errors
 /// If a rule forbids the change.
-pub fn partners(
+pub fn voters_leaving_with(
     group: &Group,
     records: &[MemberRecord],
     change: &MemberChange,
@@ -113,7 +113,7 @@ struct ChangeBuilder<'a> {
 impl ChangeBuilder<'_> {
     fn member(&self, node: NodeId) -> Result<&MemberStatus, MemberChangeError> {
         let (name, title) = (self.group.name(node), self.group.title());
-        self.group.on(node).ok_or(MemberChangeError::NotMember(name, title))
+        self.group.member_on(node).ok_or(MemberChangeError::NotMember(name, title))
     }
 
     fn record(&mut self, node: NodeId) -> Option<&mut MemberRecord> {
@@ -131,7 +131,7 @@ impl ChangeBuilder<'_> {
         let is_joining = self.records.iter().any(|record| {
             record.node == node && matches!(record.state, MemberState::Joining { .. })
         });
-        if self.group.on(node).is_some() || is_joining {
+        if self.group.member_on(node).is_some() || is_joining {
             return Err(MemberChangeError::AlreadyMember(
                 self.group.name(node),
                 self.group.title(),
@@ -139,7 +139,7 @@ impl ChangeBuilder<'_> {
         }
         let intent = match role {
             ReplicaRole::Standard => MemberIntent::Vote { replacing: None },
-            ReplicaRole::Analytics => MemberIntent::Learn,
+            ReplicaRole::PermanentLearner => MemberIntent::Learn,
         };
         self.put(MemberRecord::joining(node, intent, self.limits, self.now_ms));
         Ok(())
@@ -156,7 +156,7 @@ impl ChangeBuilder<'_> {
             (false, false) => MemberIntent::Vote { replacing: None },
         };
         let now_ms = self.now_ms;
-        match self.group.on(to).map(|member| member.role) {
+        match self.group.member_on(to).map(|member| member.role) {
             None => self.put(MemberRecord::joining(to, intent, self.limits, now_ms)),
             // A standby learner is the first choice when a voter must be replaced.
             Some(Role::Learner) if is_voter => {
@@ -199,14 +199,14 @@ impl ChangeBuilder<'_> {
             match self.record(node) {
                 Some(record) => record.intent = leave,
                 None => {
-                    let found = MemberRecord::for_existing(
+                    let record = MemberRecord::for_existing(
                         self.group,
                         &old,
                         leave,
                         MemberState::StandbyLearner,
                         self.now_ms,
                     );
-                    self.put(found);
+                    self.put(record);
                 }
             }
             return Ok(());
@@ -232,14 +232,15 @@ impl ChangeBuilder<'_> {
         Ok(())
     }
 
-    /// Chooses the voter to remove along with `with`. Prefers a dead one, then one that is already
-    /// leaving, then one that shares its failure domain with others. Never chooses the leader.
-    fn partner(&self, with: &MemberStatus) -> Result<MemberStatus, MemberChangeError> {
+    /// Chooses the voter to remove along with `departing`. Prefers a dead voter, then one that is
+    /// already leaving, then one that shares its failure domain with others. Never chooses the
+    /// leader.
+    fn partner(&self, departing: &MemberStatus) -> Result<MemberStatus, MemberChangeError> {
         let group = self.group;
         let colocated = |member: &MemberStatus| {
             let shares_domain = |other: &&MemberStatus| {
                 other.peer != member.peer
-                    && other.peer != with.peer
+                    && other.peer != departing.peer
                     && other.domain.iter().any(|label| member.domain.contains(label))
             };
             group.voters().filter(shares_domain).count()
@@ -250,9 +251,9 @@ impl ChangeBuilder<'_> {
             })
         };
         let others = group.voters().filter(|member| {
-            member.peer != with.peer
+            member.peer != departing.peer
                 && Some(member.peer) != group.leader
-                && self.can_demote(&[with.peer, member.peer])
+                && self.can_demote(&[departing.peer, member.peer])
         });
         let best = others.min_by_key(|member| {
             (member.alive, !is_leaving(member), usize::MAX - colocated(member), member.node)
@@ -267,7 +268,7 @@ impl ChangeBuilder<'_> {
     }
 
     fn check_shrink(&self, leaving: &[MemberStatus], force: bool) -> Result<(), MemberChangeError> {
-        let (voters, target) = (self.group.voters().count(), self.group.target);
+        let (voters, target) = (self.group.voters().count(), self.group.target_voters);
         let peers: Vec<PeerId> = leaving.iter().map(|member| member.peer).collect();
         let leaderless = Group { leader: None, ..self.group.clone() };
         check_joint_change(&leaderless, &[], &peers)?;
@@ -282,7 +283,7 @@ impl ChangeBuilder<'_> {
     }
 
     fn promote(&mut self, nodes: &[NodeId]) -> Result<(), MemberChangeError> {
-        let (voters, target) = (self.group.voters().count(), self.group.target);
+        let (voters, target) = (self.group.voters().count(), self.group.target_voters);
         for node in nodes {
             if self.member(*node)?.role != Role::Learner {
                 let (name, title) = (self.group.name(*node), self.group.title());
@@ -320,7 +321,7 @@ impl ChangeBuilder<'_> {
                     }
                 }
                 None => {
-                    let found = MemberRecord::for_existing(
+                    let record = MemberRecord::for_existing(
                         self.group,
                         &member,
                         intent,
@@ -329,7 +330,7 @@ impl ChangeBuilder<'_> {
                     );
                     // The learner has no record, so its intended role is unknown. Keep it as a
                     // learner if the promotion is aborted.
-                    self.put(MemberRecord { former_intent: Some(MemberIntent::Learn), ..found });
+                    self.put(MemberRecord { former_intent: Some(MemberIntent::Learn), ..record });
                 }
             }
         }

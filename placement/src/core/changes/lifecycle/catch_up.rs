@@ -18,7 +18,7 @@ pub struct CatchUpProgress {
     applied: LogIndex,
     snapshot_bytes: u64,
     /// The last seen value of [`MemberStatus::queue`], which changes as the snapshot queue drains.
-    queue: u64,
+    queue_progress: u64,
     /// False before the first report, which does not count as progress.
     observed: bool,
     /// When `matched` was last seen to grow, for the rate.
@@ -43,7 +43,7 @@ impl CatchUpProgress {
             matched: LogIndex(0),
             applied: LogIndex(0),
             snapshot_bytes: 0,
-            queue: 0,
+            queue_progress: 0,
             observed: false,
             sampled_ms: now_ms,
             rate: 0.0,
@@ -101,23 +101,26 @@ impl CatchUpProgress {
             }
             self.sampled_ms = now_ms;
         }
-        let sent = member.snapshot.map_or(0, |(sent, _)| sent);
+        let sent = member.snapshot_progress.map_or(0, |(sent, _)| sent);
         // While the snapshot is queued, movement of the queue counts as progress.
-        let is_snapshot_queued = member.snapshot.is_some_and(|(sent, _)| sent == 0);
+        let is_snapshot_queued = member.snapshot_progress.is_some_and(|(sent, _)| sent == 0);
         let applied = member.applied.unwrap_or(self.applied);
         let unapplied = group.unapplied(member);
-        // A learner with an apply backlog is stalled unless it applies, even if its log grows.
+        // A learner with an apply backlog is stalled unless it applies entries, even if its log
+        // grows.
         let made_progress = match unapplied > limits.max_lag {
             true => applied > self.applied,
             false => matched > self.matched || applied > self.applied,
         };
         let has_advanced = made_progress
             || sent > self.snapshot_bytes
-            || (is_snapshot_queued && self.observed && member.queue != self.queue);
+            || (is_snapshot_queued
+                && self.observed
+                && member.queue_progress != self.queue_progress);
         let is_caught_up = matched.0 > 0
             && matched >= group.last_index
             && unapplied == 0
-            && member.snapshot.is_none();
+            && member.snapshot_progress.is_none();
         self.is_progressing = is_caught_up || (self.observed && has_advanced);
         if has_advanced {
             self.progressed_ms = now_ms;
@@ -128,7 +131,7 @@ impl CatchUpProgress {
         self.matched = matched;
         self.applied = applied;
         self.snapshot_bytes = sent;
-        self.queue = member.queue;
+        self.queue_progress = member.queue_progress;
         self.observed = true;
         match self.unmet_condition(member, group, limits, now_ms) {
             None => {
@@ -150,7 +153,7 @@ impl CatchUpProgress {
         if member.silent_ms > limits.contact_ms {
             return Some(format!("no contact for {} ms", member.silent_ms));
         }
-        if let Some((sent, total)) = member.snapshot {
+        if let Some((sent, total)) = member.snapshot_progress {
             return Some(format!("receiving a snapshot, {sent} of {total} bytes"));
         }
         if matched == 0 || last == 0 {
@@ -179,7 +182,7 @@ impl CatchUpProgress {
     ///
     /// # Errors
     /// A description of the unmet condition.
-    pub(super) fn ready(
+    pub(super) fn check_ready(
         &self,
         member: &MemberStatus,
         group: &Group,

@@ -52,7 +52,7 @@ impl MemberChange {
             MemberChange::Add { to, role } => {
                 let article = match role {
                     ReplicaRole::Standard => "a",
-                    ReplicaRole::Analytics => "an",
+                    ReplicaRole::PermanentLearner => "an",
                 };
                 format!("add {article} {} replica on {}", role.name(), name(*to))
             }

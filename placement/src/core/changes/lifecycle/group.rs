@@ -19,9 +19,9 @@ pub struct MemberStatus {
     /// that case only its log is considered.
     pub applied: Option<LogIndex>,
     /// The bytes sent and the total bytes of a snapshot in flight to the member.
-    pub snapshot: Option<(u64, u64)>,
+    pub snapshot_progress: Option<(u64, u64)>,
     /// A counter that changes whenever the queue in which its snapshot waits advances.
-    pub queue: u64,
+    pub queue_progress: u64,
     /// Time since its last contact with the group's leader or with placement, whichever is longer.
     pub silent_ms: u64,
     /// Whether it counts towards a quorum now: its process is alive and the leader can reach it.
@@ -29,9 +29,9 @@ pub struct MemberStatus {
     /// Whether it is a suitable leader: alive, caught up and not stopping.
     pub can_lead: bool,
     /// Whether its process is leaving the cluster, which makes it a poor leader transfer target.
-    pub leaves: bool,
+    pub is_leaving: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.
-    pub leaders: usize,
+    pub leader_count: usize,
     /// Its failure domain labels, widest first.
     pub domain: Vec<String>,
 }
@@ -50,20 +50,20 @@ pub struct Group {
     /// The commit index from the same report.
     pub committed: LogIndex,
     /// The required number of voters.
-    pub target: usize,
+    pub target_voters: usize,
     /// All voters and learners.
     pub members: Vec<MemberStatus>,
 }
 
 impl Group {
     /// Returns the member on `node`.
-    pub fn on(&self, node: NodeId) -> Option<&MemberStatus> {
+    pub fn member_on(&self, node: NodeId) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.node == node)
     }
 
     /// Returns whether the member on `node` votes in the outgoing or the incoming configuration.
     pub fn votes(&self, node: NodeId) -> bool {
-        self.on(node).is_some_and(|member| member.role != Role::Learner)
+        self.member_on(node).is_some_and(|member| member.role != Role::Learner)
     }
 
     /// Returns the member with this peer id.

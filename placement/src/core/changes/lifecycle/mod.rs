@@ -57,7 +57,7 @@ use std::fmt;
 use quorate_proto::{NodeId, PeerId};
 
 pub use batch::{choose, safe_batch};
-pub use begin::{MemberChangeError, begin, partners};
+pub use begin::{MemberChangeError, begin, voters_leaving_with};
 pub use cancel::cancel;
 pub use catch_up::CatchUpProgress;
 pub use change::{ConfChange, ConfStep, MemberChange, StepResult};
@@ -73,7 +73,7 @@ pub enum ReplicaRole {
     /// It is meant to become a voter.
     Standard,
     /// It remains a learner, for reads, analytics or a remote copy.
-    Analytics,
+    PermanentLearner,
 }
 
 impl ReplicaRole {
@@ -81,7 +81,7 @@ impl ReplicaRole {
     pub const fn name(self) -> &'static str {
         match self {
             ReplicaRole::Standard => "standard",
-            ReplicaRole::Analytics => "analytics",
+            ReplicaRole::PermanentLearner => "analytics",
         }
     }
 }
@@ -108,7 +108,8 @@ pub enum MemberIntent {
 pub enum MemberState {
     /// Being added as a learner; not yet seen in the configuration.
     Joining {
-        /// When the join is rolled back unless it appears in the applied configuration.
+        /// The time at which the join is rolled back, unless the member is in the applied
+        /// configuration.
         deadline_ms: u64,
     },
     /// A learner that is catching up.
@@ -237,7 +238,7 @@ pub struct MemberRecord {
     pub operator: u64,
     /// The `conf_ver` of the first configuration that contained the member; 0 for none. Only its
     /// absence from a later configuration proves its removal; an earlier one is merely stale.
-    pub seen: u64,
+    pub first_conf_ver: u64,
     /// Its catch-up progress, as measured by this placement leader.
     pub catch_up: CatchUpProgress,
 }
@@ -263,7 +264,7 @@ impl MemberRecord {
         now_ms: u64,
     ) -> Self {
         let (peer, seen) = (member.peer, group.conf_ver);
-        Self { peer, seen, ..Self::new(member.node, intent, state, now_ms) }
+        Self { peer, first_conf_ver: seen, ..Self::new(member.node, intent, state, now_ms) }
     }
 
     fn new(node: NodeId, intent: MemberIntent, state: MemberState, now_ms: u64) -> Self {
@@ -280,7 +281,7 @@ impl MemberRecord {
             held: false,
             reason: String::new(),
             operator: 0,
-            seen: 0,
+            first_conf_ver: 0,
             catch_up: CatchUpProgress::new(now_ms),
         }
     }
@@ -288,7 +289,7 @@ impl MemberRecord {
     /// Returns the purpose of the replica.
     pub fn role(&self) -> ReplicaRole {
         match self.intent {
-            MemberIntent::Learn => ReplicaRole::Analytics,
+            MemberIntent::Learn => ReplicaRole::PermanentLearner,
             MemberIntent::Vote { .. } | MemberIntent::Leave { .. } => ReplicaRole::Standard,
         }
     }
@@ -332,7 +333,7 @@ impl MemberRecord {
                 stale,
                 held,
                 operator,
-                seen,
+                first_conf_ver: seen,
             } = *record;
             (
                 node,

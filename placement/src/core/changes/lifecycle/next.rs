@@ -12,8 +12,8 @@ use super::safety::{can_commit, check_joint_change};
 use super::step::LifecycleStep;
 use super::{MemberIntent, MemberRecord, MemberState};
 
-/// Returns the next step for a group that has a leader. Updates the records of the members that it
-/// promotes or makes wait.
+/// Returns the next step for a group that has a leader. Updates the records of the members that are
+/// promoted or have to wait.
 pub(super) fn next(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     if ctx.group.is_joint() {
         return leave_joint(ctx);
@@ -25,7 +25,7 @@ pub(super) fn next(ctx: &mut LifecycleStep<'_>) -> ConfStep {
         };
     }
     let mut wait_reasons = Vec::new();
-    for decide in [removal, swap, promote_learners, demotion, join] {
+    for decide in [plan_removal, plan_swap, promote_learners, plan_demotion, plan_join] {
         match decide(ctx) {
             ConfStep::Nothing => {}
             ConfStep::Wait(why) => wait_reasons.push(why),
@@ -70,7 +70,7 @@ fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -
     // Prefer members that stay in the cluster; a leaving one leads only until it is removed too.
     // Then prefer existing voters to incoming ones, which have only just caught up.
     eligible.sort_by_key(|member| {
-        (member.leaves, member.role != Role::Voter, member.leaders, member.node)
+        (member.is_leaving, member.role != Role::Voter, member.leader_count, member.node)
     });
     match eligible.first() {
         Some(member) => ConfStep::TransferLeader { to: member.node, why: why.to_owned() },
@@ -79,10 +79,10 @@ fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -
 }
 
 /// Removes a learner that is long unreachable (`Zombie`), was asked to leave, or was replaced.
-fn removal(ctx: &mut LifecycleStep<'_>) -> ConfStep {
+fn plan_removal(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     let group = ctx.group;
     let is_leaving = |record: &&MemberRecord| {
-        let Some(member) = group.on(record.node) else { return false };
+        let Some(member) = group.member_on(record.node) else { return false };
         if member.role != Role::Learner {
             return false;
         }
@@ -99,9 +99,10 @@ fn removal(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     }
 }
 
-/// Returns whether the replacement on `node` is a voter, or a caught-up learner that remains one.
+/// Returns whether the replacement on `node` is a voter, or a caught-up learner that will not be
+/// swapped for a voter.
 fn is_replacement_ready(ctx: &LifecycleStep<'_>, node: NodeId) -> bool {
-    let is_voter = ctx.group.on(node).is_some_and(|member| member.role == Role::Voter);
+    let is_voter = ctx.group.member_on(node).is_some_and(|member| member.role == Role::Voter);
     let settled = |record: &MemberRecord| {
         record.node == node
             && !matches!(record.intent, MemberIntent::Vote { replacing: Some(_) })
@@ -122,22 +123,24 @@ fn is_replacement_ready(ctx: &LifecycleStep<'_>, node: NodeId) -> bool {
 }
 
 /// Swaps a ready learner for the voter that it replaces.
-fn swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
+fn plan_swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     let mut wait_step = ConfStep::Nothing;
     for at in 0..ctx.records.len() {
         let record = &ctx.records[at];
         let MemberIntent::Vote { replacing: Some(old) } = record.intent else { continue };
-        let Some(voter) = ctx.group.on(old).filter(|member| member.role == Role::Voter) else {
+        let Some(voter) = ctx.group.member_on(old).filter(|member| member.role == Role::Voter)
+        else {
             // The voter to replace is gone. The learner is now promoted only if the group needs
             // another voter; otherwise it becomes a standby learner.
-            if ctx.group.on(record.node).is_some() {
+            if ctx.group.member_on(record.node).is_some() {
                 ctx.records[at].intent = MemberIntent::Vote { replacing: None };
             }
             continue;
         };
         let Some(ready_ms) = record.state.ready_since().filter(|_| !record.held) else { continue };
         let (node, peer) = (record.node, record.peer);
-        // A sole voter has no transfer target yet, so it transfers in the joint configuration.
+        // A sole voter has no transfer target yet, so it transfers its leadership only after
+        // entering the joint configuration.
         if ctx.group.leader == Some(voter.peer) && ctx.group.voters().count() > 1 {
             let why = format!("{} leads and is about to be replaced", ctx.group.name(old));
             return transfer_leadership(ctx, &[voter.peer], &why);
@@ -161,14 +164,14 @@ fn swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 /// Promotes ready learners so that the number of voters becomes or stays odd.
 fn promote_learners(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     let group = ctx.group;
-    let (voters, target) = (group.voters().count(), group.target);
+    let (voters, target) = (group.voters().count(), group.target_voters);
     let candidates: Vec<(&MemberRecord, &MemberStatus)> = ctx
         .records
         .iter()
         .filter(|record| {
             matches!(record.intent, MemberIntent::Vote { replacing: None }) && !record.held
         })
-        .filter_map(|record| group.on(record.node).map(|member| (record, member)))
+        .filter_map(|record| group.member_on(record.node).map(|member| (record, member)))
         .filter(|(record, member)| {
             member.role == Role::Learner && is_candidate(ctx, record, member)
         })
@@ -196,7 +199,7 @@ fn promote_learners(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 
 fn is_candidate(ctx: &LifecycleStep<'_>, record: &MemberRecord, member: &MemberStatus) -> bool {
     // Re-evaluate a standby learner whenever a voter is needed.
-    let ready = || record.catch_up.ready(member, ctx.group, ctx.limits, ctx.now_ms).is_ok();
+    let ready = || record.catch_up.check_ready(member, ctx.group, ctx.limits, ctx.now_ms).is_ok();
     record.state.ready_since().is_some() || (record.state == MemberState::StandbyLearner && ready())
 }
 
@@ -253,7 +256,7 @@ fn wait_for_partners(ctx: &mut LifecycleStep<'_>, voters: usize, target: usize) 
 
 /// Demotes voters that are to leave or become learners without a replacement. The number of
 /// remaining voters must be odd.
-fn demotion(ctx: &mut LifecycleStep<'_>) -> ConfStep {
+fn plan_demotion(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     let group = ctx.group;
     let is_leaving = |record: &&MemberRecord| match record.intent {
         MemberIntent::Leave { replaced_by: None } | MemberIntent::Learn => !record.held,
@@ -263,7 +266,7 @@ fn demotion(ctx: &mut LifecycleStep<'_>) -> ConfStep {
         .records
         .iter()
         .filter(is_leaving)
-        .filter_map(|record| group.on(record.node))
+        .filter_map(|record| group.member_on(record.node))
         .filter(|member| member.role == Role::Voter)
         .collect();
     if demote.is_empty() {
@@ -281,7 +284,7 @@ fn demotion(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 }
 
 /// Adds the learner that has waited longest to join.
-fn join(ctx: &mut LifecycleStep<'_>) -> ConfStep {
+fn plan_join(ctx: &mut LifecycleStep<'_>) -> ConfStep {
     let is_joining = |record: &&MemberRecord| matches!(record.state, MemberState::Joining { .. });
     let first =
         ctx.records.iter().filter(is_joining).min_by_key(|record| (record.joined_ms, record.node));

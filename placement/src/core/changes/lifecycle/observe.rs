@@ -13,7 +13,7 @@ impl LifecycleStep<'_> {
     pub(super) fn observe(&mut self) {
         let records = std::mem::take(&mut self.records);
         for mut record in records {
-            let member = self.group.on(record.node).cloned();
+            let member = self.group.member_on(record.node).cloned();
             let keep = match member {
                 // The member was removed or its join was aborted, and a new peer is on its node.
                 Some(member)
@@ -23,15 +23,19 @@ impl LifecycleStep<'_> {
                 }
                 Some(member) => {
                     record.peer = member.peer;
-                    if record.seen == 0 {
-                        record.seen = self.group.conf_ver;
+                    if record.first_conf_ver == 0 {
+                        record.first_conf_ver = self.group.conf_ver;
                     }
                     self.observe_present(&mut record, &member);
                     true
                 }
                 // `seen` is the first `conf_ver` that contained the member. Only its absence from a
                 // later configuration proves its removal.
-                None if record.seen != 0 && record.seen >= self.group.conf_ver => true,
+                None if record.first_conf_ver != 0
+                    && record.first_conf_ver >= self.group.conf_ver =>
+                {
+                    true
+                }
                 None => self.observe_absent(&mut record),
             };
             if keep {
@@ -57,7 +61,7 @@ impl LifecycleStep<'_> {
         self.records.retain(|record| {
             !matches!(record.intent, MemberIntent::Leave { replaced_by: Some(_) })
                 || replaced.contains(&record.node)
-                || group.on(record.node).is_none_or(|member| member.role != Role::Voter)
+                || group.member_on(record.node).is_none_or(|member| member.role != Role::Voter)
         });
     }
 
@@ -68,14 +72,14 @@ impl LifecycleStep<'_> {
         for member in group.members.iter().filter(|member| member.role == Role::DemotingVoter) {
             if self.records.iter().all(|record| record.node != member.node) {
                 let leave = MemberIntent::Leave { replaced_by: None };
-                let found = MemberRecord::for_existing(
+                let record = MemberRecord::for_existing(
                     group,
                     member,
                     leave,
                     MemberState::Active,
                     self.now_ms,
                 );
-                self.records.push(found);
+                self.records.push(record);
             }
         }
     }
@@ -173,8 +177,8 @@ impl LifecycleStep<'_> {
             MemberState::Joining { .. } => {
                 record.enter(MemberState::Syncing, String::new(), self.now_ms);
                 self.emit(record.node, "member-joined", Severity::Info, "joined as learner");
-                let at = self.progress(record, member);
-                self.emit(record.node, "member-syncing", Severity::Info, &at);
+                let progress = self.describe_progress(record, member);
+                self.emit(record.node, "member-syncing", Severity::Info, &progress);
             }
             // A delayed `AddLearner` applied after its rollback. A later step removes the learner.
             MemberState::Removed => {}
@@ -225,7 +229,7 @@ fn retention_ms(limits: &LifecycleLimits) -> u64 {
 pub(super) fn extend_retention(record: &mut MemberRecord, limits: &LifecycleLimits, now_ms: u64) {
     let age_ms = now_ms.saturating_sub(record.since_ms);
     if record.state == MemberState::Removed
-        && record.seen == 0
+        && record.first_conf_ver == 0
         && age_ms >= retention_ms(limits) / 2
     {
         record.since_ms = now_ms;

@@ -12,7 +12,7 @@ pub struct Promotion {
     /// The region, or 0 for placement's own group.
     pub region: RegionId,
     /// Number of learners promoted together.
-    pub together: usize,
+    pub learners: usize,
     /// Number of voters afterwards.
     pub voters: usize,
 }
@@ -35,7 +35,7 @@ impl Promotion {
         let (names, rest) = event.text.split_once(" promoted")?;
         let together = names.split('+').count();
         let voters = rest.rsplit_once("voters ")?.1.parse().ok()?;
-        Some(Self { region: RegionId(event.region_id), together, voters })
+        Some(Self { region: RegionId(event.region_id), learners: together, voters })
     }
 }
 
@@ -50,7 +50,7 @@ mod tests {
             Promotion::from_event(&event)
         };
         let promotion =
-            |together, voters| Some(Promotion { region: RegionId(7), together, voters });
+            |together, voters| Some(Promotion { region: RegionId(7), learners: together, voters });
         let pair = Promotion::text("r7 s4+s5", None, 5);
         assert_eq!(parse(Promotion::KIND, pair.clone()), promotion(2, 5));
         assert_eq!(parse("member-ready", pair), None);

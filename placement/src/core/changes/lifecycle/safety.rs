@@ -33,8 +33,8 @@ pub enum UnsafeChange {
 /// Checks a joint change from a non-joint configuration by simulating it. The result must have an
 /// odd number of voters, there must be a live majority before and after, and a change that leaves
 /// dead voters must not reduce fault tolerance. The leader must not be demoted unless it is the
-/// only voter: then no other member can lead until the joint configuration, in which both vote and
-/// leadership is transferred.
+/// only voter. A sole voter has no transfer target, so it transfers leadership after the joint
+/// configuration has made its replacement a voter.
 ///
 /// # Errors
 /// The rule that the change violates.

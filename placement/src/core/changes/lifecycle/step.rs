@@ -19,7 +19,7 @@ pub fn step(
     now_ms: u64,
 ) -> StepResult {
     // The report is stale if a member was already seen in a newer configuration.
-    if records.iter().any(|record| record.seen > group.conf_ver) {
+    if records.iter().any(|record| record.first_conf_ver > group.conf_ver) {
         let next = ConfStep::Wait("its newest configuration is not reported yet".to_owned());
         return StepResult { records: records.to_vec(), next, events: Vec::new() };
     }
@@ -74,7 +74,11 @@ fn check(group: &Group, next: &ConfStep) {
             );
         }
         ConfChange::AddLearner { node, peer } => {
-            assert!(group.on(*node).is_none(), "{}: {node:?} gets a second replica", group.id);
+            assert!(
+                group.member_on(*node).is_none(),
+                "{}: {node:?} gets a second replica",
+                group.id
+            );
             let is_new = peer.0 != 0 && group.peer(*peer).is_none();
             assert!(is_new, "{}: new peer id {peer} is 0 or already in use", group.id);
         }
@@ -115,8 +119,8 @@ impl LifecycleStep<'_> {
     }
 
     fn push_event(&mut self, node: NodeId, kind: &str, severity: Severity, text: String) {
-        let events = PendingEvent::new(severity, kind, text, self.now_ms);
-        self.events.push(events.with_region(self.group.id).with_node(node));
+        let event = PendingEvent::new(severity, kind, text, self.now_ms);
+        self.events.push(event.with_region(self.group.id).with_node(node));
     }
 
     /// Resets members that are no longer chosen for promotion to `Ready`, records the
@@ -129,7 +133,7 @@ impl LifecycleStep<'_> {
         let (group, now_ms) = (self.group, self.now_ms);
         for record in &mut self.records {
             let is_learner =
-                group.on(record.node).is_some_and(|member| member.role == Role::Learner);
+                group.member_on(record.node).is_some_and(|member| member.role == Role::Learner);
             if let MemberState::Promoting { ready_ms } = record.state
                 && is_learner
                 && !chosen.contains(&record.peer)
@@ -137,7 +141,7 @@ impl LifecycleStep<'_> {
                 record.enter(MemberState::Ready { ready_ms }, "not promoted yet", now_ms);
             }
         }
-        let (voters, target) = (group.voters().count(), group.target);
+        let (voters, target) = (group.voters().count(), group.target_voters);
         for node in std::mem::take(&mut self.newly_ready) {
             let is_pairing = |record: &MemberRecord| {
                 record.node == node && matches!(record.state, MemberState::Pairing { .. })
@@ -154,8 +158,8 @@ impl LifecycleStep<'_> {
         });
     }
 
-    pub(super) fn progress(&self, record: &MemberRecord, member: &MemberStatus) -> String {
-        match member.snapshot {
+    pub(super) fn describe_progress(&self, record: &MemberRecord, member: &MemberStatus) -> String {
+        match member.snapshot_progress {
             Some((sent, total)) => format!("syncing, snapshot {sent} of {total} bytes"),
             None => {
                 let (matched, last) = (record.catch_up.matched().0, self.group.last_index.0);
@@ -166,7 +170,7 @@ impl LifecycleStep<'_> {
 
     /// Moves a learner from syncing to ready, and back if it falls behind.
     pub(super) fn update_readiness(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
-        let ready = record.catch_up.ready(member, self.group, self.limits, self.now_ms);
+        let ready = record.catch_up.check_ready(member, self.group, self.limits, self.now_ms);
         if record.catch_up.is_progressing() {
             record.stale = false;
         }

@@ -80,7 +80,7 @@ pub struct EndedOperator {
     /// The operator as it was when it ended, with long messages and keys truncated.
     pub operator: Operator,
     /// Its outcome.
-    pub end: OperatorOutcome,
+    pub outcome: OperatorOutcome,
     /// When it ended, in placement time (the leader's failover-safe clock).
     pub at_ms: u64,
 }
@@ -88,7 +88,7 @@ pub struct EndedOperator {
 impl EndedOperator {
     /// Truncates the record's messages and keys to bound its size.
     pub(super) fn truncated(self) -> Self {
-        let Self { mut operator, end, at_ms } = self;
+        let Self { mut operator, outcome: end, at_ms } = self;
         operator.reason = truncate_message(operator.reason);
         match &mut operator.goal {
             OperatorGoal::Split { keys } => {
@@ -111,7 +111,7 @@ impl EndedOperator {
             | OperatorOutcome::TimedOut
             | OperatorOutcome::Cancelled) => end,
         };
-        Self { operator, end, at_ms }
+        Self { operator, outcome: end, at_ms }
     }
 
     /// Returns the end of its region's backoff, in placement time; `None` if it did not fail.
@@ -119,8 +119,8 @@ impl EndedOperator {
         // A split by load has its own backoff, and must not delay repairs or moves of its region.
         let is_by_load = matches!(self.operator.goal, OperatorGoal::SplitByLoad { .. });
         let backoff =
-            if self.operator.by == BY_EVICTION { EVICTION_BACKOFF } else { FAILURE_BACKOFF };
-        (self.end.is_failure() && !is_by_load).then(|| self.at_ms + millis(backoff))
+            if self.operator.proposer == BY_EVICTION { EVICTION_BACKOFF } else { FAILURE_BACKOFF };
+        (self.outcome.is_failure() && !is_by_load).then(|| self.at_ms + millis(backoff))
     }
 }
 

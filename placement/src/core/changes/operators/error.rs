@@ -60,8 +60,8 @@ pub enum OperatorError {
 }
 
 impl OperatorError {
-    pub(super) fn busy(region: RegionId, with: &Operator) -> Self {
-        OperatorError::Busy { region, operator: with.id, reason: with.reason.clone() }
+    pub(super) fn busy(region: RegionId, running: &Operator) -> Self {
+        OperatorError::Busy { region, operator: running.id, reason: running.reason.clone() }
     }
 }
 

@@ -21,19 +21,19 @@ const MAX_FAILURES: usize = 4_096;
 
 /// The number of consecutive failures of a region on a store, and the end of the backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Failed {
+struct FailureRecord {
     times: u32,
     until_ms: u64,
 }
 
 /// The recent failures, by region and target store.
 #[derive(Debug, Default)]
-pub(super) struct Failures(BTreeMap<(RegionId, StoreId), Failed>);
+pub(super) struct Failures(BTreeMap<(RegionId, StoreId), FailureRecord>);
 
 impl Failures {
     /// Records an operator's outcome. The backoff doubles with each consecutive failure.
-    pub(super) fn ended(&mut self, entry: &EndedOperator) {
-        let EndedOperator { operator, end, at_ms: now_ms } = entry;
+    pub(super) fn record_outcome(&mut self, entry: &EndedOperator) {
+        let EndedOperator { operator, outcome: end, at_ms: now_ms } = entry;
         let (_, Some(to)) = operator.goal.moves_replica() else { return };
         let key = (operator.region, to);
         match end {
@@ -44,9 +44,9 @@ impl Failures {
             OperatorOutcome::TimedOut
             | OperatorOutcome::Refused(_)
             | OperatorOutcome::Failed(_) => {
-                let before = self.0.get(&key).map_or(0, |failed| failed.times);
+                let before = self.0.get(&key).map_or(0, |record| record.times);
                 let until_ms = *now_ms + millis(BACKOFF.delay(before));
-                self.0.insert(key, Failed { times: before.saturating_add(1), until_ms });
+                self.0.insert(key, FailureRecord { times: before.saturating_add(1), until_ms });
                 self.forget(*now_ms);
             }
         }
@@ -54,9 +54,9 @@ impl Failures {
 
     /// Drops entries whose backoff ended at least the maximum backoff ago, resetting their count.
     fn forget(&mut self, now_ms: u64) {
-        self.0.retain(|_, failed| now_ms < failed.until_ms + MAX_BACKOFF_MS);
+        self.0.retain(|_, record| now_ms < record.until_ms + MAX_BACKOFF_MS);
         if self.0.len() > MAX_FAILURES {
-            let first = self.0.iter().min_by_key(|(_, failed)| failed.until_ms);
+            let first = self.0.iter().min_by_key(|(_, record)| record.until_ms);
             if let Some(key) = first.map(|(key, _)| *key) {
                 self.0.remove(&key);
             }
@@ -65,11 +65,11 @@ impl Failures {
 
     /// Returns the entries in backoff, with their failure count and remaining milliseconds.
     pub(super) fn in_backoff(&self, now_ms: u64) -> BTreeMap<(RegionId, StoreId), (u32, u64)> {
-        let remaining_ms = |failed: &Failed| {
-            failed.until_ms.checked_sub(now_ms).filter(|remaining_ms| *remaining_ms > 0)
+        let remaining_ms = |record: &FailureRecord| {
+            record.until_ms.checked_sub(now_ms).filter(|remaining_ms| *remaining_ms > 0)
         };
-        let in_backoff = self.0.iter().filter_map(|(key, failed)| {
-            remaining_ms(failed).map(|backoff_ms| (*key, (failed.times, backoff_ms)))
+        let in_backoff = self.0.iter().filter_map(|(key, record)| {
+            remaining_ms(record).map(|backoff_ms| (*key, (record.times, backoff_ms)))
         });
         in_backoff.collect()
     }

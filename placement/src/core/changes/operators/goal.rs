@@ -82,7 +82,7 @@ impl OperatorGoal {
         }
     }
 
-    /// Returns whether this is a membership change, which the lifecycle drives.
+    /// Returns whether this is a membership change, which the member lifecycle drives.
     pub const fn changes_members(&self) -> bool {
         matches!(self, OperatorGoal::Members(_) | OperatorGoal::LeaveJoint)
     }
@@ -174,7 +174,7 @@ pub struct OperatorCandidate {
     /// The desired end state.
     pub goal: OperatorGoal,
     /// The proposer, such as `replica-checker`, `balance-region` or `request`.
-    pub by: &'static str,
+    pub proposer: &'static str,
     /// Why the operator is proposed, for display to users.
     pub reason: String,
 }

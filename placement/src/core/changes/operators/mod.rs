@@ -2,12 +2,12 @@
 //!
 //! This is the only part of the core that acts on regions. An operator belongs to one region and
 //! has an [`OperatorGoal`]. Its next [`OperatorStep`] is derived from the reported region and sent
-//! to the store that leads the region. It is resent until its effect is reported, another change
-//! supersedes it, or the deadline passes. A store refuses a step if the epoch has changed, so steps
-//! are idempotent.
+//! to the store that leads the region. The step is resent until its effect is reported, another
+//! change supersedes it, or the deadline passes. A store refuses a step if the epoch has changed,
+//! so steps are idempotent.
 //!
-//! Transfers and splits have one step each and are driven here. The lifecycle supplies the steps of
-//! a membership change ([`OperatorController::set_step`]), and
+//! Transfers and splits have one step each and are driven here. The member lifecycle supplies the
+//! steps of a membership change ([`OperatorController::set_step`]), and
 //! [`merge`](crate::core::scheduling::merge) those of a merge, some of which go to the leader of
 //! the target region ([`OperatorController::set_step_at`]).
 //!
@@ -54,8 +54,8 @@ pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout of a whole merge, after which it is rolled back. It is short because the source region
 /// is frozen (not serving) meanwhile; a merge normally takes well under a second.
 pub const MERGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The longest that a merge rollback takes while both regions have healthy leaders. After that it
-/// continues, but raises a critical event.
+/// The longest that a merge rollback takes while both regions have healthy leaders. A rollback that
+/// takes longer continues, but raises a critical event.
 pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum total duration of a membership change, even with progress. It allows for a large region
 /// behind a long snapshot queue, and stops a learner that is slower than the writes.
@@ -90,7 +90,7 @@ pub struct Operator {
     /// The desired end state.
     pub goal: OperatorGoal,
     /// The checker, scheduler or request that proposed it.
-    pub by: String,
+    pub proposer: String,
     /// Why the operator was started, for display to users.
     pub reason: String,
     /// When it started, in placement time (the leader's failover-safe clock).
@@ -102,7 +102,7 @@ pub struct Operator {
 impl Operator {
     /// Returns whether a user requested this operator, rather than a checker or a scheduler.
     pub fn is_requested(&self) -> bool {
-        self.by == BY_REQUEST
+        self.proposer == BY_REQUEST
     }
 }
 
@@ -118,7 +118,7 @@ pub struct OperatorController {
     ended: VecDeque<EndedOperator>,
     outcome_counts: BTreeMap<&'static str, u64>,
     /// Unsent orders to destroy removed replicas, each with the store that hosted the replica.
-    destroys: Vec<(StoreId, Order)>,
+    destroy_orders: Vec<(StoreId, Order)>,
 }
 
 impl OperatorController {
@@ -132,7 +132,7 @@ impl OperatorController {
     ) -> Self {
         let ended: VecDeque<EndedOperator> = ended.into_iter().cloned().collect();
         let mut failures = Failures::default();
-        ended.iter().for_each(|finished| failures.ended(finished));
+        ended.iter().for_each(|finished| failures.record_outcome(finished));
         let backoff = |finished: &EndedOperator| {
             let until_ms = finished.backoff_until_ms().filter(|until_ms| now_ms < *until_ms)?;
             Some((finished.operator.region, until_ms))
@@ -142,7 +142,10 @@ impl OperatorController {
             merge_index.add(operator);
             let mut operator = operator.clone();
             operator.deadline_ms = operator.deadline_ms.max(now_ms + operator.goal.timeout_ms());
-            (operator.region, RunningOperator { ordered: true, ..RunningOperator::new(operator) })
+            (
+                operator.region,
+                RunningOperator { may_have_sent_step: true, ..RunningOperator::new(operator) },
+            )
         };
         Self {
             next_id: term.0 << 32,
@@ -152,7 +155,7 @@ impl OperatorController {
             failures,
             ended,
             outcome_counts: BTreeMap::new(),
-            destroys: Vec::new(),
+            destroy_orders: Vec::new(),
         }
     }
 
@@ -195,7 +198,7 @@ impl OperatorController {
         candidate: OperatorCandidate,
         now_ms: u64,
     ) -> Result<u64, OperatorError> {
-        let OperatorCandidate { region, epoch, goal, by, reason } = candidate;
+        let OperatorCandidate { region, epoch, goal, proposer: by, reason } = candidate;
         match &goal {
             OperatorGoal::MergeInto { target, .. } => self.may_merge(region, *target)?,
             // A frozen region must resume, so neither other merges nor the limit block a rollback.
@@ -213,8 +216,16 @@ impl OperatorController {
         let id = self.allocate_id();
         let deadline_ms = now_ms + goal.timeout_ms();
         let by = by.to_owned();
-        let operator =
-            Operator { id, region, epoch, goal, by, reason, began_ms: now_ms, deadline_ms };
+        let operator = Operator {
+            id,
+            region,
+            epoch,
+            goal,
+            proposer: by,
+            reason,
+            began_ms: now_ms,
+            deadline_ms,
+        };
         self.merge_index.add(&operator);
         // Two operators on one region would invalidate each other's safety checks.
         let other = self.running.insert(region, RunningOperator::new(operator));
@@ -300,11 +311,11 @@ impl OperatorController {
         let Some(RunningOperator { operator, .. }) = self.running.remove(&region) else { return };
         self.merge_index.remove(&operator);
         *self.outcome_counts.entry(end.name()).or_default() += 1;
-        let finished = EndedOperator { operator, end, at_ms: now_ms }.truncated();
+        let finished = EndedOperator { operator, outcome: end, at_ms: now_ms }.truncated();
         if let Some(until_ms) = finished.backoff_until_ms() {
             self.backoffs.insert(region, until_ms);
         }
-        self.failures.ended(&finished);
+        self.failures.record_outcome(&finished);
         if self.ended.len() >= MAX_ENDED {
             self.ended.pop_front();
         }
@@ -356,7 +367,7 @@ impl OperatorController {
         let OperatorGoal::MergeInto { target, start } = running.operator.goal.clone() else {
             return false;
         };
-        if !running.ordered && frozen_for.is_none() {
+        if !running.may_have_sent_step && frozen_for.is_none() {
             return false;
         }
         self.merge_index.remove(&running.operator);
@@ -366,13 +377,13 @@ impl OperatorController {
         operator.reason = format!("{}; {why}", operator.reason);
         operator.deadline_ms = now_ms + operator.goal.timeout_ms();
         self.merge_index.add(&operator);
-        *running = RunningOperator { ordered: true, ..RunningOperator::new(operator) };
+        *running = RunningOperator { may_have_sent_step: true, ..RunningOperator::new(operator) };
         true
     }
 
     /// Restarts the timeout of an operator that made progress, up to [`MAX_CHANGE_DURATION`] after
     /// its start; a merge rollback has no such cap. Returns whether the deadline moved.
-    pub fn extend(&mut self, region: RegionId, now_ms: u64) -> bool {
+    pub fn extend_deadline(&mut self, region: RegionId, now_ms: u64) -> bool {
         let Some(running) = self.running.get_mut(&region) else { return false };
         let operator = &mut running.operator;
         let latest_ms = match matches!(operator.goal, OperatorGoal::RollBackMerge { .. }) {

@@ -11,14 +11,14 @@ pub struct OperatorProgress {
     /// The descriptions of all steps.
     pub steps: Vec<String>,
     /// The number of completed steps.
-    pub done: usize,
+    pub steps_done: usize,
 }
 
 impl OperatorProgress {
     fn push(&mut self, step: String, done: bool) {
         // A step counts as done only if all earlier steps are.
-        if done && self.done == self.steps.len() {
-            self.done += 1;
+        if done && self.steps_done == self.steps.len() {
+            self.steps_done += 1;
         }
         self.steps.push(step);
     }
@@ -83,7 +83,7 @@ pub fn progress(
                     format!("promote {to} with a partner, or keep it on standby"),
                     is_voter(node),
                 ),
-                ReplicaRole::Analytics => {
+                ReplicaRole::PermanentLearner => {
                     progress.push(format!("{to} stays a learner"), synced(node))
                 }
             }
@@ -93,7 +93,7 @@ pub fn progress(
             let was_learner = role(old) == Some(Role::Learner) && !is_voter(new);
             progress.push(format!("add a learner on {to}"), has_replica(new));
             progress.push(format!("sync {to}"), synced(new));
-            if record(new).is_none_or(|record| record.role() != ReplicaRole::Analytics) {
+            if record(new).is_none_or(|record| record.role() != ReplicaRole::PermanentLearner) {
                 let entered = has_joint_role(new) || is_voter(new);
                 progress.push(format!("enter a joint configuration: {to} in, {from} out"), entered);
                 progress

@@ -60,7 +60,7 @@ impl OperatorController {
     }
 
     /// Returns the regions that schedulers must skip: those in an operator or in backoff.
-    pub fn busy(&self, now_ms: u64) -> BTreeSet<RegionId> {
+    pub fn busy_regions(&self, now_ms: u64) -> BTreeSet<RegionId> {
         let backing_off = self.backoffs.iter().filter(|(_, until_ms)| now_ms < **until_ms);
         let regions = self.running.keys().chain(backing_off.map(|(region, _)| region)).copied();
         regions
@@ -70,7 +70,7 @@ impl OperatorController {
 
     /// Returns the (region, store) pairs that are in backoff after a failure to add a replica, with
     /// the number of consecutive failures and the remaining milliseconds.
-    pub fn failed(&self, now_ms: u64) -> BTreeMap<(RegionId, StoreId), (u32, u64)> {
+    pub fn failed_additions(&self, now_ms: u64) -> BTreeMap<(RegionId, StoreId), (u32, u64)> {
         self.failures.in_backoff(now_ms)
     }
 

@@ -22,7 +22,7 @@ pub struct RunningOperator {
     /// The store to which the step was last sent, and when.
     pub(super) sent: Option<(StoreId, u64)>,
     /// Whether this or a previous placement leader may have sent one of the operator's steps.
-    pub(super) ordered: bool,
+    pub(super) may_have_sent_step: bool,
     /// Number of times that the step was refused.
     pub(super) refusals: u32,
     /// The epoch at which `EnterJoint` was last sent, and how many of those sends were not refused.
@@ -47,7 +47,16 @@ impl RunningOperator {
         let step = step.map(|step| (step, operator.epoch));
         let (step_region, waits_for) = (operator.region, String::new());
         let (sent, ordered, refusals, enter_joint_sends) = (None, false, 0, None);
-        Self { operator, waits_for, step, step_region, sent, ordered, refusals, enter_joint_sends }
+        Self {
+            operator,
+            waits_for,
+            step,
+            step_region,
+            sent,
+            may_have_sent_step: ordered,
+            refusals,
+            enter_joint_sends,
+        }
     }
 
     /// Returns the step's epoch if the step enters a joint configuration.
@@ -60,7 +69,7 @@ impl RunningOperator {
     /// Records that the step was sent to `store`.
     pub(super) fn record_sent(&mut self, store: StoreId, now_ms: u64) {
         self.sent = Some((store, now_ms));
-        self.ordered = true;
+        self.may_have_sent_step = true;
         if let Some(epoch) = self.enter_joint_epoch() {
             let before =
                 self.enter_joint_sends.filter(|(at, _)| *at == epoch).map_or(0, |(_, sent)| sent);

@@ -10,7 +10,7 @@ use crate::core::cluster::tree::RegionTree;
 impl OperatorController {
     /// Records that a store refused a step. Returns the region if the caller must abort its
     /// operator as a result.
-    pub fn refused(
+    pub fn record_refusal(
         &mut self,
         id: u64,
         reason: &str,
@@ -44,28 +44,28 @@ impl OperatorController {
         (running.refusals >= MAX_REFUSALS && !must_finish).then_some(region)
     }
 
-    /// Queues an order to destroy a removed replica. It is sent once; a store that misses it finds
-    /// out by querying placement, or when it next lists the replica in a report.
-    pub fn destroy(&mut self, store: StoreId, order: Order) {
+    /// Queues an order to destroy a removed replica. The order is sent once. A store that misses it
+    /// learns of the removal by querying placement, or when it next lists the replica in a report.
+    pub fn queue_destroy(&mut self, store: StoreId, order: Order) {
         let is_duplicate = |(to, queued): &(StoreId, Order)| {
             *to == store && queued.region == order.region && queued.step == order.step
         };
-        if !self.destroys.iter().any(is_duplicate) {
-            self.destroys.push((store, order));
+        if !self.destroy_orders.iter().any(is_duplicate) {
+            self.destroy_orders.push((store, order));
         }
     }
 
     /// Returns the stores that have orders waiting.
-    pub fn due(&self, tree: &RegionTree, now_ms: u64) -> BTreeSet<StoreId> {
-        let led = self.running.values().filter_map(|running| {
+    pub fn stores_with_due_orders(&self, tree: &RegionTree, now_ms: u64) -> BTreeSet<StoreId> {
+        let leaders = self.running.values().filter_map(|running| {
             let leader = tree.get(running.step_region)?.leader?.store;
             running.is_due(leader, now_ms).then_some(leader)
         });
-        led.chain(self.destroys.iter().map(|(store, _)| *store)).collect()
+        leaders.chain(self.destroy_orders.iter().map(|(store, _)| *store)).collect()
     }
 
     /// Returns at most `limit` orders that are due for `store`, and marks them as sent.
-    pub fn send(
+    pub fn take_due_orders(
         &mut self,
         store: StoreId,
         tree: &RegionTree,
@@ -86,19 +86,19 @@ impl OperatorController {
             }
         }
         let mut kept = Vec::new();
-        for (to, order) in self.destroys.drain(..) {
+        for (to, order) in self.destroy_orders.drain(..) {
             if to == store && orders.len() < limit {
                 orders.push(order);
             } else {
                 kept.push((to, order));
             }
         }
-        self.destroys = kept;
+        self.destroy_orders = kept;
         orders
     }
 
     /// Marks a reconnected store's orders for resending: those on the old stream may be lost.
-    pub fn resend(&mut self, store: StoreId) {
+    pub fn mark_for_resend(&mut self, store: StoreId) {
         for running in self.running.values_mut() {
             if running.sent.is_some_and(|(to, _)| to == store) {
                 running.sent = None;

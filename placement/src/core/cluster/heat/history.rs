@@ -51,8 +51,9 @@ pub struct HeatMap {
 impl HeatMap {
     /// Returns the rate per second of the hottest row under ordinary load, or 0 without traffic.
     ///
-    /// This is the lower quartile over the columns with traffic, which ignores a short burst. It is
-    /// at most the peak of the newest three, which ignores a long import once that has ended.
+    /// This is the lower quartile of the peaks of the columns with traffic, so a short burst does
+    /// not affect it. It is capped at the highest peak of the newest three such columns, so a long
+    /// import stops affecting it once other traffic follows.
     pub fn usual_peak(&self) -> f64 {
         let peak = |column: &HeatColumn| {
             let count = column.counts.iter().max().filter(|count| **count > 0)?;
@@ -110,7 +111,7 @@ impl HeatHistory {
     }
 
     /// Returns the number of stored key ranges. Memory use is proportional to it.
-    pub fn spans(&self) -> usize {
+    pub fn span_count(&self) -> usize {
         self.tiers.iter().flat_map(|tier| &tier.buckets).map(|bucket| bucket.spans.len()).sum()
     }
 
@@ -146,7 +147,7 @@ impl HeatHistory {
     }
 
     /// Returns the heat map of `metric` over `period`.
-    pub fn map(&self, period: HeatPeriod, metric: TrafficMetric) -> HeatMap {
+    pub fn heat_map(&self, period: HeatPeriod, metric: TrafficMetric) -> HeatMap {
         let buckets = self.tiers[period as usize].buckets.iter();
         let columns = buckets.map(|bucket| bucket.column(&self.rows, metric)).collect();
         HeatMap { rows: self.rows.clone(), columns }

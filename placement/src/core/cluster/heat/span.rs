@@ -67,7 +67,7 @@ impl From<KeyTraffic> for wire::TrafficCounts {
 /// The traffic within a key range.
 #[derive(Clone, Debug)]
 pub(super) struct HeatSpan {
-    /// Start and end may be equal after key truncation.
+    /// Start and end may be equal, because the heat map truncates long keys.
     pub(super) range: KeyRange,
     /// `None` if the span is the sum of several regions.
     pub(super) region: Option<RegionId>,

@@ -1,4 +1,4 @@
-//! The leader's sums of reported traffic, per region and time window.
+//! The placement leader's sums of reported traffic, per region and time window.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! The last hour of throughput, latency and errors, for the console's charts.
 //!
 //! Every placement member samples the counters of all stores in rounds and keeps its own
-//! [`PerformanceHistory`]. The placement leader takes no part, so a failover has no effect on it.
+//! [`PerformanceHistory`]. The placement leader takes no part, so a failover does not affect the
+//! history.
 //!
 //! A point is the difference between two consecutive samples of one store process, divided by the
 //! time between them on that store's clock. A delayed response therefore distorts no rate, and a

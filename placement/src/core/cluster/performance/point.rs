@@ -1,4 +1,4 @@
-//! One point of the charts, and its computation from pairs of samples.
+//! One point of the console's performance charts, and its computation from pairs of samples.
 
 use quorate_proto::wire::placement::PerformanceSample;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use super::latency::{MergedHistogram, Percentiles};
 pub struct PerformancePoint {
     /// The end of the interval.
     pub at_ms: u64,
-    /// Number of stores that a point of the cluster does not include, for lack of samples.
+    /// In a point for the whole cluster, the number of stores left out for lack of samples.
     pub missing_stores: usize,
     /// Successful reads per second.
     pub reads: f32,

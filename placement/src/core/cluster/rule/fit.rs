@@ -33,11 +33,11 @@ pub struct Fit<'a> {
     /// The rules in order, each with the replicas matched to it.
     pub matched: Vec<(&'a Rule, Vec<Peer>)>,
     /// Voters that no rule needs.
-    pub surplus: Vec<Peer>,
+    pub surplus_voters: Vec<Peer>,
     /// Voters on stores that match no open slot, while a rule still lacks a voter.
     pub misplaced: Vec<Peer>,
     /// Learners that no rule needs.
-    pub spare: Vec<Peer>,
+    pub surplus_learners: Vec<Peer>,
 }
 
 impl<'a> Fit<'a> {
@@ -74,16 +74,16 @@ pub fn fit<'a>(rules: &'a [Rule], peers: &[Peer], labels: &impl Labels) -> Fit<'
             unmatched.push(peers[index]);
         }
     }
-    let matched = rules.iter().zip(peers_by_rule).map(|(rule, peers_by_rule)| {
-        (rule, peers_by_rule.into_iter().map(|index| peers[index]).collect::<Vec<_>>())
+    let matched = rules.iter().zip(peers_by_rule).map(|(rule, indices)| {
+        (rule, indices.into_iter().map(|index| peers[index]).collect::<Vec<_>>())
     });
     let mut fit = Fit { matched: matched.collect(), ..Fit::default() };
     let lacks_voters = fit.lacking_voters() > 0;
     for peer in unmatched {
         match role_of(&peer) {
-            RuleRole::Learners => fit.spare.push(peer),
+            RuleRole::Learners => fit.surplus_learners.push(peer),
             RuleRole::Voters if lacks_voters => fit.misplaced.push(peer),
-            RuleRole::Voters => fit.surplus.push(peer),
+            RuleRole::Voters => fit.surplus_voters.push(peer),
         }
     }
     fit

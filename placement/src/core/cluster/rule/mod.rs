@@ -127,7 +127,7 @@ struct RuleSegment {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleSet {
     /// The rules as the user gave them.
-    given: Vec<Rule>,
+    user_rules: Vec<Rule>,
     /// In key order; the first starts at the empty key.
     segments: Vec<RuleSegment>,
 }
@@ -175,12 +175,12 @@ impl RuleSet {
                 segments.push(RuleSegment { start, rules });
             }
         }
-        Ok(Self { given, segments })
+        Ok(Self { user_rules: given, segments })
     }
 
     /// Returns the rules as the user gave them, without the default from `replicas`.
-    pub fn given(&self) -> &[Rule] {
-        &self.given
+    pub fn user_rules(&self) -> &[Rule] {
+        &self.user_rules
     }
 
     /// Returns the rules that govern a key, voter rules first. Never empty.

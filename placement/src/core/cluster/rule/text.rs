@@ -38,7 +38,7 @@ impl RuleSet {
 
 impl fmt::Display for RuleSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, rule) in self.given().iter().enumerate() {
+        for (index, rule) in self.user_rules().iter().enumerate() {
             let separator = if index == 0 { "" } else { "; " };
             write!(f, "{separator}{rule}")?;
         }
@@ -114,14 +114,14 @@ fn read_condition(text: &str) -> Result<Condition, String> {
         name => Err(format!("{name:?} is not a valid label name")),
     };
     let values = |values: &str| {
-        let mut read = BTreeSet::new();
+        let mut set = BTreeSet::new();
         for value in values.split('|').map(str::trim) {
             if !is_label_name(value) {
                 return Err(format!("{value:?} is not a valid label value"));
             }
-            read.insert(value.to_owned());
+            set.insert(value.to_owned());
         }
-        Ok(read)
+        Ok(set)
     };
     if let Some((label, listed)) = text.split_once("!=") {
         Ok(Condition::NotIn(name(label)?, values(listed)?))

@@ -1,4 +1,5 @@
-//! Finds the placement rules that the cluster's stores cannot satisfy, however replicas are moved.
+//! Finds the placement rules that the cluster's stores cannot satisfy, no matter how replicas are
+//! moved.
 
 use std::collections::BTreeMap;
 

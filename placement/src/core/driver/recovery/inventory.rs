@@ -64,14 +64,14 @@ impl<'a> Inventory<'a> {
     ) -> Result<Self, InvalidRegion> {
         let mut inventory = Self::default();
         let mut claims = Vec::new();
-        for all in surveys {
-            let store = StoreId(all.store_id);
+        for store_survey in surveys {
+            let store = StoreId(store_survey.store_id);
             let replica_key =
                 |it: &ReplicaId| ((store, RegionId(it.region_id)), PeerId(it.peer_id));
             inventory.stores.insert(store);
-            inventory.uninitialized.extend(all.uninitialized.iter().map(replica_key));
-            inventory.tombstones.extend(all.tombstones.iter().map(replica_key));
-            for survey in &all.replicas {
+            inventory.uninitialized.extend(store_survey.uninitialized.iter().map(replica_key));
+            inventory.tombstones.extend(store_survey.tombstones.iter().map(replica_key));
+            for survey in &store_survey.replicas {
                 let replica = inventory.replicas.len();
                 let claim = |claimed: &Region, by_merge| {
                     (
@@ -199,7 +199,7 @@ impl<'a> Inventory<'a> {
     }
 
     /// Returns the replica with the newest data for segment `at`.
-    pub(super) fn best(&self, at: usize) -> Option<usize> {
+    pub(super) fn best_replica(&self, at: usize) -> Option<usize> {
         let latest = self.claims[at].iter().max_by_key(|claim| (claim.version, claim.by_merge))?;
         let region = self.replicas[latest.replica].region.id;
         let holders = self.holders(at..at + 1).filter(|it| self.replicas[*it].region.id == region);
@@ -239,7 +239,9 @@ impl<'a> Inventory<'a> {
         peers.retain(|(_, region), _| !self.is_live(*region));
         for id in regions {
             let route = self.routes.get(id).map(|(region, _)| region);
-            for peer in self.of(*id).map(|it| &it.region).chain(route).flat_map(|it| &it.peers) {
+            for peer in
+                self.replicas_of(*id).map(|it| &it.region).chain(route).flat_map(|it| &it.peers)
+            {
                 let highest = peers.entry((peer.store, *id)).or_default();
                 *highest = peer.id.max(*highest);
             }
@@ -263,16 +265,17 @@ impl<'a> Inventory<'a> {
     }
 
     pub(super) fn replica(&self, region: RegionId, store: StoreId) -> Option<&Survivor<'a>> {
-        self.of(region).find(|replica| replica.store == store)
+        self.replicas_of(region).find(|replica| replica.store == store)
     }
 
-    fn of(&self, region: RegionId) -> impl Iterator<Item = &Survivor<'a>> {
+    fn replicas_of(&self, region: RegionId) -> impl Iterator<Item = &Survivor<'a>> {
         self.by_region.get(&region).into_iter().flatten().map(|it| &self.replicas[*it])
     }
 
     fn newest(&self, region: RegionId) -> &Survivor<'a> {
-        let newest =
-            self.of(region).max_by_key(|it| (it.region.epoch.version, it.survey.merge_target));
+        let newest = self
+            .replicas_of(region)
+            .max_by_key(|it| (it.region.epoch.version, it.survey.merge_target));
         newest.expect("every inventoried region has a replica")
     }
 
@@ -280,7 +283,7 @@ impl<'a> Inventory<'a> {
         self.routed[at].map(|id| self.routes[&id].1)
     }
 
-    pub(super) fn segments(&self) -> usize {
+    pub(super) fn segment_count(&self) -> usize {
         self.boundaries.len()
     }
 

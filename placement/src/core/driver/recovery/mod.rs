@@ -66,7 +66,7 @@ pub fn plan(
     let emptiest = surveys.iter().min_by_key(|survey| (survey.replicas.len(), survey.store_id));
     let emptiest = StoreId(emptiest.ok_or(RecoveryRefusal::NoStore)?.store_id);
     let epoch = Epoch { conf_ver: 1, version: inventory.highest_version() + VERSION_GAP };
-    let mut orders = StoreOrders { known, orders: BTreeMap::new() };
+    let mut orders = StoreOrders { prepare_response: known, orders: BTreeMap::new() };
     let mut ranges = Vec::new();
     // `replaced`: replicas that a new region replaces on the same store. `stranded`: replicas that
     // hold any key that has lost its quorum.
@@ -90,7 +90,7 @@ pub fn plan(
         });
     }
 
-    let mut ended = BTreeSet::new();
+    let mut retired_regions = BTreeSet::new();
     for (number, replica) in inventory.replicas.iter().enumerate() {
         if inventory.is_live(replica.region.id) {
             continue;
@@ -105,10 +105,10 @@ pub fn plan(
             replaced.contains(&number) || is_needed_for_merge(&inventory, replica, &replaced);
         let round = if is_replaced { RecoveryRound::Create } else { RecoveryRound::CleanUp };
         orders.of(round, replica.store).retire.push(replica.survey.clone());
-        ended.insert(replica.region.id);
+        retired_regions.insert(replica.region.id);
     }
     // `bar` lists the replicas that have no data and must never be initialized.
-    for ((store, region), peer) in inventory.without_data(&ended) {
+    for ((store, region), peer) in inventory.without_data(&retired_regions) {
         let replica = ReplicaId { region_id: region.0, peer_id: peer.0 };
         orders.of(RecoveryRound::Create, store).bar.push(replica);
     }
@@ -172,11 +172,11 @@ type LostSpan = (Range<usize>, Option<usize>);
 
 fn lost_spans(inventory: &Inventory<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {
     let mut spans: Vec<LostSpan> = Vec::new();
-    for at in 0..inventory.segments() {
+    for at in 0..inventory.segment_count() {
         if inventory.is_served(at)? {
             continue;
         }
-        let best = inventory.best(at);
+        let best = inventory.best_replica(at);
         // The sentinel region holds no keys, so an empty region must not span its boundary.
         let is_boundary = best.is_none() && inventory.keys(&(at..at + 1)).start == SENTINEL_START;
         match spans.last_mut() {
@@ -206,13 +206,13 @@ enum RecoveryRound {
 
 /// The recovery orders, in execution order.
 struct StoreOrders<'a> {
-    known: &'a PrepareResponse,
+    prepare_response: &'a PrepareResponse,
     orders: BTreeMap<(RecoveryRound, StoreId), RecoveryOrder>,
 }
 
 impl StoreOrders<'_> {
     fn of(&mut self, round: RecoveryRound, store: StoreId) -> &mut RecoveryOrder {
-        let &PrepareResponse { cluster_id, time_ms, .. } = self.known;
+        let &PrepareResponse { cluster_id, time_ms, .. } = self.prepare_response;
         let empty = RecoveryOrder { cluster_id, store_id: store.0, time_ms, ..Default::default() };
         self.orders.entry((round, store)).or_insert(empty)
     }

@@ -23,10 +23,11 @@ use crate::core::replicated::command::{Command, PlacementMember, labels_from_wir
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::state::{ClusterCounters, ClusterInfo, ClusterState};
 
-/// Number of ids skipped: as many as ten thousand leaders would reserve.
+/// Number of ids that the rebuilt group skips: as many as ten thousand successive placement leaders
+/// would reserve.
 pub const ID_MARGIN: u64 = 10_000_000;
-/// Milliseconds skipped: ten times the maximum by which issued timestamps can exceed the last
-/// clock reading that the leader sent to the stores.
+/// Milliseconds that the rebuilt group's timestamps skip: ten times the maximum by which issued
+/// timestamps can exceed the last clock reading that the leader sent to the stores.
 pub const TIME_MARGIN_MS: u64 = 30_000;
 /// Bytes of a former member's log that are replayed per batch.
 const REPLAY_BYTES: usize = 1 << 20;
@@ -79,8 +80,8 @@ impl SurvivingState {
         &self.state
     }
 
-    /// Returns every store known to the member or a surveyed store. A store counts as removed if
-    /// any source reports it as removed.
+    /// Returns every store known to the former member or a surveyed store. A store counts as
+    /// removed if any source reports it as removed.
     pub fn stores(&self, surveys: &[StoreSurvey]) -> BTreeMap<StoreId, StoreInfo> {
         let known = self.state.stores().iter();
         let mut stores: BTreeMap<_, _> = known.map(|(id, it)| (*id, it.as_ref().clone())).collect();
@@ -176,7 +177,7 @@ impl SurvivingState {
             StoredRecord::Cluster(cluster),
             StoredRecord::Counters(counters),
             // The cluster is bootstrapped, so no store may create the first regions again.
-            StoredRecord::Initial(Vec::new()),
+            StoredRecord::InitialRegions(Vec::new()),
             StoredRecord::Member(member.clone()),
             StoredRecord::Event(ClusterEvent { sequence, content, term: Term(0), number: 0 }),
         ];
@@ -196,7 +197,8 @@ fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> 
                 return;
             }
         }
-        if !matches!(record, R::Member(_) | R::Candidate(_) | R::Operator(_) | R::Ended(..)) {
+        if !matches!(record, R::Member(_) | R::Candidate(_) | R::Operator(_) | R::EndedOperator(..))
+        {
             kept.push(record);
         }
     })?;

@@ -44,7 +44,7 @@ impl LeaderContext<'_> {
                 leader: member.id == me,
                 learner: !member.votes(),
                 healthy: !self.stalled.contains(&member.id)
-                    && raft_progress.silent().all(|id| id != member.id),
+                    && raft_progress.silent_members().all(|id| id != member.id),
             });
         let cluster = state.cluster();
         let mut conditions = leader.conditions(now);
@@ -67,7 +67,7 @@ impl LeaderContext<'_> {
             operators: u32::try_from(leader.operators().iter().count()).unwrap_or(u32::MAX),
             missing_stores: state.missing_stores(),
             operations_per_second: counts.operations_per_second,
-            stopped: counts.stopped,
+            stopped: counts.long_frozen,
             without_quorum: counts.without_quorum,
             collection,
             conditions,
@@ -93,7 +93,7 @@ fn last_report(store: StoreId, contact: &StoreContact) -> wire::StoreReport {
 impl LeaderRequest for wire::MembersRequest {
     type Response = wire::MembersResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let mut members = Vec::new();
         if self.region_id == 0 {
             members.extend(explain::placement_members(ctx.leader, ctx.state, &ctx.raft_progress()));
@@ -109,7 +109,7 @@ impl LeaderRequest for wire::MembersRequest {
 impl LeaderRequest for wire::SchedulersRequest {
     type Response = wire::SchedulersResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let schedulers = explain::schedulers(ctx.leader, ctx.state);
         Ok(RequestStep::Response(wire::SchedulersResponse { schedulers }))
     }
@@ -129,7 +129,7 @@ fn check_scheduler(ctx: &LeaderContext<'_>, name: &str) -> Result<(), PlacementR
 impl LeaderRequest for wire::SetSchedulerRequest {
     type Response = wire::SetSchedulerResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         check_scheduler(ctx, &self.name)?;
         let mut paused = ctx.state.settings().paused_schedulers();
         match self.paused {
@@ -145,27 +145,27 @@ impl LeaderRequest for wire::SetSchedulerRequest {
 impl LeaderRequest for wire::RemoveStoreRequest {
     type Response = wire::RemoveStoreResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let wire::RemoveStoreRequest { store_id, cancel, dead, with_store_id } = *self;
-        let (store, with, now) = (StoreId(store_id), StoreId(with_store_id), ctx.at.now);
-        if with != StoreId(0) && (cancel || !dead) {
+        let (store, replacement, now) = (StoreId(store_id), StoreId(with_store_id), ctx.at.now);
+        if replacement != StoreId(0) && (cancel || !dead) {
             let message = "with_store_id names the replacement for a dead store: set `dead`, \
                          and not `cancel`";
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
-        let Replacement { command, replicas, elsewhere } = match with {
+        let Replacement { command, replicas, ineligible_regions: elsewhere } = match replacement {
             StoreId(0) => {
                 let removed = ctx.leader.remove_store(ctx.state, store, cancel, dead, now)?;
                 let (command, replicas) = removed;
-                Replacement { command, replicas, elsewhere: Vec::new() }
+                Replacement { command, replicas, ineligible_regions: Vec::new() }
             }
-            with => ctx.leader.replace_store(ctx.state, store, with, now)?,
+            replacement => ctx.leader.replace_store(ctx.state, store, replacement, now)?,
         };
-        tracing::info!(%store, cancel, dead, with = with.0, replicas, "store removal or its cancellation requested");
+        tracing::info!(%store, cancel, dead, with = replacement.0, replicas, "store removal or its cancellation requested");
         // The number of voters that cannot move to the replacement store.
         let not_to_it = elsewhere.len() as u64;
         let why = elsewhere.iter().take(MAX_REASONS);
-        let why = why.map(|(region, why)| format!("{region}: {with} {why}")).collect();
+        let why = why.map(|(region, why)| format!("{region}: {replacement} {why}")).collect();
         Ok(RequestStep::ProposeThenRespond(
             command,
             wire::RemoveStoreResponse { replicas, not_to_it, why },
@@ -176,7 +176,7 @@ impl LeaderRequest for wire::RemoveStoreRequest {
 impl LeaderRequest for wire::SettingsRequest {
     type Response = wire::SettingsResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         Ok(RequestStep::Response(wire::SettingsResponse { settings: explain::settings(ctx.state) }))
     }
 }
@@ -184,7 +184,7 @@ impl LeaderRequest for wire::SettingsRequest {
 impl LeaderRequest for wire::ChangeSettingsRequest {
     type Response = wire::SettingsResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let change = |set: &wire::Setting| {
             Ok((set.name.clone(), settings::find(&set.name)?.parse(&set.value)?))
         };
@@ -204,11 +204,15 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
         Ok(RequestStep::Propose(Command::ChangeSettings(changes)))
     }
 
-    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn on_applied(
+        &mut self,
+        _: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
         tracing::info!(changes = ?self.settings, "settings changed");
         // Apply the settings now, so that the next status already reflects new placement rules.
         ctx.leader.apply_settings(ctx.state);
-        wire::SettingsRequest {}.response(ctx)
+        wire::SettingsRequest {}.evaluate(ctx)
     }
 }
 
@@ -216,7 +220,7 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
 impl LeaderRequest for wire::EventsRequest {
     type Response = Vec<crate::core::cluster::events::ClusterEvent>;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let limit = usize::try_from(self.limit).unwrap_or(usize::MAX);
         Ok(RequestStep::Response(ctx.state.events().after(self.after, limit)))
     }

@@ -18,7 +18,7 @@ pub struct AuditEntry(pub String);
 impl LeaderRequest for AuditEntry {
     type Response = ();
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let text =
             self.0.chars().take(MAX_TEXT_CHARS).map(|c| if c.is_control() { ' ' } else { c });
         let number =
@@ -45,54 +45,54 @@ macro_rules! admin_actions {
 }
 
 admin_actions! {
-    wire::CancelOperatorRequest, ask => format!("cancel operator {}", ask.operator_id);
-    wire::SetSchedulerRequest, ask => {
-        format!("{} the scheduler {:?}", if ask.paused { "pause" } else { "resume" }, ask.name)
+    wire::CancelOperatorRequest, req => format!("cancel operator {}", req.operator_id);
+    wire::SetSchedulerRequest, req => {
+        format!("{} the scheduler {:?}", if req.paused { "pause" } else { "resume" }, req.name)
     };
-    wire::ChangeMemberRequest, ask => {
-        let group = match ask.region_id {
+    wire::ChangeMemberRequest, req => {
+        let group = match req.region_id {
             0 => "placement/".to_owned(),
             region => format!("r{region}/s"),
         };
-        let preview = if ask.preview { "preview: " } else { "" };
-        let force = if ask.force { ", by force" } else { "" };
-        let action = ask.action().as_str_name().to_lowercase();
-        let replacement = label_with_id(&format!(" with {group}"), ask.with_node_id);
-        format!("{preview}{action} {group}{}{replacement}{force}", ask.node_id)
+        let preview = if req.preview { "preview: " } else { "" };
+        let force = if req.force { ", by force" } else { "" };
+        let action = req.action().as_str_name().to_lowercase();
+        let replacement = label_with_id(&format!(" with {group}"), req.with_node_id);
+        format!("{preview}{action} {group}{}{replacement}{force}", req.node_id)
     };
-    wire::ChangeReplicaRequest, ask => {
-        let add = label_with_id(" +s", ask.add_store_id);
-        let remove = label_with_id(" -s", ask.remove_store_id);
-        format!("change the replicas of r{}:{add}{remove}", ask.region_id)
+    wire::ChangeReplicaRequest, req => {
+        let add = label_with_id(" +s", req.add_store_id);
+        let remove = label_with_id(" -s", req.remove_store_id);
+        format!("change the replicas of r{}:{add}{remove}", req.region_id)
     };
-    wire::MergeRegionRequest, ask => {
-        format!("merge r{}{}", ask.source_id, label_with_id(" into r", ask.target_id))
+    wire::MergeRegionRequest, req => {
+        format!("merge r{}{}", req.source_id, label_with_id(" into r", req.target_id))
     };
-    wire::RemoveStoreRequest, ask => match (ask.cancel, ask.dead) {
-        (true, _) => format!("cancel the removal of s{}", ask.store_id),
+    wire::RemoveStoreRequest, req => match (req.cancel, req.dead) {
+        (true, _) => format!("cancel the removal of s{}", req.store_id),
         (false, true) => {
-            format!("replace s{}{}", ask.store_id, label_with_id(" with s", ask.with_store_id))
+            format!("replace s{}{}", req.store_id, label_with_id(" with s", req.with_store_id))
         }
-        (false, false) => format!("remove s{}", ask.store_id),
+        (false, false) => format!("remove s{}", req.store_id),
     };
-    wire::ChangeSettingsRequest, ask => {
-        let all = ask.settings.iter().map(|set| format!("{}={:?}", set.name, set.value));
+    wire::ChangeSettingsRequest, req => {
+        let all = req.settings.iter().map(|set| format!("{}={:?}", set.name, set.value));
         format!("set {}", all.collect::<Vec<_>>().join(", "))
     };
-    wire::SplitRegionRequest, ask => match ask.keys.as_slice() {
-        [] => format!("split r{}", ask.region_id),
-        [one] => format!("split at {}", key::display(one)),
-        [first, ..] => format!("split at {} keys from {}", ask.keys.len(), key::display(first)),
+    wire::SplitRegionRequest, req => match req.keys.as_slice() {
+        [] => format!("split r{}", req.region_id),
+        [only_key] => format!("split at {}", key::display(only_key)),
+        [first, ..] => format!("split at {} keys from {}", req.keys.len(), key::display(first)),
     };
-    wire::TransferLeaderRequest, ask => {
-        format!("transfer the leader of r{}{}", ask.region_id, label_with_id(" to s", ask.to_store))
+    wire::TransferLeaderRequest, req => {
+        format!("transfer the leader of r{}{}", req.region_id, label_with_id(" to s", req.to_store))
     };
-    wire::TransferPlacementLeaderRequest, ask => {
-        format!("transfer the leader of placement{}", label_with_id(" to member ", ask.to_member))
+    wire::TransferPlacementLeaderRequest, req => {
+        format!("transfer the leader of placement{}", label_with_id(" to member ", req.to_member))
     };
-    RoleChange, ask => {
-        let clear = ask.clear.then(|| "clear all roles".to_owned()).into_iter();
-        let all = clear.chain(grants("revoke", &ask.revoke)).chain(grants("grant", &ask.grant));
+    RoleChange, req => {
+        let clear = req.clear.then(|| "clear all roles".to_owned()).into_iter();
+        let all = clear.chain(grants("revoke", &req.revoke)).chain(grants("grant", &req.grant));
         all.collect::<Vec<_>>().join(", ")
     };
 }

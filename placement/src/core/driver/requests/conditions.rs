@@ -12,7 +12,7 @@ use crate::core::driver::{
 impl LeaderRequest for wire::ConditionReport {
     type Response = wire::ConditionReportResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
         let process = match self.placement {
             true => ctx.local.member(NodeId(self.node_id), ctx.state).map(|it| it.name.clone()),
@@ -33,7 +33,7 @@ impl LeaderRequest for wire::ConditionReport {
 impl LeaderRequest for wire::DiskLatencyReport {
     type Response = wire::DiskLatencyResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
         let store = StoreId(self.store_id);
         if !ctx.state.stores().contains_key(&store) {

@@ -45,12 +45,12 @@ pub(super) fn leader(info: &RegionStatus) -> Option<metapb::Peer> {
     info.leader.or(info.region.peers.first().copied()).map(Into::into)
 }
 
-fn pending(info: &RegionStatus) -> Vec<metapb::Peer> {
+fn pending_peers(info: &RegionStatus) -> Vec<metapb::Peer> {
     let peers = info.region.peers.iter().filter(|peer| info.pending.contains(&peer.id));
     peers.map(|peer| (*peer).into()).collect()
 }
 
-fn down(info: &RegionStatus) -> Vec<pdpb::PeerStats> {
+fn down_peers(info: &RegionStatus) -> Vec<pdpb::PeerStats> {
     let peers = info.region.peers.iter().filter(|peer| info.down.contains(&peer.id));
     peers.map(|peer| pdpb::PeerStats { peer: Some((*peer).into()), down_seconds: 0 }).collect()
 }
@@ -67,8 +67,8 @@ pub(super) fn region_response(
         header,
         region: Some((&info.region).into()),
         leader: leader(info),
-        down_peers: down(info),
-        pending_peers: pending(info),
+        down_peers: down_peers(info),
+        pending_peers: pending_peers(info),
     }
 }
 
@@ -77,8 +77,8 @@ pub(super) fn scanned_region(info: &RegionStatus) -> pdpb::Region {
     pdpb::Region {
         region: Some((&info.region).into()),
         leader: leader(info),
-        down_peers: down(info),
-        pending_peers: pending(info),
+        down_peers: down_peers(info),
+        pending_peers: pending_peers(info),
     }
 }
 

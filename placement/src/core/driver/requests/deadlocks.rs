@@ -8,13 +8,13 @@ use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 impl LeaderRequest for wire::DetectDeadlockRequest {
     type Response = wire::DetectDeadlockResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
         let (now, detector) = (ctx.at.now, &mut ctx.leader.deadlocks);
-        // With a lock wait, return the rest of the cycle that it would close, if any. Without one,
-        // list all waits.
+        // If the request has a lock wait, return the rest of the cycle that it would close, if any.
+        // Otherwise list all waits.
         let chain = match &self.wait {
-            Some(wait) => detector.wait(wait, now),
+            Some(wait) => detector.add_wait(wait, now),
             None => detector.waits(now),
         };
         Ok(RequestStep::Response(Self::Response { way: chain }))

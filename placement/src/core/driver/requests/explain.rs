@@ -24,15 +24,15 @@ pub(super) fn region(
     let replicas = info.region.peers.iter().map(|peer| replica(leader, state, info, peer, now));
     let decisions = leader.history().of(region).map(|decision| wire::Decision {
         at_ms: decision.at_ms,
-        by: decision.by.clone(),
-        what: decision.what.clone(),
+        by: decision.decided_by.clone(),
+        what: decision.description.clone(),
     });
     let mut decisions: Vec<wire::Decision> = decisions.collect();
     if let Some(what) = leader.describe_merge_check(state, region, now) {
         let (at_ms, by) = (leader.time_ms(now), "merge-checker".to_owned());
         decisions.push(wire::Decision { at_ms, by, what });
     }
-    let records = leader.members().of(region);
+    let records = leader.lifecycles().of(region);
     let load = leader.loads().of(region, now);
     let last_index = last_entry(leader, state, info, now);
     Ok(wire::ExplainRegionResponse {
@@ -41,7 +41,7 @@ pub(super) fn region(
         approximate_bytes: info.stats.bytes,
         approximate_keys: info.stats.keys,
         last_index,
-        target_voters: u32::try_from(leader.target(info)).unwrap_or(u32::MAX),
+        target_voters: u32::try_from(leader.target_voters(info)).unwrap_or(u32::MAX),
         state: leader.health(state, info, now),
         operator: leader.operators().of(region).map(|operator| running_status(leader, operator)),
         lifecycles: records
@@ -72,7 +72,7 @@ fn replica(
     let group = leader.group(state, info, now);
     let member = group.peer(peer.id);
     let store = state.stores().get(&peer.store);
-    let (sent, total) = member.and_then(|member| member.snapshot).unwrap_or_default();
+    let (sent, total) = member.and_then(|member| member.snapshot_progress).unwrap_or_default();
     let matched = member.and_then(|member| member.matched).map_or(0, |index| index.0);
     wire::ReplicaStatus {
         peer: Some((*peer).into()),
@@ -91,7 +91,7 @@ fn replica(
 
 fn operator_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
     let info = leader.tree().get(operator.region);
-    let records = leader.members().of(operator.region);
+    let records = leader.lifecycles().of(operator.region);
     let steps_done = merge::progress(leader.tree(), operator)
         .or_else(|| info.map(|info| progress(&operator.goal, &info.region, records)))
         .unwrap_or_default();
@@ -99,9 +99,9 @@ fn operator_status(leader: &Leader, operator: &Operator) -> wire::OperatorStatus
         id: operator.id,
         region_id: operator.region.0,
         kind: operator.goal.kind().to_owned(),
-        reason: format!("{}: {}", operator.by, operator.reason),
+        reason: format!("{}: {}", operator.proposer, operator.reason),
         steps: steps_done.steps,
-        done: u32::try_from(steps_done.done).unwrap_or(u32::MAX),
+        done: u32::try_from(steps_done.steps_done).unwrap_or(u32::MAX),
         began_ms: operator.began_ms,
         deadline_ms: operator.deadline_ms,
         ended: String::new(),
@@ -125,8 +125,8 @@ pub(super) fn operators(leader: &Leader, id: u64, ended: bool) -> Vec<wire::Oper
         all.extend(leader.operators().ended().map(|entry| {
             let status = operator_status(leader, &entry.operator);
             wire::OperatorStatus {
-                ended: entry.end.to_string(),
-                done: match entry.end == OperatorOutcome::Done {
+                ended: entry.outcome.to_string(),
+                done: match entry.outcome == OperatorOutcome::Done {
                     true => u32::try_from(status.steps.len()).unwrap_or(u32::MAX),
                     false => status.done,
                 },
@@ -160,8 +160,8 @@ fn lifecycle(
     }
 }
 
-/// Lists all members of `region`. If `region` is 0, lists the members of all regions that have a
-/// lifecycle record (for example, because they are joining or leaving).
+/// Lists all members of `region`. If `region` is 0, lists, across all regions, those members that
+/// have a lifecycle record (for example, because they are joining or leaving).
 pub(super) fn members(
     leader: &Leader,
     state: &ClusterState,
@@ -173,7 +173,7 @@ pub(super) fn members(
             let info = leader.tree().get(region)?;
             Some(lifecycle(state, region, last_entry(leader, state, info, now), record))
         };
-        return Ok(leader.members().iter().filter_map(to_lifecycle).collect());
+        return Ok(leader.lifecycles().iter().filter_map(to_lifecycle).collect());
     }
     let info = leader.tree().get(region).ok_or(OperatorError::UnknownRegion(region))?;
     let group = leader.group(state, info, now);
@@ -214,7 +214,7 @@ fn lifecycles(
     last_index: u64,
     progress_of: impl Fn(&MemberStatus) -> (u64, String),
 ) -> Vec<wire::MemberLifecycle> {
-    let records = leader.members().of(group.id);
+    let records = leader.lifecycles().of(group.id);
     let is_settled =
         |member: &&MemberStatus| records.iter().all(|record| record.node != member.node);
     let settled = group.members.iter().filter(is_settled).map(|member| {
@@ -241,8 +241,8 @@ pub(super) fn schedulers(leader: &Leader, state: &ClusterState) -> Vec<wire::Sch
     let status = |status: &SchedulerStatus| wire::SchedulerStatus {
         name: status.name.to_owned(),
         paused: paused.contains(status.name),
-        operators_begun: status.started,
-        last: status.last.clone(),
+        operators_begun: status.operators_started,
+        last: status.last_summary.clone(),
     };
     let checkers = leader.checkers().list().iter();
     checkers.chain(leader.schedulers().list()).map(status).collect()
@@ -251,12 +251,12 @@ pub(super) fn schedulers(leader: &Leader, state: &ClusterState) -> Vec<wire::Sch
 /// Lists all settings with their values, defaults and descriptions.
 pub(super) fn settings(state: &ClusterState) -> Vec<wire::Setting> {
     let setting =
-        |(known, value): (&crate::core::replicated::settings::SettingDefinition, String)| {
+        |(definition, value): (&crate::core::replicated::settings::SettingDefinition, String)| {
             wire::Setting {
-                name: known.name.to_owned(),
+                name: definition.name.to_owned(),
                 value,
-                default_value: known.default.to_owned(),
-                help: known.help.to_owned(),
+                default_value: definition.default.to_owned(),
+                help: definition.help.to_owned(),
             }
         };
     state.all_settings().into_iter().map(setting).collect()

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl LeaderRequest for wire::JoinPlacementRequest {
     type Response = wire::JoinPlacementResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let joining = MemberJoinRequest {
             cluster_id: self.cluster_id,
             id: (self.member_id != 0).then_some(NodeId(self.member_id)),
@@ -67,25 +67,25 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         }))
     }
 
-    fn applied(
+    fn on_applied(
         &mut self,
-        response: &CommandOutcome,
+        outcome: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> RequestResult<Self> {
-        if let CommandOutcome::MemberJoined(id) = response {
+        if let CommandOutcome::MemberJoined(id) = outcome {
             tracing::info!(member = id.0, "accepted a request to join the placement group");
         }
-        self.response(ctx)
+        self.evaluate(ctx)
     }
 
     /// Adds the requester's recorded address to the error, so that its membership check can pass
     /// without a leader.
     fn on_not_leader(&mut self, context: NotLeaderContext<'_>) -> RequestResult<Self> {
-        let NotLeaderContext { member, state, refusal, .. } = context;
+        let NotLeaderContext { driver: member, state, refusal, .. } = context;
         state.check_cluster_id(self.cluster_id)?;
         // The address is empty if the member is unknown here or was removed.
         let id = NodeId(self.member_id);
-        let has_left = state.candidates().get(&id).is_some_and(|candidate| candidate.left);
+        let has_left = state.candidates().get(&id).is_some_and(|candidate| candidate.is_removed);
         let known = member.address(id, state).filter(|_| !has_left);
         let recorded_address = Some(known.unwrap_or_default().to_owned());
         let known_group = Some(member.local().known_group(id, state));
@@ -113,7 +113,7 @@ impl LeaderContext<'_> {
             )?;
             *self.side_effect_id = Some(PLACEMENT_GROUP.0);
         }
-        Ok(self.when_durable(self.leader.members().is_durable(PLACEMENT_GROUP, self.state)))
+        Ok(self.when_durable(self.leader.lifecycles().is_durable(PLACEMENT_GROUP, self.state)))
     }
 }
 
@@ -176,7 +176,7 @@ impl TransferPlacementLeader {
 impl LeaderRequest for TransferPlacementLeader {
     type Response = NodeId;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if self.to == Some(ctx.local.me.id) {
             return Ok(RequestStep::Response(ctx.local.me.id));
         }
@@ -196,7 +196,7 @@ impl LeaderRequest for TransferPlacementLeader {
 
     /// Losing leadership after an attempt means that the transfer succeeded.
     fn on_not_leader(&mut self, context: NotLeaderContext<'_>) -> RequestResult<Self> {
-        match context.member.leader(context.state) {
+        match context.driver.leader(context.state) {
             _ if self.tried.is_empty() => Err(context.refusal),
             Some(leader) => Ok(RequestStep::Response(leader.id)),
             None if context.waited < self.until + REPLICATION_TIMEOUT => {

@@ -36,11 +36,11 @@ pub struct EncodingHints {
     pub memcomparable: bool,
     /// The connection has requested a timestamp or a keyspace, so one of its clients decodes
     /// boundaries.
-    pub decodes: bool,
+    pub decodes_boundaries: bool,
     /// The number by which stores refer to the connection; 0 if it has none.
     pub connection: u32,
     /// All stores understand route tags.
-    pub tags: bool,
+    pub supports_route_tags: bool,
 }
 
 impl EncodingHints {
@@ -49,21 +49,21 @@ impl EncodingHints {
     /// If both kinds of client share a connection, rounding is preferred: a raw client recovers
     /// when the store rejects the route's tag, but a decoding client fails on an exact boundary.
     /// Without tag support the store cannot reject the route, so exact boundaries are used.
-    pub fn rounds(self) -> bool {
-        (self.decodes && self.tags) || (self.memcomparable && !self.raw)
+    pub fn needs_rounding(self) -> bool {
+        (self.decodes_boundaries && self.supports_route_tags) || (self.memcomparable && !self.raw)
     }
 }
 
 impl KeyEncoding {
     /// Returns the encoding updated with the evidence from `key`.
     #[must_use]
-    pub fn after(self, key: &[u8]) -> Self {
+    pub fn with_evidence(self, key: &[u8]) -> Self {
         match self {
             Self::Plain => Self::Plain,
             // Both kinds of client may use the empty key for the start of the key space. If it is
             // the first lookup, it suggests a raw client.
             Self::Guessed(hints) if key.is_empty() => {
-                Self::Guessed(EncodingHints { raw: hints.raw || !hints.rounds(), ..hints })
+                Self::Guessed(EncodingHints { raw: hints.raw || !hints.needs_rounding(), ..hints })
             }
             Self::Guessed(hints) if memcomparable::decode(key).is_ok() => {
                 Self::Guessed(EncodingHints { memcomparable: true, ..hints })
@@ -77,7 +77,7 @@ impl KeyEncoding {
     fn adapt(self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
         let Self::Guessed(hints) = self else { return Some(Arc::clone(info)) };
         let exact = &info.region.range;
-        let (range, tag) = if hints.rounds() {
+        let (range, tag) = if hints.needs_rounding() {
             let range = memcomparable::round(exact)?;
             // The region that starts at the encoded empty key is also returned in place of the
             // regions before it, so it needs a tag too.
@@ -90,7 +90,7 @@ impl KeyEncoding {
         let Some(tag) = tag else { return Some(Arc::clone(info)) };
         let mut adapted = RegionStatus::clone(info);
         adapted.region.range = range;
-        if hints.tags {
+        if hints.supports_route_tags {
             adapted.region.id = tag.attach(info.region.id)?;
         }
         Some(adapted.into())
@@ -119,21 +119,21 @@ pub struct Lookup<R> {
     /// The request.
     pub request: R,
     /// The key encoding.
-    pub form: KeyEncoding,
+    pub encoding: KeyEncoding,
 }
 
 impl<R: ByKey> Lookup<R> {
     /// Creates a lookup. `before` is the encoding that the caller's earlier requests revealed.
     pub fn new(request: R, before: KeyEncoding) -> Self {
-        let encoding = before.after(request.key());
-        Self { request, form: encoding }
+        let encoding = before.with_evidence(request.key());
+        Self { request, encoding }
     }
 
     /// Returns the region that holds the key.
     pub fn find(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
         let key = self.request.key();
-        let found = match self.form {
-            KeyEncoding::Guessed(hints) if key.is_empty() && hints.rounds() => {
+        let found = match self.encoding {
+            KeyEncoding::Guessed(hints) if key.is_empty() && hints.needs_rounding() => {
                 tree.find(&memcomparable::encode(key))
             }
             KeyEncoding::Guessed(_) | KeyEncoding::Plain => tree.find(key),
@@ -146,13 +146,13 @@ impl<R> Lookup<R> {
     /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's
     /// keys.
     pub(super) fn visible(&self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
-        self.form.adapt(info)
+        self.encoding.adapt(info)
     }
 
     /// Finds a region by an id that may carry a route tag. The result may carry a different tag.
     pub fn find_by_id(&self, tree: &RegionTree, id: u64) -> Option<Arc<RegionStatus>> {
         let (region, tag) = RouteTag::detach(id);
-        let encoding = match (self.form, tag) {
+        let encoding = match (self.encoding, tag) {
             (KeyEncoding::Guessed(hints), Some(RouteTag::Rounded { .. })) => {
                 KeyEncoding::Guessed(EncodingHints { memcomparable: true, ..hints })
             }

@@ -21,8 +21,8 @@ use crate::core::replicated::command::{Command, CommandOutcome};
 impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
     type Response = keyspacepb::LoadKeyspaceResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let name = bounded(&self.name);
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let name = truncate_name(&self.name);
         // The Go and Rust clients ignore a keyspace's state, so return an error if it is disabled.
         let found = match ctx.state.keyspaces().named(&self.name) {
             Some(entry) if entry.state() == State::Enabled => Ok(meta(entry)),
@@ -41,7 +41,7 @@ impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
 impl LeaderRequest for keyspacepb::GetAllKeyspacesRequest {
     type Response = keyspacepb::GetAllKeyspacesResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if let Some(refused) = ctx.check_header(self.header.as_ref()) {
             return Ok(RequestStep::Response(Self::Response {
                 header: Some(refused),
@@ -59,7 +59,7 @@ impl LeaderRequest for keyspacepb::GetAllKeyspacesRequest {
 impl LeaderRequest for ListKeyspacesRequest {
     type Response = ListKeyspacesResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let keyspaces = ctx.state.keyspaces().starting_at(0).cloned().collect();
         Ok(RequestStep::Response(ListKeyspacesResponse { keyspaces }))
     }
@@ -68,7 +68,7 @@ impl LeaderRequest for ListKeyspacesRequest {
 impl LeaderRequest for KeyspaceChange {
     type Response = KeyspaceChangeResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
         if ctx.state.cluster().is_none_or(|cluster| cluster.version < KEYSPACES_SINCE) {
             return Err(refusal(format!(
@@ -76,12 +76,16 @@ impl LeaderRequest for KeyspaceChange {
             )));
         }
         // Keeps invalid changes out of the log. Applying the command checks again.
-        ctx.state.keyspaces().changed(self).map_err(refusal)?;
+        ctx.state.keyspaces().validate_change(self).map_err(refusal)?;
         self.at_ms = ctx.clock_ms();
         Ok(RequestStep::Propose(Command::ChangeKeyspace(self.clone())))
     }
 
-    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn on_applied(
+        &mut self,
+        _: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
         let keyspace = ctx.state.keyspaces().get(self.id).cloned();
         Ok(RequestStep::Response(KeyspaceChangeResponse { keyspace, behind_store_ids: Vec::new() }))
     }
@@ -94,12 +98,12 @@ impl AdminAction for KeyspaceChange {
             State::Removing => "remove",
             State::Removed => "finish removing",
         };
-        format!("{verb} the keyspace {:?} (id {})", bounded(&self.name), self.id)
+        format!("{verb} the keyspace {:?} (id {})", truncate_name(&self.name), self.id)
     }
 }
 
 /// Truncates an unvalidated name for use in a message.
-fn bounded(name: &str) -> String {
+fn truncate_name(name: &str) -> String {
     name.chars().take(MAX_NAME_BYTES + 1).collect()
 }
 

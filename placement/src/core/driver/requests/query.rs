@@ -34,8 +34,8 @@ pub struct QueriedRegions {
 impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
     type Response = QueriedRegions;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let (query, encoding) = (&self.request, self.form);
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let (query, encoding) = (&self.request, self.encoding);
         let count = query.keys.len() + query.prev_keys.len() + query.ids.len();
         if count > MAX_LOOKUPS {
             let message =
@@ -54,8 +54,9 @@ impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
             id
         };
         let single = |key: &Bytes| pdpb::GetRegionRequest { header: None, region_key: key.clone() };
-        let find = |key| Lookup { request: single(key), form: encoding }.find(tree);
-        let previous = |key| Lookup { request: Previous(single(key)), form: encoding }.find_previous(tree);
+        let find = |key| Lookup { request: single(key), encoding }.find(tree);
+        let previous =
+            |key| Lookup { request: Previous(single(key)), encoding }.find_previous(tree);
         let key_ids = query.keys.iter().map(find).map(&mut list).collect();
         let prev_key_ids = query.prev_keys.iter().map(previous).map(&mut list).collect();
         for id in &query.ids {

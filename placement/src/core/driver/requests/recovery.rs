@@ -42,7 +42,7 @@ impl LeaderContext<'_> {
 impl LeaderRequest for wire::PrepareRequest {
     type Response = wire::PrepareResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_lost(&self.lost)?;
         if ctx.state.initial_regions().is_none() {
             let message = "the cluster has no regions yet: there is nothing to recover";
@@ -80,7 +80,7 @@ impl LeaderRequest for wire::PrepareRequest {
 impl LeaderRequest for wire::FenceRequest {
     type Response = wire::RecoveryDone;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
         ctx.check_lost(&self.lost)?;
         for store in ctx.state.stores().values().filter(|store| self.lost.contains(&store.id.0)) {
@@ -103,7 +103,7 @@ impl LeaderRequest for wire::FenceRequest {
 impl LeaderRequest for wire::AnnounceRequest {
     type Response = wire::RecoveryDone;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let Some(first) = self.ranges.first().map(wire::RecoveredRange::region_id) else {
             return Ok(RequestStep::Response(wire::RecoveryDone {}));
         };

@@ -47,7 +47,7 @@ impl SplitRegions {
         let candidates = split::plan(ctx.leader.tree(), &wanted)?;
         if candidates.is_empty() {
             let tree = ctx.leader.tree();
-            let regions = wanted.iter().map(|key| tree.before(key).and(tree.find(key)));
+            let regions = wanted.iter().map(|key| tree.left_neighbour(key).and(tree.find(key)));
             return Ok(regions.map(|info| Some(info?.region.clone())).collect());
         }
         for candidate in candidates {
@@ -77,8 +77,8 @@ impl SplitRegions {
         };
         // A store that finds no split key refuses at once, so fail without waiting.
         let ended = ctx.leader.operators().ended().rev().find(|it| it.operator.id == *operator);
-        if let Some(ended) = ended.filter(|it| it.end.is_failure()) {
-            let message = format!("{region} was not split in half ({})", ended.end);
+        if let Some(ended) = ended.filter(|it| it.outcome.is_failure()) {
+            let message = format!("{region} was not split in half ({})", ended.outcome);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         let tree = ctx.leader.tree();
@@ -94,7 +94,7 @@ impl SplitRegions {
 impl LeaderRequest for SplitRegions {
     type Response = wire::SplitRegionResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let regions = match self.request.keys.is_empty() && self.request.region_id != 0 {
             true => self.in_half(ctx)?,
             false => self.at_keys(ctx)?,
@@ -132,7 +132,7 @@ impl From<wire::TransferLeaderRequest> for TransferRegionLeader {
 impl LeaderRequest for TransferRegionLeader {
     type Response = wire::TransferLeaderResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (region, to) = (self.region, self.to);
         let is_transferred = ctx.leader.tree().get(region).is_some_and(|info| {
             info.leader.is_some_and(|leader| leader.store == to) && info.leader_reported
@@ -161,10 +161,10 @@ impl LeaderRequest for TransferRegionLeader {
 impl LeaderRequest for wire::ChangeReplicaRequest {
     type Response = wire::ChangeReplicaResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let region = region_of(self.region_id)?;
         let role = match self.analytics {
-            true => ReplicaRole::Analytics,
+            true => ReplicaRole::PermanentLearner,
             false => ReplicaRole::Standard,
         };
         let change = match (self.add_store_id, self.remove_store_id) {
@@ -186,7 +186,7 @@ impl LeaderRequest for wire::ChangeReplicaRequest {
 impl LeaderRequest for wire::MergeRegionRequest {
     type Response = wire::MergeRegionResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let source = region_of(self.source_id)?;
         let into = (self.target_id != 0).then_some(RegionId(self.target_id));
         let target_id = &mut self.target_id;
@@ -204,7 +204,7 @@ impl LeaderRequest for wire::MergeRegionRequest {
 impl LeaderRequest for wire::ChangeMemberRequest {
     type Response = wire::ChangeMemberResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (region, store, force) = (RegionId(self.region_id), StoreId(self.node_id), self.force);
         let (action, state, now) = (action(self), ctx.state, ctx.at.now);
         if self.preview {
@@ -214,7 +214,7 @@ impl LeaderRequest for wire::ChangeMemberRequest {
                         .leader
                         .placement_partners(state, &ctx.raft_progress(), &change, force, now)?,
                     (MemberAction::Change(change), region) => {
-                        ctx.leader.partners(state, region, &change, force, now)?
+                        ctx.leader.voters_leaving_with(state, region, &change, force, now)?
                     }
                     (MemberAction::Hold | MemberAction::Release | MemberAction::Cancel, _) => {
                         Vec::new()
@@ -242,7 +242,7 @@ impl LeaderRequest for wire::ChangeMemberRequest {
 impl LeaderRequest for wire::CancelOperatorRequest {
     type Response = wire::CancelOperatorResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if ctx.side_effect_id.is_none() {
             ctx.leader.cancel(self.operator_id, ctx.at.now)?;
             *ctx.side_effect_id = Some(self.operator_id);
@@ -254,7 +254,7 @@ impl LeaderRequest for wire::CancelOperatorRequest {
 impl LeaderRequest for wire::OperatorsRequest {
     type Response = wire::OperatorsResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let operators = explain::operators(ctx.leader, self.operator_id, self.ended);
         if self.operator_id != 0 && operators.is_empty() {
             let message =
@@ -268,7 +268,7 @@ impl LeaderRequest for wire::OperatorsRequest {
 impl LeaderRequest for wire::ExplainRegionRequest {
     type Response = wire::ExplainRegionResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let region = region_of(self.region_id)?;
         Ok(RequestStep::Response(explain::region(ctx.leader, ctx.state, region, ctx.at.now)?))
     }

@@ -14,15 +14,15 @@ pub struct MeasureResilience(HealthScan);
 impl LeaderRequest for MeasureResilience {
     type Response = wire::ResilienceResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let Some(health) = ctx.leader.scan_health(&mut self.0, ctx.state, ctx.at.now) else {
             return Ok(RequestStep::Wait(STEP_PAUSE));
         };
         let raft_progress = ctx.raft_progress();
         let lagging = raft_progress.others.iter().filter(|other| {
-            other.snapshot.is_some()
+            other.snapshot_progress.is_some()
                 || other.stalled
-                || other.matched.0 + MAX_BEHIND < raft_progress.last.0
+                || other.matched.0 + MAX_BEHIND < raft_progress.last_index.0
         });
         let builds = ctx.state.stores().values().map(|store| {
             let (version, commit) = store.version.split_once('+').unwrap_or((&store.version, ""));

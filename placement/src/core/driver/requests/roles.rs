@@ -12,7 +12,7 @@ use crate::core::replicated::command::{Command, CommandOutcome};
 impl LeaderRequest for RolesRequest {
     type Response = RoleBindings;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         Ok(RequestStep::Response(
             ctx.state.roles().map(|it| it.as_ref().into()).unwrap_or_default(),
         ))
@@ -22,7 +22,7 @@ impl LeaderRequest for RolesRequest {
 impl LeaderRequest for RoleChange {
     type Response = RoleBindings;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if ctx.state.cluster().is_none_or(|cluster| cluster.version < ROLES_AND_RESTORE_SINCE) {
             let message = format!(
                 "roles need cluster_version {ROLES_AND_RESTORE_SINCE}: finish the upgrade first"
@@ -33,7 +33,11 @@ impl LeaderRequest for RoleChange {
         Ok(RequestStep::Propose(Command::ChangeRoles(self.clone())))
     }
 
-    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        RolesRequest {}.response(ctx)
+    fn on_applied(
+        &mut self,
+        _: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
+        RolesRequest {}.evaluate(ctx)
     }
 }

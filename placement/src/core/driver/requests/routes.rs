@@ -133,7 +133,7 @@ impl LeaderContext<'_> {
 impl LeaderRequest for Lookup<pdpb::GetRegionRequest> {
     type Response = pdpb::GetRegionResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find(ctx.leader.tree());
         // Every key belongs to a region, so only a hole explains a miss.
         ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |_| true)
@@ -153,12 +153,12 @@ impl ByKey for Previous {
 impl LeaderRequest for Lookup<Previous> {
     type Response = pdpb::GetRegionResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find_previous(ctx.leader.tree());
         ctx.respond_with_region(self.request.0.header.as_ref(), found.as_ref(), |tree| {
             let key = self.request.key();
             let is_first = tree.find(key).is_some_and(|info| info.region.range.start.is_empty());
-            !is_first && tree.before(key).is_none()
+            !is_first && tree.left_neighbour(key).is_none()
         })
     }
 }
@@ -166,8 +166,8 @@ impl LeaderRequest for Lookup<Previous> {
 impl Lookup<Previous> {
     /// Returns the region before the one that holds the key.
     pub fn find_previous(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
-        let before = |info: &&Arc<RegionStatus>| tree.before(&info.region.range.start);
-        let nearest = tree.before(&self.request.0.region_key);
+        let before = |info: &&Arc<RegionStatus>| tree.left_neighbour(&info.region.range.start);
+        let nearest = tree.left_neighbour(&self.request.0.region_key);
         // Skip regions that can hold none of the caller's keys.
         std::iter::successors(nearest, before).find_map(|info| self.visible(info))
     }
@@ -176,7 +176,7 @@ impl Lookup<Previous> {
 impl LeaderRequest for Lookup<pdpb::GetRegionByIdRequest> {
     type Response = pdpb::GetRegionResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find_by_id(ctx.leader.tree(), self.request.region_id);
         ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |tree| {
             // If the new half of a split reports first, it evicts its parent from the tree.
@@ -241,7 +241,7 @@ fn limit(requested: i32) -> usize {
 impl LeaderRequest for Lookup<pdpb::ScanRegionsRequest> {
     type Response = FoundRegions;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let request = &self.request;
         if let Some(header) = ctx.check_region_request(request.header.as_ref()) {
             return Ok(RequestStep::Response(FoundRegions {
@@ -258,12 +258,11 @@ impl LeaderRequest for Lookup<pdpb::ScanRegionsRequest> {
 impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
     type Response = FoundRegions;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let request = &self.request;
         let count = request.ranges.len();
         if count > MAX_RANGES {
-            let message =
-                format!("a scan may contain at most {MAX_RANGES} ranges, not {count}");
+            let message = format!("a scan may contain at most {MAX_RANGES} ranges, not {count}");
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
         let (limit, mut hole) = (limit(request.limit), None);
@@ -304,7 +303,7 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
 impl LeaderRequest for pdpb::GetStoreRequest {
     type Response = pdpb::GetStoreResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let id = StoreId(self.store_id);
         let stats = ctx.leader.stores().last(id).map(|contact| pdpb::StoreStats {
             store_id: id.0,
@@ -331,7 +330,7 @@ impl LeaderRequest for pdpb::GetStoreRequest {
 impl LeaderRequest for pdpb::GetAllStoresRequest {
     type Response = pdpb::GetAllStoresResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if let Some(header) = ctx.check_header(self.header.as_ref()) {
             let (header, stores) = (Some(header), Vec::new());
             return Ok(RequestStep::Response(Self::Response { header, stores }));
@@ -353,7 +352,7 @@ pub struct CountRegions;
 impl LeaderRequest for CountRegions {
     type Response = usize;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         Ok(RequestStep::Response(ctx.leader.tree().len()))
     }
 }

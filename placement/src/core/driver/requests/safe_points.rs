@@ -49,14 +49,16 @@ impl LeaderContext<'_> {
         Some(error(self.state, pdpb::ErrorType::Unknown, message))
     }
 
-    fn raise(&mut self, txn: Tso, gc: Tso) -> Command {
+    fn raise_command(&mut self, txn: Tso, gc: Tso) -> Command {
         let (now_ms, to) = (self.clock_ms(), SafePoints { txn, gc });
         Command::ChangeSafePoints(SafePointChange { now_ms, to, service: None })
     }
 }
 
 /// Returns the safe points before and after an applied change.
-fn changed(response: &CommandOutcome) -> Result<(SafePoints, SafePoints), PlacementRefusal> {
+fn safe_points_before_and_after(
+    response: &CommandOutcome,
+) -> Result<(SafePoints, SafePoints), PlacementRefusal> {
     match response {
         CommandOutcome::SafePoints { before, now } => Ok((*before, *now)),
         other => Err(PlacementRefusal::new(
@@ -69,25 +71,29 @@ fn changed(response: &CommandOutcome) -> Result<(SafePoints, SafePoints), Placem
 impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
     type Response = pdpb::UpdateGcSafePointResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let new_safe_point = ctx.state.safe_points().gc.0;
-        let mut refused = ctx.check_header(self.header.as_ref());
-        if refused.is_none() && self.safe_point > new_safe_point {
+        let mut error_header = ctx.check_header(self.header.as_ref());
+        if error_header.is_none() && self.safe_point > new_safe_point {
             if !ctx.state.has_safe_points() {
                 return Ok(RequestStep::Propose(Command::RaiseSafePoint(self.safe_point)));
             }
-            refused = ctx.refuse_change(self.safe_point);
-            if refused.is_none() {
+            error_header = ctx.refuse_change(self.safe_point);
+            if error_header.is_none() {
                 let to = Tso(self.safe_point);
-                return Ok(RequestStep::Propose(ctx.raise(to, to)));
+                return Ok(RequestStep::Propose(ctx.raise_command(to, to)));
             }
         }
-        let new_safe_point = if refused.is_some() { 0 } else { new_safe_point };
-        let header = refused.or_else(|| ctx.header());
+        let new_safe_point = if error_header.is_some() { 0 } else { new_safe_point };
+        let header = error_header.or_else(|| ctx.header());
         Ok(RequestStep::Response(Self::Response { header, new_safe_point }))
     }
 
-    fn applied(&mut self, _: &CommandOutcome, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn on_applied(
+        &mut self,
+        _: &CommandOutcome,
+        ctx: &mut LeaderContext<'_>,
+    ) -> RequestResult<Self> {
         // Service safe points may have kept the GC safe point below the requested value.
         let new_safe_point = ctx.state.safe_points().gc.0;
         Ok(RequestStep::Response(Self::Response { header: ctx.header(), new_safe_point }))
@@ -97,7 +103,7 @@ impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
 impl LeaderRequest for pdpb::GetGcSafePointRequest {
     type Response = pdpb::GetGcSafePointResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         Ok(RequestStep::Response(match ctx.check_header(self.header.as_ref()) {
             None => {
                 Self::Response { header: ctx.header(), safe_point: ctx.state.safe_points().gc.0 }
@@ -110,7 +116,7 @@ impl LeaderRequest for pdpb::GetGcSafePointRequest {
 impl LeaderRequest for pdpb::GetGcStateRequest {
     type Response = pdpb::GetGcStateResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if let Some(header) = ctx.check_header(self.header.as_ref()) {
             let (header, gc_state) = (Some(header), None);
             return Ok(RequestStep::Response(Self::Response { header, gc_state }));
@@ -129,14 +135,14 @@ impl LeaderRequest for pdpb::GetGcStateRequest {
 impl LeaderRequest for pdpb::AdvanceTxnSafePointRequest {
     type Response = pdpb::AdvanceTxnSafePointResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let txn = ctx.state.safe_points().txn;
-        let refused =
+        let error_header =
             ctx.check_header(self.header.as_ref()).or_else(|| ctx.refuse_change(self.target));
-        let refused = refused.or_else(|| ctx.refuse_scope(self.keyspace_scope));
-        if refused.is_some() {
+        let error_header = error_header.or_else(|| ctx.refuse_scope(self.keyspace_scope));
+        if error_header.is_some() {
             return Ok(RequestStep::Response(Self::Response {
-                header: refused,
+                header: error_header,
                 ..Default::default()
             }));
         }
@@ -145,15 +151,15 @@ impl LeaderRequest for pdpb::AdvanceTxnSafePointRequest {
             let unchanged = Self::Response { header, old_txn_safe_point, new_txn_safe_point };
             return Ok(RequestStep::Response(unchanged));
         }
-        Ok(RequestStep::Propose(ctx.raise(Tso(self.target), Tso::ZERO)))
+        Ok(RequestStep::Propose(ctx.raise_command(Tso(self.target), Tso::ZERO)))
     }
 
-    fn applied(
+    fn on_applied(
         &mut self,
         response: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> RequestResult<Self> {
-        let (before, now) = changed(response)?;
+        let (before, now) = safe_points_before_and_after(response)?;
         let (old_txn_safe_point, new_txn_safe_point) = (before.txn.0, now.txn.0);
         let header = ctx.header();
         Ok(RequestStep::Response(Self::Response { header, old_txn_safe_point, new_txn_safe_point }))
@@ -163,21 +169,22 @@ impl LeaderRequest for pdpb::AdvanceTxnSafePointRequest {
 impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
     type Response = pdpb::AdvanceGcSafePointResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let SafePoints { txn, gc } = ctx.state.safe_points();
-        let refused =
+        let error_header =
             ctx.check_header(self.header.as_ref()).or_else(|| ctx.refuse_change(self.target));
-        let refused = refused.or_else(|| ctx.refuse_scope(self.keyspace_scope)).or_else(|| {
-            let message = format!(
-                "{} is beyond the transaction safe point {txn}: advance that one first",
-                self.target
-            );
-            let is_beyond = self.target > txn.0;
-            is_beyond.then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
-        });
-        if refused.is_some() {
+        let error_header =
+            error_header.or_else(|| ctx.refuse_scope(self.keyspace_scope)).or_else(|| {
+                let message = format!(
+                    "{} is beyond the transaction safe point {txn}: advance that one first",
+                    self.target
+                );
+                let is_beyond = self.target > txn.0;
+                is_beyond.then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
+            });
+        if error_header.is_some() {
             return Ok(RequestStep::Response(Self::Response {
-                header: refused,
+                header: error_header,
                 ..Default::default()
             }));
         }
@@ -186,15 +193,15 @@ impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
             let unchanged = Self::Response { header, old_gc_safe_point, new_gc_safe_point };
             return Ok(RequestStep::Response(unchanged));
         }
-        Ok(RequestStep::Propose(ctx.raise(Tso::ZERO, Tso(self.target))))
+        Ok(RequestStep::Propose(ctx.raise_command(Tso::ZERO, Tso(self.target))))
     }
 
-    fn applied(
+    fn on_applied(
         &mut self,
         response: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> RequestResult<Self> {
-        let (before, now) = changed(response)?;
+        let (before, now) = safe_points_before_and_after(response)?;
         let (old_gc_safe_point, new_gc_safe_point) = (before.gc.0, now.gc.0);
         let header = ctx.header();
         Ok(RequestStep::Response(Self::Response { header, old_gc_safe_point, new_gc_safe_point }))
@@ -204,27 +211,27 @@ impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
 impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
     type Response = pdpb::UpdateServiceGcSafePointResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let is_removal = self.ttl <= 0;
         let service_name = std::str::from_utf8(&self.service_id).ok();
         let service_name = service_name.filter(|name| (1..=MAX_SERVICE_NAME).contains(&name.len()));
-        let refused = ctx
+        let error_header = ctx
             .check_header(self.header.as_ref())
             .or_else(|| ctx.refuse_change(if is_removal { 0 } else { self.safe_point }));
-        let refused = refused.or_else(|| {
+        let error_header = error_header.or_else(|| {
             let message = format!("service_id must be a string of 1 to {MAX_SERVICE_NAME} bytes");
             service_name.is_none().then(|| error(ctx.state, pdpb::ErrorType::Unknown, message))
         });
-        let (None, Some(name)) = (&refused, service_name) else {
+        let (None, Some(name)) = (&error_header, service_name) else {
             return Ok(RequestStep::Response(Self::Response {
-                header: refused,
+                header: error_header,
                 ..Default::default()
             }));
         };
         let safe_point = Tso(self.safe_point);
         if name == GC_WORKER {
             let to = if is_removal { Tso::ZERO } else { safe_point };
-            return Ok(RequestStep::Propose(ctx.raise(to, Tso::ZERO)));
+            return Ok(RequestStep::Propose(ctx.raise_command(to, Tso::ZERO)));
         }
         let now_ms = ctx.clock_ms();
         let ttl_ms = u64::try_from(self.ttl).unwrap_or(0).saturating_mul(1_000);
@@ -237,15 +244,15 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
 
     /// Returns the transaction safe point as the oldest retained timestamp. If it is above the
     /// requested safe point, the versions in between are no longer protected from GC.
-    fn applied(
+    fn on_applied(
         &mut self,
         response: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> RequestResult<Self> {
-        let (_, SafePoints { txn, .. }) = changed(response)?;
+        let (_, SafePoints { txn, .. }) = safe_points_before_and_after(response)?;
         let now_ms = ctx.clock_ms();
         let is_held = self.service_id == GC_WORKER && txn.0 < self.safe_point;
-        let holder = ctx.state.services().oldest(now_ms).filter(|_| is_held);
+        let holder = ctx.state.service_safe_points().oldest(now_ms).filter(|_| is_held);
         let service_id = holder.map_or(GC_WORKER, |(name, _)| name).to_owned().into();
         let header = ctx.header();
         Ok(RequestStep::Response(Self::Response {

@@ -1,4 +1,4 @@
-//! `ScatterRegion`, and `GetOperator`, with which clients wait for it.
+//! Serves `ScatterRegion`, and `GetOperator`, which clients poll until the scatter has ended.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const REPORT_WAIT: Duration = Duration::from_secs(2);
 impl LeaderRequest for pdpb::ScatterRegionRequest {
     type Response = pdpb::ScatterRegionResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if let header @ Some(_) = ctx.check_region_request(self.header.as_ref()) {
             return Ok(RequestStep::Response(Self::Response { header, ..Default::default() }));
         }
@@ -62,11 +62,11 @@ impl LeaderRequest for pdpb::ScatterRegionRequest {
 impl LeaderRequest for pdpb::GetOperatorRequest {
     type Response = pdpb::GetOperatorResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         // Return a gRPC status: the Go client treats an error in the header as a finished scatter.
         ctx.check_cluster(self.header.map_or(0, |header| header.cluster_id))?;
         let (region, operators) = (region_of(self.region_id), ctx.leader.operators());
-        let describe = |it: &Operator, status| (it.by.clone(), it.goal.kind(), status);
+        let describe = |it: &Operator, status| (it.proposer.clone(), it.goal.kind(), status);
         let scattering = |status| (scatter::NAME.to_owned(), "scatter", status);
         let found = match (ctx.leader.schedulers().scatter.status(region), operators.of(region)) {
             (Some(ScatterStatus::Running), _) => Some(scattering(OperatorStatus::Running)),
@@ -74,7 +74,7 @@ impl LeaderRequest for pdpb::GetOperatorRequest {
             (Some(ScatterStatus::Ended(end)), None) => Some(scattering(status(&end))),
             (None, None) => {
                 let last = operators.ended().rfind(|ended| ended.operator.region == region);
-                last.map(|ended| describe(&ended.operator, status(&ended.end)))
+                last.map(|ended| describe(&ended.operator, status(&ended.outcome)))
             }
         };
         Ok(RequestStep::Response(match found {

@@ -37,7 +37,7 @@ impl From<wire::JoinRequest> for StoreJoinRequest {
 impl LeaderRequest for StoreJoinRequest {
     type Response = wire::JoinResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let state = ctx.state;
         state.may_join(self)?;
         ctx.leader.may_use_address(state, self, ctx.at.now)?;
@@ -60,15 +60,15 @@ impl LeaderRequest for StoreJoinRequest {
         }))
     }
 
-    fn applied(
+    fn on_applied(
         &mut self,
-        response: &CommandOutcome,
+        outcome: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> RequestResult<Self> {
-        if let CommandOutcome::Joined(store) = response {
+        if let CommandOutcome::Joined(store) = outcome {
             tracing::info!(%store, "store joined");
         }
-        self.response(ctx)
+        self.evaluate(ctx)
     }
 }
 
@@ -131,7 +131,7 @@ impl Heartbeat {
                 ..PlacementRefusal::new(RefusalKind::Unavailable, message)
             });
         }
-        ctx.streams.insert(store, SessionStream { number: self.stream, stores: 0 });
+        ctx.streams.insert(store, SessionStream { number: self.stream, store_list_generation: 0 });
         Ok(())
     }
 }
@@ -139,7 +139,7 @@ impl Heartbeat {
 impl LeaderRequest for Heartbeat {
     type Response = ReportOutcome;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let Some(report) = &self.report else {
             return Ok(RequestStep::Response(self.response.clone()));
         };
@@ -161,19 +161,22 @@ impl LeaderRequest for Heartbeat {
             return Ok(RequestStep::Response(ReportOutcome::default()));
         };
         let sequence = report.sequence;
-        let reported = ctx.leader.report(known, report, ctx.at.now);
-        if reported.routes {
+        let reported = ctx.leader.handle_report(known, report, ctx.at.now);
+        if reported.routes_changed {
             ctx.work.effects.push(DriverEffect::WakeCalls);
         }
-        if reported.activate {
+        if reported.needs_activation {
             ctx.activate(store);
         }
         let time_ms = ctx.oracle.clock_ms(ctx.at);
         let safe_points = ctx.safe_points_for_stores();
-        let mut orders = wire::StoreOrders { sequence, time_ms, safe_points, ..ctx.orders(store) };
+        let mut orders =
+            wire::StoreOrders { sequence, time_ms, safe_points, ..ctx.take_due_orders(store) };
         let generation = ctx.state.stores_generation() + 1;
-        if let Some(stream) = ctx.streams.get_mut(&store).filter(|it| it.stores != generation) {
-            stream.stores = generation;
+        if let Some(stream) =
+            ctx.streams.get_mut(&store).filter(|it| it.store_list_generation != generation)
+        {
+            stream.store_list_generation = generation;
             let stores = ctx.state.stores().values();
             orders.stores = stores.map(|store| convert::store(store)).collect();
         }
@@ -185,7 +188,7 @@ impl LeaderRequest for Heartbeat {
 impl LeaderRequest for wire::AskSplitRequest {
     type Response = wire::AskSplitResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let invalid =
             |message: String| PlacementRefusal::new(RefusalKind::InvalidArgument, message);
         let region =

@@ -8,7 +8,7 @@ use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 impl LeaderRequest for wire::TrafficRequest {
     type Response = wire::TrafficResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let sample = ctx.leader.traffic_sample(ctx.at.now);
         let sample = sample.filter(|sample| sample.start_ms > self.after_ms).cloned();
         Ok(RequestStep::Response(wire::TrafficResponse { sample }))
@@ -18,7 +18,7 @@ impl LeaderRequest for wire::TrafficRequest {
 impl LeaderRequest for wire::ListRegionsRequest {
     type Response = wire::ListRegionsResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         Ok(RequestStep::Response(ctx.leader.list_regions(ctx.state, self, ctx.at.now)))
     }
 }

@@ -21,7 +21,7 @@ pub struct Timestamps(pub Vec<u64>);
 impl LeaderRequest for Timestamps {
     type Response = Vec<GrantedTimestamp>;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.leader.issued_timestamps = true;
         let granted = self.0.iter().map(|count| ctx.oracle.allocate(*count, ctx.at));
         match granted.collect::<Result<_, _>>() {
@@ -52,7 +52,7 @@ impl From<GrantedTimestamp> for pdpb::Timestamp {
 impl LeaderRequest for pdpb::GetMinTsRequest {
     type Response = pdpb::GetMinTsResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         if let Some(header) = ctx.check_header(self.header.as_ref()) {
             return Ok(RequestStep::Response(Self::Response {
                 header: Some(header),
@@ -60,7 +60,7 @@ impl LeaderRequest for pdpb::GetMinTsRequest {
             }));
         }
         let header = ctx.header();
-        let granted = Timestamps(vec![1]).response(ctx)?;
+        let granted = Timestamps(vec![1]).evaluate(ctx)?;
         Ok(granted.map(|granted| Self::Response {
             header,
             timestamp: granted.first().map(|it| (*it).into()),

@@ -21,12 +21,15 @@ impl LeaderContext<'_> {
         self.state.cluster().map_or(0, |cluster| cluster.version)
     }
 
-    /// Refuses a process if `known`, the newest version that it supports, is below the cluster
-    /// version. Not checked below [`ROLES_AND_RESTORE_SINCE`], because older binaries do not report
-    /// it.
-    pub(super) fn check_binary_version(&self, known: u32) -> Result<(), PlacementRefusal> {
+    /// Refuses a process if the newest version that it supports (`supported_version`) is below the
+    /// cluster version. Clusters below [`ROLES_AND_RESTORE_SINCE`] skip the check, because older
+    /// binaries do not report a version.
+    pub(super) fn check_binary_version(
+        &self,
+        supported_version: u32,
+    ) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
-        if known >= version || version < ROLES_AND_RESTORE_SINCE {
+        if supported_version >= version || version < ROLES_AND_RESTORE_SINCE {
             return Ok(());
         }
         let message = format!(
@@ -40,18 +43,18 @@ impl LeaderContext<'_> {
 impl LeaderRequest for wire::JoinRequest {
     type Response = wire::JoinResponse;
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_binary_version(self.known_version)?;
-        StoreJoinRequest::from(self.clone()).response(ctx)
+        StoreJoinRequest::from(self.clone()).evaluate(ctx)
     }
 
-    fn applied(
+    fn on_applied(
         &mut self,
         response: &CommandOutcome,
         ctx: &mut LeaderContext<'_>,
     ) -> RequestResult<Self> {
         ctx.check_binary_version(self.known_version)?;
-        StoreJoinRequest::from(self.clone()).applied(response, ctx)
+        StoreJoinRequest::from(self.clone()).on_applied(response, ctx)
     }
 }
 
@@ -67,7 +70,7 @@ pub struct CheckUpgrade {
 impl LeaderRequest for CheckUpgrade {
     type Response = ();
 
-    fn response(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let (state, contacts) = (ctx.state, ctx.leader.stores());
         // Anything other than a valid increase is left to the normal validation of settings.
         if self.version <= ctx.cluster_version() || self.version > CLUSTER_VERSION {
@@ -84,14 +87,15 @@ impl LeaderRequest for CheckUpgrade {
                 None if ctx.waited < REPLICATION_TIMEOUT => {
                     return Ok(RequestStep::Wait(POLL_INTERVAL));
                 }
-                known => binaries.push((store.id.to_string(), known)),
+                supported_version => binaries.push((store.id.to_string(), supported_version)),
             }
         }
-        let obstacles = binaries.into_iter().filter_map(|(name, known)| match known {
-            Some(known) if known >= self.version => None,
-            Some(_) => Some(format!("{name} runs an older program")),
-            None => Some(format!("{name} does not respond")),
-        });
+        let obstacles =
+            binaries.into_iter().filter_map(|(name, supported_version)| match supported_version {
+                Some(supported_version) if supported_version >= self.version => None,
+                Some(_) => Some(format!("{name} runs an older program")),
+                None => Some(format!("{name} does not respond")),
+            });
         let obstacles: Vec<String> = obstacles.take(MAX_LISTED).collect();
         if obstacles.is_empty() {
             return Ok(RequestStep::Response(()));

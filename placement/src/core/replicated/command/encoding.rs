@@ -53,7 +53,7 @@ impl Command {
                     cluster_version: *version,
                 })
             }
-            Command::JoinStore(joining) => Kind::JoinStore(joining.into()),
+            Command::JoinStore(request) => Kind::JoinStore(request.into()),
             Command::ActivateStore(store) => {
                 Kind::ActivateStore(wire::ActivateStore { store_id: store.0 })
             }
@@ -94,10 +94,10 @@ impl Command {
                     .collect();
                 Kind::ChangeSettings(wire::ChangeSettings { settings })
             }
-            Command::JoinMember(joining) => Kind::JoinMember(wire::JoinMember {
-                name: joining.name.clone(),
-                address: joining.address.clone(),
-                data_id: joining.data_id,
+            Command::JoinMember(request) => Kind::JoinMember(wire::JoinMember {
+                name: request.name.clone(),
+                address: request.address.clone(),
+                data_id: request.data_id,
             }),
             Command::ChangeMembers { version, members } => {
                 let (version, members) = (*version, member::roles_to_wire(members));
@@ -184,16 +184,16 @@ impl Command {
 }
 
 impl From<&StoreJoinRequest> for wire::JoinStore {
-    fn from(joining: &StoreJoinRequest) -> Self {
+    fn from(request: &StoreJoinRequest) -> Self {
         Self {
-            cluster_id: joining.cluster_id,
-            store_id: joining.store.map_or(0, StoreId::get),
-            address: joining.address.clone(),
-            status_address: joining.status_address.clone(),
-            labels: labels_to_wire(&joining.labels),
-            version: joining.version.clone(),
-            incarnation: joining.incarnation,
-            data_id: joining.data_id,
+            cluster_id: request.cluster_id,
+            store_id: request.store.map_or(0, StoreId::get),
+            address: request.address.clone(),
+            status_address: request.status_address.clone(),
+            labels: labels_to_wire(&request.labels),
+            version: request.version.clone(),
+            incarnation: request.incarnation,
+            data_id: request.data_id,
         }
     }
 }

@@ -11,7 +11,7 @@ use super::BadCommand;
 /// The cluster version that introduced online membership changes of the placement group.
 pub const MEMBERS_SINCE: u32 = 3;
 /// The cluster version from which a member that has joined may change its address.
-pub const MOVES_SINCE: u32 = 5;
+pub const ADDRESS_CHANGES_SINCE: u32 = 5;
 /// Maximum number of processes waiting to become members.
 pub const MAX_PENDING_MEMBERS: usize = 16;
 
@@ -35,7 +35,7 @@ impl PlacementMember {
     }
 
     /// Converts this member to a Raft group member.
-    pub fn raft(&self) -> multi_raft::GroupMember {
+    pub fn to_raft_member(&self) -> multi_raft::GroupMember {
         Self::peer(self.id, self.role)
     }
 
@@ -76,7 +76,7 @@ pub struct MemberCandidate {
     /// Random id of its data directory; 0 for an initial member.
     pub data_id: u64,
     /// Whether it was removed from the group. A removed member cannot rejoin.
-    pub left: bool,
+    pub is_removed: bool,
 }
 
 impl MemberCandidate {
@@ -124,8 +124,8 @@ pub enum MemberRefusal {
     Unknown(NodeId),
     #[error(
         "placement-{} is a member at {address}: start it with that address; changing a member's \
-         address requires cluster_version {MOVES_SINCE}: upgrade all members, then run \
-         `quorate settings set cluster_version={MOVES_SINCE}`", member.0
+         address requires cluster_version {ADDRESS_CHANGES_SINCE}: upgrade all members, then run \
+         `quorate settings set cluster_version={ADDRESS_CHANGES_SINCE}`", member.0
     )]
     Moved { member: NodeId, address: String },
     #[error(
@@ -171,7 +171,7 @@ impl From<&MemberCandidate> for wire::Candidate {
             name: candidate.name.clone(),
             address: candidate.address.clone(),
             data_id: candidate.data_id,
-            left: candidate.left,
+            left: candidate.is_removed,
         }
     }
 }
@@ -179,7 +179,7 @@ impl From<&MemberCandidate> for wire::Candidate {
 impl From<wire::Candidate> for MemberCandidate {
     fn from(wire: wire::Candidate) -> Self {
         let wire::Candidate { id, name, address, data_id, left } = wire;
-        Self { id: NodeId(id), name, address, data_id, left }
+        Self { id: NodeId(id), name, address, data_id, is_removed: left }
     }
 }
 

@@ -12,7 +12,7 @@ use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};
 pub use self::member::{
-    MAX_PENDING_MEMBERS, MEMBERS_SINCE, MOVES_SINCE, MemberCandidate, MemberJoinRequest,
+    ADDRESS_CHANGES_SINCE, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MemberCandidate, MemberJoinRequest,
     MemberRefusal, PlacementMember,
 };
 use super::settings::BadSetting;

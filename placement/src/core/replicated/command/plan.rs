@@ -79,7 +79,7 @@ pub(crate) fn slow_stores_to_wire(stores: &SlowStores) -> wire::SlowStores {
     let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     let stores = stores.iter().map(|(id, slow)| wire::SlowStore {
         store_id: id.0,
-        fsync_us: micros(slow.fsync),
+        fsync_us: micros(slow.fsync_latency),
         peers_fsync_us: micros(slow.peers_fsync),
         relapses: slow.relapses,
     });
@@ -89,7 +89,10 @@ pub(crate) fn slow_stores_to_wire(stores: &SlowStores) -> wire::SlowStores {
 pub(crate) fn slow_stores_from_wire(wire: wire::SlowStores) -> SlowStores {
     let entry = |wire: wire::SlowStore| {
         let [fsync, peers_fsync] = [wire.fsync_us, wire.peers_fsync_us].map(Duration::from_micros);
-        (StoreId(wire.store_id), SlowStore { fsync, peers_fsync, relapses: wire.relapses })
+        (
+            StoreId(wire.store_id),
+            SlowStore { fsync_latency: fsync, peers_fsync, relapses: wire.relapses },
+        )
     };
     wire.stores.into_iter().map(entry).collect()
 }
@@ -111,7 +114,7 @@ impl From<&Operator> for wire::Operator {
             region_id: operator.region.0,
             epoch: Some(operator.epoch.into()),
             goal: Some(wire::Goal { kind: Some(goal_to_wire(&operator.goal)) }),
-            by: operator.by.clone(),
+            by: operator.proposer.clone(),
             reason: operator.reason.clone(),
             began_ms: operator.began_ms,
             deadline_ms: operator.deadline_ms,
@@ -130,7 +133,7 @@ impl TryFrom<wire::Operator> for Operator {
             region: RegionId(wire.region_id),
             epoch: wire.epoch.map(Epoch::from).ok_or(BadCommand::Missing("an epoch"))?,
             goal: goal_from_wire(goal),
-            by: wire.by,
+            proposer: wire.by,
             reason: wire.reason,
             began_ms: wire.began_ms,
             deadline_ms: wire.deadline_ms,
@@ -149,7 +152,7 @@ fn goal_to_wire(goal: &OperatorGoal) -> Kind {
             Kind::Split(goal::Split { keys: load_split::placeholders(*parts) })
         }
         OperatorGoal::Members(MemberChange::Add { to, role }) => {
-            let analytics = *role == ReplicaRole::Analytics;
+            let analytics = *role == ReplicaRole::PermanentLearner;
             Kind::AddReplica(goal::AddReplica { to: to.0, analytics })
         }
         OperatorGoal::Members(MemberChange::Move { from, to }) => {
@@ -199,7 +202,7 @@ fn goal_from_wire(goal: Kind) -> OperatorGoal {
         Kind::AddReplica(goal) => MemberChange::Add {
             to: NodeId(goal.to),
             role: match goal.analytics {
-                true => ReplicaRole::Analytics,
+                true => ReplicaRole::PermanentLearner,
                 false => ReplicaRole::Standard,
             },
         },
@@ -257,7 +260,7 @@ fn record_to_wire(record: &MemberRecord) -> wire::Lifecycle {
         held: record.held,
         reason: record.reason.clone(),
         operator_id: record.operator,
-        seen_conf_ver: record.seen,
+        seen_conf_ver: record.first_conf_ver,
         stale: record.stale,
         former: record.former_intent.map(|former| {
             let (intent, node_id) = intent_to_wire(former);
@@ -318,7 +321,7 @@ fn record_from_wire(wire: wire::Lifecycle) -> Result<MemberRecord, BadCommand> {
         held: wire.held,
         reason: wire.reason,
         operator: wire.operator_id,
-        seen: wire.seen_conf_ver,
+        first_conf_ver: wire.seen_conf_ver,
         catch_up: CatchUpProgress::new(wire.since_ms),
     })
 }

@@ -30,7 +30,7 @@ pub(crate) fn lifecycle_min_version(records: &[MemberRecord]) -> u32 {
 }
 
 pub(crate) fn ended_to_wire(ended: &EndedOperator, number: u64) -> wire::EndedOperator {
-    let (end, why) = match &ended.end {
+    let (end, why) = match &ended.outcome {
         OperatorOutcome::Done => (wire::End::Done, ""),
         OperatorOutcome::Superseded => (wire::End::Overtaken, ""),
         OperatorOutcome::TimedOut => (wire::End::TimedOut, ""),
@@ -60,7 +60,10 @@ pub(crate) fn ended_from_wire(
         wire::End::Failed => OperatorOutcome::Failed(wire.why),
     };
     let operator = wire.operator.ok_or(BadCommand::Missing("the operator that ended"))?;
-    Ok((wire.number, EndedOperator { operator: operator.try_into()?, end, at_ms: wire.at_ms }))
+    Ok((
+        wire.number,
+        EndedOperator { operator: operator.try_into()?, outcome: end, at_ms: wire.at_ms },
+    ))
 }
 
 /// Returns the minimum cluster version that can represent a store's state.
@@ -78,22 +81,21 @@ pub(crate) fn store_state_to_wire(persisted_state: PersistedStoreState) -> (wire
         PersistedStoreState::Joining => (wire::StoreLife::Joining, 0),
         PersistedStoreState::Active => (wire::StoreLife::Active, 0),
         PersistedStoreState::Leaving { dead, to } => {
-            let persisted_state =
-                if dead { wire::StoreLife::Dead } else { wire::StoreLife::Leaving };
-            (persisted_state, to.map_or(0, StoreId::get))
+            let wire_state = if dead { wire::StoreLife::Dead } else { wire::StoreLife::Leaving };
+            (wire_state, to.map_or(0, StoreId::get))
         }
         PersistedStoreState::Left => (wire::StoreLife::Left, 0),
     }
 }
 
 pub(crate) fn store_state_from_wire(
-    persisted_state: i32,
+    wire_state: i32,
     to: u64,
 ) -> Result<PersistedStoreState, BadCommand> {
-    let persisted_state = wire::StoreLife::try_from(persisted_state)
-        .map_err(|_| BadCommand::Bound("a store's state"))?;
+    let wire_state =
+        wire::StoreLife::try_from(wire_state).map_err(|_| BadCommand::Bound("a store's state"))?;
     let to = (to != 0).then_some(StoreId(to));
-    Ok(match persisted_state {
+    Ok(match wire_state {
         wire::StoreLife::Joining => PersistedStoreState::Joining,
         wire::StoreLife::Active => PersistedStoreState::Active,
         wire::StoreLife::Leaving => PersistedStoreState::Leaving { dead: false, to },

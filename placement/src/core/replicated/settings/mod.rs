@@ -154,7 +154,7 @@ impl ClusterSettings {
     }
 
     /// Returns the values that differ from the defaults.
-    pub fn changed(&self) -> &BTreeMap<String, String> {
+    pub fn overrides(&self) -> &BTreeMap<String, String> {
         &self.0
     }
 

@@ -29,7 +29,7 @@ impl ClusterState {
     }
 
     pub(super) fn bootstrap(&mut self, batch: &mut WriteBatch) -> bool {
-        if self.initial.is_some() {
+        if self.initial_regions.is_some() {
             return true;
         }
         if self.missing_stores() > 0 {
@@ -54,7 +54,7 @@ impl ClusterState {
                     Region { id: RegionId(first), range, epoch, peers: peers.collect() }
                 })
                 .collect();
-        StoredRecord::Initial(regions.clone()).put(batch);
+        StoredRecord::InitialRegions(regions.clone()).put(batch);
         let saved = |region: &Region| SavedRegion {
             region: region.clone(),
             leader: None,
@@ -63,7 +63,7 @@ impl ClusterState {
             keys: 0,
         };
         self.save_regions(regions.iter().map(saved).collect(), batch);
-        self.initial = Some(regions);
+        self.initial_regions = Some(regions);
         true
     }
 }

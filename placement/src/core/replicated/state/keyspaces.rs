@@ -24,7 +24,7 @@ impl ClusterState {
         change: &KeyspaceChange,
         batch: &mut WriteBatch,
     ) -> CommandOutcome {
-        let entry = match self.keyspaces.changed(change) {
+        let entry = match self.keyspaces.validate_change(change) {
             Ok(entry) => entry,
             Err(reason) => return CommandOutcome::Refused(reason),
         };

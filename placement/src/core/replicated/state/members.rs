@@ -13,7 +13,7 @@ use quorate_proto::{NodeId, Role};
 
 use super::ClusterState;
 use crate::core::replicated::command::{
-    CommandOutcome, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MOVES_SINCE, MemberCandidate,
+    ADDRESS_CHANGES_SINCE, CommandOutcome, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MemberCandidate,
     MemberJoinRequest, MemberRefusal, PlacementMember,
 };
 use crate::core::replicated::record::{self, StoredRecord};
@@ -40,7 +40,7 @@ impl ClusterState {
             Some(id) => candidate.id == id,
             None => candidate.data_id == joining.data_id,
         });
-        if let Some(former_member) = known.filter(|candidate| candidate.left) {
+        if let Some(former_member) = known.filter(|candidate| candidate.is_removed) {
             return Err(MemberRefusal::Left(former_member.id));
         }
         match (joining.id, known) {
@@ -59,7 +59,7 @@ impl ClusterState {
             return Err(MemberRefusal::OldVersion);
         }
         let Some(candidate) = known else {
-            return match self.waiting().count() < MAX_PENDING_MEMBERS {
+            return match self.pending_candidates().count() < MAX_PENDING_MEMBERS {
                 true => Ok(None),
                 false => Err(MemberRefusal::TooMany),
             };
@@ -68,7 +68,9 @@ impl ClusterState {
             return Ok(Some(candidate.id));
         }
         match self.members.get(&candidate.id) {
-            Some(PlacementMember { id, address, .. }) if cluster.version < MOVES_SINCE => {
+            Some(PlacementMember { id, address, .. })
+                if cluster.version < ADDRESS_CHANGES_SINCE =>
+            {
                 Err(MemberRefusal::Moved { member: *id, address: address.clone() })
             }
             Some(_) | None => Ok(None),
@@ -92,16 +94,16 @@ impl ClusterState {
     /// id, and is known at another address.
     pub fn readdressed_member(&self, joining: &MemberJoinRequest) -> Option<&PlacementMember> {
         let is_same_process =
-            |known: &&MemberCandidate| known.data_id == joining.data_id && !known.left;
+            |known: &&MemberCandidate| known.data_id == joining.data_id && !known.is_removed;
         let candidate = self.candidates.values().find(is_same_process)?;
         self.members.get(&candidate.id).filter(|member| member.address != joining.address)
     }
 
     /// Iterates over the processes that requested membership and are not members yet.
-    pub fn waiting(&self) -> impl Iterator<Item = &MemberCandidate> {
+    pub fn pending_candidates(&self) -> impl Iterator<Item = &MemberCandidate> {
         self.candidates
             .values()
-            .filter(|candidate| !candidate.left && !self.members.contains_key(&candidate.id))
+            .filter(|candidate| !candidate.is_removed && !self.members.contains_key(&candidate.id))
     }
 
     pub(super) fn join_group(
@@ -126,7 +128,7 @@ impl ClusterState {
             member.address.clone_from(&address);
             StoredRecord::Member(member.clone()).put(batch);
         }
-        let candidate = MemberCandidate { id, name, address, data_id, left: false };
+        let candidate = MemberCandidate { id, name, address, data_id, is_removed: false };
         StoredRecord::Candidate(candidate.clone()).put(batch);
         self.candidates.insert(id, candidate);
         Ok(id)
@@ -157,7 +159,7 @@ impl ClusterState {
         for (id, role) in wanted {
             let member = match (self.members.get(id), self.candidates.get(id)) {
                 (Some(member), _) => PlacementMember { role: *role, ..member.clone() },
-                (None, Some(candidate)) if !candidate.left => candidate.member(*role),
+                (None, Some(candidate)) if !candidate.is_removed => candidate.member(*role),
                 (None, Some(_) | None) => {
                     let message = format!("placement-{} is not known, or was removed", id.0);
                     return CommandOutcome::Refused(message);
@@ -165,17 +167,19 @@ impl ClusterState {
             };
             after.insert(*id, member);
         }
-        if let Err(rule) = check_members(&raft(&self.members), &raft(&after)) {
+        if let Err(rule) = check_members(&raft_members(&self.members), &raft_members(&after)) {
             return CommandOutcome::Refused(rule.to_string());
         }
-        // A removed member has discarded its Raft state, including its votes.
-        let left = |id: &NodeId| self.candidates.get(id).is_some_and(|candidate| candidate.left);
-        assert!(!after.keys().any(left), "a removed member was added again: {after:?}");
+        // A removed member must not be added again, because it has discarded its Raft state,
+        // including its votes.
+        let has_left =
+            |id: &NodeId| self.candidates.get(id).is_some_and(|candidate| candidate.is_removed);
+        assert!(!after.keys().any(has_left), "a removed member was added again: {after:?}");
         for member in self.members.values().filter(|member| !after.contains_key(&member.id)) {
             record::delete_member(batch, member.id);
             let PlacementMember { id, name, address, .. } = member.clone();
             let data_id = self.candidates.get(&id).map_or(0, |candidate| candidate.data_id);
-            let former_member = MemberCandidate { id, name, address, data_id, left: true };
+            let former_member = MemberCandidate { id, name, address, data_id, is_removed: true };
             StoredRecord::Candidate(former_member.clone()).put(batch);
             self.candidates.insert(id, former_member);
         }
@@ -189,6 +193,6 @@ impl ClusterState {
     }
 }
 
-fn raft(members: &BTreeMap<NodeId, PlacementMember>) -> Vec<multi_raft::GroupMember> {
-    members.values().map(PlacementMember::raft).collect()
+fn raft_members(members: &BTreeMap<NodeId, PlacementMember>) -> Vec<multi_raft::GroupMember> {
+    members.values().map(PlacementMember::to_raft_member).collect()
 }

@@ -71,10 +71,10 @@ pub struct ClusterState {
     candidates: BTreeMap<NodeId, MemberCandidate>,
     stores: BTreeMap<StoreId, Arc<StoreInfo>>,
     counters: ClusterCounters,
-    initial: Option<Vec<Region>>,
-    saved: RegionTree,
+    initial_regions: Option<Vec<Region>>,
+    saved_regions: RegionTree,
     operators: BTreeMap<u64, Operator>,
-    ended: EndedOperators,
+    ended_operators: EndedOperators,
     lifecycles: BTreeMap<RegionId, Vec<MemberRecord>>,
     events: EventLog,
     roles: Arc<AccessRules>,
@@ -82,7 +82,7 @@ pub struct ClusterState {
     settings: ClusterSettings,
     slow_stores: SlowStores,
     txn_safe_point: Tso,
-    services: ServiceSafePoints,
+    service_safe_points: ServiceSafePoints,
     stores_generation: u64,
     plans_generation: u64,
 }
@@ -97,7 +97,7 @@ impl ClusterState {
         record::visit(reader, |record| match record {
             StoredRecord::Cluster(cluster) => state.cluster = Some(cluster),
             StoredRecord::Counters(counters) => state.counters = counters,
-            StoredRecord::Initial(regions) => state.initial = Some(regions),
+            StoredRecord::InitialRegions(regions) => state.initial_regions = Some(regions),
             StoredRecord::Member(member) => {
                 state.members.insert(member.id, member);
             }
@@ -108,15 +108,15 @@ impl ClusterState {
                 state.stores.insert(store.id, Arc::new(store));
             }
             StoredRecord::Region(saved) => {
-                let _ = state.saved.insert(RegionStatus::from_saved(saved));
+                let _ = state.saved_regions.insert(RegionStatus::from_saved(saved));
             }
-            StoredRecord::Former(saved) => {
-                state.saved.retire(RegionStatus::from_saved(saved).into());
+            StoredRecord::FormerRegion(saved) => {
+                state.saved_regions.retire(RegionStatus::from_saved(saved).into());
             }
             StoredRecord::Operator(operator) => {
                 state.operators.insert(operator.id, operator);
             }
-            StoredRecord::Ended(number, ended) => state.ended.load(number, ended),
+            StoredRecord::EndedOperator(number, ended) => state.ended_operators.load(number, ended),
             StoredRecord::Lifecycle(region, records) => {
                 state.lifecycles.insert(region, records);
             }
@@ -126,7 +126,7 @@ impl ClusterState {
             StoredRecord::Settings(settings) => state.settings = settings,
             StoredRecord::SlowStores(stores) => state.slow_stores = stores,
             StoredRecord::SafePoints(txn, services) => {
-                (state.txn_safe_point, state.services) = (txn, services);
+                (state.txn_safe_point, state.service_safe_points) = (txn, services);
             }
         })?;
         Ok(state)
@@ -147,7 +147,7 @@ impl ClusterState {
                 let cluster = ClusterInfo { id: cluster_id, version, initial_stores, replicas };
                 self.initialize(cluster, members, &mut batch)
             }
-            Command::JoinStore(joining) => match self.join(joining, &mut batch) {
+            Command::JoinStore(request) => match self.join(request, &mut batch) {
                 Ok(store) => CommandOutcome::Joined(store),
                 Err(refusal) => CommandOutcome::JoinRefused(refusal),
             },
@@ -186,9 +186,9 @@ impl ClusterState {
             }
             Command::ChangeSettings(changes) => match self.change_settings(&changes, &mut batch) {
                 Ok(()) => CommandOutcome::Done,
-                Err(bad) => CommandOutcome::BadSetting(bad),
+                Err(error) => CommandOutcome::BadSetting(error),
             },
-            Command::JoinMember(joining) => match self.join_group(joining, &mut batch) {
+            Command::JoinMember(request) => match self.join_group(request, &mut batch) {
                 Ok(id) => CommandOutcome::MemberJoined(id),
                 Err(refusal) => CommandOutcome::MemberRefused(refusal),
             },
@@ -203,16 +203,17 @@ impl ClusterState {
         for saved in regions {
             let id = saved.region.id;
             // A route that is older than the saved one is ignored.
-            let insertion = self.saved.insert(RegionStatus::from_saved(saved)).unwrap_or_default();
+            let insertion =
+                self.saved_regions.insert(RegionStatus::from_saved(saved)).unwrap_or_default();
             for region in insertion.evicted.into_iter().chain([id]) {
-                match (self.saved.get(region), self.saved.former(region)) {
+                match (self.saved_regions.get(region), self.saved_regions.former(region)) {
                     (Some(info), _) => StoredRecord::Region(info.to_saved()).put(batch),
-                    (None, Some(info)) => StoredRecord::Former(info.to_saved()).put(batch),
+                    (None, Some(info)) => StoredRecord::FormerRegion(info.to_saved()).put(batch),
                     (None, None) => {}
                 }
             }
         }
-        while let Some(region) = self.saved.evict_oldest_former() {
+        while let Some(region) = self.saved_regions.evict_oldest_former() {
             record::delete_region(batch, region);
         }
     }
@@ -256,11 +257,11 @@ impl ClusterState {
     }
     /// Returns the cluster's first regions; `None` before bootstrap.
     pub fn initial_regions(&self) -> Option<&[Region]> {
-        self.initial.as_deref()
+        self.initial_regions.as_deref()
     }
     /// Returns how many more stores must join before bootstrap; 0 afterwards.
     pub fn missing_stores(&self) -> u32 {
-        match (&self.initial, self.cluster) {
+        match (&self.initial_regions, self.cluster) {
             (Some(_), _) => 0,
             (None, Some(cluster)) => {
                 let joined = u32::try_from(self.bootstrap_stores().count()).unwrap_or(u32::MAX);
@@ -274,8 +275,8 @@ impl ClusterState {
         &self.operators
     }
     /// Returns the most recently ended operators.
-    pub fn ended(&self) -> &EndedOperators {
-        &self.ended
+    pub fn ended_operators(&self) -> &EndedOperators {
+        &self.ended_operators
     }
     /// Returns the lifecycle records of each group that has any; `r0` is the placement group.
     pub fn lifecycles(&self) -> &BTreeMap<RegionId, Vec<MemberRecord>> {
@@ -303,6 +304,6 @@ impl ClusterState {
     }
     /// Returns the asynchronously saved routes.
     pub fn saved_regions(&self) -> &RegionTree {
-        &self.saved
+        &self.saved_regions
     }
 }

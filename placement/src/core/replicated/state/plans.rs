@@ -63,9 +63,9 @@ impl ClusterState {
         for sequence in dropped {
             record::delete_event(batch, sequence);
         }
-        let (added, dropped) = self.ended.append(outcomes);
+        let (added, dropped) = self.ended_operators.append(outcomes);
         for (number, ended) in added {
-            StoredRecord::Ended(number, ended).put(batch);
+            StoredRecord::EndedOperator(number, ended).put(batch);
         }
         for number in dropped {
             record::delete_ended(batch, number);
@@ -133,14 +133,14 @@ impl ClusterState {
     pub fn all_settings(
         &self,
     ) -> Vec<(&'static crate::core::replicated::settings::SettingDefinition, String)> {
-        let value = |known: &'static crate::core::replicated::settings::SettingDefinition| {
+        let value = |definition: &'static crate::core::replicated::settings::SettingDefinition| {
             let cluster = self.cluster.as_ref();
-            let value = match known.name {
+            let value = match definition.name {
                 REPLICAS => cluster.map(|cluster| cluster.replicas.to_string()),
                 CLUSTER_VERSION_NAME => cluster.map(|cluster| cluster.version.to_string()),
                 name => Some(ClusterSettings::text(&self.settings, name).to_owned()),
             };
-            (known, value.unwrap_or_else(|| known.default.to_owned()))
+            (definition, value.unwrap_or_else(|| definition.default.to_owned()))
         };
         crate::core::replicated::settings::DEFINITIONS.iter().map(value).collect()
     }

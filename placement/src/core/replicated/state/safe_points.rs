@@ -15,8 +15,8 @@ impl ClusterState {
         SafePoints { txn: self.txn_safe_point.max(gc), gc }
     }
     /// Returns the service safe points.
-    pub fn services(&self) -> &ServiceSafePoints {
-        &self.services
+    pub fn service_safe_points(&self) -> &ServiceSafePoints {
+        &self.service_safe_points
     }
     /// Returns whether the cluster version has transaction and service safe points.
     pub fn has_safe_points(&self) -> bool {
@@ -36,7 +36,7 @@ impl ClusterState {
         batch: &mut WriteBatch,
     ) -> CommandOutcome {
         let before = self.safe_points();
-        let now = match self.services.change(before, change) {
+        let now = match self.service_safe_points.change(before, change) {
             Ok(now) => now,
             Err(message) => return CommandOutcome::Refused(message),
         };
@@ -46,7 +46,7 @@ impl ClusterState {
             StoredRecord::Counters(self.counters).put(batch);
         }
         self.txn_safe_point = now.txn;
-        StoredRecord::SafePoints(now.txn, self.services.clone()).put(batch);
+        StoredRecord::SafePoints(now.txn, self.service_safe_points.clone()).put(batch);
         CommandOutcome::SafePoints { before, now }
     }
 }

@@ -28,7 +28,7 @@ pub fn check(view: &ClusterView, info: &RegionStatus) -> CheckResult {
         region: info.region.id,
         epoch: info.region.epoch,
         goal: OperatorGoal::Split { keys },
-        by: NAME,
+        proposer: NAME,
         reason: "the region spans a placement rule boundary".to_owned(),
     })
 }

@@ -80,7 +80,7 @@ pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
     // The smaller region is merged into the larger one.
     let mut others: Vec<&RegionStatus> =
         others.filter(|target| rank(source) < rank(target)).collect();
-    others.sort_by_key(|target| preference(source, target));
+    others.sort_by_key(|target| target_sort_key(source, target));
     let mut why = None;
     for target in others {
         match check_pair(ctx, settings, source, target) {
@@ -93,11 +93,11 @@ pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
 
 /// Returns whether `candidate` is this checker's move of a source replica to a store of the target.
 pub fn is_colocating_move(candidate: &OperatorCandidate) -> bool {
-    candidate.by == NAME && candidate.goal.changes_members()
+    candidate.proposer == NAME && candidate.goal.changes_members()
 }
 
 /// Returns the sort key of a merge target; lower is better.
-pub fn preference(source: &RegionStatus, target: &RegionStatus) -> (bool, u64, RegionId) {
+pub fn target_sort_key(source: &RegionStatus, target: &RegionStatus) -> (bool, u64, RegionId) {
     let leader_store_of = |info: &RegionStatus| info.leader.map(|leader| leader.store);
     (leader_store_of(source) != leader_store_of(target), target.stats.bytes, target.region.id)
 }
@@ -117,13 +117,13 @@ fn check_pair(
     target: &RegionStatus,
 ) -> Result<OperatorCandidate, String> {
     let MergeContext { view, ages, has_pending_change, now_ms, .. } = ctx;
-    let (id, into) = (source.region.id, target.region.id);
+    let (id, target_id) = (source.region.id, target.region.id);
     let bytes = source.stats.bytes.saturating_add(target.stats.bytes);
     let keys = source.stats.keys.saturating_add(target.stats.keys);
     if bytes > settings.max_bytes.saturating_mul(MERGED_SIZE_FACTOR)
         || keys > settings.max_keys.saturating_mul(MERGED_SIZE_FACTOR)
     {
-        return Err(format!("merging with {into} would exceed the size limit"));
+        return Err(format!("merging with {target_id} would exceed the size limit"));
     }
     let mut stores = target.region.peers.iter().filter_map(|peer| view.stores.get(&peer.store));
     let is_near =
@@ -132,7 +132,7 @@ fn check_pair(
         is_near(bytes, store.stats.split_bytes) || is_near(keys, store.stats.split_keys)
     };
     if stores.any(is_near_split_size) {
-        return Err(format!("merging with {into} would come too close to the split size"));
+        return Err(format!("merging with {target_id} would come too close to the split size"));
     }
     let checked = rules::check(view, source, target);
     let needs_move = match checked {
@@ -140,25 +140,26 @@ fn check_pair(
         Err(MergeError::OtherStores { .. }) => true,
         Err(why) => return Err(why.to_string()),
     };
-    if let Some(region) = [id, into].into_iter().find(|region| view.busy.contains(region)) {
+    if let Some(region) = [id, target_id].into_iter().find(|region| view.busy.contains(region)) {
         return Err(format!("{region} is busy or is backing off after a failure"));
     }
-    if let Some(region) = [id, into].into_iter().find(|region| has_pending_change(*region)) {
+    if let Some(region) = [id, target_id].into_iter().find(|region| has_pending_change(*region)) {
         return Err(MergeError::PendingChange(region).to_string());
     }
     let load = |region| view.region(region).map(|region| region.load).unwrap_or_default();
     if exceeds_hot_threshold(load(id), &view.policy.hot, MAX_SOURCE_LOAD) {
         return Err("the region has too much load".to_owned());
     }
-    if exceeds_hot_threshold(load(into), &view.policy.hot, 1.0) {
-        return Err(format!("{into} is hot"));
+    if exceeds_hot_threshold(load(target_id), &view.policy.hot, 1.0) {
+        return Err(format!("{target_id} is hot"));
     }
     let boundary = rules::boundary(source, target);
     if boundary.is_some_and(|key| ages.is_manual_boundary(key, now_ms)) {
-        return Err(format!("the region was recently split from {into} on request"));
+        return Err(format!("the region was recently split from {target_id} on request"));
     }
-    if let Some(region) =
-        [id, into].into_iter().find(|region| ages.of(*region, now_ms) < settings.min_age_ms)
+    if let Some(region) = [id, target_id]
+        .into_iter()
+        .find(|region| ages.age_ms(*region, now_ms) < settings.min_age_ms)
     {
         return Err(format!(
             "{region} has not yet had the same range and leader for {} s",
@@ -172,23 +173,24 @@ fn check_pair(
     let (region, epoch) = (id, source.region.epoch);
     if needs_move {
         let (from, to) = find_colocating_move(ctx, source, target)?;
-        let reason = format!("merge target {into} has a replica on {to} but not on {from}");
+        let reason = format!("merge target {target_id} has a replica on {to} but not on {from}");
         return Ok(OperatorCandidate {
             region,
             epoch,
             goal: OperatorGoal::move_replica(from, to),
-            by: NAME,
+            proposer: NAME,
             reason,
         });
     }
     let reason = format!(
-        "the region has {} KiB and {} keys, {into} has {} KiB",
+        "the region has {} KiB and {} keys, {target_id} has {} KiB",
         source.stats.bytes / 1024,
         source.stats.keys,
         target.stats.bytes / 1024
     );
-    let goal = OperatorGoal::MergeInto { target: into, start: source.region.range.start.clone() };
-    Ok(OperatorCandidate { region, epoch, goal, by: NAME, reason })
+    let goal =
+        OperatorGoal::MergeInto { target: target_id, start: source.region.range.start.clone() };
+    Ok(OperatorCandidate { region, epoch, goal, proposer: NAME, reason })
 }
 
 /// Checks that the merged region would be far from a split by load.
@@ -197,7 +199,7 @@ fn check_recent_load(
     source: &RegionStatus,
     target: &RegionStatus,
 ) -> Result<(), String> {
-    let (min_load, into) = (view.policy.hot.split_load, target.region.id);
+    let (min_load, target_id) = (view.policy.hot.split_load, target.region.id);
     if min_load == 0.0 {
         return Ok(());
     }
@@ -209,10 +211,10 @@ fn check_recent_load(
         return Err("its load has not been measured yet".to_owned());
     }
     if loads.work(&source.region) + loads.work(&target.region) >= min_load / MERGE_DIVISOR {
-        return Err(format!("together with {into} it has too much load"));
+        return Err(format!("together with {target_id} it has too much load"));
     }
     if rules::boundary(source, target).is_some_and(|key| load_split.is_recent_boundary(key)) {
-        return Err(format!("the region was recently split from {into} by load"));
+        return Err(format!("the region was recently split from {target_id} by load"));
     }
     Ok(())
 }
@@ -227,10 +229,12 @@ fn find_colocating_move(
     source: &RegionStatus,
     target: &RegionStatus,
 ) -> Result<(StoreId, StoreId), String> {
-    let into = target.region.id;
+    let target_id = target.region.id;
     let (source_stores, target_stores) = (rules::stores(source), rules::stores(target));
     if ages.moves(source) >= source_stores.len() {
-        return Err(format!("{into} is on other stores, and moving replicas there did not help"));
+        return Err(format!(
+            "{target_id} is on other stores, and moving replicas there did not help"
+        ));
     }
     let has_voter_on = |info: &RegionStatus, store: &StoreId| {
         info.region.peer_on(*store).is_some_and(|peer| peer.role == Role::Voter)
@@ -271,7 +275,7 @@ fn find_colocating_move(
         }
     }
     Err(format!(
-        "{into} is on other stores, and every move there would unbalance the stores or reduce \
+        "{target_id} is on other stores, and every move there would unbalance the stores or reduce \
          replica isolation"
     ))
 }

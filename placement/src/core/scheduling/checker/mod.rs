@@ -4,9 +4,9 @@
 //! * [`boundary`]: regions that span a placement rule boundary.
 //! * [`merge`]: small adjacent regions.
 //!
-//! Learners (stale, unresponsive, waiting for a second learner to be promoted with, or left over)
-//! and joint configurations are handled by the lifecycle state machine. If it needs a change that
-//! has no operator, the leader creates one.
+//! The member lifecycle, not a checker, handles joint configurations and learners, including those
+//! that are stale, unresponsive, left over, or waiting to be promoted in a pair. If the lifecycle
+//! needs a change that no operator is driving, the placement leader creates an operator for it.
 //!
 //! Checkers only read; they never start an operator themselves.
 
@@ -73,7 +73,7 @@ impl Default for Checkers {
     fn default() -> Self {
         Self {
             status: Checker::ALL.map(|checker| SchedulerStatus {
-                last: "has found nothing to do yet".to_owned(),
+                last_summary: "has found nothing to do yet".to_owned(),
                 ..SchedulerStatus::new(checker.name())
             }),
         }
@@ -91,7 +91,7 @@ impl Checkers {
         for status in &mut self.status {
             status.paused = is_paused(status.name);
             if status.paused {
-                "is paused".clone_into(&mut status.last);
+                "is paused".clone_into(&mut status.last_summary);
             }
         }
     }
@@ -118,8 +118,8 @@ impl Checkers {
     /// Records a checker's latest action and whether it started an operator.
     pub fn record_action(&mut self, checker: Checker, what: String, started: bool) {
         let status = &mut self.status[checker as usize];
-        status.last = what;
-        status.started += u64::from(started);
+        status.last_summary = what;
+        status.operators_started += u64::from(started);
     }
 }
 

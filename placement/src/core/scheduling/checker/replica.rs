@@ -99,7 +99,7 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     if missing_learners > 0 && intended_learners <= existing_learners {
         let reason =
             format!("the placement rules require {}", plural(missing_learners, "more learner"));
-        return add(ctx, info, ReplicaRole::Analytics, reason);
+        return add(ctx, info, ReplicaRole::PermanentLearner, reason);
     }
     // Improving isolation can wait until no other replica is being added.
     if future_voters == 0
@@ -113,7 +113,7 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
 
 fn repair(info: &RegionStatus, goal: OperatorGoal, reason: String) -> CheckResult {
     let (region, epoch) = (info.region.id, info.region.epoch);
-    CheckResult::Repair(OperatorCandidate { region, epoch, goal, by: NAME, reason })
+    CheckResult::Repair(OperatorCandidate { region, epoch, goal, proposer: NAME, reason })
 }
 
 fn add(
@@ -124,7 +124,7 @@ fn add(
 ) -> CheckResult {
     let rule = match role {
         ReplicaRole::Standard => RuleRole::Voters,
-        ReplicaRole::Analytics => RuleRole::Learners,
+        ReplicaRole::PermanentLearner => RuleRole::Learners,
     };
     match select_target_for(ctx.view, info, rule, None) {
         Ok(to) => repair(info, OperatorGoal::add_replica(to, role), reason),

@@ -68,17 +68,17 @@ impl RegionAges {
     }
 
     /// Returns the milliseconds since the region last changed; 0 if it has not been reported.
-    pub fn of(&self, region: RegionId, now_ms: u64) -> u64 {
+    pub fn age_ms(&self, region: RegionId, now_ms: u64) -> u64 {
         self.since.get(&region).map_or(0, |(.., since_ms)| now_ms.saturating_sub(*since_ms))
     }
 
     /// Records a manual split of `range` at `keys`, or in half if there are none.
     pub fn record_manual_split(&mut self, range: KeyRange, keys: &[Bytes], now_ms: u64) {
-        let split = match keys.is_empty() {
+        let splits = match keys.is_empty() {
             true => vec![ManualSplit::Within(range)],
             false => keys.iter().cloned().map(ManualSplit::At).collect(),
         };
-        self.manual_splits.extend(split.into_iter().map(|one| (one, now_ms)));
+        self.manual_splits.extend(splits.into_iter().map(|split| (split, now_ms)));
         let surplus = self.manual_splits.len().saturating_sub(MAX_MANUAL_SPLITS);
         self.manual_splits.drain(..surplus);
     }

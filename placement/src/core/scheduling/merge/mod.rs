@@ -155,14 +155,14 @@ fn commit(
         TargetEpoch::Unknown => wait_for_target_epoch(target),
         TargetEpoch::Expected if !merging.replicated_to_all => MergeStep::Wait(format!(
             "every replica of {} to catch up to log entry {}",
-            source.region.id, merging.frozen.0
+            source.region.id, merging.frozen_index.0
         )),
         TargetEpoch::Expected => MergeStep::Order {
             at: target,
             epoch: merging.target_epoch,
             step: OperatorStep::CommitMerge {
                 source: source.region.clone(),
-                frozen: merging.frozen,
+                frozen: merging.frozen_index,
             },
         },
     }
@@ -179,7 +179,7 @@ fn roll_back(tree: &RegionTree, source: &RegionStatus, merging: &ReportedMerge) 
         TargetEpoch::Unknown => wait_for_target_epoch(target),
         TargetEpoch::Newer(info) if info.region.epoch.version < source.region.epoch.version => {
             let (epoch, target) = (source.region.epoch, info.region.clone());
-            let step = OperatorStep::RollbackMerge { frozen: merging.frozen, target };
+            let step = OperatorStep::RollbackMerge { frozen: merging.frozen_index, target };
             MergeStep::Order { at: id, epoch, step }
         }
         // The merge has committed, and another region owns the keys by now.
@@ -223,7 +223,7 @@ pub fn neighbours<'a>(
     let range = &info.region.range;
     let right = tree.find(&range.end).filter(|other| other.region.range.start == range.end);
     let right = right.filter(|_| !range.end.is_empty());
-    let left = tree.before(&range.start);
+    let left = tree.left_neighbour(&range.start);
     (right.map(AsRef::as_ref), left.map(AsRef::as_ref))
 }
 
@@ -243,15 +243,19 @@ pub fn progress(tree: &RegionTree, operator: &Operator) -> Option<OperatorProgre
             (format!("{target} absorbs {id}"), has_merged),
         ],
         OperatorGoal::RollBackMerge { target, .. } => {
-            let refused = merging.is_none_or(|merging| match target_epoch_state(tree, &merging) {
-                TargetEpoch::Expected | TargetEpoch::Unknown => false,
-                TargetEpoch::Newer(_) => true,
-            });
+            let target_epoch_changed =
+                merging.is_none_or(|merging| match target_epoch_state(tree, &merging) {
+                    TargetEpoch::Expected | TargetEpoch::Unknown => false,
+                    TargetEpoch::Newer(_) => true,
+                });
             let has_resumed = source.is_some_and(|source| {
                 source.merging.is_none() && source.region.epoch != operator.epoch
             });
             vec![
-                (format!("{target} can no longer absorb {id}"), refused && source.is_some()),
+                (
+                    format!("{target} can no longer absorb {id}"),
+                    target_epoch_changed && source.is_some(),
+                ),
                 (format!("{id} resumes"), has_resumed),
             ]
         }
@@ -264,5 +268,8 @@ pub fn progress(tree: &RegionTree, operator: &Operator) -> Option<OperatorProgre
         }
     };
     let done = steps.iter().take_while(|(_, done)| *done).count();
-    Some(OperatorProgress { steps: steps.into_iter().map(|(step, _)| step).collect(), done })
+    Some(OperatorProgress {
+        steps: steps.into_iter().map(|(step, _)| step).collect(),
+        steps_done: done,
+    })
 }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::StoreId;
 use quorate_proto::text::plural;
 
-use super::round::{MAX_TRANSFERS, RoundState, spread};
+use super::round::{MAX_TRANSFERS, RoundState, strided_indexes};
 use crate::core::changes::operators::OperatorGoal;
 use crate::core::cluster::policy::Tolerances;
 use crate::core::cluster::tree::RegionStatus;
@@ -37,7 +37,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let ratio = round.view.policy.balance.leaders;
     // Replica moves will also move leaders, so correct only a clear imbalance meanwhile.
     let ratio = if round.has_replica_moves() { ratio * MOVING_TOLERANCE_FACTOR } else { ratio };
-    let tolerance = Tolerances::counts(ratio, mean);
+    let tolerance = Tolerances::tolerated_difference(ratio, mean);
     let mut blocked = BTreeSet::new();
     let mut moved = 0;
     while round.transfers_left(MAX_TRANSFERS) > 0 {
@@ -85,7 +85,7 @@ fn best_move<'a>(
                 continue;
             }
             let Some(target) = tree.store(*to) else { continue };
-            let led = spread(source.leads.len()).map(|at| source.leads[at]);
+            let led = strided_indexes(source.led_regions.len()).map(|at| source.led_regions[at]);
             let shared = led.filter(|id| target.replicas.binary_search(id).is_ok());
             let led = shared.filter_map(|id| tree.get(id)).map(|info| info.as_ref());
             let mut movable = led.filter(|info| round.is_movable(info) && info.can_lead_on(*to));

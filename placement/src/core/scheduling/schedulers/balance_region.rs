@@ -10,8 +10,9 @@
 //!
 //! **By size**, once no move by count is possible or running: a replica moves from a store with
 //! more bytes to one with fewer, if they differ by more than both the tolerance and a fixed minimum
-//! (`bytes_floor`). The replica is at most four fifths of the difference. The counts must stay
-//! within their tolerance, or, if they cannot be brought within it, must not diverge further.
+//! (`bytes_floor`). The replica's size must be at most four fifths of the difference. The counts
+//! must stay within their tolerance, or, if they cannot be brought within it, must not diverge
+//! further.
 //!
 //! Let *U* be 0 if all counts are within the tolerance, else the sum of their squares, and let *B*
 //! be the sum of the squared bytes. A move by count lowers *U*; a move by size lowers *B* and does
@@ -61,7 +62,7 @@ pub(super) fn plan(
     search: &mut CandidateSearch,
     now: Instant,
 ) -> String {
-    search.expire(now);
+    search.begin_round(now);
     let rules = &round.view.policy.rules;
     let eligible = round.view.stores.iter().filter(|(_, store)| {
         // A store on which no rule allows voters can never be balanced with the others.
@@ -79,21 +80,21 @@ pub(super) fn plan(
     let balance = round.view.policy.balance;
     let scope = BalanceScope {
         stores,
-        tolerance: Tolerances::counts(balance.replicas, replicas),
+        tolerance: Tolerances::tolerated_difference(balance.replicas, replicas),
         byte_tolerance: ((bytes * balance.bytes) as u64).max(balance.bytes_floor),
     };
-    let mut obstacle = None;
-    let by_count = move_by_count(round, &scope, search, &mut obstacle);
+    let mut blocker = None;
+    let by_count = move_by_count(round, &scope, search, &mut blocker);
     let by_size = if round.has_replica_moves() { 0 } else { move_by_size(round, &scope, search) };
     if by_count + by_size == 0 && search.is_budget_exhausted() {
         return "is still searching for a replica that may move".to_owned();
     }
-    scope.describe(round, by_count, by_size, obstacle)
+    scope.describe(round, by_count, by_size, blocker)
 }
 
 impl BalanceScope {
     /// Returns the stores in ascending order of the key that `by` computes.
-    fn order<T: Ord>(
+    fn stores_sorted_by<T: Ord>(
         &self,
         round: &RoundState<'_>,
         by: impl Fn(&ExpectedCounts) -> T,
@@ -105,7 +106,7 @@ impl BalanceScope {
     }
 
     /// Returns the minimum and maximum replica count.
-    fn counts(&self, round: &RoundState<'_>) -> (usize, usize) {
+    fn min_max_counts(&self, round: &RoundState<'_>) -> (usize, usize) {
         let counts = self.stores.iter().map(|id| round.expected_counts.of(*id).replicas);
         (counts.clone().min().unwrap_or_default(), counts.max().unwrap_or_default())
     }
@@ -115,12 +116,12 @@ impl BalanceScope {
         round: &RoundState<'_>,
         by_count: usize,
         by_size: usize,
-        obstacle: Blocker,
+        blocker: Blocker,
     ) -> String {
-        let (min, max) = self.counts(round);
+        let (min, max) = self.min_max_counts(round);
         let spread = format!("stores have {min} to {max} replicas, tolerance {}", self.tolerance);
         let counts_balanced = max - min <= self.tolerance;
-        match obstacle {
+        match blocker {
             _ if by_count > 0 => {
                 format!("moves {}; afterwards {spread}", plural(by_count, "replica"))
             }
@@ -142,11 +143,11 @@ fn move_by_count(
     round: &mut RoundState<'_>,
     scope: &BalanceScope,
     search: &mut CandidateSearch,
-    obstacle: &mut Blocker,
+    blocker: &mut Blocker,
 ) -> usize {
     let mut moved = 0;
     while round.moves_left() > 0 {
-        let Some((from, to, info)) = next_by_count(round, scope, search, obstacle) else {
+        let Some((from, to, info)) = next_by_count(round, scope, search, blocker) else {
             break;
         };
         let (source_count, target_count) =
@@ -163,9 +164,9 @@ fn next_by_count<'a>(
     round: &RoundState<'a>,
     scope: &BalanceScope,
     search: &mut CandidateSearch,
-    obstacle: &mut Blocker,
+    blocker: &mut Blocker,
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
-    let order = scope.order(round, |expected| expected.replicas);
+    let order = scope.stores_sorted_by(round, |expected| expected.replicas);
     for (source_count, from) in order.iter().rev() {
         if search.is_budget_exhausted() {
             break;
@@ -178,9 +179,9 @@ fn next_by_count<'a>(
             let (a, b) = (round.expected_counts.of(*from), round.expected_counts.of(*to));
             // The ideal replica size: moves of this size would balance the bytes too.
             let wanted = a.bytes.saturating_sub(b.bytes) / difference as u64;
-            match search.any(round, *from, *to, wanted) {
+            match search.find_any(round, *from, *to, wanted) {
                 Ok(info) => return Some((*from, *to, info)),
-                Err(why) if obstacle.is_none() => *obstacle = why,
+                Err(why) if blocker.is_none() => *blocker = why,
                 Err(_) => {}
             }
         }
@@ -224,9 +225,9 @@ fn next_by_size<'a>(
     scope: &BalanceScope,
     search: &mut CandidateSearch,
 ) -> Option<BalanceStep<'a>> {
-    let (min, max) = scope.counts(round);
+    let (min, max) = scope.min_max_counts(round);
     let counts_balanced = max - min <= scope.tolerance;
-    let order = scope.order(round, |expected| expected.bytes);
+    let order = scope.stores_sorted_by(round, |expected| expected.bytes);
     for (source_bytes, from) in order.iter().rev() {
         if search.is_budget_exhausted() {
             break;
@@ -246,7 +247,8 @@ fn next_by_size<'a>(
             } else {
                 a > b
             };
-            let small = if needs_no_swap { None } else { search.any(round, *to, *from, 0).ok() };
+            let small =
+                if needs_no_swap { None } else { search.find_any(round, *to, *from, 0).ok() };
             if !needs_no_swap && small.is_none() {
                 continue;
             }
@@ -255,7 +257,7 @@ fn next_by_size<'a>(
             let min_bytes = MIN_MOVE_BYTES.max(2 * swapped_bytes);
             let sizes = min_bytes..=max_bytes;
             if let Some(large) =
-                search.sized(round, *from, *to, difference / 2 + swapped_bytes, sizes)
+                search.find_by_size(round, *from, *to, difference / 2 + swapped_bytes, sizes)
             {
                 return Some(BalanceStep { from: *from, to: *to, large, small });
             }

@@ -5,7 +5,8 @@
 //! repeat the scan. Store states and limits change quickly, so failures from those are not cached.
 //!
 //! A large cluster can have too many such pairs of stores for one round. A round therefore stops
-//! searching after [`MAX_SCANNED`] replicas, and the next one continues after the cached failures.
+//! searching after [`MAX_SCANNED`] replicas, and the next round skips the pairs whose failure is
+//! cached.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::{Role, StoreId};
 
-use super::round::{RoundState, spread};
+use super::round::{RoundState, strided_indexes};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{
@@ -50,9 +51,9 @@ pub(super) struct CandidateSearch {
 
 impl CandidateSearch {
     /// Starts a round. Drops expired cache entries, unless the last round reached [`MAX_SCANNED`].
-    /// Otherwise the same searches could repeat, and the remaining pairs of stores would never be
-    /// searched.
-    pub(super) fn expire(&mut self, now: Instant) {
+    /// If they were dropped in that case, the same searches could repeat, and the remaining pairs
+    /// of stores would never be searched.
+    pub(super) fn begin_round(&mut self, now: Instant) {
         self.now = now;
         if !self.is_budget_exhausted() {
             self.failed.retain(|_, (at, _)| now.since(*at) < CACHE_TTL);
@@ -65,12 +66,12 @@ impl CandidateSearch {
         self.scanned >= MAX_SCANNED
     }
 
-    /// Finds a replica that may move from `from` to `to`. Prefers a follower to a leader, then the
-    /// size nearest to `wanted`.
+    /// Finds a replica that may move from `from` to `to`. Prefers a region that has not moved
+    /// recently, then a follower to a leader, then the size nearest to `wanted`.
     ///
     /// # Errors
     /// If there is none; the error holds the filter that blocked the move, if any.
-    pub(super) fn any<'a>(
+    pub(super) fn find_any<'a>(
         &mut self,
         round: &RoundState<'a>,
         from: StoreId,
@@ -81,7 +82,7 @@ impl CandidateSearch {
     }
 
     /// Like [`CandidateSearch::any`], but only among replicas whose size is in `sizes`.
-    pub(super) fn sized<'a>(
+    pub(super) fn find_by_size<'a>(
         &mut self,
         round: &RoundState<'a>,
         from: StoreId,
@@ -140,7 +141,7 @@ fn scan<'a>(
     let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
     let mut obstacle = None;
     let mut found = Vec::new();
-    for info in spread(replicas.len()).filter_map(|at| view.tree().get(replicas[at])) {
+    for info in strided_indexes(replicas.len()).filter_map(|at| view.tree().get(replicas[at])) {
         let info = info.as_ref();
         let is_voter = info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter);
         if !is_voter

@@ -2,9 +2,9 @@
 //!
 //! Every leader on such a store moves to another store that has an up-to-date voter of its region.
 //! The goal is to finish quickly and to spread the leaders evenly, so each goes to the eligible
-//! store with the lowest expected count. Every move lowers the number of leaders on evicted stores,
-//! and no scheduler moves a leader onto one, so scheduling converges. The one exception is a leader
-//! that must leave a leaving or stopping store and has only slow stores to go to.
+//! store with the lowest expected leader count. Every move lowers the number of leaders on evicted
+//! stores, and no scheduler moves a leader onto one, so scheduling converges. The one exception is
+//! a leader that must leave a leaving or stopping store and has only slow stores to go to.
 
 use quorate_proto::StoreId;
 use quorate_proto::text::plural;
@@ -33,7 +33,7 @@ fn departure_reason(store: &StoreView) -> Option<&'static str> {
 }
 
 /// Iterates over the stores that must not lead any region.
-pub(super) fn leaving(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ {
+pub(super) fn stores_to_evict(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ {
     let stores = view.stores.iter();
     stores
         .filter(|(_, store)| departure_reason(store).is_some() || store.slow.is_some())
@@ -42,12 +42,12 @@ pub(super) fn leaving(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ 
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
 pub(super) fn plan(round: &mut RoundState<'_>) -> String {
-    if round.no_leaders.is_empty() {
+    if round.no_leader_stores.is_empty() {
         return "every store may lead".to_owned();
     }
     let view = round.view;
     let (mut moved, mut stuck) = (0, 0);
-    for from in round.no_leaders {
+    for from in round.no_leader_stores {
         let Some(store) = view.stores.get(from) else { continue };
         let why = match (departure_reason(store), store.slow) {
             (Some(why), _) => why.to_owned(),
@@ -83,7 +83,8 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             moved += 1;
         }
     }
-    let evicted_stores: Vec<String> = round.no_leaders.iter().map(StoreId::to_string).collect();
+    let evicted_stores: Vec<String> =
+        round.no_leader_stores.iter().map(StoreId::to_string).collect();
     let evicted_stores = evicted_stores.join(", ");
     match (moved, stuck) {
         (0, 0) => format!("no leader on {evicted_stores} can be moved now"),

@@ -13,8 +13,9 @@
 //! leader can. A moved region has a cooldown of [`COOLDOWN`].
 //!
 //! A region is **hot** if it has a tenth of the mean store load in any component. Load that is
-//! spread over many regions is balanced by their counts. The other schedulers skip hot regions, so
-//! they do not undo these moves, and this scheduler skips cold regions, which are in neither sum.
+//! spread over many regions is evened out by balancing the leader and replica counts. The other
+//! schedulers skip hot regions, so they do not undo these moves, and this scheduler skips cold
+//! regions, which are in neither sum.
 //!
 //! No move is made while a hot region has an operator or is in backoff, because the sums may then
 //! attribute its load to the wrong store, nor until the set of hot regions has been stable for
@@ -148,9 +149,9 @@ impl HotRegion {
             };
             let Some(best) = leader.or_else(follower) else { break };
             let reason = best.describe();
-            let Move { info, from, to, load, lead, .. } = best;
-            let goal = if lead {
-                hot_load.lead.shift(from, to, &load);
+            let Move { info, from, to, load, is_transfer, .. } = best;
+            let goal = if is_transfer {
+                hot_load.leader.shift(from, to, &load);
                 OperatorGoal::TransferLeader { from, to }
             } else {
                 hot_load.replica.shift(from, to, &load);
@@ -182,8 +183,8 @@ impl HotRegion {
         for (info, load) in self.candidates(round) {
             let Some(from) = leader_of(info) else { continue };
             for to in round.leading_stores().filter(|to| *to != from && info.can_lead_on(*to)) {
-                let gain = hot_load.lead.gain(round.view, from, to, &load);
-                consider(&mut best, Move { info, from, to, load, gain, lead: true });
+                let gain = hot_load.leader.gain(round.view, from, to, &load);
+                consider(&mut best, Move { info, from, to, load, gain, is_transfer: true });
             }
         }
         best
@@ -207,7 +208,10 @@ impl HotRegion {
                         && filter_placement(view, info, *to, role, Some(from)).is_none()
                         && filter_isolation(view, info, from, *to, role).is_none()
                     {
-                        consider(&mut best, Move { info, from, to: *to, load, gain, lead: false });
+                        consider(
+                            &mut best,
+                            Move { info, from, to: *to, load, gain, is_transfer: false },
+                        );
                     }
                 }
             }
@@ -224,7 +228,7 @@ fn leader_of(info: &RegionStatus) -> Option<StoreId> {
 /// one cluster-wide figure, because right after a move the CPU usage of the two stores does not yet
 /// reflect where the load is.
 fn cores_per_work(view: &ClusterView) -> f64 {
-    let cores: f64 = view.stores.values().map(|store| store.cores).sum();
+    let cores: f64 = view.stores.values().map(|store| store.cpu_cores_used).sum();
     let work = view.total_load().work();
     if work > 0.0 { cores / work } else { 0.0 }
 }
@@ -238,7 +242,7 @@ struct Move<'a> {
     /// The decrease in Φ; `None` if the move is not worthwhile.
     gain: Option<f64>,
     /// Whether this is a leader transfer rather than the move of a follower.
-    lead: bool,
+    is_transfer: bool,
 }
 
 impl Move<'_> {
@@ -297,7 +301,7 @@ impl LoadSums {
 /// The per-store sums *H* and *P* that make up Φ.
 #[derive(Debug, Default)]
 struct HotLoad {
-    lead: LoadSums,
+    leader: LoadSums,
     replica: LoadSums,
 }
 
@@ -308,7 +312,7 @@ impl HotLoad {
             let Some(region) = view.region(*id) else { continue };
             let info = region.info;
             if let Some(leader) = leader_of(info) {
-                hot_load.lead.add(leader, load, 1.0);
+                hot_load.leader.add(leader, load, 1.0);
             }
             let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
             let part = scaled(load, 1.0 / voters.clone().count().max(1) as f64);

@@ -5,7 +5,7 @@
 //! [windows](crate::core::cluster::recent_load):
 //!
 //! * The region has at least the configured minimum load.
-//! * The store serves [`OVERLOAD`] times the mean or more. Load that is spread is left alone,
+//! * The store serves [`OVERLOAD`] times the mean or more. Evenly spread load is left alone,
 //!   however high it is.
 //! * Moving the region would not help: it overloads any store by itself, or it accounts for most of
 //!   the difference to the least loaded store. Otherwise it is left to [`hot_region`].
@@ -95,7 +95,7 @@ struct Attempt {
     store: StoreId,
     load: RegionLoad,
     /// The load of each store without this region, as [`RegionLoad::work`].
-    others: BTreeMap<StoreId, f64>,
+    other_work: BTreeMap<StoreId, f64>,
     reason: String,
     phase: Phase,
 }
@@ -118,11 +118,12 @@ struct Pause {
     store: StoreId,
     since: Instant,
     until: Instant,
-    /// The number of recent splits of the range, and of attempts without a split since the last.
+    /// The number of recent splits of the range.
     splits: u32,
+    /// The number of failed attempts since the last split.
     failures: u32,
     /// Whether the range was split and the pause has not ended, so that its parts are not merged.
-    protects: bool,
+    blocks_merges: bool,
 }
 
 /// The mean and lowest load ([`RegionLoad::work`]) of the stores that may lead, in one window.
@@ -133,8 +134,8 @@ struct WorkStats {
 
 impl LoadSplit {
     /// Records the traffic in a store's report.
-    pub fn report(&mut self, report: &ReceivedReport, settings: &HotSettings, now: Instant) {
-        self.loads.report(report, settings.split_after / 2, now);
+    pub fn record_report(&mut self, report: &ReceivedReport, settings: &HotSettings, now: Instant) {
+        self.loads.record_report(report, settings.split_after / 2, now);
     }
 
     /// Returns the recent load of stores and regions.
@@ -151,12 +152,13 @@ impl LoadSplit {
     /// not ended.
     pub fn is_recent_boundary(&self, boundary: &[u8]) -> bool {
         let running = self.running.iter().map(|attempt| &attempt.region.range);
-        let split = self.pauses.iter().filter(|pause| pause.protects).map(|pause| &pause.range);
+        let split =
+            self.pauses.iter().filter(|pause| pause.blocks_merges).map(|pause| &pause.range);
         running.chain(split).any(|range| range.can_split_at(boundary))
     }
 
     /// Returns the parts whose leaders are about to be spread.
-    pub(super) fn parts(&self) -> &[RegionId] {
+    pub(super) fn parts_to_spread(&self) -> &[RegionId] {
         match self.running.as_ref().map(|attempt| &attempt.phase) {
             Some(Phase::Spreading(_, parts)) => parts,
             Some(Phase::Splitting | Phase::Reporting(_)) | None => &[],
@@ -172,20 +174,20 @@ impl LoadSplit {
         now: Instant,
     ) -> Option<LoadSplitOutcome> {
         self.pauses.retain(|pause| now < pause.until + FORGET_AFTER);
-        self.pauses.iter_mut().for_each(|pause| pause.protects &= now < pause.until);
+        self.pauses.iter_mut().for_each(|pause| pause.blocks_merges &= now < pause.until);
         let attempt = self.running.as_mut()?;
         let (region, range) = (attempt.region.id, &attempt.region.range);
-        let is_own = |goal: &OperatorGoal| matches!(goal, OperatorGoal::SplitByLoad { .. });
+        let is_load_split = |goal: &OperatorGoal| matches!(goal, OperatorGoal::SplitByLoad { .. });
         if matches!(attempt.phase, Phase::Splitting) {
-            if operators.of(region).is_some_and(|operator| is_own(&operator.goal)) {
+            if operators.of(region).is_some_and(|operator| is_load_split(&operator.goal)) {
                 return None;
             }
-            let own = operators.ended().rfind(|ended| {
+            let ended = operators.ended().rfind(|ended| {
                 let operator = &ended.operator;
                 (operator.region, operator.epoch) == (region, attempt.region.epoch)
-                    && is_own(&operator.goal)
+                    && is_load_split(&operator.goal)
             });
-            match own.map(|ended| &ended.end) {
+            match ended.map(|ended| &ended.outcome) {
                 Some(OperatorOutcome::Done) => attempt.phase = Phase::Reporting(now),
                 Some(OperatorOutcome::Refused(why)) => {
                     self.counts.declined += 1;
@@ -281,10 +283,13 @@ impl LoadSplit {
                 100.0 * work / (mean * stores.len() as f64),
             );
             round.propose(NAME, info, OperatorGoal::SplitByLoad { parts }, reason.clone());
-            let own = |id: StoreId| if id == store { work } else { 0.0 };
-            let others = stores.iter().map(|(id, [_, last])| (*id, last.work - own(*id))).collect();
+            let region_work_on = |id: StoreId| if id == store { work } else { 0.0 };
+            let other_work = stores
+                .iter()
+                .map(|(id, [_, last])| (*id, last.work - region_work_on(*id)))
+                .collect();
             let (region, phase) = (info.region.clone(), Phase::Splitting);
-            self.running = Some(Attempt { region, store, load, others, reason, phase });
+            self.running = Some(Attempt { region, store, load, other_work, reason, phase });
             return format!("splits {} into up to {parts} parts", info.region.id);
         }
         obstacle.unwrap_or_else(|| "no region has enough load to be split".to_owned())
@@ -320,12 +325,14 @@ impl LoadSplit {
             return Err("waiting after the last attempt");
         }
         if info.region.peers.iter().filter(|peer| peer.role == Role::Voter).count() < 2 {
-            return Err("no other store has a voter that could lead a part");
+            return Err("no other store has a voter that could lead one of the new regions");
         }
         let is_leader = info.leader.is_some_and(|leader| leader.store == store);
         let may_start = round.is_free(info) && round.transfers_left(MAX_TRANSFERS) > 0;
         if !is_leader || !may_start || !is_settled(info) || info.merging.is_some() {
-            return Err("it is being changed or is not healthy");
+            return Err(
+                "the region is changing or unhealthy, or too many leader transfers are running",
+            );
         }
         Ok(())
     }
@@ -351,8 +358,16 @@ impl LoadSplit {
         if self.pauses.len() == MAX_PAUSES {
             self.pauses.remove(0);
         }
-        let (until, protects) = (now + length, failures == 0);
-        self.pauses.push(Pause { range, store, since: now, until, splits, failures, protects });
+        let (until, blocks_merges) = (now + length, failures == 0);
+        self.pauses.push(Pause {
+            range,
+            store,
+            since: now,
+            until,
+            splits,
+            failures,
+            blocks_merges,
+        });
     }
 }
 
@@ -372,7 +387,7 @@ impl Attempt {
         let parts: Vec<(&RegionStatus, StoreId)> =
             parts.iter().map(ready).collect::<Option<_>>()?;
         let share = self.load.work() / parts.len() as f64;
-        let mut store_work = self.others.clone();
+        let mut store_work = self.other_work.clone();
         for (_, leader) in &parts {
             *store_work.entry(*leader).or_default() += share;
         }

@@ -54,7 +54,7 @@ use load_split::LoadSplit;
 use round::RoundState;
 use scatter::Scatter;
 
-/// For this long after a move, other regions are preferred to the moved one.
+/// For this long after a move, the schedulers prefer to move other regions.
 pub const RECENT_MOVE_WINDOW: Duration = Duration::from_secs(15 * 60);
 
 /// The schedulers, in the order in which they run.
@@ -103,15 +103,20 @@ pub struct SchedulerStatus {
     /// Whether a user has paused it.
     pub paused: bool,
     /// Number of operators that it has proposed under this placement leader.
-    pub started: u64,
+    pub operators_started: u64,
     /// What it did in its last round, or why it did nothing.
-    pub last: String,
+    pub last_summary: String,
 }
 
 impl SchedulerStatus {
     /// Creates the status of a scheduler that has not run yet.
     pub fn new(name: &'static str) -> Self {
-        Self { name, paused: false, started: 0, last: "has not run yet".to_owned() }
+        Self {
+            name,
+            paused: false,
+            operators_started: 0,
+            last_summary: "has not run yet".to_owned(),
+        }
     }
 }
 
@@ -149,22 +154,23 @@ impl Schedulers {
         capacity: usize,
         now: Instant,
     ) -> Vec<OperatorCandidate> {
-        let no_leaders: BTreeSet<StoreId> = evict_leader::leaving(view).collect();
+        let leaving_stores: BTreeSet<StoreId> = evict_leader::stores_to_evict(view).collect();
         self.hot.update(view, now);
         // While hot-region is paused, the other schedulers treat hot regions like any other.
         let hot_paused = self.status[SchedulerKind::HotRegion as usize].paused;
         let mut hot = if hot_paused { BTreeSet::new() } else { self.hot.regions() };
-        hot.extend(self.load_split.parts());
+        hot.extend(self.load_split.parts_to_spread());
         self.recently_moved.retain(|_, at| now.since(*at) < RECENT_MOVE_WINDOW);
-        let mut round = RoundState::new(view, &no_leaders, &hot, &self.recently_moved, capacity);
+        let mut round =
+            RoundState::new(view, &leaving_stores, &hot, &self.recently_moved, capacity);
         self.scatter.plan(&mut round, now);
         for (kind, status) in SchedulerKind::ALL.into_iter().zip(&mut self.status) {
             if status.paused {
-                "is paused".clone_into(&mut status.last);
+                "is paused".clone_into(&mut status.last_summary);
                 continue;
             }
             let before = round.proposed_count();
-            status.last = match kind {
+            status.last_summary = match kind {
                 SchedulerKind::EvictLeader => evict_leader::plan(&mut round),
                 SchedulerKind::HotRegion => self.hot.plan(&mut round, now),
                 SchedulerKind::BalanceRegion => {
@@ -173,7 +179,7 @@ impl Schedulers {
                 SchedulerKind::BalanceLeader => balance_leader::plan(&mut round),
                 SchedulerKind::LoadSplit => self.load_split.plan(&mut round, now),
             };
-            status.started += (round.proposed_count() - before) as u64;
+            status.operators_started += (round.proposed_count() - before) as u64;
         }
         let candidates = round.into_candidates();
         self.recently_moved.extend(candidates.iter().map(|candidate| (candidate.region, now)));

@@ -28,13 +28,13 @@ pub(super) struct RoundState<'a> {
     pub(super) view: &'a ClusterView,
     pub(super) expected_counts: ExpectedStoreCounts,
     /// Stores that must not lead any region.
-    pub(super) no_leaders: &'a BTreeSet<StoreId>,
+    pub(super) no_leader_stores: &'a BTreeSet<StoreId>,
     /// Regions that only the hot-region scheduler moves.
     pub(super) hot: &'a BTreeSet<RegionId>,
     /// Recently moved regions. They move again only if no other region can.
     pub(super) recently_moved: &'a BTreeMap<RegionId, Instant>,
     /// Regions that have a proposal in this round.
-    taken: BTreeSet<RegionId>,
+    proposed_regions: BTreeSet<RegionId>,
     candidates: Vec<OperatorCandidate>,
     /// How many more operators this round may propose.
     capacity: usize,
@@ -54,10 +54,10 @@ impl<'a> RoundState<'a> {
         Self {
             view,
             expected_counts: view.expected_counts.clone(),
-            no_leaders,
+            no_leader_stores: no_leaders,
             hot,
             recently_moved,
-            taken: BTreeSet::new(),
+            proposed_regions: BTreeSet::new(),
             candidates: Vec::new(),
             capacity,
             transfers: view.transfers,
@@ -85,7 +85,8 @@ impl<'a> RoundState<'a> {
 
     /// Returns whether a region is not busy and has no proposal in this round yet.
     pub(super) fn is_free(&self, info: &RegionStatus) -> bool {
-        !self.view.busy.contains(&info.region.id) && !self.taken.contains(&info.region.id)
+        !self.view.busy.contains(&info.region.id)
+            && !self.proposed_regions.contains(&info.region.id)
     }
 
     /// Returns whether the balance schedulers may move a region: it is free and not hot.
@@ -101,7 +102,7 @@ impl<'a> RoundState<'a> {
     /// Returns whether leaders may be moved to and from a store.
     pub(super) fn may_lead(&self, id: StoreId) -> bool {
         let store = self.view.stores.get(&id);
-        store.is_some_and(|store| store.is_eligible() && !self.no_leaders.contains(&id))
+        store.is_some_and(|store| store.is_eligible() && !self.no_leader_stores.contains(&id))
     }
 
     /// Returns whether a replica may leave `from`, and its leader can send another snapshot.
@@ -130,9 +131,9 @@ impl<'a> RoundState<'a> {
         if !info.is_sentinel() {
             self.expected_counts.begin(info, &goal);
         }
-        self.taken.insert(info.region.id);
+        self.proposed_regions.insert(info.region.id);
         let (region, epoch) = (info.region.id, info.region.epoch);
-        self.candidates.push(OperatorCandidate { region, epoch, goal, by, reason });
+        self.candidates.push(OperatorCandidate { region, epoch, goal, proposer: by, reason });
     }
 
     /// Returns the number of operators proposed so far.
@@ -154,7 +155,7 @@ pub(super) fn is_settled(info: &RegionStatus) -> bool {
 
 /// Returns a permutation of `0..len` with consecutive items far apart. Neighbours in a list of
 /// regions are often adjacent in the key space, and their load should not move to the same store.
-pub(super) fn spread(len: usize) -> impl Iterator<Item = usize> {
+pub(super) fn strided_indexes(len: usize) -> impl Iterator<Item = usize> {
     // The golden ratio gives the largest gaps; a step coprime to `len` visits every index.
     let mut step = (len as f64 * 0.618_034) as usize | 1;
     while gcd(step, len) > 1 {

@@ -1,8 +1,8 @@
 //! Scatter: spreads a group of regions over the stores because a client asked for it.
 //!
 //! A client that pre-splits a range gets regions on the same stores with the same leader. The
-//! balance schedulers count all regions, so they may leave those together. Scatter counts only the
-//! regions that were requested under one group name.
+//! balance schedulers count all regions, so they may leave the new regions together. Scatter counts
+//! only the regions that were requested under one group name.
 //!
 //! A requested region moves one replica at a time, and then its leader. A move requires that the
 //! source store has at least two more of the group's replicas (or leaders) than the target. Each
@@ -37,15 +37,15 @@ pub const DEADLINE: Duration = Duration::from_secs(600);
 /// The regions that clients have asked to scatter.
 #[derive(Debug, Default)]
 pub struct Scatter {
-    regions: BTreeMap<RegionId, Requested>,
+    regions: BTreeMap<RegionId, ScatterRequest>,
     /// Outcomes that are not in the decision history yet.
     outcomes: Vec<(RegionId, String)>,
 }
 
 #[derive(Debug)]
-struct Requested {
+struct ScatterRequest {
     group: String,
-    /// When the region was requested or, once it has ended, when it ended.
+    /// When scattering was requested or, once `end` is set, when it ended.
     since: Instant,
     /// The last proposed step.
     step: Option<OperatorGoal>,
@@ -88,7 +88,7 @@ impl Scatter {
         }
         let has_capacity = self.regions.len() < MAX_REGIONS;
         if has_capacity {
-            let requested = Requested { group: group.to_owned(), since: now, step, end: None };
+            let requested = ScatterRequest { group: group.to_owned(), since: now, step, end: None };
             self.regions.insert(region, requested);
         }
         has_capacity
@@ -135,7 +135,7 @@ impl Scatter {
                     OperatorOutcome::TimedOut,
                     format!("not scattered within {} s", DEADLINE.as_secs()),
                 ),
-                Some((region, counts)) => match next(round, region.info, counts) {
+                Some((region, counts)) => match next_action(round, region.info, counts) {
                     NextAction::Step(goal, reason) => {
                         counts.remove(region.info);
                         counts.add(region.info, Some(&goal));
@@ -208,7 +208,7 @@ fn leader(info: &RegionStatus) -> Option<StoreId> {
     info.leader.filter(|_| info.leader_reported).map(|leader| leader.store)
 }
 
-fn next(round: &RoundState<'_>, info: &RegionStatus, counts: &GroupCounts) -> NextAction {
+fn next_action(round: &RoundState<'_>, info: &RegionStatus, counts: &GroupCounts) -> NextAction {
     let is_catching_up = info.pending.iter().any(|peer| !info.down.contains(peer));
     let is_ready = round.is_free(info) && !info.is_joint() && !is_catching_up;
     let Some(leader) = leader(info).filter(|_| is_ready) else { return NextAction::Wait };

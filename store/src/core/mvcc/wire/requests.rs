@@ -231,7 +231,7 @@ pub fn parse_pessimistic_lock(
         keys.push((mutation.key, must_not_exist));
     }
 
-    let returned = match (request.return_values, request.check_existence) {
+    let return_mode = match (request.return_values, request.check_existence) {
         (true, _) => ReturnMode::Values,
         (false, true) => ReturnMode::Existence,
         (false, false) => ReturnMode::Nothing,
@@ -243,7 +243,7 @@ pub fn parse_pessimistic_lock(
         ttl_ms: parse_lock_ttl(request.lock_ttl)?,
         for_update_ts: Tso(request.for_update_ts),
         min_commit_ts: Tso(request.min_commit_ts),
-        return_mode: returned,
+        return_mode,
         only_if_exists: request.lock_only_if_exists,
         force,
     })
@@ -284,14 +284,14 @@ pub fn check_txn_keys(start_version: u64, keys: &[Bytes]) -> Result<Tso, MvccErr
 pub fn parse_outcomes(
     request: &ResolveLockRequest,
 ) -> Result<BTreeMap<Tso, Option<Tso>>, MvccError> {
-    let committed = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
+    let commit_ts = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
     if request.txn_infos.is_empty() {
-        let outcome = (parse_start_ts(request.start_version)?, committed(request.commit_version));
+        let outcome = (parse_start_ts(request.start_version)?, commit_ts(request.commit_version));
         return Ok(BTreeMap::from([outcome]));
     }
     request
         .txn_infos
         .iter()
-        .map(|info| Ok((parse_start_ts(info.txn)?, committed(info.status))))
+        .map(|info| Ok((parse_start_ts(info.txn)?, commit_ts(info.status))))
         .collect()
 }

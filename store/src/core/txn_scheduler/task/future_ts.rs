@@ -3,9 +3,10 @@
 //! A version committed in the future is invisible to readers and conflicts with every writer until
 //! then, and garbage collection never reaches a lock with a future start timestamp. Nearly all
 //! requests pass a check against the store's estimate of placement's clock. That clock can jump, so
-//! the others are refused only after a comparison with a fresh timestamp.
+//! a request that fails the check is refused only after a comparison with a fresh timestamp.
 //!
-//! Rollbacks are not checked: they remove such locks, which earlier releases accepted.
+//! Rollbacks are not checked: they must be able to remove locks with a future start timestamp,
+//! which earlier releases accepted.
 
 use quorate_proto::Tso;
 
@@ -15,7 +16,7 @@ use crate::core::request::RequestFailure;
 use crate::core::txn_scheduler::{TxnCommand, TxnStep};
 
 /// How far a timestamp may be ahead of placement's clock, in milliseconds. It exceeds the 3 s by
-/// which that clock jumps in a failover, so a failover costs commits no extra round trip.
+/// which that clock jumps in a failover, so commits need no extra round trip after a failover.
 const TOLERANCE_MS: u64 = 5_000;
 
 impl TxnTask {
@@ -24,7 +25,7 @@ impl TxnTask {
     /// `committed` lists transactions whose commit the client has read from their primary. Their
     /// secondaries must commit too, even if an earlier release accepted a future commit timestamp.
     pub(in crate::core) fn record_timestamps(&mut self, committed: &[u64]) {
-        self.newest = match &self.cmd {
+        self.max_stored_ts = match &self.cmd {
             TxnCommand::Prewrite(req) => {
                 req.start_ts.max(req.min_commit_ts).max(req.for_update_ts.unwrap_or_default())
             }
@@ -63,9 +64,12 @@ impl TxnTask {
     pub(super) fn compare_with_fresh(&mut self, fresh: Option<Tso>) -> TxnStep {
         let failure = match fresh {
             None => RegionError::Busy("could not get a timestamp from placement").into(),
-            Some(fresh) if self.is_ahead_of(fresh.physical_ms()) => RequestFailure::Invalid(
-                format!("timestamp {} lies in the future: ask placement for one", self.newest),
-            ),
+            Some(fresh) if self.is_ahead_of(fresh.physical_ms()) => {
+                RequestFailure::Invalid(format!(
+                    "timestamp {} lies in the future: ask placement for one",
+                    self.max_stored_ts
+                ))
+            }
             Some(_) => {
                 self.phase = TxnPhase::Start;
                 return TxnStep::Continue;
@@ -75,6 +79,6 @@ impl TxnTask {
     }
 
     fn is_ahead_of(&self, clock_ms: u64) -> bool {
-        self.newest.physical_ms() > clock_ms.saturating_add(TOLERANCE_MS)
+        self.max_stored_ts.physical_ms() > clock_ms.saturating_add(TOLERANCE_MS)
     }
 }

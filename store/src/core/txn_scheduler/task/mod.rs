@@ -43,13 +43,13 @@ pub struct TxnTask {
     lock_wait: Duration,
     wait_deadline: Option<Instant>,
     /// The lock holder's start timestamp and the start of the wait; `waiter` is the queue entry.
-    blocked: Option<(Tso, Instant)>,
+    blocked_by: Option<(Tso, Instant)>,
     waiter: Option<LockWaiter>,
     /// Whether the request has already tried to resolve an abandoned transaction. It tries only
     /// once.
     has_tried_resolving: bool,
     /// The newest timestamp that the request would store: see [`future_ts`].
-    newest: Tso,
+    max_stored_ts: Tso,
 }
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ struct TxnAdmission {
 
 impl TxnAdmission {
     fn is_still_valid(&self) -> bool {
-        self.admitted.unchanged() && self.admitted.local.view().term() == self.term
+        self.admitted.is_unchanged() && self.admitted.local.view().term() == self.term
     }
 
     /// Encodes a command that is valid only in this term and region version.
@@ -119,10 +119,10 @@ impl TxnTask {
             phase: TxnPhase::Start,
             lock_wait,
             wait_deadline: None,
-            blocked: None,
+            blocked_by: None,
             waiter: None,
             has_tried_resolving: false,
-            newest: Tso::ZERO,
+            max_stored_ts: Tso::ZERO,
         }
     }
 
@@ -251,9 +251,9 @@ impl TxnTask {
         waker: &W,
         to_wake: &mut Vec<W>,
     ) -> Result<(TxnAdmission, LatchHandle), TxnStep> {
-        let refused = |error: RegionError| TxnStep::Respond(Err(error.into()));
+        let refuse = |error: RegionError| TxnStep::Respond(Err(error.into()));
         match runtime.directory.version() {
-            0 => return Err(refused(RegionError::Busy("this store is waiting for placement"))),
+            0 => return Err(refuse(RegionError::Busy("this store is waiting for placement"))),
             // Older stores would treat MVCC writes as raw data.
             version if version < TRANSACTIONS_SINCE => {
                 return Err(TxnStep::Respond(Err(RequestFailure::Invalid(format!(
@@ -267,11 +267,11 @@ impl TxnTask {
         // Read the term first: if it changes afterwards, the command is rejected at apply time.
         let term =
             runtime.directory.get(region).map(|local| local.view().term()).unwrap_or_default();
-        let admitted = runtime.directory.admit(&self.context).map_err(refused)?;
-        admitted.check_leader().map_err(refused)?;
+        let admitted = runtime.directory.admit(&self.context).map_err(refuse)?;
+        admitted.check_leader().map_err(refuse)?;
         let keys = self.cmd.keys();
-        admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref())).map_err(refused)?;
-        admitted.local.sampler().write(keys.iter().map(|key| key.encoded()));
+        admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref())).map_err(refuse)?;
+        admitted.local.sampler().record_writes(keys.iter().map(|key| key.encoded()));
         let scope = match memcomparable::round(&admitted.region.range) {
             Some(range) => self.cmd.scope(reader, &range, keys),
             None => Ok(None),
@@ -302,7 +302,7 @@ impl TxnTask {
                 Err(TxnStep::Propose(region, admission.empty_command(time_ms)))
             }
             AcquireResult::Closed => Err(TxnStep::Wait),
-            AcquireResult::Outdated => Err(refused(RegionError::StaleCommand)),
+            AcquireResult::Outdated => Err(refuse(RegionError::StaleCommand)),
         }
     }
 
@@ -386,11 +386,11 @@ impl TxnTask {
             }
             Ok(Evaluation::Delete(mut range, response)) => {
                 // The region's end was rounded up and may lie outside the region.
-                let own = &admission.admitted.region.range;
-                if !own.contains(&range.end) {
-                    range.end = own.end.clone();
+                let region_range = &admission.admitted.region.range;
+                if !region_range.contains(&range.end) {
+                    range.end = region_range.end.clone();
                 }
-                assert!(own.covers(&range), "the deleted range extends beyond the region");
+                assert!(region_range.covers(&range), "the deleted range extends beyond the region");
                 let stamp = admission.admitted.stamp(time_ms);
                 let version = runtime.directory.version();
                 (command::delete_versions(stamp, admission.term, range, version), response)
@@ -408,8 +408,8 @@ impl TxnTask {
     /// Waits for a lock. Most are released quickly; longer waits are reported for deadlock
     /// detection.
     fn wait_for(&mut self, wait: WaitFor, wait_deadline: Instant, now: Instant) -> TxnStep {
-        let ongoing_wait = self.blocked.filter(|(holder, _)| *holder == wait.holder);
-        let (_, since) = *self.blocked.insert(ongoing_wait.unwrap_or((wait.holder, now)));
+        let ongoing_wait = self.blocked_by.filter(|(holder, _)| *holder == wait.holder);
+        let (_, since) = *self.blocked_by.insert(ongoing_wait.unwrap_or((wait.holder, now)));
         match now.since(since) >= DEADLOCK_CHECK_DELAY {
             true => {
                 TxnStep::WaitUntil(wait_deadline.min(now + DEADLOCK_CHECK_INTERVAL), Some(wait))
@@ -419,7 +419,7 @@ impl TxnTask {
     }
 
     /// Fails the request with a deadlock error. `wait_chain` is the rest of the wait-for cycle.
-    pub fn deadlocked<W: Clone>(
+    pub fn fail_with_deadlock<W: Clone>(
         &mut self,
         runtime: &TxnRuntime<W>,
         wait: WaitFor,
@@ -456,7 +456,7 @@ impl TxnTask {
         time_ms: u64,
     ) -> TxnStep {
         if let Some(lease) = lease {
-            let renew = lease.renew.then(|| self.region());
+            let renew = lease.should_renew.then(|| self.region());
             self.phase = TxnPhase::Confirming(admission, handle, lease, response);
             return TxnStep::ConfirmLease(renew);
         }
@@ -518,7 +518,7 @@ impl TxnTask {
             runtime.scheduler.lock().remove_memory_lock(handle, memory_lock, to_wake);
             return self.fail(runtime, handle, no_timestamp.into(), to_wake);
         };
-        let effect = prewrite.at(timestamp);
+        let effect = prewrite.finish_at(timestamp);
         if let PrewriteOutcome::Async(commit_ts) | PrewriteOutcome::Committed(commit_ts) =
             effect.output
         {
