@@ -218,7 +218,7 @@ pub(crate) fn fold_to_terminal(line: &str) -> String {
     fold(line, terminal_width().unwrap_or(usize::MAX))
 }
 
-/// Like [`folded`], for a given width.
+/// Like [`fold_to_terminal`], for a given width.
 pub(crate) fn fold(line: &str, columns: usize) -> String {
     let lines = pack_lines(line.split(" · "), " · ", columns);
     lines.iter().map(|line| wrap(line, columns)).collect::<Vec<_>>().join("\n")

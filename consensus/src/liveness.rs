@@ -65,8 +65,8 @@ pub struct StoreLiveness {
     sequence: u64,
     support: Arc<StoreSupport>,
     /// Sent heartbeats, as (sequence, placement's time just before sending, comparison round). A
-    /// *comparison round* numbers one read of the local digests ([`QuiescentGroups::round`]), so
-    /// that a group can determine whether it was quiescent during that read.
+    /// *comparison round* numbers one read of the local digests ([`QuiescentGroups::begin_round`]),
+    /// so that a group can determine whether it was quiescent during that read.
     sent: VecDeque<(u64, u64, u64)>,
     /// Our latest heartbeat that each node has confirmed: placement's time, comparison round, and
     /// when the confirmation arrived.

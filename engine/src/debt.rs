@@ -12,8 +12,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns how far the backlog has grown from `normal` (0) towards `stall` (100). The result
-    /// exceeds 100 beyond the stall threshold.
+    /// Returns how far the backlog has grown from `normal` (0) towards `stall_threshold` (100). The
+    /// result exceeds 100 beyond the stall threshold.
     pub fn percent(self) -> u64 {
         let excess = self.current.saturating_sub(self.normal).saturating_mul(100);
         excess.checked_div(self.stall_threshold.saturating_sub(self.normal)).unwrap_or(0)

@@ -317,7 +317,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// keys are unchanged. The caller must first record durably that the range must not be served.
     /// May block.
     ///
-    /// If `damage` is only a part of a listed range ([`Damage::inside`]), only that part is
+    /// If `damage` is only a part of a listed range ([`Damage::intersection`]), only that part is
     /// deleted. The rest stays listed, and from then on every read of it fails.
     ///
     /// # Errors
@@ -365,7 +365,7 @@ pub trait Stage: Send {
     /// The file cannot be written.
     fn checkpoint(&mut self, note: &[u8]) -> Result<(), EngineError>;
 
-    /// Finishes the file. On return it is durable and listed by [`Engine::staged`].
+    /// Finishes the file. On return it is durable and listed by [`Engine::staged_files`].
     ///
     /// # Errors
     /// The file cannot be written.

@@ -64,7 +64,7 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
     }
 
     fn before_propose(&self, token: &mut RequestToken, now: Instant) {
-        // The stage is unknown until `applying` divides the elapsed time into the wait for the
+        // The stage is unknown until `before_apply` divides the elapsed time into the wait for the
         // local fsync and the wait for the followers. A proposal that is refused or dropped before
         // then may have waited for either.
         token.timeline.enter(Stage::Unknown, now);

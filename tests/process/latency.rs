@@ -234,7 +234,8 @@ fn over_100_ms(node: &TestProcess, histogram: &str) -> u64 {
     all - fast
 }
 
-/// Waits until [`logged`] succeeds. A store may write a line after it has sent the response.
+/// Waits until [`find_slow_request`] succeeds. A store may write a line after it has sent the
+/// response.
 async fn wait_logged(store: &TestProcess, kind: &str, key: &str, stage: &str, min_ms: f64) {
     eventually("the request is logged", TIMEOUT, || async {
         find_slow_request(store, kind, key, stage, min_ms)

@@ -52,7 +52,7 @@ impl FloorMap {
         self.position(start).map(|at| &self.routes[at])
     }
 
-    /// Like [`Self::at`], but mutable. The caller must not change the region's range.
+    /// Like [`Self::starting_at`], but mutable. The caller must not change the region's range.
     pub(super) fn at_mut(&mut self, start: &[u8]) -> Option<&mut Arc<Route>> {
         self.position(start).map(|at| &mut self.routes[at])
     }

@@ -44,7 +44,8 @@ enum CommitProtocol {
 /// The next step of a commit.
 #[derive(Debug)]
 pub(super) enum CommitStep {
-    /// Get a commit timestamp, commit the primary, and pass the result to [`Committer::primary`].
+    /// Get a commit timestamp, commit the primary, and pass the result to
+    /// [`Committer::on_primary_result`].
     CommitPrimary,
     /// Determine the transaction's outcome, and pass it to [`Committer::on_outcome`].
     DetermineOutcome,
@@ -69,7 +70,8 @@ pub(super) struct Committer {
     protocol: CommitProtocol,
     /// The earliest commit timestamp that the transaction's locks allow.
     min_commit_ts: Tso,
-    /// The commit timestamp that the client proposes for 1PC (see [`Committer::offer`]).
+    /// The commit timestamp that the client proposes for 1PC (see
+    /// [`Committer::propose_commit_ts`]).
     proposed_commit_ts: Option<Tso>,
     commit_ts: Option<Tso>,
     /// True if a request that may have committed the transaction got no response.

@@ -312,7 +312,8 @@ impl Transaction {
         self.commit_with_proposed_ts(None).await
     }
 
-    /// Commits, proposing `offer` as the 1PC commit timestamp (see [`CommitDriver::offer`]).
+    /// Commits, proposing `offer` as the 1PC commit timestamp (see
+    /// [`CommitDriver::proposed_commit_ts`]).
     async fn commit_with_proposed_ts(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let mutations = pending.writes.into_mutations();

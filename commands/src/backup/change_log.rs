@@ -156,7 +156,7 @@ impl ChangeLogs {
     }
 }
 
-/// Deletes the segments that [`ChangeLogs::trims`] selected.
+/// Deletes the segments that [`ChangeLogs::plan_trims`] selected.
 pub(super) async fn delete_segments(
     files: &impl SharedFiles,
     trims: &[(u64, LogTrim)],

@@ -81,8 +81,8 @@ impl RepositoryArgs {
         self.key_file.as_deref().map(RepositoryKey::read).transpose()
     }
 
-    /// Like [`Self::root`], but creates the directory if needed. Sets the umask so that only the
-    /// owner can access the files and directories that this process creates.
+    /// Like [`Self::open_root`], but creates the directory if needed. Sets the umask so that only
+    /// the owner can access the files and directories that this process creates.
     pub(super) fn create_root(&self) -> CliResult<Repository> {
         if !self.repository.contains("://") {
             // object_store has no option for file permissions.
@@ -261,7 +261,8 @@ impl Repository {
         self.try_read_chunk(entry).await?
     }
 
-    /// Like [`Self::chunk`], but separates repository errors (outer) from chunk errors (inner).
+    /// Like [`Self::read_chunk`], but separates repository errors (outer) from chunk errors
+    /// (inner).
     pub(super) async fn try_read_chunk(
         &self,
         entry: &ChunkEntry,

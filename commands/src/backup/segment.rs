@@ -20,7 +20,7 @@ pub(super) struct SegmentName {
     pub(super) cluster_id: u64,
     /// A timestamp taken after the segment's last change was received. It identifies the segment.
     pub(super) sealed_ts: Tso,
-    /// The `sealed` timestamp of the previous segment, or `origin` for the first one.
+    /// The `sealed_ts` timestamp of the previous segment, or `origin` for the first one.
     pub(super) parent: Tso,
     /// When the log was started.
     pub(super) origin: Tso,
@@ -86,7 +86,7 @@ pub(super) struct Segment {
     /// The revision from which the watch resumes.
     #[prost(string, tag = "5")]
     pub(super) watch_revision: String,
-    /// The keyspaces that have existed since the parent's `until`.
+    /// The keyspaces that have existed since the parent's `until_ts`.
     #[prost(message, repeated, tag = "6")]
     pub(super) keyspaces: Vec<KeyspaceEntry>,
 }

@@ -40,7 +40,7 @@ pub(super) struct Window {
     pub(super) until: Tso,
 }
 
-/// The files that restore the time `at`.
+/// The files that restore the time `target_ts`.
 #[derive(Clone, Debug)]
 pub(super) struct ReplayPlan {
     pub(super) target_ts: Tso,

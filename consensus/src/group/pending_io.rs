@@ -74,7 +74,7 @@ impl<T> PendingIo<T> {
 }
 
 impl<T> RaftGroup<T> {
-    /// Returns true if the group is waiting for [`RaftGroup::persisted`].
+    /// Returns true if the group is waiting for [`RaftGroup::on_persisted`].
     pub(crate) fn is_writing(&self) -> bool {
         !self.io.writes.is_empty()
     }
@@ -130,7 +130,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Lowers a follower's acknowledgement to the leader's durable index, and saves the original
-    /// index, which [`RaftGroup::persisted`] passes to raft-rs later.
+    /// index, which [`RaftGroup::on_persisted`] passes to raft-rs later.
     pub(super) fn limit_to_durable(&mut self, message: &mut Message) {
         let (from, term, index) = (message.from, message.term, message.index);
         if message.msg_type != MessageType::MsgAppendResponse

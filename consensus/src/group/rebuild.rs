@@ -46,7 +46,7 @@ pub(super) struct Rebuilds {
     requested_at: Option<Instant>,
     /// The highest index that this peer acknowledged to a leader and then found missing in its log.
     lost_index: u64,
-    /// The value of `acknowledged` in the engine.
+    /// The value of `lost_index` in the engine.
     saved_lost_index: u64,
 }
 
@@ -61,7 +61,7 @@ impl Rebuilds {
         Ok(Self { lost_index: acknowledged, saved_lost_index: acknowledged, ..Self::default() })
     }
 
-    /// Adds `acknowledged` to the batch if it has changed since the last save. Returns true in that
+    /// Adds `lost_index` to the batch if it has changed since the last save. Returns true in that
     /// case, and the caller must sync the batch.
     pub(super) fn save(&mut self, group: RegionId, batch: &mut WriteBatch) -> bool {
         let is_new =

@@ -334,7 +334,7 @@ pub struct Effects<T> {
     pub merge_notices: Vec<MergeNotice>,
     /// The number of entries removed by each log truncation.
     pub truncated_counts: Vec<u64>,
-    /// The batch to write. Call [`crate::multi_raft::MultiRaft::persisted`] afterwards.
+    /// The batch to write. Call [`crate::multi_raft::MultiRaft::on_persisted`] afterwards.
     pub persist: Option<PersistTask>,
 }
 

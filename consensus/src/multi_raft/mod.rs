@@ -2,8 +2,8 @@
 //!
 //! A [`MultiRaft`] owns the groups of one Raft worker. [`MultiRaft::step`] handles one event.
 //! [`MultiRaft::collect`] gathers the effects of all groups that have had input (are *touched*) and
-//! merges their writes into one batch. [`MultiRaft::persisted`] reports such batches as durable, in
-//! order. Groups keep running while their writes and applies are in flight. [`crate::worker`]
+//! merges their writes into one batch. [`MultiRaft::on_persisted`] reports such batches as durable,
+//! in order. Groups keep running while their writes and applies are in flight. [`crate::worker`]
 //! defines the order in which the effects are executed.
 //!
 //! Idle groups cost nothing: a tick visits only groups that are awake, and one liveness heartbeat

@@ -82,7 +82,7 @@ impl SnapshotSender {
         self.changed.notify_one();
     }
 
-    /// Queues a snapshot request. The outcome is reported through [`SenderHost::sent`].
+    /// Queues a snapshot request. The outcome is reported through [`SenderHost::report_delivery`].
     pub(super) fn enqueue(&self, request: SnapshotRequest) {
         self.state.lock().queue.enqueue(request);
         self.changed.notify_one();

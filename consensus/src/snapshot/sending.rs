@@ -64,7 +64,7 @@ enum SendState {
 pub enum SendTask {
     /// Take the snapshot and pass it to [`SendQueue::snapshot_taken`].
     TakeSnapshot(SendTicket, SnapshotRequest),
-    /// Send the snapshot, and report the outcome to [`SendQueue::ended`].
+    /// Send the snapshot, and report the outcome to [`SendQueue::on_call_ended`].
     Call(SendTicket, SnapshotRequest, Box<OutgoingSnapshot>),
     /// Cancel the job's RPC, if there is one.
     Stop(SendTicket),

@@ -137,7 +137,7 @@ pub struct ApplyOutcome {
     /// may be on any worker. Their data now belongs to the target, so [`StateMachine::destroy`]
     /// deletes only their Raft records.
     pub merged: Vec<(RegionId, PeerId)>,
-    /// Groups with other metadata changes to report through [`Environment::changed`].
+    /// Groups with other metadata changes to report through [`Environment::report_change`].
     pub changed: Vec<RegionId>,
 }
 

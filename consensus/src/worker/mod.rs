@@ -1,6 +1,6 @@
 //! One Raft worker as an IO-free state machine that processes its input in turns.
 //!
-//! A turn starts with all queued input ([`Worker::begin`]) and never blocks: its steps
+//! A turn starts with all queued input ([`Worker::begin_turn`]) and never blocks: its steps
 //! ([`Worker::step`]) only send messages and complete requests. Work that needs the disk is queued
 //! as jobs in two [lanes](Lane), one for the log and one for the state machine. The caller takes a
 //! job ([`Worker::take_job`]), runs it, and reports its outcome ([`Worker::finish_job`]). It may

@@ -30,7 +30,7 @@ pub enum TurnStep<T> {
 /// Appends the effects that do not block to `steps`, and queues the others as disk jobs.
 ///
 /// 1. Messages are sent in parallel with the write. Those that depend on the write are held until
-///    [`MultiRaft::persisted`](crate::multi_raft::MultiRaft::persisted).
+///    [`MultiRaft::on_persisted`](crate::multi_raft::MultiRaft::on_persisted).
 /// 2. Entries that clients are waiting for are applied first. All entries to apply are already
 ///    committed and durable locally, so none has to wait for the write.
 /// 3. Snapshots are installed and replicas deleted after the entries, and after the write, which

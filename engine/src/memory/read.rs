@@ -50,7 +50,7 @@ impl Reader for MemoryEngine {
     }
 }
 
-/// A snapshot of the engine as of the write batch with the sequence number `number`.
+/// A snapshot of the engine as of the write batch with the sequence number `batch_number`.
 pub(super) struct MemoryView {
     state: Arc<Mutex<MemoryState>>,
     batch_number: u64,

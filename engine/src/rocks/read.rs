@@ -12,7 +12,7 @@ use super::view::ReadView;
 use super::{RocksEngine, RocksShared};
 use crate::{Cf, Damage, Direction, EngineError, MAX_NONBLOCKING_BYTES, Reader, Visit};
 
-/// Readahead of [`Reader::sweep`] in bytes.
+/// Readahead of [`Reader::scan_uncached`] in bytes.
 const SWEEP_READAHEAD: usize = 1 << 20;
 
 /// Maximum number of tombstones or overwritten entries that a non-blocking scan skips to reach the

@@ -34,7 +34,7 @@ const MAX_FINDINGS: usize = 64;
 pub struct Containment {
     /// The replicas that are quarantined. Their groups must be woken.
     pub quarantined: Vec<RegionId>,
-    /// The ranges to excise. Call [`Applier::excised`] after each.
+    /// The ranges to excise. Call [`Applier::finish_excision`] after each.
     pub to_excise: Vec<Damage>,
     /// An affected region that has no other voter. It keeps its data, so that its intact keys stay
     /// readable.

@@ -101,7 +101,7 @@ pub(crate) struct BatchStream {
     throttle: Option<StreamThrottle>,
     /// Responses that did not fit into the last message. Bounded by the number of slots.
     overflow: VecDeque<(u64, Option<ResponseCmd>)>,
-    /// The timer of the next check for timed-out requests; `armed` is true while it is set.
+    /// The timer of the next check for timed-out requests; `timer_armed` is true while it is set.
     deadline: Pin<Box<tokio::time::Sleep>>,
     timer_armed: bool,
     /// The idle timer that closes the stream during shutdown.

@@ -3,9 +3,9 @@
 //! A history over independent objects is linearizable if and only if each object's subhistory is.
 //! [`check_kv`] therefore partitions it by key, which keeps each search small.
 //!
-//! [`parts`] and [`scanned`] partition batches and scans into one operation per key over the same
-//! interval. This checks only per-key atomicity, which is what the raw API promises. Checking that
-//! a whole batch is atomic needs another model.
+//! [`split_batch`] and [`scan_to_gets`] partition batches and scans into one operation per key over
+//! the same interval. This checks only per-key atomicity, which is what the raw API promises.
+//! Checking that a whole batch is atomic needs another model.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -129,7 +129,7 @@ pub fn split_batch(
 ///
 /// `keys` are the keys that the test ever writes and that lie in the range that
 /// the scan covered. A scan that stopped at its limit covered its range only up
-/// to the last key it returned. The result is input to [`parts`].
+/// to the last key it returned. The result is input to [`split_batch`].
 pub fn scan_to_gets(
     keys: &BTreeSet<Vec<u8>>,
     returned: &[(Vec<u8>, Vec<u8>)],

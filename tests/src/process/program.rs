@@ -120,7 +120,7 @@ pub fn run_to_exit(command: &mut Command, arguments: &[&str]) -> CommandOutput {
     finish_within(command, arguments, COMMAND_TIMEOUT)
 }
 
-/// Like [`finish`], with a custom timeout.
+/// Like [`run_to_exit`], with a custom timeout.
 ///
 /// # Panics
 /// If it does not end in time.

@@ -1,6 +1,6 @@
 //! History generators and a brute-force reference checker.
 //!
-//! [`Simulated`] runs clients against atomic keys: every operation gets an
+//! [`HistoryGenerator`] runs clients against atomic keys: every operation gets an
 //! interval and an instant in it (its linearization point), and the outputs come from executing the
 //! operations in the order of those instants. Such a history is linearizable by construction.
 //! [`brute_force`] tries every order, and shares nothing with the checker but the model.

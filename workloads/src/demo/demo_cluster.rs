@@ -186,7 +186,7 @@ impl DemoCluster {
         self.paced_load(ranges, WritePace::After(PAUSE))
     }
 
-    /// Like [`Self::load`], with a given write pace.
+    /// Like [`Self::start_load`], with a given write pace.
     ///
     /// # Errors
     /// The load cannot be started.

@@ -82,7 +82,7 @@ impl KeyspaceRegistry {
         }
     }
 
-    /// Adds or replaces an entry that [`Self::changed`] returned, now or before a restart.
+    /// Adds or replaces an entry that [`Self::validate_change`] returned, now or before a restart.
     pub(crate) fn insert(&mut self, entry: KeyspaceEntry) {
         if entry.state() != State::Removed {
             self.by_name.insert(entry.name.clone(), entry.id);

@@ -19,7 +19,7 @@ pub struct StoreRegions {
     pub replicas: Vec<RegionId>,
     /// The total size of those replicas.
     pub bytes: u64,
-    /// For each store, how many of the regions in `leads` have a replica there.
+    /// For each store, how many of the regions in `led_regions` have a replica there.
     led_replicas_by_store: BTreeMap<StoreId, usize>,
 }
 

@@ -42,7 +42,7 @@ pub trait LeaderRequest {
     /// Continues the request after the command that it proposed was applied successfully.
     ///
     /// # Errors
-    /// As [`LeaderRequest::response`].
+    /// As [`LeaderRequest::evaluate`].
     fn on_applied(
         &mut self,
         _outcome: &CommandOutcome,

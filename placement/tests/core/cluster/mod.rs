@@ -98,7 +98,7 @@ pub struct ModelStore {
     pub stuck: bool,
     /// If set, `PrepareMerge` orders are delayed in this queue.
     pub held_merge_orders: Option<Vec<Order>>,
-    /// All orders are delayed in `held`.
+    /// All orders are delayed in `held_merge_orders`.
     pub delays_all_orders: bool,
     /// Stores that it cannot reach.
     pub unreachable_stores: Vec<StoreId>,

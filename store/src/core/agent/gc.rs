@@ -36,7 +36,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct GcState {
     /// The transaction safe point.
     txn_safe_point: Tso,
-    /// The GC safe point, which never exceeds `txn`.
+    /// The GC safe point, which never exceeds `txn_safe_point`.
     gc_safe_point: Tso,
     led_regions: BTreeMap<RegionId, RegionGcState>,
     /// Regions still to be checked in the current pass over the store's regions.

@@ -5,7 +5,7 @@
 //! fetch a fresh one from placement **after** adding the keys to [`MemoryLocks`]: a later read
 //! finds those locks, and an earlier read correctly reads the old value. A new leader therefore
 //! needs no read history. A client can save that round trip by proposing its own timestamp
-//! ([`PendingPrewrite::offered`]), which is used if it is above all reads of the keys.
+//! ([`PendingPrewrite::proposed_commit_ts`]), which is used if it is above all reads of the keys.
 //!
 //! All keys are checked before anything is decided, so that the whole request uses a commit mode
 //! that is possible for each of its keys.
@@ -143,7 +143,8 @@ pub enum PrewriteOutcome {
 pub enum PrewriteStep {
     /// Replicate the writes.
     Ready(TxnEffect<PrewriteOutcome>),
-    /// Add memory locks for the keys, fetch a fresh timestamp and call [`PendingPrewrite::at`].
+    /// Add memory locks for the keys, fetch a fresh timestamp and call
+    /// [`PendingPrewrite::finish_at`].
     NeedsTimestamp(PendingPrewrite),
 }
 

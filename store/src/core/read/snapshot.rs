@@ -104,7 +104,7 @@ impl RegionSnapshot {
         Ok(pages.flush()?)
     }
 
-    /// Reads like [`ReadPath::transactional`]. If the transaction's read fails as a whole, returns
+    /// Reads like [`ReadPath::txn_read`]. If the transaction's read fails as a whole, returns
     /// the response that replaces all pages.
     ///
     /// # Panics
@@ -148,7 +148,7 @@ impl RegionSnapshot {
         }
     }
 
-    /// Reads like [`ReadPath::locks`].
+    /// Reads like [`ReadPath::scan_locks`].
     pub(in crate::core) fn scan_locks(
         &self,
         scan: &LockScan,

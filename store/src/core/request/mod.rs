@@ -13,7 +13,7 @@
 //!           └───────┴── read barrier to the leader (transactional read on a follower)
 //! ```
 //!
-//! A request that waits for Raft may be [`refused`] or get no result at all
+//! A request that waits for Raft may be refused ([`refusal_to_failure`]) or get no result at all
 //! ([`no_response_failure`]).
 //!
 //! A request passes through `access` (authorization), `kinds` or `txn_parse` (parsing), `dispatch`

@@ -45,8 +45,8 @@ pub struct ReadRequest {
 /// The next step of a read.
 #[derive(Debug)]
 pub enum ReadStep {
-    /// Renew the lease if [`AdmittedRead::renew`] returns true. Call [`ReadRequest::execute`], then
-    /// [`ReadRequest::on_executed`].
+    /// Renew the lease if [`AdmittedRead::should_renew_lease`] returns true. Call
+    /// [`ReadRequest::execute`], then [`ReadRequest::on_executed`].
     Execute(AdmittedRead),
     /// Request a ReadIndex from the region's group. Once this replica has applied it, call
     /// [`ReadRequest::read_index_applied`], then [`ReadRequest::next`].
@@ -57,7 +57,7 @@ pub enum ReadStep {
     /// The read found a key that has expired, but not yet by the time in the region's log. Propose
     /// this command to advance that time, and call [`ReadRequest::next`] once it is applied.
     Tick(RegionId, Bytes),
-    /// Read the clocks and call [`ReadRequest::stale`].
+    /// Read the clocks and call [`ReadRequest::admit_stale`].
     Stale,
     /// Send this result to the client.
     Respond(RequestResult),

@@ -64,7 +64,7 @@ pub enum TxnStep {
     /// Call [`TxnTask::advance`] once the request is woken. Wake-ups may be spurious.
     Wait,
     /// Like `Wait`, but with a deadline. If a [`WaitFor`] edge is given, meanwhile ask placement
-    /// whether it is part of a wait-for cycle, and if so call [`TxnTask::deadlocked`].
+    /// whether it is part of a wait-for cycle, and if so call [`TxnTask::fail_with_deadlock`].
     WaitUntil(Instant, Option<WaitFor>),
     /// Get a timestamp from placement and call [`TxnTask::on_timestamp`]. The timestamp request
     /// must be sent after this step was returned.

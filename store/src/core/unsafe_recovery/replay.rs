@@ -68,7 +68,7 @@ pub(super) fn finish(
         erase(region, &order.to_create, &mut batch);
     }
     let erased: BTreeSet<RegionId> = regions.iter().map(|region| region.id).collect();
-    // `bar` lists replicas that have no data here and must never be initialized.
+    // `to_tombstone` lists replicas that have no data here and must never be initialized.
     for (id, peer) in order.to_retire.iter().chain(&order.to_tombstone) {
         let known = keys::read_region_state(engine.as_ref(), *id)?.map_or(0, |it| it.peer_id);
         if known <= peer.0 || erased.contains(id) {

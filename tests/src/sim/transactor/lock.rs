@@ -11,7 +11,7 @@ use super::client::{OpenTxn, TTL_MS, TxnClient, balance};
 use super::routes::Undetermined;
 use crate::snapshot_isolation::Step;
 
-/// The suffix of a [`note`] key.
+/// The suffix of an [`index_key`].
 pub(super) const INDEX_SUFFIX: &str = "/note";
 
 /// Returns a key that, like a row's index entry, is written under its account's lock but never

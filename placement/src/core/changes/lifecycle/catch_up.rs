@@ -17,7 +17,8 @@ pub struct CatchUpProgress {
     matched: LogIndex,
     applied: LogIndex,
     snapshot_bytes: u64,
-    /// The last seen value of [`MemberStatus::queue`], which changes as the snapshot queue drains.
+    /// The last seen value of [`MemberStatus::queue_progress`], which changes as the snapshot queue
+    /// drains.
     queue_progress: u64,
     /// False before the first report, which does not count as progress.
     observed: bool,

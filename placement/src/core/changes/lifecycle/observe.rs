@@ -29,8 +29,8 @@ impl LifecycleStep<'_> {
                     self.observe_present(&mut record, &member);
                     true
                 }
-                // `seen` is the first `conf_ver` that contained the member. Only its absence from a
-                // later configuration proves its removal.
+                // `first_conf_ver` is the first `conf_ver` that contained the member. Only its
+                // absence from a later configuration proves its removal.
                 None if record.first_conf_ver != 0
                     && record.first_conf_ver >= self.group.conf_ver =>
                 {

@@ -72,8 +72,8 @@ pub const MAX_ENDED: usize = 256;
 /// An operator is aborted after this many refusals of one step at one epoch.
 pub const MAX_REFUSALS: u32 = 10;
 
-/// The proposer of the operators that a user requested. It is stored in [`Operator::by`], so it
-/// must not change.
+/// The proposer of the operators that a user requested. It is stored in [`Operator::proposer`], so
+/// it must not change.
 pub const BY_REQUEST: &str = "request";
 /// The proposer of the transfers that move leaders off a leaving, stopping or slow store.
 pub const BY_EVICTION: &str = "evict-leader";

@@ -81,7 +81,7 @@ impl CandidateSearch {
         self.search(round, (from, to, SearchKind::Any), wanted, 0..=u64::MAX)
     }
 
-    /// Like [`CandidateSearch::any`], but only among replicas whose size is in `sizes`.
+    /// Like [`CandidateSearch::find_any`], but only among replicas whose size is in `sizes`.
     pub(super) fn find_by_size<'a>(
         &mut self,
         round: &RoundState<'a>,
