@@ -31,8 +31,8 @@ const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(300);
 const PREFETCH: usize = 64;
 
 impl RetryState {
-    /// Drops the operation id before the next attempt. Fails if an attempt with that id may have
-    /// been applied.
+    /// Drops the operation id, which stores use to deduplicate a write, before the next attempt.
+    /// Fails if an attempt with that id may have been applied.
     fn drop_operation_id(&mut self) -> Result<RetryAction> {
         if self.maybe_applied {
             return Err(self.undetermined_error(&self.last_error));
@@ -288,7 +288,8 @@ impl Inner {
     }
 
     /// Looks up the region that now contains the start key of `region`. Does nothing if a lookup is
-    /// in flight or placement is down; the caller then backs off and relies on the stores' hints.
+    /// in flight or placement is down; the caller then backs off and relies on the stores' leader
+    /// hints.
     async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
         let Some(_guard) = self.pending_lookups.start(region.id) else { return };
         let deadline = deadline.min(Instant::now() + self.options.connect_timeout);

@@ -1,5 +1,5 @@
-//! Handles damaged storage: quarantines the affected replicas, has the engine remove the damaged
-//! data, and reports both. The decisions are in [`crate::core::quarantine`].
+//! Handles damaged storage: takes the affected replicas out of service (quarantine), has the engine
+//! remove the damaged data, and reports both. The decisions are in [`crate::core::quarantine`].
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 //! The order matters. The store binds its addresses and opens its data directory before it contacts
 //! placement, so that a wrong setting ends the process with one error and leaves no trace in the
 //! cluster. It then gets its identity, recovers or bootstraps its regions, has placement check
-//! that its directory is not an older copy, and only then starts to serve. A store that already has
-//! regions can start without placement.
+//! that its data directory is not an older copy, and only then starts to serve. A store that
+//! already has regions can start without placement.
 
 use std::future::{Future, pending};
 use std::pin::Pin;
@@ -108,7 +108,7 @@ fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
         .thread_name("network")
         .enable_all()
         // Threads for scans, sizing of large responses and disk reads, plus two for split checks
-        // and the shell's small writes.
+        // and small metadata writes.
         .max_blocking_threads(
             2 * config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
         )

@@ -79,6 +79,6 @@ async fn metrics_page_lists_every_metric() {
     checked.unwrap_or_else(|error| panic!("{error}"));
     for (name, table) in tables {
         let unknown = table.lines().find(|row| row.contains(&format!(" | {UNKNOWN} | ")));
-        assert_eq!(unknown, None, "{PATH}, table {name}: write its labels there");
+        assert_eq!(unknown, None, "{PATH}, table {name}: fill in this metric's labels by hand");
     }
 }

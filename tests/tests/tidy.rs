@@ -1,4 +1,5 @@
-//! Runs the repository lints: module docs, pure cores, dependency direction, links and scripts.
+//! Runs the repository lints: module docs, no IO in deterministic (core) modules, dependency
+//! direction, links and scripts.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -20,7 +21,7 @@ fn source_files_are_tidy() {
         problems
             .extend(rules.into_iter().filter_map(Result::err).map(|why| format!("{path} {why}")));
     }
-    assert!(files.iter().any(|(path, _)| source::is_core(path)), "no core found");
+    assert!(files.iter().any(|(path, _)| source::is_core(path)), "no file matches `is_core`");
     assert_none(&problems);
 }
 
@@ -36,7 +37,7 @@ fn dependencies_point_down() {
             problems.push(format!("{dir} {why}"));
         }
     }
-    assert_eq!(checked, crates::ALLOWED_DEPENDENCIES.len(), "every crate has a manifest");
+    assert_eq!(checked, crates::ALLOWED_DEPENDENCIES.len(), "unexpected number of crates");
     assert_none(&problems);
 }
 

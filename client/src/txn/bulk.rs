@@ -1,4 +1,4 @@
-//! The transactional half of [`crate::bulk`].
+//! Bulk export and import of transactional keys; see [`crate::bulk`].
 
 use bytes::Bytes;
 use quorate_proto::Tso;

@@ -169,7 +169,7 @@ fn locks_are_tracked_before_and_after_a_failure() {
     }
     let mut commit = committer(2, 1);
     commit.on_prewrite_result(2, false, refusal(conflict()));
-    assert!(!commit.has_locked(), "nothing is to be rolled back");
+    assert!(!commit.has_locked(), "a rejected prewrite must not count as holding locks");
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn older_of_two_deadlocked_commits_aborts() {
         commit.on_prewrite_result(1, false, Ok(PrewriteResponse::default()));
         let locks = [LockInfo { lock_version: other, ..LockInfo::default() }];
         commit.on_conflicting_locks(&locks);
-        assert!(!commit.has_failed(), "one conflict may only be a dead client's lock");
+        assert!(!commit.has_failed(), "aborted at the first conflict, which may be a stale lock");
         commit.on_conflicting_locks(&locks);
         assert_eq!(commit.has_failed(), gives_up);
     }

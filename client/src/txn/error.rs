@@ -21,8 +21,8 @@ pub enum TxnError {
     },
     /// Another running transaction holds a lock on the key.
     #[error(
-        "{} is held by the transaction that began at {}, which has not ended; run this one again, or see \
-         `quorate txn locks` and `quorate txn resolve`",
+        "{} is locked by the transaction that began at {}, which has not ended; run this one \
+         again, or see `quorate txn locks` and `quorate txn resolve`",
         display(key), by.as_u64()
     )]
     Blocked {

@@ -132,7 +132,7 @@ impl ChangeLogs {
             }
             (None, _, Some(name)) => format!("cannot be restored from the backup {name:?}"),
             (None, _, None) if self.windows().next().is_none() => {
-                "cannot be restored: the change log does not reach the end of any full backup"
+                "cannot be restored: the change log covers no full backup from start to finish"
                     .to_owned()
             }
             (None, _, None) => "is outside every restorable window; a running stream extends the \

@@ -82,7 +82,7 @@ pub(super) struct BackupManifest {
     pub(super) format: BackupFormat,
     pub(super) cluster_id: u64,
     timestamp: u64,
-    /// Time of the last checkpoint, by placement's clock.
+    /// Time at which the backup's progress was last saved (a checkpoint), by placement's clock.
     #[serde(default)]
     pub(super) checkpoint_ms: u64,
     /// A timestamp taken after the last read. Only a backup that has one can be the base of a

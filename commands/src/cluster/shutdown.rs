@@ -12,7 +12,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for polling whether a process has exited.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Stops the members concurrently. Returns the names of those that are still running.
+/// Stops the processes concurrently. Returns the names of those that are still running.
 ///
 /// # Errors
 /// A process cannot be signalled.
@@ -22,7 +22,7 @@ pub fn stop(members: &[&ProcessDescription], force: bool) -> CliResult<Vec<Strin
     if force && !left.is_empty() { kill(&left) } else { Ok(names(&left)) }
 }
 
-/// Sends SIGKILL to the members. Returns the names of those that are still running.
+/// Sends SIGKILL to the processes. Returns the names of those that are still running.
 ///
 /// # Errors
 /// A process cannot be signalled.
@@ -51,7 +51,7 @@ fn signal(members: &[&ProcessDescription], signal: libc::c_int) -> CliResult {
     Ok(())
 }
 
-/// Waits for the members to exit. Returns those that are still running at the timeout.
+/// Waits for the processes to exit. Returns those that are still running at the timeout.
 fn wait<'a>(members: &[&'a ProcessDescription], timeout: Duration) -> Vec<&'a ProcessDescription> {
     let deadline = Instant::now() + timeout;
     let mut left = members.to_vec();

@@ -1,5 +1,5 @@
-//! Converts between raft-rs's messages and our envelopes, field by field. The `protobuf` 2 crate
-//! never parses network input (RUSTSEC-2024-0437).
+//! Converts between raft-rs's messages and their wire format (`Envelope`), field by field. The
+//! `protobuf` 2 crate never parses network input (RUSTSEC-2024-0437).
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::multi_raft::Plane;
 pub(crate) const HIBERNATE: u32 = 100;
 /// A follower's agreement to become quiescent, or its probe of a leader that has gone silent.
 pub(crate) const HIBERNATE_ACK: u32 = 101;
-/// A learner's probe for its leader, or a notice that the sender does not lead the receiver.
+/// A learner's probe for its leader, or a notice that the sender is not the receiver's leader.
 pub(crate) const WAKE: u32 = 102;
 /// A notice that the group was merged into another.
 pub(crate) const MERGED: u32 = 103;
@@ -52,7 +52,7 @@ pub(crate) enum EnvelopeError {
 
 /// Maximum accepted term or index, because raft-rs increments them without an overflow check.
 const MAX_TERM_OR_INDEX: u64 = 1 << 62;
-/// Maximum length of a staged snapshot file's name.
+/// Maximum length of the name of a staged (received, not yet installed) snapshot file.
 const MAX_STAGED_NAME: usize = 100;
 
 /// Decodes a message type that is valid on the network. Proposals and leadership transfers are
@@ -145,13 +145,15 @@ pub(super) fn is_response(kind: u32) -> bool {
 }
 
 /// Returns true for the responses that carry a *support epoch*, which identifies the period during
-/// which the sender has pledged not to vote (see `support.rs`). The released envelope cannot gain
-/// fields (`docs/adr/0057`), so they use `merged_into`, which older releases leave at 0.
+/// which the sender has promised its leader not to vote (see `support.rs`). The `Envelope` format
+/// cannot gain fields (`docs/adr/0057`), so they use `merged_into`, which older releases leave at
+/// 0.
 fn carries_support(kind: u32) -> bool {
     is_response(kind) || kind == HIBERNATE_ACK
 }
 
-/// Returns the support epoch under which the sender of a response has pledged, if it has.
+/// Returns the support epoch of a response, or `None` if its sender has not promised to withhold
+/// its vote.
 pub(super) fn support_epoch(envelope: &Envelope) -> Option<u64> {
     (carries_support(envelope.kind) && envelope.merged_into != 0).then_some(envelope.merged_into)
 }

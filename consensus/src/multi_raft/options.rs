@@ -145,7 +145,7 @@ impl RaftOptions {
     pub(crate) fn node_silence(&self) -> Duration {
         Duration::from_millis(self.node_silence_ms)
     }
-    /// Returns the maximum bytes of one group's entries in a call of the state machine.
+    /// Returns the maximum bytes of one group's entries that are applied in one batch.
     pub(crate) fn max_apply_bytes(&self) -> u64 {
         self.max_append_bytes * 4
     }

@@ -1,4 +1,4 @@
-//! Builds the receiver's responses, and interprets them for the sender.
+//! Builds a snapshot receiver's responses, and interprets them for the sender.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub fn result(outcome: Result<(), String>) -> SnapshotAnswer {
 pub enum DeliveryOutcome {
     /// The receiver has the whole snapshot and has passed it to its group.
     Delivered,
-    /// The receiver has no free slot. Retry after this delay.
+    /// The receiver is at its limit of concurrent snapshots. Retry after this delay.
     Busy(Duration),
     /// The transfer failed permanently, for this reason.
     Refused(String),

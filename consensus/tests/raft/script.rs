@@ -1,4 +1,4 @@
-//! The language of the scripts.
+//! The interpreter of the Raft test scripts (`*.txt` in this directory).
 //!
 //! Each line is a command. The `=` lines after a command are the output expected from running the
 //! cluster until it is idle, and `#` begins a comment. The last digit of a peer id is its node.
@@ -7,7 +7,7 @@
 //! ```text
 //! option NAME=VALUE          before the first create
 //! create rG 1,2,3 [on 1,2]   a fresh group with these voters
-//! split rG 1,2,3 on N        the same on one process, which campaigns at once
+//! split rG 1,2,3 on N        like `create`, on node N only, which campaigns at once
 //! destroy N rG
 //! host N rG pK                        a peer that waits for its first snapshot
 //! change N rG LIST [at VERSION]       the new members: 1,2l,3i,4d (voter, learner,
@@ -26,16 +26,23 @@
 //! stall N · persist N                 writes on N finish only at `persist`
 //! stop N [keep COUNT] · restart N     unsynced writes beyond COUNT (default: 0) are lost
 //! hold snapshots · take snapshots · send snapshots · lose snapshots · slow installs N · install N
+//!                                     snapshots are held, generated, delivered or lost;
+//!                                     a slow install finishes only at `install`
 //! slow applying N · apply N           entries are applied only at `apply`
 //! flow N                              ends `stall` and `slow applying`
 //! quarantine N rG                     the state machine has found its data damaged
 //! damage-log N rG                     the engine has found a damaged block in the log
 //! copy-disk N · restore-disk N        the disk goes back to a copy, while N is stopped
-//! older N                             N runs an old version: no applied index, no store support
+//! older N                             N runs an old version: it reports no applied index, and its
+//!                                     liveness heartbeats do not renew leases
 //! manual · auto              step by hand · run until idle after each command
 //! work N · deliver [1->2 …] · deliver-one 1->2 · drop 1->2 … · repeat 1->2
+//!                                     `work` runs one iteration of N's Raft worker
+//! lowest-match N rG                   the minimum match index that a peer publishes
+//! keep rG awake · let rG sleep        prevent · allow quiescence
 //! vouched N rG                        the closed timestamp of a quiescent replica
 //! status rG · lease N rG · hold-lease N rG · holds N rG · log N rG · data N rG · trace on|off
+//!                                     `hold-lease` saves the lease; `holds` rechecks it
 //! ```
 
 use std::collections::BTreeSet;
@@ -84,7 +91,7 @@ pub(crate) fn run(name: &str) {
             at + 1
         );
     }
-    assert_eq!(transcript.lines().count(), script.lines().count(), "{name}.txt ends differently");
+    assert_eq!(transcript.lines().count(), script.lines().count(), "{name}.txt: wrong length");
 }
 
 pub(crate) struct Runner {
@@ -260,7 +267,7 @@ impl Runner {
                     (_, _, 0) => "empty".to_owned(),
                     (first, last, 1) if first == last => format!("i{first} alone"),
                     (first, last, count) => {
-                        assert_eq!(last - first + 1, count as u64, "the log has no gaps");
+                        assert_eq!(last - first + 1, count as u64, "the log has a gap");
                         format!("i{first} to i{last}")
                     }
                 };

@@ -1,5 +1,5 @@
-//! Tests leader leases that are renewed by liveness heartbeats (store support): what ends them, and
-//! that a follower's pledge not to vote never leaves a group without a leader.
+//! Tests leader leases that are renewed by node-level liveness heartbeats (*store support*): what
+//! ends them, and that a follower's pledge not to vote never leaves a group without a leader.
 
 use crate::script::Runner;
 
@@ -67,7 +67,7 @@ fn a_restart_of_the_only_supporter_ends_the_lease() {
     assert!(holds_lease(&runner, 2));
     runner.play("tick 4");
     assert!(!holds_lease(&runner, 2));
-    assert_eq!(runner.cluster.leaders.len(), 1, "the restarted node has not voted yet");
+    assert_eq!(runner.cluster.leaders.len(), 1, "the restarted node voted too early");
 }
 
 #[test]

@@ -12,7 +12,7 @@
 //! A sent report is assumed to be delivered; after a broken stream, [`Reporter::restart`] starts
 //! over. Each report also lists a few replicas that this store does not lead.
 //!
-//! A quarantined replica serves nothing, so it is not reported as a leader.
+//! A quarantined (damaged) replica serves nothing, so it is not reported as a leader.
 //!
 //! Only the snapshot sender knows a transfer's progress, which [`add_snapshots`] fills in.
 
@@ -62,7 +62,7 @@ struct ReportedRegion {
     counters: RegionCounters,
     /// The replicas' progress, if the group was not in a steady state.
     replication: Option<ReplicationStatus>,
-    /// Whether the region was frozen for a merge.
+    /// Whether the region had applied `PrepareMerge`, and so accepted no writes.
     frozen: bool,
     /// The timestamp up to which locks were resolved.
     resolved_ts: Tso,
@@ -86,7 +86,7 @@ pub struct RegionReports {
     pub full: bool,
     /// Regions that placement does not know: see [`follower_report`](super::follower_report).
     pub leaderless: Vec<RegionReport>,
-    /// The next replicas in the rotation of those that this store does not lead.
+    /// A few of this store's non-leader replicas, chosen round-robin.
     pub hosted: Vec<HostedReplica>,
     /// The traffic that replicas have served since the last report.
     pub traffic: Vec<wire::RegionTraffic>,

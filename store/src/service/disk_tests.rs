@@ -114,7 +114,7 @@ async fn large_value_is_read_on_a_blocking_thread_and_does_not_count_as_disk_lat
     store.handler.call(put(key(0), vec![7; VALUE])).await;
     let before = format!("{:?}", store.handler.disk_latency);
     let mut responses = store.stream(vec![get(0)]);
-    assert!(responses.next().now_or_never().is_none(), "a large cached value is not copied inline");
+    assert!(responses.next().now_or_never().is_none(), "a large cached value was copied inline");
     let message = tokio::time::timeout(TIMEOUT, responses.next()).await.unwrap();
     let Some(ResponseCmd::RawGet(found)) = &message.unwrap().unwrap().responses[0].cmd else {
         panic!()
@@ -138,7 +138,8 @@ async fn unary_call_reads_from_disk_with_and_without_a_lease() {
 async fn large_values_beyond_the_quota_are_read_in_turn() {
     const VALUE: usize = 6 << 20;
     const REQUESTS: usize = 12;
-    // The values exceed the connection's quota in total, and each exceeds its initial reservation.
+    // The values exceed the connection's response memory quota in total, and each exceeds its
+    // initial reservation.
     let (store, _engine, _dir) = store(REQUESTS, VALUE).await;
     let mut responses = store.stream((0..REQUESTS).map(get).collect());
     let mut completed = 0;

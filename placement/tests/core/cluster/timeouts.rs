@@ -11,8 +11,8 @@ use super::{Cluster, FIRST, ModelStore};
 use crate::support::{moves, removes};
 
 impl ModelStore {
-    /// Returns true if the order has no effect for now: it is lost, or stays uncommitted in the
-    /// log.
+    /// Returns true if the order (an operator step sent to a store) has no effect for now: it is
+    /// lost, or stays uncommitted in the log.
     pub fn drops(&mut self, order: &Order) -> bool {
         let OperatorStep::Change(change) = &order.step else { return false };
         let held = self.holds_enter_joint
@@ -61,7 +61,7 @@ fn a_learner_slower_than_the_writes_does_not_block_its_region_indefinitely() {
     cluster.stores.get_mut(&4).unwrap().slow = true;
     let id = move_replica(&mut cluster, 2, 4);
     cluster.run_seconds(MAX_CHANGE_DURATION.as_secs() - 60);
-    assert_eq!(ended(&cluster, id), None, "the operator is making progress");
+    assert_eq!(ended(&cluster, id), None, "the operator ended despite making progress");
     cluster.run_seconds(120);
     assert_eq!(ended(&cluster, id), Some(OperatorOutcome::TimedOut));
     cluster.run_seconds(20);
@@ -151,7 +151,7 @@ fn refusals_do_not_abort_a_joint_change_that_may_still_commit() {
         .unwrap()
         .held_enter_joint
         .take()
-        .expect("an EnterJoint order is pending");
+        .expect("an EnterJoint step should be pending");
     // The order was resent and refused every two seconds, far more than the `MAX_REFUSALS` times
     // that normally abort an operator.
     let decisions = cluster.decisions(FIRST);
@@ -173,7 +173,8 @@ fn an_unreported_region_keeps_its_lifecycles_after_a_failover() {
     let id = move_replica(&mut cluster, 2, 4);
     cluster.run_seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
-    // Routes were never saved, and the store that leads the region is late with its report.
+    // Placement never persisted the region's metadata, and the store that leads the region is late
+    // with its report.
     cluster.replace_leader();
     assert!(cluster.leader.tree().get(FIRST).is_none());
     let silent_store = cluster.regions[&FIRST].leader.0;
@@ -263,5 +264,5 @@ fn a_stuck_joint_configuration_raises_one_event() {
     cluster.run_seconds(15);
     assert_eq!(times(&cluster, stuck), 1);
     cluster.run_seconds(900);
-    assert_eq!(times(&cluster, stuck), 1, "recorded once");
+    assert_eq!(times(&cluster, stuck), 1, "the event must be recorded only once");
 }

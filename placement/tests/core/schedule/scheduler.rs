@@ -1,4 +1,4 @@
-//! Tests of pausing, operator limits, reasons, eviction and filters.
+//! Scheduler tests: pausing, operator limits, reported reasons, leader eviction and store filters.
 
 use quorate_placement::core::changes::operators::OperatorGoal;
 use quorate_placement::core::cluster::policy::Policy;

@@ -1,4 +1,4 @@
-//! Writes records to staged files, identically on every replica.
+//! Writes records to SST files that are staged for ingestion, identically on every replica.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -40,7 +40,7 @@ pub enum IngestError {
 pub struct IngestPlan {
     admitted: AdmittedRegion,
     term: Term,
-    /// Whether applying the files opens a history gap for change feeds.
+    /// Whether applying the files records a `HistoryGap`: changes that change feeds cannot replay.
     opens_gap: bool,
     header: IngestHeader,
 }
@@ -64,11 +64,12 @@ impl IngestPlan {
         plan.check_no_feed().map(|()| plan)
     }
 
-    /// Checks that the ingestion would not end a running change feed with a history gap. Check
-    /// again after the upload, because a feed needs a moment to reach a newly split region.
+    /// Checks that the ingestion would not fail a running change feed, which cannot deliver
+    /// ingested data. Check again after the upload, because a feed needs a moment to reach a newly
+    /// split region.
     ///
     /// # Errors
-    /// A feed reads the region.
+    /// A change feed is subscribed to the region.
     pub fn check_no_feed(&self) -> Result<(), RegionError> {
         match self.opens_gap && self.admitted.local.feeds().has_any() {
             true => Err(RegionError::Busy(WATCHED_REGION_ERROR)),
@@ -154,7 +155,7 @@ impl IngestWriter {
                 self.admitted.check_key(key.encoded())?;
                 commit_one_phase(&mut batch, &key, timestamps, LockKind::Put, Some(value));
                 for op in batch.ops() {
-                    let Op::Put { cf, key, value } = op else { unreachable!("a commit only puts") };
+                    let Op::Put { cf, key, value } = op else { unreachable!("non-put in a 1PC") };
                     self.put(*cf, key, value)?;
                 }
             } else {
@@ -205,7 +206,7 @@ impl Drop for IngestWriter {
         self.stages.clear();
         for name in &self.files.names {
             if let Err(error) = self.engine.discard_staged(name) {
-                tracing::warn!(%error, name, "unfinished file remains until restart");
+                tracing::warn!(%error, name, "cannot delete a staged file; kept until restart");
             }
         }
     }

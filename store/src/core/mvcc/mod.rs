@@ -23,7 +23,7 @@
 //! Invariants:
 //! * A command holds the latches of its keys from evaluation until it is applied or abandoned.
 //! * A request writes nothing unless the checks of all its keys pass.
-//! * A rollback record is kept until its transaction is behind the safe point.
+//! * A rollback record is kept until its transaction is older than the GC safe point.
 //!
 //! Deliberately absent:
 //! * Read timestamps are not passed on to a new leader, because a fresh timestamp is greater than

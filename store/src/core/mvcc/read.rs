@@ -147,7 +147,7 @@ pub(super) fn read_from_lock(
 /// Returns the rows of user keys in request order, omitting keys without a value.
 ///
 /// # Errors
-/// [`MvccError::TooOld`].
+/// [`MvccError::TooOld`], [`MvccError::WriteConflict`].
 pub fn batch_get(
     view: &MvccReader<'_>,
     at: &ReadAt,

@@ -1,4 +1,4 @@
-//! Forward scans without an end, by callers who may read only some prefixes.
+//! Forward scans without an end key (*open scans*), by callers who may read only some prefixes.
 //!
 //! The Java client never sends the end of a scan: it drops the extra rows itself. Such a scan must
 //! start at a readable key, and returns the readable keys of the region from there on. It skips the
@@ -58,7 +58,8 @@ impl ReadRequest {
     /// Lets a scan continue in the other ranges that [`restrict_to_readable`] returned.
     pub(super) fn extend_to(&mut self, ranges: Vec<KeyRange>) {
         let [_, .., last] = &ranges[..] else { return };
-        // Memory locks and read barriers use these bounds, so they must span all ranges.
+        // Memory lock checks, including the leader's for a follower read, use these bounds, so they
+        // must span all ranges.
         if let Some((_, end, _)) = scan_fields(&mut self.op) {
             *end = last.end.clone();
             self.readable = ranges.into();

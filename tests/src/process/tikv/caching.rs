@@ -50,7 +50,7 @@ impl CachingClient {
         };
         let take_region_error = |response: &mut RawPutResponse| response.region_error.take();
         let response = self.call_with_retry("RawPut", key, make, take_region_error, timeout).await;
-        assert_eq!(response.error, "", "a put of {key:?}");
+        assert_eq!(response.error, "", "put of {key:?} failed");
     }
 
     /// Reads a key. Returns `None` if it is absent.
@@ -65,7 +65,7 @@ impl CachingClient {
         };
         let take_region_error = |response: &mut RawGetResponse| response.region_error.take();
         let response = self.call_with_retry("RawGet", key, make, take_region_error, timeout).await;
-        assert_eq!(response.error, "", "a get of {key:?}");
+        assert_eq!(response.error, "", "get of {key:?} failed");
         (!response.not_found).then_some(response.value)
     }
 

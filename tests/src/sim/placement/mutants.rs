@@ -1,4 +1,5 @@
-//! Placement mutants, mostly of store removal: altered or premature proposals and reports.
+//! Deliberate placement bugs (mutants) that the simulator must detect, mostly in store removal:
+//! altered or premature proposals and reports.
 
 use bytes::Bytes;
 use quorate_placement::core::changes::lifecycle::{MemberIntent, MemberState};
@@ -41,7 +42,7 @@ impl MemberRole {
         }
     }
 
-    /// Mutates another member's response to a membership check.
+    /// Mutates another member's response to the query whether this process is still a member.
     pub(super) fn mutate_membership_error(
         &self,
         mut refusal: PlacementRefusal,

@@ -1,4 +1,5 @@
-//! Updates the lifecycle records from the group's reported configuration.
+//! Updates the members' lifecycle states (`MemberRecord`) from the Raft group's reported
+//! configuration.
 
 use quorate_proto::{NodeId, Role};
 

@@ -18,7 +18,7 @@ use crate::core::replicated::command::{
 
 /// Time allowed for a transfer target to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The polling interval during a transfer. A leader change also wakes the call.
+/// The polling interval during a transfer. A leader change also re-evaluates the request.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to become a member, or to confirm the requester's membership and address.
@@ -78,8 +78,8 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         self.evaluate(ctx)
     }
 
-    /// Adds the requester's recorded address to the error, so that its membership check can pass
-    /// without a leader.
+    /// Adds the requester's recorded address to the error, so that the requester can confirm that
+    /// it is still a member, even without a leader.
     fn on_not_leader(&mut self, context: NotLeaderContext<'_>) -> RequestResult<Self> {
         let NotLeaderContext { driver: member, state, refusal, .. } = context;
         state.check_cluster_id(self.cluster_id)?;
