@@ -20,7 +20,7 @@ use crate::time::Instant;
 
 /// Interval between samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of incidents queued for placement. Older ones remain only in the log.
+/// Maximum number of incidents queued for placement. Older ones remain only in the process log.
 pub const MAX_INCIDENTS: usize = 64;
 /// The incident kind that reports a data directory restored from an older copy.
 pub const DATA_LOST: &str = "data-lost";
@@ -66,7 +66,7 @@ pub struct Descriptors {
 /// The kinds of lasting fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionKind {
-    /// Free space is below the reserve.
+    /// Free space is below the amount reserved for flushes and compactions.
     DiskFull,
     /// A Raft worker is blocked in the engine.
     DiskStalled,
@@ -114,7 +114,7 @@ pub struct FaultDetector {
 }
 
 impl FaultDetector {
-    /// Creates a detector that keeps `reserve` bytes of the disk free.
+    /// Creates a detector that reports a full disk below `reserve` free bytes.
     pub fn new(reserve: u64) -> Self {
         Self { configured_reserve: reserve, ..Self::default() }
     }

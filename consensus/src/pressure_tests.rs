@@ -1,4 +1,5 @@
-//! Tests of pressure reports and of overload detection.
+//! Tests of write pressure reports (how close an engine is to a write stall) and of overload
+//! detection.
 
 use super::*;
 

@@ -254,8 +254,8 @@ impl Client {
         }
     }
 
-    /// Returns the outcome of this client's abandoned commit, and rolls it back if it has not
-    /// committed.
+    /// Returns the outcome of a transaction that this client has stopped trying to commit, and
+    /// rolls it back if it has not committed.
     pub(super) async fn determine_outcome(
         &self,
         start: Tso,

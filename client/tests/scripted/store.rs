@@ -1,4 +1,5 @@
-//! A mock store that serves the shared data, validates requests and injects scripted faults.
+//! A mock store that serves the mock cluster's data, validates requests and injects scripted
+//! faults.
 
 use std::{ops::Bound, pin::Pin};
 
@@ -137,7 +138,7 @@ impl Store {
     fn unary(&self, command: RequestCmd) -> Result<ResponseCmd, Status> {
         match self.handle(command) {
             Handled::Answer(response) => Ok(response),
-            Handled::Nothing => Err(Status::deadline_exceeded("swallowed")),
+            Handled::Nothing => Err(Status::deadline_exceeded("response dropped by the script")),
             Handled::Failed(status) => Err(status),
         }
     }
@@ -343,7 +344,7 @@ macro_rules! unary {
                 request: Request<Streaming<BatchCommandsRequest>>,
             ) -> Result<Response<Self::BatchCommandsStream>, Status> {
                 if self.state.lock().unwrap().unary_only {
-                    return Err(Status::unimplemented("no streams here"));
+                    return Err(Status::unimplemented("streams disabled by the script"));
                 }
                 if self.state.lock().unwrap().denies_streams {
                     return Err(Status::permission_denied("denied by the script"));
@@ -366,7 +367,7 @@ async fn pump(
         let mut response = BatchCommandsResponse::default();
         for (request, id) in message.requests.into_iter().zip(message.request_ids) {
             if let Some(RequestCmd::Once(_)) = request.cmd {
-                // Respond like a store that predates operation ids.
+                // Respond like a store that does not support idempotent writes (`Once`) yet.
                 response.responses.push(Entry { cmd: None });
                 response.request_ids.push(id);
                 continue;

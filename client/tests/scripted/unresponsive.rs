@@ -41,7 +41,7 @@ async fn queued_writes_fail_over_from_a_hung_store() {
         }
         client.put("later", "1").await.unwrap();
     };
-    tokio::time::timeout(TIMEOUT, queued).await.expect("queued writes fail over");
+    tokio::time::timeout(TIMEOUT, queued).await.expect("queued writes did not fail over");
     assert_eq!((writes.len(), cluster.state().applied), (1, 6));
     assert_eq!(client.locate("k").await.unwrap().leader.store, StoreId(2));
 }
@@ -57,7 +57,7 @@ async fn nothing_is_sent_before_a_successful_health_check() {
     // The other stores name the hung store as the leader until they elect a new one.
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.set_leader(1, Some(3));
-    tokio::time::timeout(TIMEOUT, write).await.expect("the write fails over").unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, write).await.expect("the write timed out").unwrap().unwrap();
     assert_eq!(cluster.state().applied, 1);
 }
 
@@ -80,13 +80,14 @@ async fn member_of_another_cluster_at_an_old_address_is_ignored() {
         Server::start_on(address, |listener| placement::serve(at, state, listener))
     };
     let _foreign_member = serve(0, &addresses[0], &other.state);
-    // Only the other cluster's member is up, and its rejection does not count for this cluster.
+    // Only the other cluster's placement member is up. The client must report its own cluster as
+    // unavailable instead of returning that member's rejection.
     let join = JoinRequest { store_id: 2, ..Default::default() };
     let error = client.join(join).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     cluster.state().leader_index = 1;
     let _member = serve(1, &addresses[1], &cluster.state);
     let stores = client.get_all_stores().await;
-    assert_eq!(stores.unwrap().len(), 3, "the remaining member responds");
+    assert_eq!(stores.unwrap().len(), 3, "wrong store count from the restarted member");
     assert_eq!(client.cluster_id(), CLUSTER);
 }

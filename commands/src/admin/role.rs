@@ -132,7 +132,8 @@ pub async fn role(command: RoleCommand) -> CliResult {
         return Ok(());
     }
     let message = format!(
-        "changed, but not confirmed by {}: a store enforces the old roles until it reaches placement",
+        "roles changed, but not confirmed by {}: a store enforces the old roles until it can \
+         contact placement",
         unconfirmed.join(", ")
     );
     Err(CliFailure::new(Code::Degraded, message))

@@ -30,7 +30,7 @@ const SMALL_BODY: usize = 64 << 10;
 /// Maximum length of an error text; a proxy may respond with a whole HTML page.
 const MAX_ERROR_CHARS: usize = 800;
 
-/// Creates the HTTP clients for one repository.
+/// Creates the HTTP clients for one backup repository.
 #[derive(Debug)]
 pub(super) struct BucketConnector;
 
@@ -168,7 +168,7 @@ fn tls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Err
     }
 }
 
-/// Describes an error of a repository with its causes, in one line.
+/// Describes a backup repository's error with its causes, in one line.
 pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
     match tls_error(error) {
         Some(error @ rustls::Error::InvalidCertificate(_)) => {

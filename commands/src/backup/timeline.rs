@@ -1,9 +1,10 @@
 //! Decides, for one cluster, which times can be restored and which log segments can be deleted
 //! (`docs/adr/0071-continuous-backup.md`). Does no IO.
 //!
-//! Each segment names its parent, so segments form *chains*. Concurrent streams fork a chain, and
-//! each branch is valid by itself. A time can be restored from a full backup (a *base*) that had
-//! finished by then, and an unbroken chain from the start of that backup to that time.
+//! Each segment names its parent, so segments form *chains*. Concurrent log backups (*streams*)
+//! fork a chain, and each branch is valid by itself. A time can be restored from a full backup (a
+//! *base*) that had finished by then, and an unbroken chain from the start of that backup to that
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use super::segment::SegmentName;
 pub(super) struct Timeline {
     /// Segments sealed up to this time may have been pruned, and earlier backups are not bases.
     pub(super) floor: Tso,
-    /// The segments, by the timestamp at which each was closed (`sealed`).
+    /// The segments, by the timestamp at which each was closed (`sealed_ts`).
     pub(super) segments: BTreeMap<Tso, SegmentName>,
     pub(super) bases: Vec<BaseBackup>,
     /// The timestamps of unfinished backups.
@@ -29,7 +30,7 @@ pub(super) struct Timeline {
 pub(super) struct BaseBackup {
     pub(super) name: String,
     pub(super) snapshot_ts: Tso,
-    /// The backup may contain raw changes up to this time.
+    /// The backup may contain changes to raw keys up to this time.
     pub(super) finished_ts: Tso,
 }
 
@@ -62,8 +63,7 @@ impl Timeline {
         self.segments.values().max_by_key(|segment| (segment.until_ts, segment.sealed_ts)).copied()
     }
 
-    /// Returns the earliest timestamp that a backup may have to serve as a base for the chain that
-    /// ends with the segment `sealed`.
+    /// Returns the minimum `snapshot_ts` of a base for the chain that ends with segment `sealed`.
     pub(super) fn chain_start(&self, sealed: Tso) -> Tso {
         self.ancestry(sealed).last().map_or(sealed, |first| first.parent).max(self.floor)
     }
@@ -111,7 +111,8 @@ impl Timeline {
     }
 
     /// Returns the bases that retention must keep: the newest one inside a window, and the newest
-    /// one of the head's chain, which the log may not have reached yet. They are usually the same.
+    /// one of the head's chain, whose finish time the log may not cover yet. They are usually the
+    /// same.
     pub(super) fn newest_bases(&self) -> impl Iterator<Item = &BaseBackup> {
         let mut bases = Vec::from_iter(&self.bases);
         bases.sort_by_key(|base| base.snapshot_ts);
@@ -124,7 +125,7 @@ impl Timeline {
         restorable.into_iter().chain(current)
     }
 
-    /// Returns the `sealed` timestamps of parents that are absent although no prune deleted them.
+    /// Returns the `sealed_ts` of parents that are absent although no prune deleted them.
     pub(super) fn missing_segments(&self) -> BTreeSet<Tso> {
         let children = self.segments.values().filter(|it| it.parent > it.origin.max(self.floor));
         children.map(|it| it.parent).filter(|parent| !self.segments.contains_key(parent)).collect()

@@ -118,7 +118,7 @@ impl StateMachine for NumbersMachine {
         for task in tasks {
             let (mut index, mut term) = applied(&*self.engine, task.group)?;
             for entry in task.entries {
-                assert_eq!(entry.index, index.next(), "entries come without a gap");
+                assert_eq!(entry.index, index.next(), "entry indexes are not consecutive");
                 (index, term) = (entry.index, entry.term);
                 responses.extend(entry.tokens);
                 if let Some(members) = members_in(&entry.data) {
@@ -180,7 +180,7 @@ impl StateMachine for NumbersMachine {
     }
 }
 
-/// Completes tokens, and forwards reports of unknown peers to a channel.
+/// Sends each reply to its requester, and forwards reports of unknown peers to a channel.
 pub(crate) struct TestCallbacks(pub(crate) mpsc::SyncSender<UnknownPeer>);
 
 impl RaftCallbacks<Token> for TestCallbacks {

@@ -38,7 +38,7 @@ pub(crate) struct AppliedState {
     pub(crate) commands: Vec<String>,
 }
 
-/// One node, which is also its worker's environment.
+/// One node, which also provides the clock and IO for its Raft worker.
 pub(crate) struct Host {
     pub(crate) node: u64,
     pub(crate) now: Instant,
@@ -48,17 +48,18 @@ pub(crate) struct Host {
     pub(crate) liveness: StoreLiveness,
     pub(crate) engine: MemoryEngine,
     pub(crate) groups: BTreeMap<u64, HostedGroup>,
-    /// Input for the worker's next turn.
+    /// Input for the next iteration (turn) of the worker's loop.
     pub(crate) msgs: Vec<WorkerMsg<u64>>,
     pub(crate) turn_output: TurnOutput,
-    /// Whether log writes, installations and apply, respectively, wait for a script command.
+    /// Whether log writes, snapshot installations and apply, respectively, wait for a script
+    /// command.
     pub(crate) writes_slowly: bool,
     pub(crate) installs_slowly: bool,
     pub(crate) applies_slowly: bool,
     /// The started jobs that wait for a script command.
     pub(crate) paused_jobs: Vec<DiskJob<u64>>,
     /// Simulates an older version, which neither reports its applied index nor takes part in
-    /// store support.
+    /// node-level lease renewal (`StoreSupport`).
     pub(crate) is_old_version: bool,
     /// False while the node is stopped.
     pub(crate) is_running: bool,
@@ -264,7 +265,7 @@ impl Host {
         let hosted = self.groups.get_mut(&group.0).unwrap();
         let applied = &mut hosted.applied;
         for entry in task.entries {
-            assert_eq!(entry.index.0, applied.index + 1, "entries come without a gap");
+            assert_eq!(entry.index.0, applied.index + 1, "entry indexes are not consecutive");
             applied.index = entry.index.0;
             applied.term = entry.term.0;
             let mut commands = decode_commands(&entry.data);
@@ -285,7 +286,7 @@ impl Host {
                 applied.commands.extend(commands.iter().cloned());
             }
             if !entry.tokens.is_empty() {
-                assert_eq!(entry.tokens.len(), commands.len(), "a token for each command");
+                assert_eq!(entry.tokens.len(), commands.len(), "expected one token per command");
                 let tokens: Vec<String> = entry.tokens.iter().map(|t| format!("#{t}")).collect();
                 let what: Vec<&str> = commands.iter().map(|command| abbreviate(command)).collect();
                 let (at, what, tokens) = (entry.index, what.join(","), tokens.join(" "));

@@ -1,4 +1,5 @@
-//! Tests the order of a worker's steps, and what is durable after each.
+//! Tests the order of the steps in a turn (one iteration of a Raft worker's loop), and what is
+//! durable after each step.
 
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions, durable_entries};
 use quorate_consensus::time::Instant;

@@ -23,7 +23,7 @@ impl RocksEngine {
     }
 }
 
-/// Flushes all families. This includes the default one, so that losing the flush leaves a
+/// Flushes all column families. This includes the default one, so that losing the flush leaves a
 /// detectable gap in the keys that each WAL sync writes there (module `chain`).
 fn flush_all(shared: &RocksShared) -> Result<(), rocksdb::Error> {
     let mut families = Cf::ALL.map(|cf| shared.family(cf)).to_vec();

@@ -130,7 +130,7 @@ fn lost_synced_entries_are_detected() {
         damage(&log_file(damaged.path()), synced);
         for _ in 0..2 {
             // A failed open must not repair anything, so the second fails too.
-            let error = open(damaged.path()).err().expect("entries are gone");
+            let error = open(damaged.path()).err().expect("opened despite lost entries");
             assert!(matches!(error, EngineError::LostWrites { synced: 4, .. }), "{error}");
             assert!(error.to_string().contains("quorate store replace"), "{error}");
         }
@@ -154,7 +154,7 @@ fn a_flush_and_an_ingest_do_not_hide_a_lost_wal_record() {
     engine.ingest("file", b"a", b"b").unwrap();
     let damaged = copy(dir.path());
     flip(&log_file(damaged.path()), before + 12);
-    let error = open(damaged.path()).err().expect("entry 3 is gone");
+    let error = open(damaged.path()).err().expect("opened despite the loss of entry 3");
     assert!(matches!(error, EngineError::LostWrites { .. }), "{error}");
 }
 
@@ -189,7 +189,7 @@ fn recycled_logs_recover_to_their_end() {
     assert!(report.contains("from recycle list"), "the test is too short to recycle a log");
     let damaged = copy(dir.path());
     flip(&log_file(damaged.path()), 100);
-    let error = open(damaged.path()).err().expect("the last log is damaged");
+    let error = open(damaged.path()).err().expect("opened despite a damaged WAL");
     assert!(
         matches!(error, EngineError::LostWrites { .. } | EngineError::Corrupt { .. }),
         "{error}"

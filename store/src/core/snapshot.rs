@@ -6,13 +6,14 @@
 //!    `Installing` with its new metadata, and deletes data outside the new range. Replicas of
 //!    regions that were merged into it become tombstones, and their data outside the range is
 //!    deleted too.
-//! 2. The staged file is ingested over the new range.
+//! 2. The staged file (the received snapshot data) is ingested over the new range.
 //! 3. One fsynced batch sets the state to `Serving` (or `Merging`) and writes the apply state.
 //! 4. The staged file is discarded.
 //!
 //! A crash before step 1 is durable changes nothing, and the leader resends. After step 1,
 //! [`Applier::recover`] resumes at step 2; after step 3, it only discards the file. Meanwhile the
-//! directory shows `Installing`, and a read that started earlier detects the changed metadata.
+//! in-memory `RegionDirectory` shows `Installing`, and a read that started earlier detects the
+//! changed metadata.
 //!
 //! A snapshot is admitted before its first chunk is accepted ([`RegionDirectory::admit_snapshot`]),
 //! because a group cannot undo accepting one. Admission reserves its key range. Installation
@@ -83,7 +84,7 @@ pub(super) fn tombstone_state(
 pub struct SnapshotMetadata {
     /// The region's metadata.
     pub region: Region,
-    /// The region's clock, in milliseconds since the Unix epoch.
+    /// The time of the region's last applied command, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The safe point: older MVCC versions may have been collected.
     pub safe_point: u64,
@@ -216,7 +217,7 @@ impl Applier {
         Ok(InstallOutcome { members: members(&region), merged })
     }
 
-    /// Runs steps 2 and 3 for a replica in the state `Installing`.
+    /// Runs steps 2 and 3 of the module documentation for a replica in the state `Installing`.
     pub(super) fn finish_install(
         &mut self,
         local: &Arc<LocalRegion>,
@@ -246,7 +247,8 @@ impl Applier {
             applied,
         );
         self.slots.insert(region.id, slot);
-        // Publish a new `Arc`, so that reads that started earlier fail their confirmation.
+        // Publish a new `Arc`, so that reads that started earlier detect the change when they
+        // recheck the region before responding.
         self.directory.set_merging(local, Arc::clone(region), merging);
         // The size estimates describe the data that the snapshot has replaced.
         local.stats().set_estimate((0, 0));

@@ -42,7 +42,7 @@ pub(crate) enum ClientKind {
 }
 
 impl ClientKind {
-    /// Returns the key's position in the map of regions.
+    /// Returns the key in the encoding that is compared with region boundaries.
     pub(crate) fn routing_key(self, key: &[u8]) -> Key {
         if self == Self::RawV1 { key.to_vec() } else { memcomparable::encode(key) }
     }
@@ -50,7 +50,8 @@ impl ClientKind {
 
 pub(crate) struct ModelCluster {
     pub(crate) tree: RegionTree,
-    /// Number of requests whose route was tagged with the wrong key encoding. The client counts them.
+    /// Number of requests rejected because the `RouteTag` in their region id named the wrong key
+    /// encoding. The client counts them.
     pub(crate) refused: u64,
     kind: ClientKind,
     engine: MemoryEngine,
@@ -112,7 +113,7 @@ impl ModelCluster {
         }
     }
 
-    /// Serves a request in the same steps as the store's shell.
+    /// Serves a request in the same steps as a real store's request handler.
     pub(crate) fn serve(&mut self, wire_request: RequestCmd) -> ResponseCmd {
         let is_raw_v2 = route::is_raw_v2(&wire_request);
         let (kind, request) = ClientRequest::parse(wire_request).unwrap();
@@ -167,7 +168,7 @@ impl ModelCluster {
         };
         let view = MvccReader { reader: &self.engine, safe_point: Tso::ZERO };
         let PrewriteStep::NeedsTimestamp(pending) = prewrite(&view, request).unwrap() else {
-            panic!("a one-phase commit needs a timestamp")
+            panic!("expected the one-phase prewrite to return NeedsTimestamp")
         };
         let (writes, region) = (pending.finish_at(Tso(20)).writes, self.region_at(b""));
         let command = command::txn_writes(Stamp::of(&region, 0), Term(0), &writes, Tso::ZERO);

@@ -47,8 +47,8 @@ impl Leader {
         let last = regions.get(REGIONS_PER_SCAN - 1).map(|info| info.region.id);
         self.scan_cursor = last.unwrap_or(RegionId(0));
         if regions.len() < self.tree.len() {
-            // Always include the regions with lifecycle records or frozen for a merge, because
-            // timeouts depend on their current state.
+            // Always include the regions with a member in transition (`MemberRecord`) or a pending
+            // merge, because timeouts depend on their current state.
             let changing =
                 self.lifecycles.groups(|_| true).chain(self.change_detector.frozen_regions());
             regions.extend(changing.filter_map(|region| self.tree.get(region)));
@@ -70,7 +70,7 @@ impl Leader {
             ));
             self.change_detector.observe_frozen(info.region.id, info.merging.is_some(), now_ms);
         }
-        // Before bootstrap there are no regions, so holes are expected.
+        // Before bootstrap there are no regions, so uncovered key ranges are expected.
         if state.initial_regions().is_some() {
             self.holes.scan(&self.tree, now);
         }

@@ -116,7 +116,7 @@ fn a_follower_forwards_only_to_the_leader_that_it_knows() {
     for requested_leader in ["http://m2:1", "https://m3:1", "http://stranger:1", ""] {
         assert_eq!(target(requested_leader).as_deref(), Some("m2:1"));
     }
-    assert_eq!(target("http://m1:1"), None, "the client takes this member for the leader");
+    assert_eq!(target("http://m1:1"), None, "the client named this member as the leader");
     node.view.set_leader(Term(4), Some(PeerId(1)));
     assert_eq!(target("http://m2:1"), None, "this member leads");
 }

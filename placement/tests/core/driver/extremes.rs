@@ -171,7 +171,7 @@ fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
     set(&mut node, "gc.retention_ms", "2h").unwrap();
     assert_eq!(node.state.settings().text("gc.retention_ms"), "7200000");
     set(&mut node, "gc.retention_ms", "1h").unwrap();
-    assert!(node.state.settings().overrides().is_empty(), "a default is not stored");
+    assert!(node.state.settings().overrides().is_empty(), "a default value must not be stored");
     assert!(set(&mut node, "schedule.paused", "balance").unwrap_err().contains("no scheduler"));
 
     assert!(set(&mut node, "store.suspect_ms", "20").unwrap_err().contains("from 1000 to"));

@@ -48,7 +48,7 @@ fn only_enabled_keyspaces_are_loaded() {
     };
     assert_eq!(page(0, 0).iter().map(|it| it.id).collect::<Vec<_>>(), [0, 1, 3, 4]);
     assert_eq!(page(u32::MAX, u32::MAX), []);
-    let [archived] = &page(2, 1)[..] else { panic!("the limit is 1") };
+    let [archived] = &page(2, 1)[..] else { panic!("expected exactly one keyspace") };
     assert_eq!((archived.id, archived.state()), (3, KeyspaceState::Archived));
     assert!((0..60).contains(&(archived.created_at - (START_MS / 1_000).cast_signed())));
 }

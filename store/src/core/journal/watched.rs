@@ -121,7 +121,7 @@ impl WatchedKeys {
         }
     }
 
-    /// Removes the log.
+    /// Deletes the stored log of added ranges.
     pub(super) fn erase(&self, batch: &mut WriteBatch) {
         if self.logged > 0 {
             batch.delete_range(Cf::Journal, self.key(0), self.key(self.logged));
@@ -129,7 +129,7 @@ impl WatchedKeys {
     }
 
     fn loaded(&self) -> &BTreeMap<Bytes, KeyRange> {
-        assert!(!self.ranges.is_empty(), "watched keys are loaded before they are used");
+        assert!(!self.ranges.is_empty(), "watched keys were used before they were loaded");
         &self.ranges
     }
 

@@ -29,13 +29,15 @@ use crate::service::{Delivery, RequestHandler};
 /// Maximum number of reads on blocking threads.
 const CONCURRENT_READS: usize = 4;
 /// Maximum number of regions in which one read runs a task at the same time. A task confirms
-/// leadership or closes history gaps.
+/// leadership or sets the end timestamp of `HistoryGap`s (key ranges that were changed outside
+/// MVCC).
 const CONCURRENT_TASKS: usize = 256;
 /// How long a `Wait` call waits for changes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which the indexes of finished feeds are dropped.
+/// Interval at which the in-memory caches of idle feeds are dropped.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the response to a range deletion or an ingestion waits for its history gap to close.
+/// How long the response to a range deletion or an ingestion waits for the end timestamp of its
+/// `HistoryGap` to be recorded.
 const CLOSE_GAPS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves the reads of change feeds.
@@ -67,7 +69,8 @@ impl FeedSourceService {
         }
         let _permit = handler.budget.take(0);
         let to_ts = Tso(request.to_ts);
-        // The store's estimate of placement's clock can lag, so only placement can tell for sure.
+        // The store's estimate of placement's clock can lag, so only placement can tell whether
+        // `to_ts` is in the future.
         if to_ts.physical_ms() > handler.time.upper_bound_at(clock::now()) {
             match handler.cluster.fetch_timestamp().await {
                 Some(fresh) if to_ts <= fresh => {}
@@ -128,8 +131,8 @@ impl RequestHandler {
         results.into_iter().filter_map(|result| result.ok()?).collect()
     }
 
-    /// Closes a region's open history gaps. If that fails, the next feed that reads the region
-    /// closes them.
+    /// Sets the end timestamp of each `HistoryGap` (a key range that was changed outside MVCC) of
+    /// the region that has none yet. If that fails, the next feed that reads the region sets it.
     pub(crate) async fn close_history_gaps(self: &Arc<Self>, region: RegionId) {
         let tasks = Vec::from_iter(self.feeds.close_gaps(region));
         let _ = timeout(CLOSE_GAPS_TIMEOUT, self.run_feed_tasks(tasks)).await;
@@ -142,7 +145,7 @@ impl FeedSource for FeedSourceService {
         let (mut permissions, quota) =
             (permissions(&request)?, self.handler.response_quota(&request));
         let request = request.into_inner();
-        // One check is enough: the read returns only commits from before its arrival.
+        // One permission check is enough: the read returns only commits from before its arrival.
         let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());
         authorize(&mut permissions, &range)?;
         let result = timeout(self.handler.limits.timeout(), self.serve(request, quota)).await;

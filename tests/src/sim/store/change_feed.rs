@@ -19,7 +19,7 @@ use crate::sim::process::role::Host;
 use crate::sim::random::LinkLane;
 use crate::sim::txn_guarantees::Expected;
 
-/// An admitted read.
+/// A validated feed read that has not been executed yet.
 pub(super) struct PendingFeedRead {
     caller: SimCaller,
     read: FeedRead,
@@ -77,8 +77,8 @@ impl StoreRole {
         }
     }
 
-    /// Handles the end of one of a read's tasks. `confirmed_region` is the task's region, or `None`
-    /// if the task failed.
+    /// Handles the end of one of a read's per-region tasks, such as a leadership check.
+    /// `confirmed_region` is the task's region, or `None` if the task failed.
     pub(super) fn on_feed_task_done(
         &mut self,
         number: u64,

@@ -1,5 +1,5 @@
 //! A consumer of the change feed, which runs the SDK's [`FeedMerger`]. It sometimes pauses, and
-//! sometimes crashes and resumes from its last complete timestamp.
+//! sometimes crashes and resumes from the timestamp up to which it has received all commits.
 
 use futures::future::join_all;
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};

@@ -33,9 +33,9 @@ pub(super) struct SingleWriter {
     undelivered: RefCell<BTreeMap<Bytes, VecDeque<Option<Bytes>>>>,
     is_done: Cell<bool>,
     /// The last known placement time. In the simulator it can jump by up to 17 minutes. That is
-    /// enough for stores to reject an operation id as too old, but not for them to forget it, so
-    /// this client can safely retry the same id with a newer `issued_ms`. The SDK would have to
-    /// give up.
+    /// enough for stores to reject an operation id (a write's idempotency key) as too old, but not
+    /// for them to forget it, so this client can safely retry the same id with a newer `issued_ms`.
+    /// The SDK would have to give up.
     time_ms: Cell<u64>,
 }
 
@@ -271,7 +271,7 @@ impl SingleWriter {
                 .any(|(key, it)| keys.contains(key) && !it.is_empty())
         {
             let due = cursors.due();
-            assert!(!due.is_empty(), "cursors wait for each other: {cursors:?}");
+            assert!(!due.is_empty(), "deadlock: no watch cursor can be polled: {cursors:?}");
             for (cursor, response) in
                 due.iter().zip(join_all(due.iter().map(|cursor| self.poll(cursor))).await)
             {
@@ -316,7 +316,7 @@ impl SingleWriter {
 
 /// Converts a message between the SDK's type and the server's, as the network would.
 fn convert<To: prost::Message + Default>(message: &impl prost::Message) -> To {
-    quorate_wire::transcode(message).expect("both types are the same message")
+    quorate_wire::transcode(message).expect("both types must have the same wire format")
 }
 
 /// Wraps a write with an operation id, using the SDK's code.

@@ -1,4 +1,5 @@
-//! Slow disks: leaders must leave a single slow store, also across a failover of placement.
+//! Slow disks: if only one store is slow, its region leaders must move to other stores, even across
+//! a failover of placement.
 //!
 //! The store's disk probe is a thread that the simulator does not run, so this module sends the
 //! latency reports in its place.

@@ -1,4 +1,5 @@
-//! Validates a requested membership change and turns it into lifecycle records.
+//! Validates a requested membership change and turns it into `MemberRecord`s, which track each
+//! member that is being added, removed, promoted or demoted.
 
 use std::collections::BTreeSet;
 
@@ -41,14 +42,14 @@ pub enum MemberChangeError {
         plural(*.candidates, "learner")
     )]
     Unpaired { voters: usize, target: usize, candidates: usize, needs: &'static str },
-    #[error("no other voter of {0} can be removed with it, and the number of voters must stay odd")]
+    #[error("the number of voters must stay odd, but no other voter of {0} can also be removed")]
     NoPartner(String),
     #[error(transparent)]
     Unsafe(#[from] UnsafeChange),
 }
 
-/// Returns the records after `operator` starts `change`. With `force`, the change may leave fewer
-/// voters than required.
+/// Returns the records after the scheduling operator with id `operator` starts `change`. With
+/// `force`, the change may leave fewer voters than required.
 ///
 /// # Errors
 /// If a rule forbids the change.
@@ -158,7 +159,7 @@ impl ChangeBuilder<'_> {
         let now_ms = self.now_ms;
         match self.group.member_on(to).map(|member| member.role) {
             None => self.put(MemberRecord::joining(to, intent, self.limits, now_ms)),
-            // A standby learner is the first choice when a voter must be replaced.
+            // A learner that awaits promotion is the first choice when a voter must be replaced.
             Some(Role::Learner) if is_voter => {
                 let standby = self.record(to).filter(|record| {
                     matches!(record.intent, MemberIntent::Vote { replacing: None })
@@ -183,7 +184,7 @@ impl ChangeBuilder<'_> {
         }
         let leave = MemberIntent::Leave { replaced_by: Some(to) };
         let state = if is_voter { MemberState::Active } else { MemberState::StandbyLearner };
-        // If the move is aborted, a learner keeps its data and its intent.
+        // If the move is aborted, a learner keeps its data and its intended role.
         let former = (!is_voter).then_some(intent);
         self.put(MemberRecord {
             former_intent: former,

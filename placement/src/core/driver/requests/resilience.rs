@@ -7,7 +7,8 @@ use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 use crate::core::leader::health_scan::{HealthScan, STEP_PAUSE};
 
-/// A request for the status and the tolerated failures. It may take several steps.
+/// A request for the status and the tolerated failures. The health scan is incremental, so the
+/// request may be evaluated several times.
 #[derive(Debug, Default)]
 pub struct MeasureResilience(HealthScan);
 
