@@ -1,11 +1,13 @@
-//! Benchmarks the placement leader's core with 1,000,000 regions on 500 stores in three zones.
+//! Benchmarks the placement leader's IO-free core with 1,000,000 regions on 500 stores in three
+//! zones.
 //!
 //! Run `cargo run --release -p quorate-placement --example scale [REGIONS [STORES]]`.
 //!
 //! The core runs on one thread and in virtual time, without a network, disk or Raft. Each scenario
 //! starts with a failover. Stores then report 1 % of their regions per second, with load, but
-//! execute no orders. The figures are the real time spent in the core. A placement leader issues no
-//! timestamps during a step, so the longest step is the delay that a client can see.
+//! execute no scheduling commands. The figures are the real time spent in the core. A placement
+//! leader issues no timestamps during a step (one call into the core), so the longest step is the
+//! delay that a client can see.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -73,7 +75,7 @@ struct Cluster {
     regions: u64,
     /// The number of stores that have replicas.
     stores: u64,
-    /// The numbers of the regions that each live store leads.
+    /// The indexes of the regions that each live store leads.
     led: BTreeMap<StoreId, Vec<u64>>,
     term: u64,
     now: Instant,
@@ -114,7 +116,7 @@ impl Cluster {
         self.state.apply(command).0
     }
 
-    /// Registers a store. It sends no reports until it is added.
+    /// Registers a store. It sends no reports until `add_store` activates it.
     fn join(&mut self, store: u64) {
         let labels = [("zone", store % ZONES), ("host", store)];
         let labels = labels.map(|(name, value)| (name.to_owned(), value.to_string()));
@@ -189,7 +191,8 @@ impl Cluster {
         println!("  running operators: {}", leader.operators().iter().count());
     }
 
-    /// Starts a leader from the saved routes, and delivers a full report from every store.
+    /// Starts a leader from the persisted region metadata, and delivers a full report from every
+    /// store.
     fn fail_over(&mut self) -> Leader {
         self.term += 1;
         self.led.values_mut().for_each(Vec::clear);
@@ -200,7 +203,7 @@ impl Cluster {
         }
         let mut steps = Steps::default();
         let mut leader = steps.time(|| Leader::new(Term(self.term), &self.state, self.now));
-        steps.print("failover, until it routes");
+        steps.print("failover, until region lookups are served");
         self.status(&leader).print("status before any report");
         let stores: Vec<StoreId> = self.led.keys().copied().collect();
         for batch in stores.chunks(stores.len().div_ceil(16)) {
@@ -215,7 +218,7 @@ impl Cluster {
         leader
     }
 
-    /// Runs one scheduling round and replicates its plan.
+    /// Runs one scheduling round and applies the commands that it proposes.
     fn tick(&mut self, leader: &mut Leader, steps: &mut Steps) {
         self.now = self.now + SCHEDULE_INTERVAL;
         let commands = steps.time(|| {

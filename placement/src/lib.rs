@@ -6,7 +6,7 @@
 //! from store heartbeats: the region tree and the load of each store. It persists the tree in the
 //! background, so that the next leader can serve routes immediately.
 //!
-//! [`core`] is deterministic: it has no IO, clock, randomness or threads. [`run`] is the shell
+//! [`core`] is deterministic: it has no IO, clock, randomness or threads. [`run`] is the IO layer
 //! around it: gRPC, HTTP, the Raft node and the disk. Start reading at [`core::driver`] (a whole
 //! member), [`core::replicated::state::ClusterState`] (the replicated state) and
 //! [`core::leader::Leader`] (the leader's soft state).

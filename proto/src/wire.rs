@@ -40,7 +40,7 @@ pub mod meta_storagepb {
 /// Quorate's own packages, nested as in protobuf so that the generated `super::super` paths resolve
 /// to [`metapb`]. Use the re-exports below instead.
 pub mod quorate {
-    /// Roles, and the state of TLS.
+    /// Access control roles and TLS status.
     pub mod access {
         tonic::include_proto!("quorate.access");
     }

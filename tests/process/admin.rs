@@ -72,7 +72,7 @@ fn settings(cluster: &Cluster) {
     let set = ["settings", "set", "lifecycle.stable_ms=500", "store_limit.additions=500"];
     let changed = cluster.quorate(&set).with_code(0).stdout;
     assert!(changed.contains("lifecycle.stable_ms\t500\t2000\t"), "{changed}");
-    assert_eq!(changed.lines().count(), 2, "only what was changed: {changed}");
+    assert_eq!(changed.lines().count(), 2, "expected only the changed settings: {changed}");
     cluster.quorate(&["settings", "set", "replicas=4"]).assert_fails(1, &["replicas", "1, 3, 5"]);
     cluster.quorate(&["settings", "set", "nothing=1"]).assert_fails(1, &["no setting nothing"]);
 }
@@ -104,7 +104,7 @@ async fn replicas(cluster: &Cluster) {
         .unwrap()
         .iter()
         .find(|row| row["operator"].as_u64() == operator.parse().ok());
-    assert_eq!(moved.expect("the finished operator is listed")["ended"], "done", "{ended}");
+    assert_eq!(moved.expect("the finished operator is missing")["ended"], "done", "{ended}");
 
     // Add a permanent learner on the store that lost the replica.
     let add = ["region", "add-replica", &region, &follower, "--learner"];
@@ -114,7 +114,7 @@ async fn replicas(cluster: &Cluster) {
     })
     .await;
     let member = format!("{region}/{follower}");
-    until("the learner is not promoted", CHANGE_TIMEOUT, || {
+    until("the learner is listed as permanent", CHANGE_TIMEOUT, || {
         let members = cluster.quorate(&["member", "list", &region]).with_code(0).stdout;
         let line = members.lines().find(|line| line.starts_with(&format!("{member}\t")));
         let stays_learner = line.is_some_and(|line| line.contains("\tKeepAsLearner\tanalytics\t"));
@@ -155,7 +155,7 @@ fn leaders(cluster: &Cluster) {
         let members = status["placement"].as_array().unwrap().clone();
         members.into_iter().find(|row| row["role"] == "leader").map(|row| row["placement"].clone())
     };
-    let before = placement_leader(&json(cluster, &["status"])).expect("a member leads");
+    let before = placement_leader(&json(cluster, &["status"])).expect("no placement leader");
     let output = cluster.quorate(&["placement", "transfer-leader"]).with_code(0);
     assert!(output.stderr.contains("placement/"), "{}", output.stderr);
     // The cluster is unhealthy until the stores have reported to the new leader.

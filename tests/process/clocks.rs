@@ -1,4 +1,4 @@
-//! Wall clocks that are wrong, and corrected while the cluster serves.
+//! Tests a wall clock that jumps ahead and is corrected while the cluster serves requests.
 
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     // Correct the clock by an hour. Timestamps must not go back.
     clock.set_ahead(Duration::ZERO).unwrap();
     let after = placement.timestamp().await.unwrap();
-    assert!(after > ahead, "{after:?} after {ahead:?}");
+    assert!(after > ahead, "timestamp {after:?} is not after {ahead:?}");
     timestamp_load.await_progress("after the clock is corrected").await;
     replicas_serve(&cluster, "corrected").await;
     await_event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
@@ -97,7 +97,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     cluster.placements[skewed_member].kill();
     eventually("another member leads", RECOVERY_TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
-        if now > after { Ok(()) } else { Err(format!("{now:?} after {after:?}")) }
+        if now > after { Ok(()) } else { Err(format!("{now:?} is not after {after:?}")) }
     })
     .await;
     cluster.placements[skewed_member].start();

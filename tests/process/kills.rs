@@ -1,4 +1,5 @@
-//! kill -9 of each role under load: no acknowledged write is lost, and the history is linearizable.
+//! kill -9 of stores and placement members under load: no acknowledged write is lost, and the
+//! history is linearizable.
 
 use std::time::Duration;
 
@@ -62,6 +63,6 @@ async fn killing_all_processes_at_once_loses_no_write() {
     cluster.wait_healthy().await;
     load.wait_for_progress(&all, 20, Duration::from_secs(40)).await;
     load.stop().await.check(500);
-    // 12 prefixes and the sentinel region.
+    // One region for each of the 12 key prefixes, and the empty last region (the sentinel).
     assert_eq!(cluster.covering_regions().await.len(), 13);
 }

@@ -32,7 +32,7 @@ pub(super) fn set_total(cluster: &mut ClusterDescription, mib: Option<u64>) -> C
     let needed = members * PLACEMENT_MIB + stores * MIN_MEMORY_MIB;
     if (1..needed).contains(&mib) {
         return Err(CliFailure::error(format!(
-            "--memory-mib is {mib}, but this cluster needs {needed}: {PLACEMENT_MIB} for each \
+            "--memory-mib is {mib}, but this cluster needs {needed} MiB: {PLACEMENT_MIB} for each \
              placement member and {MIN_MEMORY_MIB} for each store"
         )));
     }
@@ -40,7 +40,8 @@ pub(super) fn set_total(cluster: &mut ClusterDescription, mib: Option<u64>) -> C
     Ok(std::mem::replace(&mut cluster.memory_mib, total) != total)
 }
 
-/// Returns the flag that gives a store its share, unless the config file `config` sets its memory.
+/// Returns the flag that gives a store its share of the memory, unless the config file `config`
+/// sets its memory.
 pub(super) fn store_flag(cluster: &ClusterDescription, config: &Path) -> Option<String> {
     // Ignore invalid settings here: the process reports them when it starts.
     let layered = Layers::of_file(config).and_then(Layers::apply::<StoreConfig>);

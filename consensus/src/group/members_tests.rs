@@ -73,7 +73,8 @@ fn conf_change_needs_live_majorities_a_voting_leader_and_caught_up_learners() {
         // The leader would be demoted.
         ("1 2 3 4l", "1d 2 3 4i", &[], None, Err(R::LeaderDemoted)),
         ("1d 2 3 4i", "1l 2 3 4", &[], None, Err(R::LeaderDemoted)),
-        // The only voter enters a joint configuration in which it still votes, and cannot leave it.
+        // A sole voter may enter a joint configuration that demotes it, but must transfer
+        // leadership before the group leaves that configuration.
         ("1 2l", "1d 2i", &[], None, Ok(())),
         ("1d 2i", "1l 2", &[], None, Err(R::LeaderDemoted)),
         ("1 2l", "1d 2i", &[2], None, Err(R::NoQuorum(Side::Next))),
@@ -94,7 +95,7 @@ fn conf_change_needs_live_majorities_a_voting_leader_and_caught_up_learners() {
         let (before, after) = (members(current), members(wanted));
         let step = step_between(&before, &after).unwrap();
         let result = check_step(&step, (&before, &after), PeerId(1), &progress);
-        assert_eq!(result, expected, "{current} to {wanted} without {silent:?}");
+        assert_eq!(result, expected, "{current} to {wanted}, dead nodes {silent:?}");
     }
 }
 
@@ -164,8 +165,8 @@ fn next(current: &[GroupMember], flips: &[bool], kind: u8) -> Vec<GroupMember> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Every accepted change keeps both voter sets odd, and leaves raft-rs in the configuration of
-    /// `conf_of`, also after a restart.
+    /// Every accepted change keeps an odd number of incoming and of outgoing voters, and leaves
+    /// raft-rs in the configuration of `conf_of`, also after a restart.
     #[test]
     fn raft_configuration_matches_the_members_after_any_change(
         requests in proptest::collection::vec((0..4u8, proptest::collection::vec(any::<bool>(), 12)), 1..60),

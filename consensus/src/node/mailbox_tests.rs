@@ -53,7 +53,7 @@ fn only_proposals_are_refused_at_the_byte_limit() {
     let mailbox = Mailbox::new(MAX_BYTES);
     assert!(mailbox.push(command(MAX_BYTES - 1), false).is_ok());
     assert!(mailbox.push(command(1), false).is_ok());
-    assert!(mailbox.push(command(1), false).is_err(), "the byte limit is reached");
+    assert!(mailbox.push(command(1), false).is_err(), "accepted beyond the byte limit");
     assert_eq!(mailbox.bytes(), MAX_BYTES);
     assert!(mailbox.push(read(), false).is_ok());
     assert!(mailbox.push(WorkerMsg::Stop, true).is_ok());
@@ -64,10 +64,10 @@ fn only_proposals_are_refused_at_the_byte_limit() {
     );
     assert_eq!(drain_counts(&mailbox), [1]);
     assert_eq!(mailbox.bytes(), 0);
-    assert!(mailbox.push(command(3 * MAX_BYTES), false).is_ok(), "accepted if the queue is empty");
+    assert!(mailbox.push(command(3 * MAX_BYTES), false).is_ok(), "an empty queue must accept it");
     assert!(mailbox.push(command(1), false).is_err());
     mailbox.take(&mut Vec::new(), None);
-    assert!(mailbox.push(command(1), false).is_ok(), "accepted after draining");
+    assert!(mailbox.push(command(1), false).is_ok(), "rejected after draining");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn messages_with_entries_are_dropped_first() {
     assert_eq!(
         mailbox.push_messages(from, vec![message(&[3 * MAX_BYTES])]),
         0,
-        "the queue is empty"
+        "an empty queue must accept an oversized message"
     );
     assert_eq!(mailbox.push_messages(from, mixed()), 3);
     assert_eq!(drain_counts(&mailbox), [1]);
@@ -97,7 +97,7 @@ fn messages_with_entries_are_dropped_first() {
     let mut kept = 0;
     while mailbox.push_messages(from, vec![message(&[])]) == 0 {
         kept += 1;
-        assert!(kept * small <= 2 * MAX_BYTES, "messages without entries are bounded too");
+        assert!(kept * small <= 2 * MAX_BYTES, "messages without entries exceed their limit");
     }
     assert_eq!(kept, 2 * MAX_BYTES / small);
     assert_eq!(drain_counts(&mailbox).len(), kept);

@@ -1,11 +1,12 @@
-//! One Raft worker as an IO-free state machine that processes its input in turns.
+//! One Raft worker as an IO-free state machine that processes its input in turns (iterations of its
+//! event loop).
 //!
 //! A turn starts with all queued input ([`Worker::begin_turn`]) and never blocks: its steps
 //! ([`Worker::step`]) only send messages and complete requests. Work that needs the disk is queued
-//! as jobs in two [lanes](Lane), one for the log and one for the state machine. The caller takes a
-//! job ([`Worker::take_job`]), runs it, and reports its outcome ([`Worker::finish_job`]). It may
-//! run further turns meanwhile, so heartbeats, lease renewals and reads do not wait for the disk
-//! (`docs/adr/0001-raft-does-not-wait-for-the-disk.md`).
+//! as jobs in two [lanes](Lane) that each run one job at a time: one for the log and one for the
+//! state machine. The caller takes a job ([`Worker::take_job`]), runs it, and reports its outcome
+//! ([`Worker::finish_job`]). It may run further turns meanwhile, so heartbeats, lease renewals and
+//! reads do not wait for the disk (`docs/adr/0001-raft-does-not-wait-for-the-disk.md`).
 //!
 //! Production runs turns and jobs on a few threads. The simulator lets time pass between any two
 //! steps and during each job, in which the process may crash, pause or serve requests.
@@ -46,13 +47,13 @@ const MACHINE_TIMEOUT_FACTOR: u32 = 6;
 const BACKLOGGED: RaftRefusal =
     RaftRefusal::Busy { reason: "too many Raft log writes are waiting for the disk" };
 
-/// How far a worker may run ahead of its disk.
+/// Limits on a worker's unfinished disk work.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskLimits {
     /// A log write that takes this long counts as hung; see [`Worker::is_hung`].
     pub hang_timeout: Duration,
-    /// Maximum bytes of log that wait for a running job. Beyond it, commands are rejected as busy
-    /// and appends are dropped; their leader resends them.
+    /// Maximum bytes of log writes queued behind a running job. Beyond it, proposals are rejected
+    /// as busy and appends are dropped; their leader resends them.
     pub backlog_bytes: usize,
 }
 
@@ -63,7 +64,7 @@ pub enum WorkerMsg<T> {
     Event(RaftEvent<T>),
     /// Raft messages from another node.
     Frame(NodeId, Vec<Envelope>),
-    /// A send slot is free for this snapshot, so take it now.
+    /// Generate this snapshot now: the `SendQueue` is ready to send it.
     Snapshot(SendTicket, SnapshotRequest),
     /// Finish the queued work and stop.
     Stop,
@@ -115,7 +116,7 @@ impl<T> Worker<T> {
     }
 
     /// Returns until when the worker may sleep, if no input arrives and no job finishes. Returns
-    /// `None` if a turn has work.
+    /// `None` if the current turn is unfinished or the groups have work for another.
     pub fn sleeps_until(&self) -> Option<Instant> {
         (self.steps.is_empty() && !self.multi_raft.has_work()).then_some(self.next_tick)
     }
@@ -145,7 +146,7 @@ impl<T> Worker<T> {
         msgs: &mut Vec<WorkerMsg<T>>,
         environment: &mut impl Environment<T>,
     ) -> bool {
-        assert!(self.steps.is_empty(), "one turn at a time");
+        assert!(self.steps.is_empty(), "the previous turn has not finished");
         // Read the clock after taking the input, so that every queued read arrived before `now`.
         let now = environment.now();
         self.multi_raft.set_placement_time(environment.placement_ms(now));
@@ -191,9 +192,9 @@ impl<T> Worker<T> {
         self.disk.backlog_bytes() > self.limits.backlog_bytes
     }
 
-    /// Handles a peer message. A snapshot's admission is checked again, because neighbouring
-    /// regions may have changed since its first chunk arrived. The group's own entries may change
-    /// those regions too, so the check waits until the entries are applied.
+    /// Handles a peer message. A snapshot is checked again for conflicts with local regions,
+    /// because neighbouring regions may have changed since its first chunk arrived. The group's own
+    /// entries may change those regions too, so the check waits until the entries are applied.
     fn on_message(
         &mut self,
         from: NodeId,
@@ -206,13 +207,13 @@ impl<T> Worker<T> {
         }
         if envelope.snapshot.is_some() {
             let (group, staged) = (RegionId(envelope.group), staged_file(&envelope));
-            // The same snapshot may have been rejected before.
+            // If this snapshot was rejected before, cancel the queued deletion of its file.
             staged.iter().for_each(|id| self.disk.keep_staged(id));
             if self.multi_raft.is_applying(group) {
                 return self.waiting_snapshots.push((from, envelope));
             }
             if !environment.admits_snapshot(&envelope) {
-                tracing::info!(%group, "dropped a snapshot");
+                tracing::info!(%group, "dropped a snapshot that was rejected after its transfer");
                 return staged.into_iter().for_each(|id| self.disk.push(DiskJob::Discard(id)));
             }
         }
@@ -256,13 +257,13 @@ impl<T> Worker<T> {
 
     /// Starts a job whose lane is free. Call it between turns, until it returns `None`.
     pub fn take_job(&mut self, now: Instant) -> Option<DiskJob<T>> {
-        assert!(self.steps.is_empty(), "jobs start between turns");
+        assert!(self.steps.is_empty(), "take_job was called during a turn");
         self.disk.take(now)
     }
 
     /// Passes a job's outcome to the groups. Call it between turns.
     pub fn finish_job(&mut self, outcome: JobOutcome, environment: &mut impl Environment<T>) {
-        assert!(self.steps.is_empty(), "jobs finish between turns");
+        assert!(self.steps.is_empty(), "finish_job was called during a turn");
         match outcome {
             JobOutcome::Written(number) => {
                 self.disk.finish_write(number);

@@ -79,7 +79,7 @@ pub(crate) struct Cluster {
     address_book: Arc<AddressBook>,
     disks: BTreeMap<u64, Disk>,
     nodes: BTreeMap<u64, Running>,
-    /// Number of node starts so far, which gives each start its incarnation.
+    /// Number of node starts so far, used as each started node's incarnation number.
     starts: u64,
 }
 

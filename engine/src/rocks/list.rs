@@ -1,7 +1,8 @@
-//! The list of the segments (SST files) that make up a staged file.
+//! The list of the segments (SST files) that make up a staged file: sorted data, such as a received
+//! snapshot, that is written outside the database and ingested later.
 //!
 //! A list has its own checksum and one for each segment, so that a restarted process can verify a
-//! staged file before resuming it.
+//! staged file before appending more to it.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -14,7 +15,7 @@ use crate::Cf;
 
 /// Identifies a segment list and its format version.
 const MAGIC: &[u8] = b"quorate staged 2\n";
-/// Magic of format 1, which has no families: all data belongs to [`Cf::Data`].
+/// Magic of format 1, which has no column families: all data belongs to [`Cf::Data`].
 const MAGIC_V1: &[u8] = b"quorate staged 1\n";
 const READ_BYTES: usize = 1 << 20;
 
@@ -25,7 +26,7 @@ pub(super) struct SegmentList {
     pub(super) entries: u64,
     /// Total bytes of keys and values in all segments.
     pub(super) bytes: u64,
-    /// The opaque bytes that the caller saved with the last checkpoint.
+    /// The opaque bytes that the caller saved when it last made the staged file durable.
     pub(super) note: Bytes,
     /// The non-empty column families, in the order of [`Cf::REGIONAL`].
     pub(super) parts: Vec<StagedFamily>,
@@ -102,7 +103,7 @@ impl SegmentList {
         Some(Self { entries, bytes, note, parts })
     }
 
-    /// Decodes format 1, which has no families.
+    /// Decodes format 1, which has no column families.
     fn decode_v1(mut body: Bytes) -> Option<Self> {
         let entries = body.try_get_u64_le().ok()?;
         let bytes = body.try_get_u64_le().ok()?;
@@ -206,7 +207,8 @@ fn parse_segment(file: &str) -> Option<(&str, u64)> {
     Some((name, number.parse().ok()?))
 }
 
-/// Returns the sorted names that have a list with this extension (`open` or `done`).
+/// Returns the sorted names of the staged files that have a list with this extension (`open` or
+/// `done`).
 pub(super) fn names(dir: &Path, extension: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -218,7 +220,7 @@ pub(super) fn names(dir: &Path, extension: &str) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Removes the segments of `name` that are in neither of its lists.
+/// Removes the segments of `name` that are in neither its `.open` nor its `.done` list.
 pub(super) fn remove_unlisted(dir: &Path, name: &str) -> io::Result<()> {
     let mut listed = Vec::new();
     for path in [open_path(dir, name), done_path(dir, name)] {

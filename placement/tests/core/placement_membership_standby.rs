@@ -1,4 +1,4 @@
-//! Tests that standby members of placement replace lost voters.
+//! Tests that standbys (spare learners) of the placement group replace lost voters.
 
 use quorate_placement::core::replicated::command::{Command, CommandOutcome};
 use quorate_proto::NodeId;
@@ -26,7 +26,7 @@ fn a_standby_replaces_a_lost_voter() {
     for _ in 0..500 {
         group.tick();
     }
-    assert!(group.voters().contains(&next), "waits: {}", group.leader.placement_wait_reason());
+    assert!(group.voters().contains(&next), "blocked: {}", group.leader.placement_wait_reason());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Shared test fixtures: the only place that calls the core's constructors.
+//! Shared fixtures for the tests of placement's core.
 
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, MemoryEngine};
@@ -40,8 +40,8 @@ impl TestState {
     pub fn apply(&mut self, command: Command) -> CommandOutcome {
         let mut bytes = command.encode();
         let decoded = Command::decode(&mut bytes).unwrap();
-        assert_eq!(decoded, command, "a command survives its encoding");
-        assert!(bytes.is_empty(), "a command is decoded to its end");
+        assert_eq!(decoded, command, "the command changed in an encoding round trip");
+        assert!(bytes.is_empty(), "bytes remain after decoding the command");
         let (response, batch) = self.state.apply(decoded);
         self.engine.write(batch).unwrap();
         response
@@ -178,7 +178,7 @@ pub fn seconds(seconds: u64) -> Instant {
     Instant::from_millis(1_000 + seconds * 1_000)
 }
 
-/// Returns the health of a cluster that is small enough for one step of the scan.
+/// Returns the health of a cluster that is small enough for a single `scan_health` call.
 pub fn health(leader: &Leader, state: &ClusterState, now: Instant) -> ClusterHealth {
     leader.scan_health(&mut HealthScan::default(), state, now).unwrap()
 }

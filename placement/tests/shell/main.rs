@@ -1,4 +1,4 @@
-//! Tests of the placement shell, with real members on the loopback interface.
+//! Tests of placement's IO layer (`shell`), with real members on the loopback interface.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub)]
 
 mod bootstrap;

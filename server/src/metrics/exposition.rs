@@ -70,7 +70,7 @@ impl Exposition {
         }
     }
 
-    /// Returns the text of the page.
+    /// Returns the text of the `/metrics` page.
     pub fn finish(self) -> String {
         let mut text = String::new();
         for family in self.families {

@@ -46,12 +46,13 @@ pub fn apply_state(region: RegionId) -> Bytes {
     region_key(APPLY, region)
 }
 
-/// Returns the key in [`Cf::Meta`] that marks a replica as quarantined.
+/// Returns the key in [`Cf::Meta`] that marks a replica as quarantined: it serves no requests
+/// because its data is damaged or has diverged.
 pub fn quarantine(region: RegionId) -> Bytes {
     region_key(QUARANTINE, region)
 }
 
-/// Adds the removal of a replica's applied state and quarantine marker to a batch.
+/// Adds the removal of a replica's apply state and quarantine marker to a batch.
 pub(super) fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(Cf::Meta, apply_state(region));
     batch.delete(Cf::Meta, quarantine(region));
@@ -187,7 +188,7 @@ fn ceiling() -> Bytes {
     Bytes::from_static(&CEILING)
 }
 
-/// Returns the user's part of a stored value, without copying.
+/// Returns the user's part of a stored value, without the trailing metadata. Does not copy.
 ///
 /// # Errors
 /// [`EngineError::Corrupt`] for an empty stored value or flags this version does not know.

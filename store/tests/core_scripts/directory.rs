@@ -1,4 +1,5 @@
-//! Tests of which requests, replicas and snapshots the region directory admits.
+//! Tests of which requests, replicas and snapshots are accepted by `RegionDirectory`, a store's
+//! in-memory index of its replicas.
 
 use std::sync::Arc;
 
@@ -134,7 +135,7 @@ fn first_regions_are_created_once_or_not_at_all() {
     let groups = empty.applier.bootstrap(vec![region(1, "", "")]).unwrap();
     assert_eq!((groups[0].applied.0.0, groups[0].applied.1.0, groups[0].campaign), (5, 5, false));
     let mut empty = empty.crash(0);
-    assert_eq!(empty.directory().len(), 1, "the change is durable on return");
+    assert_eq!(empty.directory().len(), 1, "the bootstrapped region was lost in the crash");
     assert!(empty.applier.bootstrap(vec![region(1, "", "")]).unwrap().is_empty());
 }
 
@@ -202,7 +203,7 @@ fn in_flight_snapshots_never_overlap() {
     assert_eq!(snapshot(6, "n", "z"), Err(RegionConflict::Overlap { region: six, other: five }));
     assert_eq!(snapshot(6, "p", "z"), Ok(()));
     assert_eq!(snapshot(5, "m", "q"), Err(RegionConflict::Overlap { region: five, other: six }));
-    // A region has one reservation per version.
+    // A snapshot replaces the key range reserved by an earlier one of the same region version.
     assert_eq!(snapshot(5, "m", "n"), Ok(()));
     assert_eq!(snapshot(6, "n", "z"), Ok(()));
     let overlap = Err(RegionConflict::Overlap { region: five, other: RegionId(1) });

@@ -269,9 +269,9 @@ fn caught_up_learner_is_reported_once() {
         reports.first().map(|report| report.progress[0].match_index)
     };
     learner(0, true);
-    assert_eq!((reported(), reported()), (Some(0), Some(0)), "repeated during a snapshot");
+    assert_eq!((reported(), reported()), (Some(0), Some(0)), "must repeat during a snapshot");
     learner(8_000, false);
-    assert_eq!((reported(), reported()), (Some(8_000), None), "no progress, no report");
+    assert_eq!((reported(), reported()), (Some(8_000), None), "must not repeat without progress");
     learner(9_000, false);
     assert_eq!((reported(), reported(), reported()), (Some(9_000), None, None));
 }

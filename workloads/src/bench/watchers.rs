@@ -143,7 +143,7 @@ impl WatcherSet {
             return Ok(delivered);
         }
         let why = self.first_error.lock().take().unwrap_or_else(|| {
-            "allow a longer --timeout, and a --prefix that no other client writes to".to_owned()
+            "use a longer --timeout, and a --prefix that no other client writes to".to_owned()
         });
         Err(CliFailure::error(format!(
             "watchers got {delivered} changes for {expected} writes: {why}"
@@ -182,7 +182,7 @@ impl WatcherSet {
                 | WatchEvent::Expire { .. }
                 | WatchEvent::DeleteRange { .. },
             ) => return,
-            Ok(WatchEvent::Missed { .. }) => "they fell behind; write at a lower --rate".to_owned(),
+            Ok(WatchEvent::Missed { .. }) => "a watcher fell behind; use a lower --rate".to_owned(),
             Err(error) => error.to_string(),
         };
         self.first_error.lock().get_or_insert(first_error);

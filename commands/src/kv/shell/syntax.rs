@@ -5,7 +5,7 @@ use quorate_proto::key;
 
 use crate::kv::Kv;
 
-// The commands of the shell. (A doc comment would become the help.)
+// The commands of the shell. (A doc comment would appear in clap's help output.)
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ShellCommand {
     #[command(flatten)]

@@ -139,8 +139,8 @@ impl LeaderSearch {
     }
 
     /// Returns whether enough voters confirm `me`'s address and no member reports a different one.
-    /// The newest known configuration sets the required count, because `own` may predate `me`'s
-    /// promotion or the removal of other members.
+    /// The newest known configuration sets the required count, because `own` (the local view) may
+    /// predate `me`'s promotion or the removal of other members.
     fn is_confirmed(
         &self,
         me: &PlacementMember,
@@ -213,7 +213,7 @@ pub enum MembershipStatus {
 #[derive(Debug)]
 pub(super) struct MembershipCheck {
     pub(super) membership: MembershipStatus,
-    /// The current round, with the number and start time of its request in flight.
+    /// The current round, with the sequence number and start time of its request in flight.
     search: Option<(LeaderSearch, u64, Instant)>,
     /// The earliest time at which the next round may start.
     next_round_at: Instant,

@@ -1,7 +1,7 @@
 //! Tracks holes: key ranges that no known region covers.
 //!
 //! A split leaves a hole until the new region is reported, and a new leader may find holes in the
-//! saved routes. Only a lasting hole is a problem: clients cannot route to its keys.
+//! persisted region metadata. Only a lasting hole is a problem: clients cannot route to its keys.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::core::cluster::tree::RegionTree;
 
 /// The kind of the status condition that lists the holes.
 pub const KEYS_WITHOUT_REGION: &str = "keys-without-region";
-/// A hole is reported after this long. By then each store has reported to a new leader or is
-/// suspect, and each replica without a leader has reported its region.
+/// A hole is reported after this long. By then each store has reported to a new leader or counts as
+/// unresponsive, and each replica without a leader has reported its region.
 pub const REPORT_HOLE_AFTER: Duration = SUSPECT_AFTER;
 /// Maximum age that one scan adds to a hole, so that time in which the leader was paused (and could
 /// receive no reports) does not count.

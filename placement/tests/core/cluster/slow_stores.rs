@@ -11,7 +11,7 @@ use super::{Cluster, FIRST};
 /// The interval between probes and between reports, in milliseconds.
 const PROBE_MS: u64 = 250;
 const REPORT_MS: u64 = 1_000;
-/// The empty last region, which store 1 leads at first.
+/// The sentinel: the empty last region, which store 1 leads at first.
 const SENTINEL: RegionId = RegionId(130);
 
 /// A cluster whose stores probe their disks as real ones do.
@@ -85,7 +85,8 @@ impl ProbedCluster {
         [1, 2, 3].map(|store| regions().filter(|it| it.leader == StoreId(store)).count())
     }
 
-    /// Returns the number of executed orders, without those of the sentinel region.
+    /// Returns the number of scheduling commands that stores executed, without those of the
+    /// sentinel region.
     fn moves(&self) -> usize {
         self.cluster
             .executed

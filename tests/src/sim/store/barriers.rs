@@ -1,5 +1,6 @@
 //! Read barriers over the simulated network. Before a follower serves a transactional read, it
-//! sends a barrier to its leader, so that the read cannot miss a commit in flight.
+//! sends a barrier (a special `ScanRequest`) to its leader, so that the read cannot miss a commit
+//! in flight.
 
 use quorate_proto::StoreId;
 use quorate_store::core::request::{RequestFailure, to_wire};

@@ -19,7 +19,7 @@ pub struct TrafficWindows {
     open_ms: u64,
     open: BTreeMap<RegionId, KeyTraffic>,
     closed: BTreeMap<RegionId, KeyTraffic>,
-    /// The closed window's sample, computed once for all members.
+    /// The closed window's heat map sample, cached because every placement member fetches it.
     sample: Option<wire::TrafficSample>,
 }
 

@@ -2,7 +2,8 @@
 //! placement members ([`group`]) and administrators ([`regions`], `admin`).
 //!
 //! Most request types are the protobuf messages themselves. Each implements
-//! [`LeaderRequest`](super::LeaderRequest) with all its logic; the shell's services only forward.
+//! [`LeaderRequest`](super::LeaderRequest) with all its logic; the gRPC services only forward
+//! requests.
 
 mod admin;
 pub mod audit;
@@ -45,8 +46,8 @@ type RequestResult<R> =
 const REPLICATION_POLL: Duration = Duration::from_millis(20);
 /// How long a response waits for replication.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The polling interval while waiting for stores. A store report that changes a route wakes the
-/// waiting requests earlier.
+/// The polling interval while waiting for stores. A store report that changes a region's routing
+/// information wakes the waiting requests earlier.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl LeaderContext<'_> {
@@ -54,7 +55,7 @@ impl LeaderContext<'_> {
         self.state.cluster().map_or(0, |cluster| cluster.id)
     }
 
-    /// Returns placement's clock. No issued timestamp is ahead of it.
+    /// Returns the timestamp oracle's physical time. No issued timestamp is ahead of it.
     pub(super) fn clock_ms(&mut self) -> u64 {
         self.oracle.clock_ms(self.at)
     }

@@ -94,8 +94,8 @@ impl ClusterState {
         Ok(id)
     }
 
-    /// Returns the known store that sent a join request: by its id, or by its data directory if it
-    /// never received the response that assigned the id.
+    /// Returns the known store that sent a join request: by its id, or by its data directory's id
+    /// if it never received the response that assigned the id.
     pub fn store_of(&self, joining: &StoreJoinRequest) -> Option<&Arc<StoreInfo>> {
         match joining.store {
             Some(id) => self.stores.get(&id),

@@ -1,11 +1,12 @@
-//! The replica checker: keeps the replicas that the rules require on stores that are in service.
+//! The replica checker: keeps the replicas that the placement rules require on stores that are in
+//! service.
 //!
 //! In order of priority, it:
-//! 1. replaces a voter on a lost store, with a standby learner if there is one;
+//! 1. replaces a voter on a lost store, with a learner that awaits promotion if there is one;
 //! 2. removes a learner on a lost store;
 //! 3. moves replicas off a leaving store, after its leaders have moved;
 //! 4. adds missing replicas, and removes surplus voters in pairs;
-//! 5. moves replicas that violate the rules or are poorly isolated.
+//! 5. moves replicas that violate the rules or are poorly spread over failure domains.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +37,7 @@ pub struct ReplicaContext<'a> {
     pub lost: &'a BTreeSet<StoreId>,
     /// Stores that are being removed on request and are not lost.
     pub leaving: &'a BTreeSet<StoreId>,
-    /// The leaving stores from which evict-leader is still moving leaders.
+    /// The leaving stores from which the evict-leader scheduler is still moving leaders.
     pub evicting: &'a BTreeSet<StoreId>,
     /// The lifecycle records of the region's members.
     pub records: &'a [MemberRecord],
@@ -135,7 +136,8 @@ fn add(
     }
 }
 
-/// Returns whether the record is a learner that will become an additional voter and is not stale.
+/// Returns whether the record is a learner that will become an additional voter and is not stale
+/// (lagging without progress).
 fn is_future_voter(record: &MemberRecord) -> bool {
     let will_vote = matches!(record.intent, MemberIntent::Vote { replacing: None });
     will_vote
