@@ -285,8 +285,9 @@ impl Inner {
         self.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT)
     }
 
-    /// Reads one page of at most `page_limit` pairs. Returns the next cursor, or `None` at the end
-    /// of the key space.
+    /// Reads one page of at most `page_limit` pairs, and adapts that limit. Returns the next
+    /// cursor, or `None` at the end of the key space. An unchanged cursor means that the page must
+    /// be retried.
     async fn page(
         &self,
         attempt: &mut RetryState,

@@ -2,9 +2,9 @@
 //!
 //! Runs real processes with one region per key prefix. Writes arrive at a fixed rate (open loop),
 //! and latency counts from each write's scheduled time, which avoids coordinated omission. Each
-//! round kills one store, overwrites all keys so that the logs are truncated past it, waits for
-//! compactions and measures a baseline. It then restarts the store, which needs a snapshot of every
-//! region, and measures until the last one is installed.
+//! round kills one store, overwrites all keys so that the Raft logs are truncated past its last
+//! index, waits for compactions and measures a baseline. It then restarts the store, which needs a
+//! snapshot of every region, and measures until the last one is installed.
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example snapshot_impact -- [--rounds N] [--seconds N]
@@ -44,7 +44,7 @@ fn arguments() -> Arguments {
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
         let value = words.next().unwrap_or_else(|| panic!("{word} needs a value"));
-        let number = || value.parse::<u64>().unwrap_or_else(|_| panic!("{word} {value}"));
+        let number = || value.parse::<u64>().unwrap_or_else(|_| panic!("bad {word}: {value}"));
         match word.as_str() {
             "--rounds" => parsed.rounds = number() as usize,
             "--seconds" => parsed.seconds = number(),
@@ -196,7 +196,7 @@ async fn await_idle_disks(nodes: &[TestProcess], usual: u64) {
 async fn main() {
     let arguments = arguments();
     let mut shape = ClusterShape { placements: 1, ..ClusterShape::default() }
-        // Small logs, so that few writes truncate them past the stopped store.
+        // Small logs, so that few writes truncate them past the stopped store's last index.
         .store_flag("--raft-max-log-bytes=1048576")
         .store_flag("--raft-max-log-entries=1024")
         .store_flag("--split-region-bytes=1073741824");
@@ -236,14 +236,14 @@ async fn main() {
         let installed = || metric(node, "quorate_raft_snapshots_installed_total").unwrap_or(0.0);
         let received = || metric(node, "quorate_raft_snapshot_bytes_received_total").unwrap_or(0.0);
         while received() == 0.0 {
-            assert!(Instant::now() < deadline, "no snapshot is sent");
+            assert!(Instant::now() < deadline, "timed out waiting for snapshot data");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let started_at = Instant::now();
         let initial = syncs(&cluster.stores[..stopped_store]);
         writers.take();
         while installed() < regions as f64 {
-            assert!(Instant::now() < deadline, "{} snapshots of {regions}", installed());
+            assert!(Instant::now() < deadline, "only {} of {regions} snapshots done", installed());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let took = started_at.elapsed().as_secs_f64();

@@ -70,11 +70,11 @@ fn load_settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<Running
 fn exit_result(result: Result<(), String>) -> CliResult {
     match result {
         Ok(()) => {
-            info!("ended");
+            info!("shutdown complete");
             Ok(())
         }
         Err(message) => {
-            error!(reason = %message, "stopped");
+            error!(reason = %message, "stopped because of an error");
             Err(CliFailure::error(message))
         }
     }

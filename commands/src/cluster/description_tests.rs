@@ -90,7 +90,7 @@ fn a_placement_group_is_bootstrapped_once() {
     assert!(grown.founders().is_empty(), "the initial members are unknown");
     assert!(
         grown.would_bootstrap_again(dir.path(), &grown.members[0]),
-        "the member's data is lost"
+        "a member that lost its data would bootstrap a second group"
     );
     fs::create_dir(&data).unwrap();
     assert!(grown.would_bootstrap_again(dir.path(), &grown.members[0]));

@@ -1,4 +1,5 @@
-//! `quorate kv checksum`. The same pairs have the same checksum as raw and as transactional keys.
+//! `quorate kv checksum`. The checksum depends only on the pairs, not on whether they are stored as
+//! raw or as transactional keys.
 
 use quorate_client::{Checksum, ReadOptions};
 use serde_json::json;

@@ -1,8 +1,8 @@
 //! The import and export file formats. Each can represent arbitrary bytes.
 //!
-//! TSV uses the escapes of the command line. CSV and JSON lines are meant for other programs and
-//! use their own quoting: text is written as it is, and a binary record is in base64 and marked as
-//! such.
+//! TSV uses the same `\xNN` escapes as command-line arguments. CSV and JSON lines are meant for
+//! other programs and use their own quoting: text is written as it is, and a binary record is in
+//! base64 and marked as such.
 //!
 //! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@` as a formula. To prevent
 //! that, TSV escapes the first character and CSV uses base64, so an import still gets the same
@@ -27,7 +27,7 @@ pub(super) enum FileFormat {
     /// KEY TAB VALUE, both UTF-8 with \xNN for other bytes
     #[default]
     Tsv,
-    /// Columns key, value and, for records in base64, encoding
+    /// Columns key, value and encoding (base64, or empty for plain text)
     Csv,
     /// One JSON object per line, with the same fields as CSV
     #[value(alias = "ndjson")]

@@ -57,7 +57,7 @@ impl ReadView {
         Ok(Self { client: client.clone(), snapshot })
     }
 
-    /// Opens a past snapshot. Fails if it is behind the safe point.
+    /// Opens a past snapshot. Fails if it is older than the safe point.
     pub(super) async fn at(client: &Client, at: Timestamp) -> CliResult<Self> {
         check_retained(at, client.placement().safe_point().await?)?;
         Ok(Self { client: client.clone(), snapshot: Some(client.snapshot(at)) })

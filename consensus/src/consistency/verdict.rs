@@ -1,25 +1,25 @@
-//! Derives the result of a check from the replicas' checksums.
+//! Derives the result of a consistency check from the replicas' checksums.
 
 use quorate_proto::PeerId;
 use quorate_proto::wire::consistency::{CheckReport, CheckedReplica, StateChecksum};
 
 use crate::multi_raft::GroupMember;
 
-/// The result of a check.
+/// The result of a consistency check.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ConsistencyVerdict {
     /// Every replica has the same checksum.
     Consistent,
     /// No difference was found, but some replicas have no checksum.
     Incomplete,
-    /// A majority agrees, and the other replicas must be rebuilt.
+    /// A majority agrees, and the other replicas must be rebuilt from a snapshot.
     Divergent {
         /// The checksum of the majority.
         majority: StateChecksum,
         /// The replicas with another checksum.
         minority: Vec<PeerId>,
     },
-    /// Replicas differ and no checksum has a majority, so nothing may be rebuilt.
+    /// Replicas differ and no checksum has a majority, so no replica may be rebuilt.
     Unresolved,
 }
 

@@ -171,8 +171,8 @@ impl<T> RaftGroup<T> {
         let status =
             if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.raw_node.report_snapshot(to.0, status);
-        // Clear any rebuild request. raft-rs keeps it if the receiver's response arrived before
-        // this report.
+        // Clear any snapshot request that the follower made to rebuild its replica. raft-rs keeps
+        // it if the receiver's response arrived before this report.
         if let Some(progress) = self.raw_node.raft.mut_prs().get_mut(to.0) {
             progress.pending_request_snapshot = raft::INVALID_INDEX;
         }

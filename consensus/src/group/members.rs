@@ -170,7 +170,8 @@ impl<T> RaftGroup<T> {
             return Err(RaftRefusal::NotLeader { leader: self.leader() });
         }
         let raft = &self.raw_node.raft;
-        // A quarantined leader could otherwise remove the last intact replica.
+        // A quarantined leader (one whose data must be replaced by a snapshot) could otherwise
+        // remove the last intact replica.
         if raft.lead_transferee.is_some() || self.view.is_quarantined() {
             return Err(MembersRefusal::TransferringLeader.into());
         }
@@ -203,8 +204,8 @@ impl<T> RaftGroup<T> {
             return false;
         }
         if self.is_installing() {
-            // raft-rs has accepted a snapshot since the entry was handed out, so it already has a
-            // later configuration. The installation sets the members.
+            // raft-rs has accepted a snapshot since the entry was passed to the state machine, so
+            // it already has a later configuration. The installation sets the members.
             return true;
         }
         let step = match step_between(&self.members, &members) {

@@ -19,9 +19,9 @@ use crate::host::framed;
 enum Step {
     Message(Box<Envelope>),
     Tick,
-    /// Run one turn of the Raft worker.
+    /// Run one iteration of the Raft worker's loop.
     Work,
-    /// Complete the write or installation in flight.
+    /// Complete the log write or snapshot installation in flight.
     Resume,
     Propose,
     /// Propose a membership change: a joint configuration if true, otherwise a new learner.

@@ -6,7 +6,8 @@
 //!
 //! The checksum is recorded at every start, after every ingest, and within seconds of any other
 //! change. It covers only bytes that are already fsynced, so it never includes a tail torn by a
-//! crash. The sync chain (module `chain`) covers flushes that are newer than the checksum.
+//! crash. The loss of a flush that is newer than the checksum is detected by the marker keys that
+//! each WAL sync writes (module `chain`).
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};

@@ -163,9 +163,9 @@ mod tests {
         assert_eq!(write("999999.log", 64), [1, 2, 3, 4]);
         assert_eq!(write("999999.log", 64), [5]);
         (6..21).for_each(|step| assert_eq!(write("999999.log", 1), [step]));
-        assert_eq!(write("999999.log", 1), [0; 0], "this is a bulk write");
+        assert_eq!(write("999999.log", 1), [0; 0], "no readahead during a bulk write");
         (0..127).for_each(|_| assert_eq!(write("1000000.log", 2), [0; 0]));
-        assert_eq!(write("1000000.log", 2), [128, 129, 130, 131], "found at the right offset");
+        assert_eq!(write("1000000.log", 2), [128, 129, 130, 131], "offsets in the new WAL file");
         assert_eq!(readahead.file, dir.path().join("1000000.log"));
     }
 }

@@ -1,4 +1,4 @@
-//! A member's local metadata, and opening its data directory.
+//! A placement member's local metadata, and opening its data directory.
 //!
 //! The engine's meta column family holds:
 //! - `identity`: the member's id and group. An initial member writes it once. A joining member
@@ -62,7 +62,7 @@ pub(crate) struct Identity {
 pub(crate) struct JoinedMember {
     /// Random id of the data directory. Never 0.
     pub(crate) data_id: u64,
-    /// The group's fingerprint, or 0 until the join response arrives.
+    /// The group's [`fingerprint`], or 0 until the join response arrives.
     pub(crate) fingerprint: u64,
     /// The member's name. If none is configured, empty until the id is assigned.
     pub(crate) name: String,
@@ -144,8 +144,9 @@ pub(crate) fn read_identity(
     Ok(Some(Identity { member: NodeId(member_id), initial_members, joined }))
 }
 
-/// Raises the directory's format to the cluster version, from [`ROLES_AND_RESTORE_SINCE`] on. An
-/// older binary then reports that it is too old, instead of reporting newer records as damaged.
+/// Raises the directory's format to the cluster version, if that is at least
+/// [`ROLES_AND_RESTORE_SINCE`]. An older binary then reports that it is too old, instead of
+/// reporting newer records as damaged.
 ///
 /// # Errors
 /// Fails if the engine cannot be read.
@@ -239,7 +240,7 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     let mut empty = true;
     for cf in Cf::ALL {
         engine.scan(cf, b"", b"", Direction::Forward, &mut |key, _| {
-            // A directory that holds only its pending bootstrap id counts as empty.
+            // A directory that holds only its own id (see `pending_dir_id`) counts as empty.
             let is_pending_dir_id = cf == Cf::Meta && key == DATA_DIR_IDS;
             empty &= is_pending_dir_id;
             if is_pending_dir_id { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

@@ -1,5 +1,5 @@
-//! Runs a [`PagedRead`]: measures the response's size on a blocking thread, and later encodes it on
-//! a thread of its own, one chunk ahead of the transport.
+//! Streams a large read response ([`PagedRead`]): measures the response's size on a blocking
+//! thread, and later encodes it on a thread of its own, one chunk ahead of the transport.
 //!
 //! A response first acquires one of its connection's slots (a semaphore permit), then one of the
 //! store's slots, and then memory for a few chunks. It never waits while it holds memory, and once
@@ -75,8 +75,8 @@ impl RequestHandler {
                     token.complete(WaitOutcome::Streamed(response));
                 }
             }
-            // The snapshot pins files and memtables, so a stalled client is dropped even if memory
-            // is not short.
+            // The snapshot pins files and memtables, so a stalled client is disconnected even if
+            // memory is not short.
             while timeout(WATCHDOG_INTERVAL, &mut ended).await.is_err() {
                 quota.outbox().iter().for_each(|it| it.disconnect_if_stalled(SLOWEST_TRANSFER));
             }
@@ -129,8 +129,8 @@ impl RequestHandler {
         })))
     }
 
-    /// Takes a snapshot, confirms that it may be served, and measures the response. If the read
-    /// cannot be streamed now, returns its next step as `Err`.
+    /// Takes an engine snapshot, confirms that this replica may still serve the read, and measures
+    /// the response. If the read cannot be streamed now, returns its next step as `Err`.
     fn measure(&self, read: ReadRequest) -> Result<(PagedRead, ResponseSize), RequestProgress> {
         let mut paged = None;
         let progress =

@@ -193,7 +193,7 @@ fn writes_above_the_former_size_limits_require_cluster_version_6() {
     );
     assert_eq!(check_bounds(&pair(former.key, former.value), former), Ok(()));
     assert_eq!(check_bounds(&four_puts(b"a", former.value / 2), former), Ok(()));
-    assert_eq!(SizeLimits::of(0), former, "the cluster version is not known yet");
+    assert_eq!(SizeLimits::of(0), former, "an unknown cluster version must use the former limits");
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn check(world: &World, status_request: &CheckTxnStatus) -> Result<TxnStatus, Mv
     world.apply(check_txn_status(&world.view(), status_request))
 }
 
-/// Returns whether a live transaction is reported as pushed, and its `min_commit_ts`.
+/// Returns whether a live transaction's `min_commit_ts` is reported as pushed, and its value.
 fn pushed(status: Result<TxnStatus, MvccError>) -> (bool, Tso) {
     match status {
         Ok(TxnStatus::Alive { lock, min_commit_ts_pushed }) => {
@@ -180,7 +180,7 @@ fn check_secondary_locks_rolls_back_keys_that_are_not_prewritten() {
     assert_eq!(
         check_secondaries("a b"),
         SecondaryLocks::RolledBack,
-        "a pessimistic lock is not enough"
+        "a pessimistic lock must not count as a prewrite"
     );
     assert!(world.lock("b").is_none());
     assert!(world.prewrite(&Txn::put(10, "b", "late")).is_err());

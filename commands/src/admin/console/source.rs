@@ -1,4 +1,4 @@
-//! Fetches the console's data, and caches it for periods in which placement has no leader.
+//! Fetches the web console's data, and caches it for periods in which placement has no leader.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of recent events in the overview.
 const EVENTS: u32 = 50;
 
-/// A member's connection to the placement leader, and its cached data.
+/// A placement member's connection to the placement leader, and its cached data.
 pub(super) struct ConsoleSource {
     member: PlacementMember,
     dialer: Dialer,
@@ -35,7 +35,7 @@ pub(super) struct ConsoleSource {
     overview: tokio::sync::Mutex<CachedOverview>,
     pub(super) heat: Mutex<HeatHistory>,
     pub(super) sampler: Arc<StoreSampler>,
-    /// Held during a lock scan, so that only one runs at a time.
+    /// Held during a scan for transaction locks, so that only one runs at a time.
     pub(super) lock_scan: tokio::sync::Mutex<()>,
 }
 
@@ -130,7 +130,8 @@ impl ConsoleSource {
     }
 }
 
-/// Returns the labels and conditions of each store, by its name.
+/// Returns the labels and conditions (ongoing problems, such as a full disk) of each store, by
+/// store name.
 fn store_details(status: &StatusResponse) -> Value {
     let details = status.stores.iter().filter_map(|it| it.store.as_ref()).map(|store| {
         let name = format!("s{}", store.id);

@@ -7,8 +7,8 @@
 //! needs a configuration change. A bucket's capacity is [`BURST`] worth of tokens, at least one.
 //!
 //! A bucket with any tokens left may go into debt by less than one region, so that small regions
-//! cannot starve a large one. Tokens are taken when any operator starts; checkers and schedulers
-//! only read them.
+//! cannot starve a large one. Tokens are taken when an operator that adds or removes a replica
+//! starts; checkers and schedulers only read them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -35,13 +35,14 @@ impl StoreRegions {
 pub(super) struct TreeIndex {
     /// The stores that have any replica.
     pub(super) stores: BTreeMap<StoreId, StoreRegions>,
-    /// The regions that are not [steady](RegionStatus::is_steady).
+    /// The regions that are not [steady](RegionStatus::is_steady), for example because they have no
+    /// leader, a lagging replica or a joint configuration.
     pub(super) unsteady: BTreeSet<RegionId>,
     /// The number of steady regions, by their number of voters.
     pub(super) steady_counts: BTreeMap<usize, usize>,
     /// The number of regions, by the timestamp up to which they are garbage-collected.
     pub(super) counts_by_gc_timestamp: BTreeMap<Tso, usize>,
-    /// The boundaries that have a region on one side and a hole on the other.
+    /// The boundaries that have a region on one side and a hole (no known region) on the other.
     pub(super) hole_boundaries: BTreeSet<Bytes>,
 }
 

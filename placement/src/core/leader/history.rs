@@ -1,8 +1,10 @@
-//! The most recent scheduling decisions for each region, including refusals and waits.
+//! The most recent scheduling decisions for each region, including why a change was refused or
+//! delayed.
 //!
 //! The history is local to the leader. A new leader rebuilds it from replicated state: each
 //! region's events, the running operators with their reasons, and the outcomes of recently ended
-//! ones. Entries that explain a blocked repair are not replicated; the checkers recreate them.
+//! ones. Entries that explain why a replica cannot be repaired are not replicated; the checkers
+//! recreate them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +21,7 @@ pub const MAX_REGIONS: usize = 4_096;
 /// A scheduling decision about one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// When the decision was last made, in placement time.
+    /// When the decision was last made, by placement's clock.
     pub at_ms: u64,
     /// The checker, scheduler or user that made it.
     pub decided_by: String,

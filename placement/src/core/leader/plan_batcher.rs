@@ -16,7 +16,8 @@ use crate::core::replicated::command::Plan;
 use crate::core::replicated::operator_history::MAX_OUTCOMES_PER_ENTRY;
 use crate::core::replicated::state::ClusterState;
 
-/// Maximum number of groups whose lifecycles one batch carries.
+/// Maximum number of Raft groups whose pending membership changes (`MemberRecord`s) one batch
+/// carries.
 const GROUPS_PER_BATCH: usize = 512;
 /// A batch is rebuilt if it has not been applied within this many milliseconds.
 const BATCH_TIMEOUT_MS: u64 = 3_000;

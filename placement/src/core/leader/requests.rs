@@ -38,9 +38,9 @@ pub enum TransferRefusal {
 pub enum MemberAction {
     /// Changes the member's role or location.
     Change(MemberChange),
-    /// Pauses the member's lifecycle.
+    /// Pauses the member's pending change.
     Hold,
-    /// Resumes the member's lifecycle.
+    /// Resumes the member's pending change.
     Release,
     /// Cancels the member's pending change.
     Cancel,
@@ -56,7 +56,7 @@ impl Leader {
     /// Starts a split on request.
     ///
     /// # Errors
-    /// If the region is busy or too many operators are running.
+    /// If the region already has an operator, or too many operators are running.
     pub fn split(
         &mut self,
         candidate: OperatorCandidate,
@@ -72,8 +72,8 @@ impl Leader {
         Ok(id)
     }
 
-    /// Queues a region to be scattered with its group. Returns false if the region is unknown or
-    /// too many are queued.
+    /// Queues a region to be scattered with the other regions of the scatter group `group`. Returns
+    /// false if the region is unknown or too many are queued.
     pub fn scatter(&mut self, region: RegionId, group: &str, now: Instant) -> bool {
         self.tree.get(region).is_some() && self.schedulers.scatter.request(region, group, now)
     }
@@ -118,8 +118,9 @@ impl Leader {
         Ok(Some(self.operators.start(candidate, now_ms)?))
     }
 
-    /// Starts an operator. A membership change is first validated against the lifecycle rules, and
-    /// creates lifecycle records. `force` skips the checks that a user may override.
+    /// Starts an operator. A membership change is first validated by `lifecycle::begin`, which
+    /// creates a `MemberRecord` for each affected member. `force` skips the checks that a user may
+    /// override.
     ///
     /// # Errors
     /// If a rule forbids the operator. Nothing changes in that case.
@@ -277,7 +278,7 @@ impl Leader {
         Ok(id)
     }
 
-    /// Pauses a member's lifecycle if `held` is set, and resumes it otherwise.
+    /// Pauses a member's pending change if `held` is set, and resumes it otherwise.
     pub(super) fn set_held(
         &mut self,
         region: RegionId,
@@ -332,12 +333,12 @@ impl Leader {
                 if is_learner {
                     return Err(OperatorError::NotCancellable(
                         id,
-                        "a learner is removed in one step",
+                        "removing a learner is a single step that cannot be rolled back",
                     ));
                 }
             }
             OperatorGoal::RollBackMerge { .. } => {
-                return Err(OperatorError::NotCancellable(id, "a frozen region must be resumed"));
+                return Err(OperatorError::NotCancellable(id, "a merge rollback must complete"));
             }
             OperatorGoal::MergeInto { .. } => {
                 self.abort_merge(region, OperatorOutcome::Cancelled, now_ms);

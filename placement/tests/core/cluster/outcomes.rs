@@ -1,5 +1,5 @@
 //! Tests that operator outcomes survive a failover: the next placement leader lists them and keeps
-//! their backoffs.
+//! the retry backoffs of failed operators.
 
 use quorate_placement::core::changes::operators::{EndedOperator, MAX_ENDED, OperatorOutcome};
 use quorate_placement::core::replicated::command::{Command, OUTCOMES_SINCE};
@@ -156,7 +156,7 @@ fn backoff_survives_a_failover() {
     assert!((110_000..=120_000).contains(&before_ms), "{before_ms}");
     cluster.failover();
     let (times, after_ms) = backoff(&cluster).unwrap();
-    assert_eq!(times, 4, "the fifth backoff will be longer than the fourth");
+    assert_eq!(times, 4, "the failure count must survive the failover");
     assert!((before_ms - 5_000..=before_ms).contains(&after_ms), "{before_ms}, then {after_ms}");
     let steps_before = cluster.executed.len();
     cluster.run_seconds(after_ms / 1_000 - 5);

@@ -41,7 +41,7 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
     assert!(refused.message.contains("refused: it holds too little"), "{refused}");
     assert!(
         node.clock.now.since(started_at).as_secs() < 2,
-        "the request fails before its deadline"
+        "the request must fail before its deadline"
     );
 }
 

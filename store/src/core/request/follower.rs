@@ -60,7 +60,7 @@ impl ReadRequest {
     /// Handles the response to the barrier of [`ReadStep::SendBarrier`]; `None` if none arrived.
     ///
     /// # Errors
-    /// The read ends with this failure.
+    /// Fails if the leader rejected the barrier or did not respond. The error is the read's result.
     pub fn on_barrier_response(
         &mut self,
         response: Option<&ScanResponse>,

@@ -1,4 +1,5 @@
-//! The state machine of a read: admission, execution on the engine, and confirmation.
+//! The state machine of a read: admission (region and lease checks), execution on the engine, and
+//! confirmation that those checks still hold.
 //!
 //! The [parent module](super) shows its steps. [`ReadPath`] checks the lease and reads the data.
 
@@ -33,8 +34,8 @@ pub struct ReadRequest {
     /// Placement's time when the read arrived, or 0 if unknown.
     pub(super) time_ms: u64,
     pub(super) follower: FollowerRead,
-    /// If not empty, a scan returns only keys in these ranges: see
-    /// [`open_scans`](super::open_scans).
+    /// If not empty, a scan returns only keys in these ranges, which the client has permission to
+    /// read: see [`open_scans`](super::open_scans).
     pub(super) readable: Box<[KeyRange]>,
     /// An error to return once the region and leadership checks have passed.
     pub(super) refusal: Option<Box<str>>,
@@ -51,11 +52,13 @@ pub enum ReadStep {
     /// Request a ReadIndex from the region's group. Once this replica has applied it, call
     /// [`ReadRequest::read_index_applied`], then [`ReadRequest::next`].
     ReadIndex(RegionId),
-    /// Send this read barrier to the leader's store. Then [`ReadRequest::on_barrier_response`] and
+    /// Send this read barrier (an empty scan that records the read timestamp and waits for memory
+    /// locks) to the leader's store. Then call [`ReadRequest::on_barrier_response`] and
     /// [`ReadRequest::next`].
     SendBarrier(StoreId, Box<ScanRequest>),
-    /// The read found a key that has expired, but not yet by the time in the region's log. Propose
-    /// this command to advance that time, and call [`ReadRequest::next`] once it is applied.
+    /// The read found a key that has expired by placement's clock, but not yet by the latest time
+    /// recorded in the region's Raft log. Propose this command to advance that time, and call
+    /// [`ReadRequest::next`] once it is applied.
     Tick(RegionId, Bytes),
     /// Read the clocks and call [`ReadRequest::admit_stale`].
     Stale,
@@ -196,8 +199,8 @@ impl ReadRequest {
         {
             self.term.set(term);
         }
-        // A stale query of an operation's status skips the ReadIndex, so that it can report a
-        // pending operation even without a quorum.
+        // A stale read of a raw write's status (by operation id) skips the ReadIndex, so that it
+        // can report a pending operation even without a quorum.
         let skips_read_index = self.context.stale_read && matches!(self.op, ReadOp::Operation(_));
         let admitted = match self.read_index_applied || skips_read_index {
             true => reads.admit_at_index(&self.context).map(|permit| self.execute_step(permit)),
@@ -262,7 +265,8 @@ impl ReadRequest {
         }
     }
 
-    /// Confirms the result `found` and returns the next step. `now` must be taken after the read.
+    /// Checks that the region and the lease or staleness bound are still valid for the result
+    /// `found`, and returns the next step. `now` must be taken after the read.
     pub fn on_executed(
         &self,
         reads: &ReadPath,

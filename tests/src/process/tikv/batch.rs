@@ -150,7 +150,7 @@ impl BatchStream {
     /// # Panics
     /// If there are more than [`MAX_BATCH_SIZE`] requests or the stream is closed.
     pub fn send(&mut self, commands: Vec<RawRequest>) -> Vec<u64> {
-        assert!(commands.len() <= MAX_BATCH_SIZE, "{} requests in one message", commands.len());
+        assert!(commands.len() <= MAX_BATCH_SIZE, "too many requests: {}", commands.len());
         let ids: Vec<u64> = (self.next..).take(commands.len()).collect();
         self.next += commands.len() as u64;
         self.sent.extend(ids.iter().copied().zip(commands.iter().map(RawRequest::kind)));
@@ -179,7 +179,7 @@ impl BatchStream {
                 let expected_kind = self.sent.remove(&id);
                 let expected_kind = expected_kind
                     .unwrap_or_else(|| panic!("duplicate response to {id}: {reply:?}"));
-                assert_eq!(expected_kind, reply.kind(), "the response to {id}");
+                assert_eq!(expected_kind, reply.kind(), "wrong kind of response to request {id}");
                 found.insert(id, reply);
             }
         }

@@ -20,7 +20,7 @@ impl Checks {
         let Some(SnapshotMeta { conf, state, id, .. }) = &message.snapshot else { return };
         let expected = parse_state(state.clone()).map(|state| conf_of(&members(&state.region)));
         if expected.as_ref().ok() != conf.as_ref() {
-            self.fail(|| format!("{node} got {id} with the members {conf:?}, not {expected:?}"));
+            self.fail(|| format!("{node}: snapshot {id} has {conf:?}, expected {expected:?}"));
         }
     }
 }

@@ -11,7 +11,7 @@ const EWMA_WEIGHT: f64 = 0.5;
 /// A learner's measured progress. It is not replicated: nothing observes the learner during a
 /// placement failover, so the new leader measures from scratch. That takes
 /// [`LifecycleLimits::stable_ms`] and restarts the stall timer. How long the learner has been ready
-/// does survive a failover, because its lifecycle record stores that.
+/// does survive a failover, because its replicated `MemberRecord` stores that.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CatchUpProgress {
     matched: LogIndex,
@@ -33,7 +33,7 @@ pub struct CatchUpProgress {
     active_ms: u64,
     /// Whether the last report showed progress or a fully caught-up learner.
     is_progressing: bool,
-    /// Since when all readiness conditions have held.
+    /// Since when all readiness conditions (see `unmet_condition`) have held.
     caught_up_since_ms: Option<u64>,
 }
 
@@ -174,7 +174,7 @@ impl CatchUpProgress {
         }
         let catch_up_ms = lag as f64 / self.rate;
         if catch_up_ms >= limits.catch_up_ms as f64 {
-            return Some(format!("{syncing}, needs {catch_up_ms:.0} ms at its rate"));
+            return Some(format!("{syncing}, needs {catch_up_ms:.0} ms to catch up"));
         }
         group.apply_lag(member, limits.max_lag)
     }
@@ -195,7 +195,7 @@ impl CatchUpProgress {
         }
         let caught_up_ms = self.caught_up_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
         if self.caught_up_since_ms.is_none() || caught_up_ms < limits.stable_ms {
-            return Err(format!("caught up for {caught_up_ms} ms of {} ms", limits.stable_ms));
+            return Err(format!("caught up for {caught_up_ms} of {} ms required", limits.stable_ms));
         }
         Ok(())
     }

@@ -13,7 +13,8 @@ use crate::core::replicated::state::ClusterState;
 use crate::core::scheduling::merge;
 use crate::core::scheduling::schedulers::SchedulerStatus;
 
-/// Explains a region's state: its replicas, operator, lifecycles and recent decisions.
+/// Explains a region's state: its replicas, operator, pending membership changes and recent
+/// decisions.
 pub(super) fn region(
     leader: &Leader,
     state: &ClusterState,
@@ -205,8 +206,8 @@ pub(super) fn placement_members(
     members
 }
 
-/// Lists a group's active members, then those with a lifecycle record. `progress_of` returns an
-/// active member's match index and a description of any problem.
+/// Lists a group's active members, then those in transition (with a [`MemberRecord`]).
+/// `progress_of` returns an active member's match index and a description of any problem.
 fn lifecycles(
     leader: &Leader,
     state: &ClusterState,

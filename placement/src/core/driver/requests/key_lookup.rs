@@ -1,12 +1,14 @@
 //! Region lookups by key, in the key encoding that the caller uses.
 //!
 //! Transactional and API V2 clients look up the memcomparable form of a key and decode the region
-//! boundaries in the response, so they need rounded boundaries (see [`memcomparable`]). Raw API V1
-//! clients use plain keys and need exact boundaries. A raw key can be a valid memcomparable form,
-//! so a lookup does not always reveal which kind of client made it, and placement has to guess.
+//! boundaries in the response, so they need boundaries that are rounded up to valid encodings (see
+//! [`memcomparable`]). Raw API V1 clients use plain keys and need exact boundaries. A raw key can
+//! be a valid memcomparable form, so a lookup does not always reveal which kind of client made it,
+//! and placement has to guess.
 //!
 //! Correctness does not depend on the guess. If a wrong guess could go unnoticed, the region's id
-//! carries a [`RouteTag`], and the store refuses a request of the other kind (ADR 0058).
+//! carries a [`RouteTag`], and the store refuses a request from the other kind of client (ADR
+//! 0058).
 
 use std::sync::Arc;
 
@@ -19,7 +21,8 @@ use crate::core::cluster::tree::{RegionStatus, RegionTree};
 /// The key encoding of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyEncoding {
-    /// The caller certainly needs exact boundaries: it is the SDK, or a key is not memcomparable.
+    /// The caller certainly needs exact boundaries: it is Quorate's own client, or a key is not
+    /// memcomparable.
     Plain,
     /// The request could come from either kind of client.
     Guessed(EncodingHints),
