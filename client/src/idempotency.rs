@@ -112,7 +112,8 @@ impl OperationIdIssuer {
         self.origin.elapsed().as_millis() as u64
     }
 
-    /// Issues an id. Returns `None` for an unnamed operation while ids are suspended.
+    /// Issues an id. `name` is the id of a user-named operation (see [`named`]). Without one,
+    /// returns `None` while [`Self::suspend`] is in effect.
     pub(crate) fn issue(self: &Arc<Self>, name: Option<&OperationId>) -> Option<OperationIdGuard> {
         let elapsed_ms = self.elapsed_ms();
         let issued_ms = self.origin_ms.load(Relaxed).wrapping_add(elapsed_ms);

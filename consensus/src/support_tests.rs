@@ -1,5 +1,6 @@
-//! Tests store support, the basis of leader leases, between two nodes: extension, withdrawal,
-//! restarts and older releases.
+//! Tests `StoreSupport`: a promise between two nodes, extended by heartbeats, that renews the
+//! leader leases of all their groups. An epoch is one unbroken period of support. Covers extension,
+//! withdrawal, restarts and older releases.
 
 use super::*;
 
@@ -21,7 +22,8 @@ fn heartbeat(from: &StoreSupport, to: NodeId, millis: u64) -> Beat {
     Beat { incarnation: from.incarnation, sequence: millis, vouches, ..Beat::default() }
 }
 
-/// Sends a heartbeat at `millis` and delivers its echo 50 ms later. Returns the follower's epoch.
+/// Sends a heartbeat at `millis` and delivers the follower's acknowledgement (echo) 50 ms later.
+/// Returns the follower's epoch.
 fn exchange(leader: &StoreSupport, follower: &StoreSupport, millis: u64) -> u64 {
     follower.on_heartbeat(LEADER, &heartbeat(leader, FOLLOWER, millis), at(millis + 10));
     leader.on_heartbeat(FOLLOWER, &heartbeat(follower, LEADER, millis + 40), at(millis + 50));

@@ -22,7 +22,7 @@ use crate::{
 /// A transactional request with its response type.
 pub(super) trait TxnCall: Sized {
     type Response;
-    /// Builds the command with the routing fields of `context`. The lock fields of the request's
+    /// Builds the command with the routing fields of `context`. All other fields of the request's
     /// own context are kept.
     fn command(self, context: Context) -> RequestCmd;
     fn response(wire: ResponseCmd) -> Option<Self::Response>;
@@ -82,7 +82,7 @@ calls! {
 
 /// The result of a transactional request to one region.
 pub(super) enum RegionResponse<R> {
-    /// The response, and the region's end as a plain key (empty for the last region).
+    /// The response, and the region's end as a decoded user key (empty for the last region).
     Response(R, Bytes),
     /// The response would be too large. Holds the store's message.
     TooLarge(String),
@@ -95,7 +95,7 @@ impl Inner {
     }
 
     /// Sends a request to the region that contains `key`. `make` receives the region's end as a
-    /// plain key.
+    /// decoded user key.
     pub(super) async fn call<C: TxnCall>(
         &self,
         attempt: &mut RetryState,
@@ -130,7 +130,7 @@ impl Inner {
                 end(&route.region),
             )),
             Exchange::TooLarge(reason) => Ok(RegionResponse::TooLarge(reason)),
-            Exchange::Moved => unreachable!("the request is made to fit every region"),
+            Exchange::Moved => unreachable!("the request builder never returns `None`"),
         }
     }
 

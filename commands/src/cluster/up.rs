@@ -22,7 +22,7 @@ use crate::output;
 /// Starts a new or existing local cluster of placement members and stores.
 #[derive(Clone, Debug, clap::Args)]
 pub struct UpArgs {
-    /// Directory for the cluster's data, logs and description.
+    /// Directory for the cluster's data, logs and list of processes.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA, env = DATA_VARIABLE)]
     data: PathBuf,
     /// Placement members of a new cluster: 1, 3 or 5 [default: 3]
@@ -41,10 +41,10 @@ pub struct UpArgs {
     /// Require TLS from now on, with certificates created in DIR/certs; later commands use them
     #[arg(long)]
     tls: bool,
-    /// First port of the placement members; every tenth is used [default: 2379, or free ones]
+    /// First port of the placement members, in steps of 10 [default: 2379, or free ones]
     #[arg(long, value_name = "PORT")]
     placement_port: Option<u16>,
-    /// First port of the stores; every tenth is used [default: 20160, or free ones]
+    /// First port of the stores, in steps of 10 [default: 20160, or free ones]
     #[arg(long, value_name = "PORT")]
     store_port: Option<u16>,
     /// Config file for all placement members; a copy is kept with the data
@@ -192,7 +192,7 @@ fn check_existing(
     }
     if args.ephemeral && !cluster.ephemeral {
         return Err(CliFailure::error(format!(
-            "the cluster in {dir_name} keeps its data: omit --ephemeral, or choose another \
+            "the cluster in {dir_name} is not ephemeral: omit --ephemeral, or choose another \
              directory with --data"
         )));
     }
@@ -251,7 +251,7 @@ pub async fn plan_temporary(
     placements: u16,
     stores: u16,
 ) -> CliResult<(ClusterDescription, Option<DirLock>)> {
-    let no_free_ports = || CliFailure::error("no free ports found: stop what uses them");
+    let no_free_ports = || CliFailure::error("no free ports found: stop unneeded servers");
     let ports_lock = DirLock::lock_ports().await;
     let pid_slot = u16::try_from(std::process::id() % 40).unwrap_or(0);
     let mut base = 12_000 + 200 * pid_slot;

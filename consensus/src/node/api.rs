@@ -22,7 +22,8 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     /// Reports an applied membership change, or another change that the state machine flagged.
     fn on_group_changed(&self, _group: RegionId) {}
     /// Reports a message for a peer that is not hosted here. If the peer should exist, pass it to
-    /// [`Node::create`](super::Node::create). Returns a response if the group is known to be gone.
+    /// [`Node::create`](super::Node::create). Returns a response for the sender if the group is
+    /// known to no longer exist.
     fn unknown_peer(&self, _unknown: UnknownPeer) -> Option<OutgoingMessage> {
         None
     }

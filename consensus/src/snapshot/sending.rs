@@ -1,4 +1,4 @@
-//! The sender's queue: schedules transfers and decides on retries.
+//! The queue of outgoing snapshots: schedules transfers and decides on retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -121,7 +121,7 @@ fn a_rejected_job_keeps_its_place_in_the_queue() {
     assert!(sender.end(2, &busy(), 1_100));
     let queue_counters: Vec<u64> =
         sender.queue.list().iter().map(|transfer| transfer.queue_progress).collect();
-    assert_eq!(queue_counters, [1, 2, 2, 3], "a busy response changes the queue counter");
+    assert_eq!(queue_counters, [1, 2, 2, 3], "a busy response must change `queue_progress`");
     assert_eq!(sender.work(1_100), "r4 #4");
     sender.end(3, &DeliveryOutcome::Delivered, 1_200);
     assert_eq!(sender.work(1_500), "r3 delivered", "node 4 was still busy at 1100 ms");
@@ -171,18 +171,18 @@ fn progress_resets_the_timeout() {
         assert_eq!(sender.queue.next_time(), Some(at(now + 110)), "the backoff is reset");
     }
     assert_eq!(sender.work(600_000), "r1 #1");
-    assert!(!sender.end(1, &busy(), 700_000), "a busy response extends no timeout");
+    assert!(!sender.end(1, &busy(), 700_000), "a busy response must not extend the timeout");
 }
 
 #[test]
 fn a_transfer_that_cannot_resume_is_reported_to_raft() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 4)]);
     assert_eq!(sender.work(0), "r1 #1");
-    assert!(!sender.end(1, &interrupted(), 10), "the transfer had not started");
+    assert!(!sender.end(1, &interrupted(), 10), "an unstarted transfer must not be retried");
     assert_eq!(sender.work(10), "r1 not delivered, reported after 500, r2 #2");
     sender.record_progress(2, 20);
     sender.snapshots.clear();
-    assert!(!sender.end(2, &interrupted(), 30), "the reader thread failed");
+    assert!(!sender.end(2, &interrupted(), 30), "a job without its snapshot must not be retried");
     assert_eq!(sender.work(30), "r2 not delivered, reported after 500");
 }
 
@@ -210,7 +210,7 @@ fn a_deposed_leader_sends_no_snapshots() {
         sender.work(0)
     };
     assert_eq!(change(1, 6, true), "", "the sender's own election cancels nothing");
-    assert_eq!(change(2, 8, false), "", "the transfer had not started");
+    assert_eq!(change(2, 8, false), "", "a queued job has no RPC to cancel");
     assert_eq!(change(1, 6, false), "stop 1, stop 2");
     assert!(sender.queue.list().is_empty());
 }

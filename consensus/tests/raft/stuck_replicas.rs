@@ -24,7 +24,7 @@ fn stalled(runner: &Runner, leader: u64) -> Vec<u64> {
 }
 
 /// Returns a cluster in which the stopped node 2 has applied five entries that nodes 1 and 3 lack.
-/// They have applied `writes` others in a later term.
+/// Nodes 1 and 3 have applied `writes` other entries in a later term.
 fn forked(writes: u64) -> Runner {
     let mut runner = Runner::new();
     runner.play("create r1 1,2,3; tick 7; copy-disk 3; stop 1; fill 2 r1 5; stop 2; stop 3");
@@ -60,7 +60,7 @@ fn a_diverged_voter_is_stalled_until_it_is_rebuilt() {
 #[test]
 fn a_leader_that_cannot_commit_its_first_entry_reports_the_stall_and_rebuilds_the_voter() {
     let mut runner = forked(9);
-    // Node 1 keeps its commit index, which a rebuild of node 2 must reach.
+    // Node 1 keeps its commit index, which the snapshot that rebuilds node 2 must reach.
     runner.play("stop 1 keep 99; stop 3; restart 1; restart 2; tick 70");
     let replication = view(&runner, 1).replication().unwrap();
     assert!(replication.committed < replication.last_index);

@@ -39,9 +39,9 @@ const MAX_FILE_RATIO: u64 = 4;
 /// Readahead of one compaction in bytes: for one blob file, and for all of them together.
 const READAHEAD_BYTES: u64 = 256 << 10;
 const TOTAL_READAHEAD_BYTES: u64 = 8 << 20;
-/// Eager collection may copy all blobs, which a short pause in the writes does not justify. The
-/// engine must first be idle for `blob bytes / BYTES_PER_IDLE_CALL` calls of [`adjust`], at most
-/// [`MAX_IDLE_CALLS`].
+/// Collection under the [`EAGER`] limit may copy all blobs, which a short pause in the writes does
+/// not justify. The engine must first be idle for `blob bytes / BYTES_PER_IDLE_CALL` calls of
+/// [`adjust`], at most [`MAX_IDLE_CALLS`].
 const BYTES_PER_IDLE_CALL: u64 = 256 << 20;
 const MAX_IDLE_CALLS: u64 = 100;
 

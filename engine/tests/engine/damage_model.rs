@@ -131,7 +131,7 @@ fn run(seed: u64) -> usize {
         let needs_restart = inode().is_some_and(|after| Some(after) != before);
         model.retain(|key, _| !covers(&damage, key));
         excised += 1;
-        assert!(excised < 200, "{damage:?} remains");
+        assert!(excised < 200, "{damage:?} is still reported after 200 calls of `excise`");
         write(&engine, cf, &mut model, &mut rng);
         if rng.below(4) == 0 || needs_restart {
             drop(engine);

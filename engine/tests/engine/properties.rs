@@ -1,4 +1,4 @@
-//! Random steps give equal results on both engines.
+//! Checks that random operations give equal results on `MemoryEngine` and `RocksEngine`.
 
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -1,5 +1,5 @@
-//! The bootstrap handshake at the first start of a group. Polls the other members and responds to
-//! them until [`bootstrap`](crate::core::driver::bootstrap) reaches a decision.
+//! The bootstrap handshake at the first start of the placement Raft group. Polls the other members
+//! and responds to them until [`bootstrap`](crate::core::driver::bootstrap) reaches a decision.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -68,8 +68,8 @@ pub(crate) struct Sockets {
 /// the member responds as if it knew no leader, and does not take part in Raft.
 ///
 /// # Errors
-/// Fails if the group was bootstrapped with another directory, this directory holds other data, or
-/// a socket fails.
+/// Fails if the group was bootstrapped with another data directory for this member, this directory
+/// holds other data, or a socket fails.
 pub(crate) async fn bootstrap(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
@@ -147,7 +147,7 @@ pub(super) async fn call(dialer: &Dialer, member: &PlacementMember, me: NodeId) 
         dialer.dial(&member.address).await.map_err(|why| format!("unreachable: {why}"))?;
     let result = FoundingClient::new(channel).compare(FoundingRequest { member_id: me.0 }).await;
     result.map(Response::into_inner).map_err(|status| match status.code() {
-        Code::Unimplemented => "it runs an older version: restart it with this one".to_owned(),
+        Code::Unimplemented => "it runs an older version: upgrade it to this version".to_owned(),
         _ => status.message().to_owned(),
     })
 }

@@ -1,4 +1,5 @@
-//! Tests of the store's agent: each feeds it events and checks the effects.
+//! Tests of `Agent`, the store's background state machine that reports to placement and executes
+//! its commands. Each test feeds it events and checks the effects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -310,7 +311,7 @@ fn leaders_are_spread_over_the_others_when_a_store_stops() {
     assert_eq!(actions(&script.advance_ms(999)), [""; 0], "a transfer gets one second");
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(23)));
     assert_eq!(actions(&script.advance_ms(1)), ["r1 to 3"], "each round tries another target");
-    assert_eq!(actions(&script.advance_ms(2_000)), ["r1 to 2", "1 left"], "no voter takes over");
+    assert_eq!(actions(&script.advance_ms(2_000)), ["r1 to 2", "1 left"], "the drain must give up");
 
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(13)));
     assert_eq!(actions(&script.step(AgentEvent::Stop(deadline))), ["0 left"]);

@@ -28,7 +28,7 @@ pub(crate) enum StreamId {
     Services(NodeId),
     /// The delay and loss of messages from one process to another.
     Link(NodeId, NodeId, LinkLane),
-    /// A raw client.
+    /// A client of the raw key-value API.
     Client(u64),
     /// A timestamp client.
     Stamper(u64),
@@ -36,9 +36,9 @@ pub(crate) enum StreamId {
     Transactor(u64),
     /// The choice and timing of faults.
     Nemesis,
-    /// The simulator's own replica moves.
+    /// Replica moves that the simulator starts.
     Mover,
-    /// The simulator's own region merges.
+    /// Region merges that the simulator starts.
     Merger,
     /// A process's delays in reading and writing snapshots and in detecting a broken transfer.
     Transfers(NodeId),

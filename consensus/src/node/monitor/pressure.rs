@@ -1,4 +1,5 @@
-//! Samples the engine's [write pressure](crate::pressure), and collects that of other nodes.
+//! Samples the engine's [write pressure](crate::pressure) (how close it is to a write stall), and
+//! collects that of other nodes.
 
 use std::io;
 use std::sync::Arc;

@@ -410,7 +410,7 @@ impl Leader {
                 (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => {
                     Some(format!("a replica of {region} is being added there"))
                 }
-                // A new placement leader may have older routes that lack this replica.
+                // A new placement leader may have stale region metadata that lacks this replica.
                 (_, MemberIntent::Leave { .. }) => {
                     Some(format!("the replica of {region} there has not been removed yet"))
                 }
@@ -436,13 +436,13 @@ impl Leader {
         }
     }
 
-    /// Returns whether a rolled-back replica addition may still take effect, because its order was
-    /// already sent.
+    /// Returns whether a rolled-back replica addition may still take effect, because the command to
+    /// the region's leader was already sent.
     ///
-    /// That is ruled out once the region has had a leader and a quorum for a whole join timeout,
-    /// and its leader has reported since. Without a quorum, the change can stay in the region's log
-    /// indefinitely. A new placement leader counts only time in its own term, because placement's
-    /// clock jumps forward at a failover.
+    /// That is ruled out once the region has had a leader and a quorum for `join_ms` (the timeout
+    /// for adding a replica), and its leader has reported since. Without a quorum, the change can
+    /// stay in the region's log indefinitely. A new placement leader counts only time in its own
+    /// term, because placement's clock jumps forward at a failover.
     fn addition_may_still_apply(
         &self,
         state: &ClusterState,

@@ -2,7 +2,8 @@
 //!
 //! The voters go to the named store, and wait if it is only busy. They fall back to the best other
 //! store if the named one cannot take them: it already has a replica, the rules exclude it, its
-//! disk is full, it is not up, or the replicas would be less isolated than they could be.
+//! disk is full, it is not up, or the replicas would be spread over failure domains less well than
+//! they could be.
 
 use quorate_proto::StoreId;
 

@@ -1,4 +1,4 @@
-//! The store model: executes orders and builds reports.
+//! The store model: executes orders (operator steps sent by placement) and builds reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use quorate_wire::load_split;
 use super::{Cluster, ModelRegion};
 use crate::support::status_led_by;
 
-/// The amount by which freezing raises a merge source's version.
+/// The amount by which `PrepareMerge` raises a merge source's version.
 const FREEZE_VERSION_GAP: u64 = 65_536;
 
 impl ModelRegion {
@@ -80,7 +80,7 @@ impl Cluster {
         self.report(leader, &[order.region], false, Vec::new());
     }
 
-    /// Freezes the region for a merge that placement has no operator for.
+    /// Applies `PrepareMerge` to `source` for a merge that placement has no operator for.
     pub fn freeze(&mut self, source: RegionId, target: RegionId, target_epoch: Epoch) {
         let (operator, reason) = (0, String::new());
         let epoch = self.regions[&source].region.epoch;
@@ -128,7 +128,7 @@ impl Cluster {
                 "refuses".to_owned()
             }
             OperatorStep::RollbackMerge { frozen, target } => {
-                let merging = hosted.merging.take().expect("only a frozen region resumes");
+                let merging = hosted.merging.take().expect("RollbackMerge without PrepareMerge");
                 let current_target_epoch = target.epoch;
                 assert!(
                     merging.target_epoch.is_stale_against(current_target_epoch),
@@ -149,7 +149,7 @@ impl Cluster {
             OperatorStep::CommitMerge { source, frozen } => {
                 let absorbed = self.regions.remove(&source.id).unwrap();
                 let hosted = self.regions.get_mut(&region).unwrap();
-                let merging = absorbed.merging.expect("only a frozen region is merged");
+                let merging = absorbed.merging.expect("CommitMerge without PrepareMerge");
                 assert_eq!((merging.target, merging.frozen_index), (region, frozen));
                 assert_eq!(merging.target_epoch, hosted.region.epoch);
                 assert_eq!(absorbed.region, source);
@@ -207,7 +207,7 @@ fn apply(hosted: &mut ModelRegion, change: ConfChange) {
                 let is_leader = peer.store == hosted.leader;
                 assert!(
                     !is_leader || peer.role != Role::DemotingVoter,
-                    "the leader loses its vote"
+                    "LeaveJoint would turn the leader into a learner"
                 );
                 match peer.role {
                     Role::IncomingVoter => peer.role = Role::Voter,

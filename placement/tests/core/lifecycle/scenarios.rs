@@ -21,7 +21,7 @@ fn two_learners_join_pair_and_are_promoted_in_one_joint_change() {
     world.add(5);
     world.run_seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
-    assert!(world.records.is_empty(), "a settled voter has no record");
+    assert!(world.records.is_empty(), "member records must be deleted after promotion");
     let recorded: Vec<&str> = world.events.iter().map(String::as_str).collect();
     assert_eq!(
         recorded,
@@ -104,7 +104,7 @@ fn an_analytics_learner_is_not_promoted() {
     world.begin(&MemberChange::Add { to: NodeId(4), role: ReplicaRole::PermanentLearner });
     world.run_seconds(10);
     assert_eq!(world.state(4), MemberState::KeepAsLearner);
-    // An analytics learner is never the second learner of a promoted pair.
+    // A permanent (analytics) learner is never the second learner of a promoted pair.
     world.add(5);
     world.run_seconds(600);
     assert_eq!(world.voters(), [1, 2, 3]);
@@ -135,7 +135,7 @@ fn five_voters_become_three_in_one_step() {
     world.run_seconds(10);
     assert_eq!(world.voters().len(), 3);
     assert_eq!(world.role(2), None);
-    assert_eq!(world.group.members.len(), 3, "its partner is gone too");
+    assert_eq!(world.group.members.len(), 3, "a second voter must be removed with s2");
     assert_eq!(world.role(1), Some(Role::Voter), "the leader is never chosen as the partner");
     let joint = |change: &&ConfChange| matches!(change, ConfChange::EnterJoint { .. });
     assert_eq!(world.changes.iter().filter(joint).count(), 1);

@@ -8,8 +8,8 @@
 //!
 //! `PrepareMerge` freezes the source and raises its version far above the target's. A target that
 //! has absorbed the source stays above that version; one that has not is below it. The target's
-//! version thus proves whether the source may resume or its replica may be removed (see
-//! [`crate::core::merge`] and [`crate::core::directory`]).
+//! version thus proves whether the source may roll back the merge or its replica may be removed
+//! (see [`crate::core::merge`] and [`crate::core::directory`]).
 
 use std::sync::Arc;
 
@@ -42,7 +42,8 @@ pub(super) struct AppliedMerge {
 }
 
 impl AppliedMerge {
-    /// Publishes the merge after its batch is written.
+    /// Updates the in-memory `RegionDirectory` and `outcome` with the merge, after its batch is
+    /// written.
     pub(super) fn publish(
         self,
         slot: &AppliedRegion,
@@ -100,7 +101,7 @@ impl<T> ApplyBatch<T> {
         let bad_merge = |reason| RegionError::BadMerge { region: slot.region.id, reason };
         let merging = slot.merging.filter(|merging| merging.frozen_index == frozen);
         let merging =
-            merging.ok_or_else(|| bad_merge("it is not frozen at the given log index"))?;
+            merging.ok_or_else(|| bad_merge("it has no pending PrepareMerge at that log index"))?;
         let target_epoch =
             rollback.target_epoch.ok_or_else(|| bad_merge("the target's epoch is missing"))?;
         check_rollback_proof(&slot.region, &merging, target_epoch.into()).map_err(bad_merge)?;

@@ -1,8 +1,10 @@
-//! Fills a feed's index from the engine, a page at a time.
+//! Fills a change feed's in-memory index of locks and commits (`FeedIndex`) from the engine, a page
+//! at a time.
 //!
 //! A scan needs no snapshot: the feed subscribes to the region first, so the applier adds whatever
-//! is written behind the scan. Locks are scanned before commits, because the opposite order would
-//! miss a lock that is committed in between and that the applier has not published yet.
+//! is written to keys that the scan has passed. Locks are scanned before commits, because the
+//! opposite order would miss a lock that is committed in between and that the applier has not
+//! added to the index yet.
 
 use parking_lot::Mutex;
 use quorate_engine::EngineError;

@@ -116,7 +116,7 @@ impl KeyCheck<'_> {
     /// Checks that the pessimistic lock is the one that the client expects.
     fn check_held(&self, lock: &Lock) -> Result<(), TxnFailure> {
         if self.request.for_update_ts.is_none() {
-            let reason = "an optimistic transaction has a pessimistic lock: use one kind only";
+            let reason = "optimistic prewrite of a key that the transaction locked pessimistically";
             return Err(MvccError::Invalid(reason).into());
         }
         match self.mutation.expected_for_update_ts {
@@ -211,7 +211,7 @@ impl KeyCheck<'_> {
         };
         if let Some(lock) = held {
             let is_own = lock.start_ts == request.start_ts && lock.is_pessimistic();
-            assert!(is_own, "a prewrite replaces no lock but its own pessimistic one");
+            assert!(is_own, "a prewrite may replace only its own transaction's pessimistic lock");
             // Heartbeats and readers may have raised the lock's TTL and `min_commit_ts`.
             planned.ttl_ms = planned.ttl_ms.max(lock.ttl_ms);
             planned.for_update_ts = planned.for_update_ts.max(lock.for_update_ts);

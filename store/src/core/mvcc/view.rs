@@ -17,7 +17,7 @@ use crate::core::keys::corrupt;
 pub struct MvccReader<'a> {
     /// The engine.
     pub reader: &'a dyn Reader,
-    /// The region's safe point. Versions and rollback records up to it may have been collected.
+    /// The region's GC safe point. Versions and rollback records up to it may have been collected.
     pub safe_point: Tso,
 }
 
@@ -167,7 +167,7 @@ impl MvccReader<'_> {
     pub(super) fn long_value(&self, key: &Key, start_ts: Tso) -> Result<Bytes, EngineError> {
         let value = self.reader.get(Cf::Value, &key.start_ts_key(start_ts))?;
         value.ok_or_else(|| {
-            let what = format!("the value of {} of {start_ts}", key::display(&key.user_key()));
+            let what = format!("the value of {} at {start_ts}", key::display(&key.user_key()));
             corrupt(&what, &"it is missing")
         })
     }

@@ -26,8 +26,8 @@ pub enum FirstStep {
 pub enum PendingOp {
     /// Replication of this command.
     Propose(Bytes),
-    /// Replication of this command, which advances the region's clock past the expiry of a key that
-    /// the read has found.
+    /// Replication of this command, which advances the region's replicated clock past the TTL
+    /// expiry of a key that the read has found.
     Tick(Bytes, Box<ReadRequest>),
     /// Changes to watched keys.
     Watch(Box<FeedPoll>),

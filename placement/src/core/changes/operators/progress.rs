@@ -24,7 +24,8 @@ impl OperatorProgress {
     }
 }
 
-/// Lists a goal's steps and checks them against the reported region and its lifecycle records.
+/// Lists a goal's steps and checks them against the reported region and the records of its members
+/// in transition.
 pub fn progress(
     goal: &OperatorGoal,
     region: &Region,
@@ -80,7 +81,7 @@ pub fn progress(
             progress.push(format!("sync {to}"), synced(node));
             match role {
                 ReplicaRole::Standard => progress.push(
-                    format!("promote {to} with a partner, or keep it on standby"),
+                    format!("promote {to} with a second learner, or keep it on standby"),
                     is_voter(node),
                 ),
                 ReplicaRole::PermanentLearner => {

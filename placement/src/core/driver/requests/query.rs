@@ -60,8 +60,8 @@ impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
         let key_ids = query.keys.iter().map(find).map(&mut list).collect();
         let prev_key_ids = query.prev_keys.iter().map(previous).map(&mut list).collect();
         for id in &query.ids {
-            // Key the result by the requested id, which clients look up, even if the route tag in
-            // its high bits changed.
+            // Key the result by the requested id, which clients look up, even if the `RouteTag`
+            // (the key encoding that placement assumed for the client) in its high bits changed.
             regions.extend(self.find_by_id(tree, *id).map(|info| (*id, info)));
         }
         let header = ctx.header();
