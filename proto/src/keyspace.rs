@@ -5,8 +5,8 @@ use bytes::Bytes;
 /// The keyspace that always exists. Its id is 0.
 pub const DEFAULT_NAME: &str = "DEFAULT";
 /// The largest keyspace id. With ids up to this one, a keyspace's prefix and its exclusive end
-/// begin with `r\x00` or `x\x00`, which textual API V1 keys never do. The stores' role check relies
-/// on that.
+/// begin with `r\x00` or `x\x00`, which textual API V1 keys never do. The stores' role-based access
+/// check relies on that.
 pub const MAX_ID: u32 = 0xfffe;
 /// Maximum number of keyspaces, so that a list of them fits in any client's response.
 pub const MAX_KEYSPACES: usize = 10_000;
@@ -37,8 +37,8 @@ pub fn check_name(name: &str) -> Result<(), String> {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if !is_valid {
         return Err(format!(
-            "a keyspace name has 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`, and \
-             begins with a letter or a digit"
+            "a keyspace name must have 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`, \
+             and begin with a letter or a digit"
         ));
     }
     if name.eq_ignore_ascii_case(DEFAULT_NAME) {

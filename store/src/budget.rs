@@ -28,8 +28,8 @@ const UNIT: usize = 1_024;
 pub(crate) const VALUE_BYTES: usize = 1 << 20;
 /// Size of the largest response, in units.
 const MAX_RESPONSE_UNITS: usize = units(MAX_READ_BYTES);
-/// Minimum of `limits.answer_bytes`: fits the largest response, or four of the 4 MiB that clients
-/// accept by default.
+/// Minimum of `limits.answer_bytes`: fits the largest response, or four responses of 4 MiB, the
+/// most that clients accept by default.
 pub(crate) const MIN_RESPONSE_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// A connection's quota is the response memory divided by this, but at least the largest response.
 const QUOTA_DIVISOR: usize = 8;
@@ -299,6 +299,9 @@ mod tests {
         let many: Vec<_> = (0..QUOTA_DIVISOR)
             .map(|_| budget.try_reserve(MAX_READ_BYTES, &budget.quota(None)))
             .collect();
-        assert!(many.iter().all(Option::is_some) && budget.try_reserve(1, &one).is_none(), "full");
+        assert!(
+            many.iter().all(Option::is_some) && budget.try_reserve(1, &one).is_none(),
+            "these reservations must exactly use up the store's response memory"
+        );
     }
 }

@@ -104,8 +104,8 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
     }
     assert_eq!(browser.errors().await, Vec::<Value>::new());
     let parse = "(async () => { $('footer').innerHTML = '<b>' })().catch((error) => error.name)";
-    assert_eq!(browser.evaluate(parse).await, "TypeError", "the policy forbids parsing markup");
-    assert!(!browser.errors().await.is_empty(), "a violation shows in the log");
+    assert_eq!(browser.evaluate(parse).await, "TypeError", "the CSP must forbid parsing markup");
+    assert!(!browser.errors().await.is_empty(), "the browser logged no CSP violation");
 }
 
 async fn keys_are_searchable_and_never_parsed_as_markup(browser: &Browser, cluster: &Cluster) {

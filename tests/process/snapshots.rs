@@ -1,4 +1,5 @@
-//! A slow snapshot shows its progress, and placement waits for its replica.
+//! Tests that a slow Raft snapshot reports its progress and that placement waits for the new
+//! replica, and that snapshots carry values of the maximum size.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use crate::membership::{change_replicas, pause_balance};
 
-/// The stall timeout of a learner, shorter than the snapshot transfer.
+/// Time without progress after which a learner is marked stale. Shorter than the snapshot transfer.
 const STALL_MS: u64 = 4_000;
 /// The size of the snapshot, which is sent at 1 MiB/s.
 const SNAPSHOT_MIB: u64 = 12;
@@ -63,11 +64,11 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     .await;
     assert!(seen.snapshot_total_bytes > (SNAPSHOT_MIB - 1) << 20, "{seen:?}");
     let listed = cluster.quorate(&["region", "snapshot-info", &region.id.0.to_string()]);
-    assert!(listed.with_code(0).stdout.contains(&fourth.to_string()), "the snapshot is listed");
+    assert!(listed.with_code(0).stdout.contains(&fourth.to_string()), "snapshot is not listed");
 
     let ended = eventually("the move has ended", TRANSFER_TIMEOUT, || async {
         let reported = placement.operators(id, true).await.map_err(|error| error.to_string())?;
-        let operator = reported.first().cloned().ok_or("unknown")?;
+        let operator = reported.first().cloned().ok_or("operator not found")?;
         if operator.ended.is_empty() { Err(format!("{operator:?}")) } else { Ok(operator) }
     })
     .await;
@@ -91,7 +92,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     let (joined, ready) = (at("member-joined").unwrap(), at("member-ready").unwrap());
     assert!(
         ready - joined > STALL_MS,
-        "the snapshot finished within the stall limit: {reported:#?}"
+        "the snapshot finished too quickly to test the stall timeout: {reported:#?}"
     );
 }
 

@@ -1,10 +1,10 @@
 //! The client of the placement service (TiKV's PD).
 //!
-//! Any member can name the leader, and the leader serves all other calls. The client discovers the
-//! leader by sending `GetMembers` to all known addresses, follows the `quorate-leader` hint in a
-//! follower's error, and retries with backoff until the call's deadline (see `leader.rs`). It
-//! discovers new members within [`MEMBER_REFRESH_INTERVAL`]. Timestamp requests are batched on one
-//! stream (see `tso.rs`).
+//! Any member can report the leader's address, and the leader serves all other calls. The client
+//! discovers the leader by sending `GetMembers` to all known addresses, follows the
+//! `quorate-leader` hint in a follower's error, and retries with backoff until the call's deadline
+//! (see `leader.rs`). It discovers new members within [`MEMBER_REFRESH_INTERVAL`]. Timestamp
+//! requests are batched on one stream (see `tso.rs`).
 
 use std::{
     sync::{Arc, Weak},

@@ -328,7 +328,7 @@ impl Committer {
                 let reason = "the response to its commit was lost".to_owned();
                 return CommitStep::Failed(TxnError::RolledBack { reason });
             }
-            (Ok(TxnOutcome::Alive { .. }), _) => "it still holds its locks".to_owned(),
+            (Ok(TxnOutcome::Alive { .. }), _) => "the transaction still holds its locks".to_owned(),
             (Err(error), _) => error.to_string(),
         };
         let start = crate::Timestamp::from_u64(self.start.0);

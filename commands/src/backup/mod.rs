@@ -1,8 +1,8 @@
 //! `quorate backup`: backs up a cluster's data to a directory or an S3 bucket, and restores it.
 //!
-//! The command is an ordinary client of the cluster; no server accesses the `repository`. A backup
-//! is a `manifest` that lists `chunk`s. Those two modules, the restore `plan`, `retention` and the
-//! `protocol` between backups and prunes do no IO.
+//! The command is an ordinary client of the cluster; no server accesses the `repository` (that
+//! directory or bucket). A backup is a `manifest` that lists `chunk`s. The modules `manifest` and
+//! `chunk`, the restore `plan`, `retention` and the `protocol` between backups and prunes do no IO.
 //!
 //! For point-in-time restore, a `stream` appends `segment`s to a `change_log`, and a restore
 //! `replay`s them over a backup. The `timeline` decides, without IO, which segments are needed.
@@ -46,9 +46,10 @@ use tokio::{task::JoinHandle, time::Instant};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, OutputArgs, Table};
 
-/// Minimum interval between checkpoints.
+/// Minimum interval between saves of the progress from which an interrupted command resumes.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
-/// Deadline for a page or chunk as a multiple of `--timeout`, to outlast locks and elections.
+/// Deadline for scanning one page of keys or restoring one chunk, as a multiple of `--timeout`, to
+/// outlast locks and elections.
 const TIMEOUT_FACTOR: u64 = 6;
 /// Maximum number of concurrent chunk transfers.
 const MAX_TRANSFERS: usize = 4;
@@ -127,8 +128,8 @@ async fn require_version(client: &Client, needed: u32) -> CliResult<u32> {
     match version {
         version if version >= needed => Ok(version),
         version => Err(CliFailure::error(format!(
-            "this needs cluster version {needed}, not {version}: upgrade every process, then \
-             `quorate settings set cluster_version={KNOWN_VERSION}`"
+            "this command needs cluster version {needed}, not {version}: upgrade every process, \
+             then `quorate settings set cluster_version={KNOWN_VERSION}`"
         ))),
     }
 }
@@ -138,7 +139,7 @@ async fn join_task<T>(task: JoinHandle<T>) -> CliResult<T> {
 }
 
 fn with_resume_hint(failure: CliFailure) -> CliFailure {
-    let message = format!("{}; after fixing that, the same command resumes", failure.message);
+    let message = format!("{}; fix that, then rerun the command to resume", failure.message);
     CliFailure { message, ..failure }
 }
 

@@ -257,9 +257,10 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Transfers leadership away if this leader is quarantined or no longer a voter. A non-voter
-    /// leads if it was elected after its predecessor had proposed to complete its demotion. raft-rs
-    /// would let it keep leading, although vote requests no longer reach it.
+    /// Transfers leadership away if this leader is quarantined (its data must not be served until a
+    /// snapshot replaces it) or is no longer a voter. A non-voter leads if it was elected after its
+    /// predecessor had proposed to complete its demotion. raft-rs would let it keep leading,
+    /// although vote requests no longer reach it.
     fn transfer_if_ineligible(&mut self, context: &GroupContext<'_>) {
         let may_lead = self.is_voter() && !self.view.is_quarantined();
         if !self.is_leader() || may_lead || self.raw_node.raft.lead_transferee.is_some() {

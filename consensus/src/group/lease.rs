@@ -14,9 +14,9 @@
 //! proposed. It then holds no lease and confirms no read, because a sole remaining voter elects
 //! itself despite its promise.
 //!
-//! The lease is suspended while a command that changes the region is in flight, because a new
-//! leader elsewhere may apply the change first. It is forfeited for the rest of the term once a
-//! leadership transfer starts, because the target does not wait for the promise.
+//! The lease is suspended while a command that changes the region (a split or merge) is in flight,
+//! because a new leader elsewhere may apply the change first. It is forfeited for the rest of the
+//! term once a leadership transfer starts, because the target does not wait for the promise.
 //!
 //! The liveness heartbeats between nodes (*store support*) normally extend the lease without any
 //! message of the group (see `support.rs`). The group renews the lease itself only if that support
@@ -63,7 +63,7 @@ impl LeaderLease {
         // An out-of-order entry would extend the lease from a time that no quorum confirmed.
         assert!(
             self.proposed.back().is_none_or(|(last, _)| *last <= index),
-            "the log of a leader only grows"
+            "the leader's last proposed index decreased"
         );
         self.proposed.push_back((index, now));
     }

@@ -1,4 +1,5 @@
-//! Tests that each proposal's token is tracked from the queue through its log entry to its result.
+//! Tests that each proposal's token (the handle for replying to its proposer) is tracked from the
+//! queue through its log entry to its result.
 
 use super::*;
 
@@ -58,7 +59,7 @@ fn a_reelected_leader_fails_overwritten_proposals() {
     proposals.fail_overwritten(log, |token| refused.push(token));
     assert_eq!((refused.as_slice(), proposals.len()), ([1, 2].as_slice(), 1));
     proposals.on_proposed(13, 8, Instant(2), vec![vec![3]]);
-    let unexpected = |token| panic!("{token} is refused");
+    let unexpected = |token| panic!("proposal {token} was unexpectedly refused");
     assert_eq!(proposals.take_committed(10, 6, unexpected), [0]);
     assert_eq!(proposals.take_committed(13, 8, unexpected), [3]);
     assert!(proposals.is_idle());

@@ -14,7 +14,7 @@
 //! |---|---|
 //! | [`driver`] | a whole member: requests, periodic tasks, startup and recovery |
 //! | [`leader`] | one term's state and decisions, the timestamp oracle and deadlock detection |
-//! | [`health`] | detectors of failed stores, partitions, holes and other events |
+//! | [`health`] | detectors of failed stores, partitions, uncovered key ranges and other events |
 //! | [`scheduling`] | checkers and schedulers, which propose operators from a view of the cluster |
 //! | [`replicated`] | the Raft state machine: commands, state, settings and the on-disk format |
 //! | [`changes`] | changes in progress: operators, the member lifecycle and store limits |

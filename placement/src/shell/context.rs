@@ -104,7 +104,7 @@ impl ServiceContext {
 
     /// Attaches the Raft node. Must be called once, before the driver can emit a Raft effect.
     pub(crate) fn attach(&self, raft: Arc<Node<ProposalToken>>) {
-        assert!(self.raft.set(raft).is_ok(), "a member has one raft node");
+        assert!(self.raft.set(raft).is_ok(), "a Raft node is already attached");
     }
 
     /// Returns true once the Raft node is attached.
@@ -112,7 +112,7 @@ impl ServiceContext {
         self.raft.get().is_some()
     }
 
-    /// Returns the host monitor, which exists once the Raft node is attached.
+    /// Returns the monitor of the machine's health, which exists once the Raft node is attached.
     pub(crate) fn monitor(&self) -> Option<&Arc<Monitor>> {
         self.raft.get().map(|raft| raft.monitor())
     }
@@ -151,8 +151,9 @@ impl ServiceContext {
         self.with_driver(|driver, state, _| driver.leader_state().map(|leader| read(leader, state)))
     }
 
-    /// Scans the health of all regions, and then calls `act` with the leader and counts, which
-    /// are zero on a follower. Blocks the thread, but releases the driver between the scan's steps.
+    /// Scans the health of all regions, and then calls `act` with the leader state and the status
+    /// counts, which are zero on a follower. Blocks the thread, but releases the driver lock
+    /// between the scan's steps.
     pub(crate) fn with_counts<R>(
         &self,
         mut act: impl FnMut(Option<&Leader>, &ClusterState, ClockReading, StatusCounts) -> R,
@@ -252,7 +253,7 @@ impl ServiceContext {
                 | DriverEffect::RenewLease
                 | DriverEffect::TransferLeader(_),
                 None,
-            ) => unreachable!("a member without a raft node never leads"),
+            ) => unreachable!("the driver emitted a Raft effect before the Raft node was attached"),
             (DriverEffect::Push(store, orders), _) => {
                 let count = orders.orders.len() as u64;
                 if self.streams.push(store, orders) {
@@ -294,7 +295,8 @@ impl ServiceContext {
         self.with_driver(|driver, state, _| driver.not_leader(state)).into()
     }
 
-    /// Fails fast unless this member is the leader or is taking over. Used before opening a stream.
+    /// Fails fast unless this member is the Raft leader, even if not yet serving. Used before
+    /// opening a stream.
     ///
     /// # Errors
     /// `UNAVAILABLE`, with a leader hint.

@@ -36,7 +36,7 @@ fn a_split_replaces_the_parent_in_either_order() {
     assert_eq!(inserted.evicted, [RegionId(1)]);
     let stale = Stale::Overlap { region: RegionId(1), known: RegionId(2) };
     assert_eq!(tree.insert(parent), Err(stale));
-    assert!(tree.find(b"a").is_none(), "a hole rather than a stale route");
+    assert!(tree.find(b"a").is_none(), "the stale parent must not cover the left half");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn lookups_at_the_edges() {
     assert_eq!(id(tree.find(b"z")), Some(3));
     assert_eq!(id(tree.left_neighbour(b"b")), Some(1));
     assert_eq!(id(tree.left_neighbour(b"")), None);
-    assert_eq!(id(tree.left_neighbour(b"f")), None, "there is a hole before it");
+    assert_eq!(id(tree.left_neighbour(b"f")), None, "no region covers the keys just below f");
     let range = KeyRange::new("c", "g");
     let ids: Vec<u64> = tree.overlapping(&range).map(|info| info.region.id.0).collect();
     assert_eq!(ids, [2, 3]);
@@ -209,7 +209,7 @@ proptest! {
                 prop_assert!(tree.led_by(store).eq(scanned));
                 prop_assert!(tree.hosted_by(store).eq(tree.iter()));
             }
-            // The indexes do not depend on the history.
+            // The indexes do not depend on the order of past insertions.
             let rebuilt = tree_of(naive.0.iter().cloned());
             prop_assert!(tree.stores().eq(rebuilt.stores()));
             prop_assert!(tree.unsteady().eq(rebuilt.unsteady()));

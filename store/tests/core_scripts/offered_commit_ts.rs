@@ -1,5 +1,5 @@
-//! Tests of when a commit uses the timestamp that its client offers, and when it fetches a fresh
-//! one.
+//! Tests of when a commit uses the timestamp that its client offers in `min_commit_ts`, and when it
+//! fetches a fresh one.
 
 use quorate_proto::{Term, Tso};
 use quorate_store::core::request::{ClientRequest, ReadStep};
@@ -181,7 +181,7 @@ fn max_ts_read_invalidates_offers_until_a_new_timestamp_is_fetched() {
     assert_eq!(
         store.commit(store.offer("a", 70)),
         FRESH,
-        "60 was requested before the second read"
+        "timestamp 60 was requested before the second read, so a new one must be fetched"
     );
     assert_eq!(store.commit(store.offer("c", FRESH + 1)), FRESH + 1);
 }
@@ -215,7 +215,8 @@ fn a_commit_in_one_phase_takes_one_entry_and_at_most_one_timestamp() {
     }
 }
 
-/// Returns the read barrier that a follower sends to [`Store`] for a read.
+/// Returns the read barrier that a follower sends to the leader before a follower read: a scan
+/// request that records the read timestamp there and waits for commits in flight.
 fn barrier(request: impl FnOnce(Option<TxnContext>) -> RequestCmd) -> RequestCmd {
     let follower = Store::new();
     let leader = super::world::peer(1, 2);

@@ -127,8 +127,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         ),
     );
     outcome.add_measurement(format!(
-        "p99 of writes {} alone, {} with scans from leaders ({} pairs/s), {} with scans from \
-         learners ({} pairs/s; allowed: {})",
+        "p99 of writes {} without scans, {} with scans from leaders ({} pairs/s), {} with scans \
+         from learners ({} pairs/s; allowed: {})",
         output::format_duration(baseline.p99),
         output::format_duration(leaders.p99),
         output::count(leaders.pairs_per_second),
@@ -222,13 +222,13 @@ impl Scanner {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(|error| CliFailure::error(format!("scans cannot run: {error}")))?;
+                .map_err(|error| CliFailure::error(format!("cannot start scan runtime: {error}")))?;
             runtime.block_on(scan(placement, read_options, &stopped, &count))
         };
         let thread = std::thread::Builder::new()
             .name("scans".to_owned())
             .spawn(work)
-            .map_err(|error| CliFailure::error(format!("scans cannot be started: {error}")))?;
+            .map_err(|error| CliFailure::error(format!("cannot start the scan thread: {error}")))?;
         Ok(Self { stop, full_scans, thread })
     }
 

@@ -28,7 +28,7 @@ pub(super) fn write(path: &Path, plan: &RecoveryPlan) -> CliResult {
 
 pub(super) fn read(path: &Path) -> CliResult<RecoveryPlan> {
     let refused = |why: &str| {
-        CliFailure::error(format!("{} {why}: `quorate recover plan` writes one", path.display()))
+        CliFailure::error(format!("{} {why}: `quorate recover plan` writes a plan", path.display()))
     };
     let body = body(path).map_err(|error| refused(&format!("cannot be read ({error})")))?;
     let body = body.ok_or_else(|| refused("is not a plan"))?;

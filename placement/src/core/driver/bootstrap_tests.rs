@@ -11,7 +11,7 @@ fn member(id: u64) -> PlacementMember {
     PlacementMember { id: NodeId(id), name, address, role: Role::Voter }
 }
 
-/// Decides for member 1, with directory id 11, in a group of three.
+/// Returns the bootstrap decision of member 1 of 3, whose data directory has the id 11.
 fn decide(second: PollResult, third: PollResult) -> BootstrapDecision {
     let local_member = BootstrapMember { me: NodeId(1), dir_id: 11, fingerprint: FINGERPRINT };
     local_member.decide(&[(member(2), second), (member(3), third)])

@@ -3,15 +3,15 @@
 //! [`PlacementDriver::step`] takes an event and returns effects as data. A request to the leader is
 //! a [`LeaderRequest`], executed by a [`LeaderCall`]; the leader's background tasks are in
 //! `tasks`. The replicated [`ClusterState`] is passed in, and [`applied::AppliedStatus`] applies
-//! the log to it. The shell runs all this with real sockets, disks and clocks, and the simulator
-//! runs it in virtual time.
+//! the log to it. The I/O layer (`shell`) runs all this with real sockets, disks and clocks, and
+//! the simulator runs it in virtual time.
 //!
 //! A **session** is one term of this member's leadership: the leader state, the timestamp oracle,
-//! the reserved ids and the stores' streams. It starts when the member has raised the timestamp
-//! ceiling (the replicated upper bound of all issued timestamps) in its own term, and ends when it
-//! steps down. A leader whose log is stalled (its fsync hangs, or it has no quorum) behaves like a
-//! deposed one: it refuses requests, names no leader and closes its streams, so that clients and
-//! stores look for the leader that the others elect.
+//! the reserved ids and the stores' heartbeat streams. It starts when the member has raised the
+//! timestamp ceiling (the replicated upper bound of all issued timestamps) in its own term, and
+//! ends when it steps down. A leader whose log is stalled (its fsync hangs, or it has no quorum)
+//! behaves like a deposed one: it refuses requests, names no leader and closes its streams, so that
+//! clients and stores look for the leader that the others elect.
 
 mod addresses;
 pub mod applied;
@@ -64,7 +64,7 @@ const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum DriverEvent {
     /// Time has passed. Carries the progress of the snapshots that this member is sending.
     Tick(Vec<SnapshotProgress>),
-    /// The group view shows a change of leader.
+    /// The published Raft state (`GroupView`) shows a change of leader.
     LeaderChanged,
     /// The result of [`DriverEffect::Propose`] or [`DriverEffect::ChangeMembers`].
     ProposalResult(u64, RaftOutcome),
@@ -72,13 +72,13 @@ pub enum DriverEvent {
     MemberResponse(u64, MemberResponse),
     /// A member has connected to this one and announced its address.
     AddressAnnounced(NodeId, Whereabouts),
-    /// The store's stream with this number has ended.
+    /// The store's heartbeat stream with this number has ended.
     Disconnected(StoreId, u64),
     /// Raft has removed this member from its group.
     Removed,
 }
 
-/// An action that the shell must perform.
+/// An action that the I/O layer must perform.
 #[derive(Debug)]
 pub enum DriverEffect {
     /// Propose a command, and deliver [`DriverEvent::ProposalResult`] with this number.
@@ -90,15 +90,16 @@ pub enum DriverEffect {
     RenewLease,
     /// Transfer leadership to the given member.
     TransferLeader(NodeId),
-    /// Send orders to a store. Orders that do not fit into its stream are resent later.
+    /// Send orders (scheduling commands) to a store. Orders that do not fit into its stream are
+    /// resent later.
     Push(StoreId, wire::StoreOrders),
     /// This member now leads in the given term. With `None` it no longer does, and the stores'
     /// streams must be closed.
     LeadershipChanged(Option<Term>),
-    /// State has changed: wake the waiting calls.
+    /// State has changed: wake each waiting `LeaderCall`.
     WakeCalls,
-    /// Send a membership check to this address, and deliver [`DriverEvent::MemberResponse`] with
-    /// this number.
+    /// Ask the member at this address whether this process is still in the group, and deliver
+    /// [`DriverEvent::MemberResponse`] with this number.
     CheckMembership(u64, String, Box<wire::JoinPlacementRequest>),
     /// The membership check has passed with this status: the member may take part in Raft.
     MembershipConfirmed(MembershipStatus),
@@ -126,7 +127,7 @@ pub struct DriverOptions {
     pub replicas: u32,
     /// The cluster version of a new cluster.
     pub version: u32,
-    /// Interval at which changed routes are saved.
+    /// Interval at which changed region descriptors and leaders are saved to the replicated state.
     pub save_interval: Duration,
 }
 
@@ -219,7 +220,7 @@ impl PlacementDriver {
         std::mem::take(&mut self.work.effects)
     }
 
-    /// Ends the session and drops pending proposals if the group view shows a leadership change.
+    /// Ends the session and drops pending proposals if `GroupView` shows a leadership change.
     fn sync_leadership(&mut self) {
         let view = &self.local.view;
         let term = view.is_leader().then(|| view.term());

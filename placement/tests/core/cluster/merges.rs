@@ -1,4 +1,6 @@
-//! Tests of merges: their orders, rollbacks, and behaviour across placement failovers.
+//! Tests of merges: the orders (commands) sent to stores, rollbacks, and placement failovers. A
+//! region "freezes" on `PrepareMerge`, "absorbs" its source on `CommitMerge`, and "resumes" on a
+//! rollback. It "refuses" on `RefuseMerge`, which raises its epoch to invalidate pending steps.
 
 use quorate_placement::core::changes::operators::{Operator, OperatorGoal, OperatorOutcome};
 use quorate_placement::core::replicated::command::Command;
@@ -80,7 +82,7 @@ fn no_step_is_sent_before_the_operator_is_replicated() {
 #[test]
 fn the_next_leader_knows_the_last_configuration_of_a_region_that_was_merged() {
     let mut cluster = Cluster::new(3, 3);
-    // A learner was added and removed since the routes were saved.
+    // A learner was added and removed since the region descriptors were last saved.
     cluster.regions.get_mut(&SECOND).unwrap().region.epoch.conf_ver = 7;
     cluster.report_all(false);
     merge(&mut cluster);

@@ -1,9 +1,10 @@
 //! History gaps: key ranges whose transactional data was changed outside MVCC, by a range deletion,
-//! an SST ingestion or an unsafe recovery. A feed cannot report such a change, so it must fail.
+//! an SST ingestion or an unsafe recovery. A change feed (CDC) cannot report such a change, so it
+//! must fail.
 //!
-//! Applying the change adds an *open* gap to the region's replicated state, and no feed advances in
-//! its range. The leader then *closes* the gap with a fresh timestamp, which is therefore above the
-//! position of every feed that has missed the change.
+//! Applying the change adds an *open* gap (one without an end timestamp) to the region's replicated
+//! state, and no feed advances in its range. The leader then *closes* the gap with a fresh end
+//! timestamp, which is therefore above the position of every feed that has missed the change.
 
 use bytes::Bytes;
 use quorate_proto::wire::change_feed::HistoryGap;
@@ -16,7 +17,7 @@ use crate::core::txn_scheduler::{MaintenanceTask, TxnTask};
 pub(super) const OPEN: u64 = u64::MAX;
 /// Maximum number of gaps of a region. They are rewritten with every applied batch.
 const MAX_GAPS: usize = 8;
-/// Longer bounds are rounded outwards to this many bytes.
+/// Maximum length of a gap's start and end key. Longer keys are shortened, which widens the gap.
 const MAX_BOUND_BYTES: usize = 128;
 
 /// Returns an open gap that covers a range of memcomparable keys.
@@ -45,14 +46,15 @@ pub(in crate::core) fn add(gaps: &mut Vec<HistoryGap>, added: Vec<HistoryGap>) {
     }
 }
 
-/// Closes all open gaps. `timestamp` must have been issued after they were added.
+/// Sets the end timestamp of all open gaps. `timestamp` must have been issued after they were
+/// added.
 pub(in crate::core) fn close(gaps: &mut [HistoryGap], timestamp: u64) {
     for gap in gaps.iter_mut().filter(|gap| gap.until_ts == OPEN) {
         gap.until_ts = timestamp;
     }
 }
 
-/// Returns the task that closes a region's open gaps, if it has any.
+/// Returns the task that sets the end timestamp of a region's open gaps, if it has any.
 pub(super) fn closing_task(local: &LocalRegion, store: StoreId) -> Option<TxnTask> {
     let is_needed = local.history_gaps().iter().any(|gap| gap.until_ts == OPEN);
     let region = is_needed.then(|| local.region())??;

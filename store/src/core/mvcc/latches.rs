@@ -71,7 +71,7 @@ impl Latches {
     /// Panics if the request does not hold its latches. A cancelled request must stay queued until
     /// it holds them.
     pub fn release(&mut self, ticket: Ticket) -> Vec<Ticket> {
-        let request = self.requests.remove(&ticket).expect("a ticket is used once");
+        let request = self.requests.remove(&ticket).expect("latch ticket was already released");
         assert!(request.waits_for == 0, "only a holder may release latches");
         self.ranged.remove(&ticket);
         for key in &request.keys {
@@ -81,13 +81,13 @@ impl Latches {
         }
         let mut ready = Vec::new();
         for next in request.successors {
-            let request = self.requests.get_mut(&next).expect("a waiting request stays queued");
+            let request = self.requests.get_mut(&next).expect("latch waiter is not in the queue");
             request.waits_for -= 1;
             if request.waits_for == 0 {
                 ready.push(next);
             }
         }
-        assert!(!self.is_empty() || self.last.is_empty(), "a latch outlives its request");
+        assert!(!self.is_empty() || self.last.is_empty(), "a latch leaked: no request is queued");
         ready
     }
 
@@ -122,7 +122,7 @@ impl Latches {
         let ticket = Ticket(self.next);
         self.next += 1;
         for other in &predecessors {
-            let request = self.requests.get_mut(other).expect("a predecessor is still queued");
+            let request = self.requests.get_mut(other).expect("predecessor is not in the queue");
             request.successors.push(ticket);
         }
         self.ranged.extend(range.is_some().then_some(ticket));

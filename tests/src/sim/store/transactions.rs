@@ -48,7 +48,7 @@ const RESOLVE_WAIT: Duration = Duration::from_millis(300);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum TaskOrigin {
     Client(SimCaller, RequestKind),
-    /// The store's agent, with its call number.
+    /// The store's background state machine (`Agent`), with the id of its request.
     Agent(u64),
     /// A blocked read, with its job number.
     Read(u64),
@@ -95,7 +95,7 @@ impl StoreRole {
         task
     }
 
-    /// Starts a maintenance task, such as GC, for the agent.
+    /// Starts a maintenance task, such as GC, for the store's background `Agent`.
     pub(super) fn begin_maintenance(&mut self, call: u64, task: Box<TxnTask>, host: &mut Host<'_>) {
         let expected = Expected::LocksAfter(host.cx.checks.txn_guarantees.collected_up_to);
         self.begin_task(TaskOrigin::Agent(call), expected, task, host);
@@ -283,7 +283,7 @@ impl StoreRole {
                 TaskWait::Completion
             }
             TxnStep::ContinueBlocking => {
-                return host.cx.checks.fail(|| "a blocking read was deferred".to_owned());
+                return host.cx.checks.fail(|| "ContinueBlocking in blocking mode".to_owned());
             }
             TxnStep::Respond(response) => {
                 if let Ok(request::RequestOutput::Wire(response)) = &response

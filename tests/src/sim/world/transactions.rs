@@ -7,7 +7,7 @@ use crate::sim::transactor::TxnClientDriver;
 use crate::snapshot_isolation::{Transaction, check, resolve_unknown};
 
 impl World {
-    /// Resolves the old locks that stores found during GC.
+    /// Resolves the old locks that stores found during GC or while running a request.
     pub(super) fn end_old_transactions(&mut self) {
         let locks = std::mem::take(&mut self.cx.stale_locks);
         if let Some(lock_resolver) = self.txn_clients.last_mut() {
@@ -15,7 +15,8 @@ impl World {
         }
     }
 
-    /// Lets all clients finish, then reads all accounts to resolve the locks of crashed clients.
+    /// Lets all clients finish, then reads all accounts (the workload's keys) to resolve the locks
+    /// of crashed clients.
     pub(super) fn end_transactions(&mut self) {
         let newest = self.cx.checks.versions.iter().map(|version| version.commit_ts).max();
         if let Some(newest) = newest.filter(|_| self.cx.settings.retention_ms > 0) {

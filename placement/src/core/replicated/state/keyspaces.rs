@@ -18,7 +18,7 @@ impl ClusterState {
     }
 
     /// Applies a keyspace change. Starting or completing a removal also revokes the keyspace's
-    /// grants, in the same write batch.
+    /// role grants, in the same write batch.
     pub(super) fn change_keyspace(
         &mut self,
         change: &KeyspaceChange,

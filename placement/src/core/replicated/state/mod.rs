@@ -3,7 +3,7 @@
 //! Invariants:
 //! * The same commands in the same order yield the same state and records on every member. Nothing
 //!   here depends on a clock, on randomness, or on what only the leader knows.
-//! * An id is never allocated twice. The timestamp ceiling and the safe point never decrease.
+//! * An id is never allocated twice. The TSO's upper bound and the GC safe point never decrease.
 //! * The first regions are created exactly once.
 //!
 //! The saved regions are a copy of the leader's region tree that lags by a few seconds. A new
@@ -202,7 +202,7 @@ impl ClusterState {
     fn save_regions(&mut self, regions: Vec<SavedRegion>, batch: &mut WriteBatch) {
         for saved in regions {
             let id = saved.region.id;
-            // A route that is older than the saved one is ignored.
+            // A region descriptor that is older than the saved one is ignored.
             let insertion =
                 self.saved_regions.insert(RegionStatus::from_saved(saved)).unwrap_or_default();
             for region in insertion.evicted.into_iter().chain([id]) {
@@ -278,7 +278,8 @@ impl ClusterState {
     pub fn ended_operators(&self) -> &EndedOperators {
         &self.ended_operators
     }
-    /// Returns the lifecycle records of each group that has any; `r0` is the placement group.
+    /// Returns the records of members in transition (such as joining or leaving), by Raft group.
+    /// Region id 0 is the placement group.
     pub fn lifecycles(&self) -> &BTreeMap<RegionId, Vec<MemberRecord>> {
         &self.lifecycles
     }
@@ -302,7 +303,7 @@ impl ClusterState {
         };
         self.stores.values().filter(is_in_service).map(|store| store.id)
     }
-    /// Returns the asynchronously saved routes.
+    /// Returns the asynchronously saved region descriptors and leaders.
     pub fn saved_regions(&self) -> &RegionTree {
         &self.saved_regions
     }

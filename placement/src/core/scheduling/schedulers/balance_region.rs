@@ -1,12 +1,14 @@
 //! The *balance-region* scheduler: balances replicas across stores, by count and then by size.
 //!
-//! A replica may move to a store that has no replica of its region, that the rules and store limits
-//! allow, and that does not reduce the region's isolation. The goal is to bring first the counts
-//! and then the bytes within a tolerance, in few moves, since each move copies a region.
+//! A replica may move to a store that has no replica of its region, that the placement rules and
+//! store limits allow, and that does not reduce the region's spread over failure domains. The goal
+//! is to bring first the counts and then the bytes within a tolerance, in few moves, since each
+//! move copies a region.
 //!
-//! **By count**: a replica moves from a store with a higher expected count to one with a lower one,
-//! if they differ by more than the tolerance (at least one). Followers are preferred to leaders,
-//! and then the replica whose size best evens out the stores' bytes.
+//! **By count**: a replica moves from a store with a higher expected count (its replica count once
+//! all running operators finish) to one with a lower one, if they differ by more than the tolerance
+//! (at least one). Followers are preferred to leaders, and then the replica whose size best evens
+//! out the stores' bytes.
 //!
 //! **By size**, once no move by count is possible or running: a replica moves from a store with
 //! more bytes to one with fewer, if they differ by more than both the tolerance and a fixed minimum
