@@ -51,7 +51,7 @@ fn router_with_regions(regions: u64) -> Router {
             epoch: Epoch { conf_ver: 1, version: 1 },
             peers: vec![peer(1), peer(2), peer(3)],
         };
-        assert!(router.insert(region, Some(PeerId(at * 3 + 1))), "regions do not overlap");
+        assert!(router.insert(region, Some(PeerId(at * 3 + 1))), "regions must not overlap");
     }
     router
 }

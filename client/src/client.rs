@@ -45,8 +45,8 @@ const MAX_POLLS: usize = 2_048;
 /// Calls are retried until their deadline. Each write carries an operation id, so it is applied
 /// **once** however often it is sent. If a write was sent and the deadline passes without a
 /// response, it fails with [`Error::Undetermined`]: it may have been applied, or may still be.
-/// Below `cluster_version` 8 there are no ids, and a write fails that way as soon as its response
-/// is lost.
+/// Below `cluster_version` 8 there are no operation ids, and a write fails that way as soon as its
+/// response is lost.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -138,7 +138,7 @@ impl Inner {
             Exchange::TooLarge(reason) => {
                 Err(Error::Refused { operation: attempt.operation, reason })
             }
-            Exchange::Moved => unreachable!("a request for one key fits every region"),
+            Exchange::Moved => unreachable!("a single-key request cannot span regions"),
         }
     }
 }
@@ -185,7 +185,7 @@ impl Client {
         options: ClientOptions,
     ) -> Result<Client> {
         let runtime = Handle::try_current().map_err(|_| {
-            Error::InvalidArgument("a client has to be connected on a tokio runtime".to_owned())
+            Error::InvalidArgument("the client must be created on a tokio runtime".to_owned())
         })?;
         let options = options.clamped();
         let routers = Arc::new(Routers::default());
@@ -343,7 +343,7 @@ mod pending_lookups_tests {
         let first_lookup = refreshing.start(RegionId(7));
         assert!(first_lookup.is_some());
         assert!(refreshing.start(RegionId(7)).is_none());
-        assert!(refreshing.start(RegionId(7)).is_none(), "a duplicate does not end the lookup");
+        assert!(refreshing.start(RegionId(7)).is_none(), "a duplicate must not end the lookup");
         assert!(refreshing.start(RegionId(8)).is_some());
         drop(first_lookup);
         assert!(refreshing.start(RegionId(7)).is_some());

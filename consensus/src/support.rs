@@ -11,11 +11,11 @@
 //! heartbeat extended. An echo of a heartbeat sent at time `t` proves that the epoch is not
 //! withdrawn before `t` plus the lease duration. As with a group's own lease, no clocks are
 //! compared, and the vote promise is long enough to tolerate drift. Nothing is persisted, because a
-//! restarted process grants no votes for one vote promise.
+//! restarted process grants no votes for the duration of the vote promise.
 //!
-//! A follower ties its vote to an epoch, and its leader derives a lease from that (see
-//! `group/support.rs` and `docs/adr/0067`). Older releases send no echo, so they neither give nor
-//! get support.
+//! A follower *ties its vote* to an epoch: it promises not to elect another leader while the epoch
+//! lasts, and its leader derives a lease from that (for the exceptions, see `group/support.rs` and
+//! `docs/adr/0067`). Older releases send no echo, so they neither give nor get support.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::multi_raft::LeaseTiming;
 use crate::time::Instant;
 
 /// The epoch is sent in a heartbeat's list of per-node entries (`Vouch`), under this reserved node
-/// id. The heartbeat message is released and cannot gain fields (`docs/adr/0057`), and older
+/// id. The heartbeat's wire format has shipped and cannot gain fields (`docs/adr/0057`), and older
 /// releases ignore entries for nodes that are not voters.
 pub const EPOCH_ENTRY: u64 = 1 << 62;
 /// The reserved node ids of the entries that identify the echoed heartbeat.
@@ -91,7 +91,7 @@ pub(crate) struct SupportQuorum {
 impl StoreSupport {
     /// Creates the state of a process. `incarnation` is the one in its heartbeats.
     pub fn new(incarnation: u64, timing: LeaseTiming) -> Self {
-        // Incarnations may be consecutive, so spread their first epochs over all numbers.
+        // Incarnations may be consecutive, so spread their first epochs over the `u64` range.
         let last_epoch = incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         Self {
             incarnation,

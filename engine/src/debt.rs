@@ -56,7 +56,7 @@ mod tests {
         assert_eq!(
             Backlog { stall_threshold: 0, ..files(99) }.percent(),
             0,
-            "there is no threshold"
+            "a backlog without a stall threshold must report 0"
         );
 
         let immutable_memtables = Backlog { current: 2, normal: 1, stall_threshold: 3 };

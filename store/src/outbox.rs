@@ -1,4 +1,4 @@
-//! A side channel from a call to its HTTP response body, which bypasses tonic's encoder.
+//! A side channel from a gRPC call to its HTTP response body, which bypasses tonic's encoder.
 //!
 //! tonic builds each message in one buffer and does not signal when the client has received it. The
 //! [`Outbox`] of a call carries what tonic cannot: responses that are sent while they are still

@@ -18,7 +18,7 @@ pub(crate) fn lint_metrics(node: &TestProcess) {
     fs::write(&file, &page).unwrap();
     let output =
         Command::new("promtool").args(["check", "metrics"]).stdin(file.reopen().unwrap()).output();
-    let output = output.expect("promtool is on the PATH; see docs/testing.md");
+    let output = output.expect("cannot run promtool from the PATH; see docs/testing.md");
     let complaints = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     // Status 3 means that the page is valid but has lint problems.
     assert!(matches!(output.status.code(), Some(0 | 3)), "{complaints}");

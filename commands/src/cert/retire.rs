@@ -1,8 +1,8 @@
-//! `quorate cert ca --retire`: removes former authorities from `ca.crt`.
+//! `quorate cert ca --retire`: removes former certificate authorities (CAs) from `ca.crt`.
 //!
 //! Nodes reload `ca.crt` within a second, so retiring an authority too early locks out every holder
-//! of its certificates. The command refuses while the directory has such a certificate. It cannot
-//! see those that are kept elsewhere, so it also saves the previous file.
+//! of its certificates. The command refuses while the certificate directory has such a certificate.
+//! It cannot see those that are kept elsewhere, so it also saves the previous file.
 
 use std::fs;
 

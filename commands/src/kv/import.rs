@@ -215,7 +215,7 @@ async fn load(
     let mut writing = FuturesUnordered::new();
     let mut bad_lines = 0;
     loop {
-        // Keep writing while the input stalls: a suspended commit would hold its locks.
+        // Keep writing while the input stalls: a commit that is not polled would hold its locks.
         let event = tokio::select! {
             biased;
             event = events.recv() => event,
@@ -295,7 +295,7 @@ fn finish_batch(
 ) -> CliResult {
     let done = done.map_err(|failure| CliFailure {
         message: format!(
-            "{}; {} records are written: run the import again, writing a record twice is harmless \
+            "{}; {} records were written; run the import again: rewriting a record is harmless \
              (--resume skips the part of a file that is already imported)",
             failure.message,
             progress.records()

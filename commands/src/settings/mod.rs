@@ -5,7 +5,7 @@
 //! The list of settings is the `Default` of a node's configuration, plus the `log` section that
 //! every process has. A key path (`raft.tick_ms`) determines the flag (`--raft-tick-ms`) and the
 //! variable (`QUORATE_RAFT_TICK_MS`). An unknown key in the file is rejected with its line and the
-//! nearest existing key. Some defaults of a store depend on its memory (module `memory`).
+//! most similar valid key. Some defaults of a store depend on its memory (module `memory`).
 
 pub mod dynamic;
 mod file;
@@ -34,7 +34,7 @@ pub use self::memory::MEMORY_HELP;
 use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
 
-/// Other variables that the program, its build or its scripts read.
+/// Environment variables that are not settings, but are read by the program, build or scripts.
 const OTHER_VARIABLES: [&str; 5] =
     ["QUORATE_CONFIG", "QUORATE_CLUSTER", "QUORATE_RECORDS", "QUORATE_COMMIT", "QUORATE_ROCKSDB"];
 

@@ -30,8 +30,8 @@ pub(crate) enum Quiescence {
     Awake { idle_ticks: u32 },
     /// The leader waits for the `missing` members to acknowledge quiescence at (`term`, `last`).
     AwaitingAcks { term: u64, last: u64, missing: BTreeSet<PeerId>, ticks: u32, since: Instant },
-    /// Not ticking. Has a mark in the process's set of quiescent groups if the leader's node is
-    /// known.
+    /// Not ticking. Holds the group's entry in the process's set of quiescent groups, if the
+    /// leader's node is known.
     Quiescent(Option<QuiescentMark>),
 }
 
@@ -136,7 +136,7 @@ impl<T> RaftGroup<T> {
         let (term, last) = (self.raw_node.raft.term, self.raw_node.raft.raft_log.last_index());
         // Liveness heartbeats rely on quiescent replicas having applied their whole log.
         let applied = self.raw_node.store().applied_index();
-        assert!(applied == last, "{}: quiescent at applied index {applied} of {last}", self.id);
+        assert!(applied == last, "{}: quiescing with applied {applied} != last {last}", self.id);
         let mark = if self.is_leader() {
             // Record the group as quiescent only for the members' nodes. Other nodes may have sent
             // messages to the group, but they were not asked to quiesce.
@@ -200,7 +200,8 @@ impl<T> RaftGroup<T> {
     }
 
     /// Handles a member's acknowledgement. It proves that there is no other leader only during the
-    /// member's vote promise, so a late one is ignored. [`StoreLiveness`] relies on that proof.
+    /// member's vote promise (the time after leader contact in which it grants no vote), so a late
+    /// acknowledgement is ignored. [`StoreLiveness`] relies on that proof.
     ///
     /// [`StoreLiveness`]: crate::liveness::StoreLiveness
     pub(super) fn on_quiescence_ack(&mut self, envelope: Envelope, context: &GroupContext<'_>) {

@@ -103,7 +103,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Adds messages of another process; returns how many of them were dropped.
+    /// Queues Raft messages from another node, and returns how many of them were dropped.
     fn push_messages(&self, from: NodeId, mut envelopes: Vec<Envelope>) -> usize {
         let count = envelopes.len();
         let mut bytes: usize = envelopes.iter().map(size_of).sum();
@@ -244,8 +244,8 @@ impl<T: 'static> Mailboxes<T> {
         let _ = self.for_group(group).push(WorkerMsg::Event(event), false);
     }
 
-    /// Queues a lease renewal. If possible it is deferred to the worker's next turn, so that
-    /// renewals share network frames and wake-ups on all replicas.
+    /// Queues a lease renewal. If possible it is deferred to the worker's next input or tick, so
+    /// that renewals share network frames and wake-ups on all replicas.
     pub(super) fn renew_lease(&self, group: RegionId) {
         let event = RaftEvent::RenewLease { group };
         match self.can_defer_renewals {

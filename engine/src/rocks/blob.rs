@@ -20,7 +20,7 @@ use super::RocksShared;
 use super::sst::{self, damaged, take_varint};
 use crate::{Cf, EngineError};
 
-/// The families that have blob files.
+/// The column families that have blob files.
 pub(super) const FAMILIES: [Cf; 2] = [Cf::Data, Cf::Value];
 /// Values of at least this many bytes are stored in blob files.
 pub(super) const MIN_BLOB_BYTES: u64 = 1 << 10;

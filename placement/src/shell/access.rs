@@ -21,7 +21,8 @@ use super::context::ServiceContext;
 use crate::core::driver::LeaderRequest;
 use crate::core::driver::requests::audit::{AdminAction, AuditEntry};
 
-/// Maximum time that a role change waits for the stores and the other members to confirm it.
+/// Maximum time that a role change waits for the stores and the other placement members to confirm
+/// it.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which another member is polled for the revision of its role bindings.
 const MEMBER_POLL: Duration = Duration::from_millis(20);
@@ -45,7 +46,7 @@ impl Access for AccessService {
         // process is cut off.
         if !self.0.security.requires_tls() && !request.get_ref().grant.is_empty() {
             let message =
-                "roles are bound to certificates: switch TLS on first, up to tls.mode=require";
+                "granting roles needs tls.mode=require to identify callers; switch TLS on first";
             return Err(Status::failed_precondition(message));
         }
         self.check_first_grant(&request)?;
@@ -72,7 +73,7 @@ impl AccessService {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "that would lock {principal} out; grant admin to that name too"
+            "this first grant would lock {principal} out; grant admin to that name too"
         )))
     }
 }

@@ -1,4 +1,5 @@
-//! The registry of the stores' heartbeat streams, used to push orders between reports.
+//! The registry of the stores' heartbeat streams, used to push orders (operator steps) to a store
+//! without waiting for its next heartbeat.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use tonic::Status;
 /// The bounded sender of a stream's responses.
 pub(crate) type OrderSender = mpsc::Sender<Result<wire::StoreOrders, Status>>;
 
-/// Keeps one stream per store: the one with the highest number, regardless of registration order.
+/// Keeps one stream per store: the one with the highest stream id (`number`), regardless of
+/// registration order.
 #[derive(Default)]
 pub(crate) struct Streams(Mutex<BTreeMap<StoreId, (u64, OrderSender)>>);
 

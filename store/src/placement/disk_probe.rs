@@ -1,9 +1,10 @@
 //! Measures the fsync latency of the data disk, and reports it to placement, which moves leaders
 //! away from a store that is much slower than its peers.
 //!
-//! A thread overwrites and fsyncs one block of a file at a fixed rate. Unlike the latency of log
-//! writes, the result does not depend on the size of a store's batches, and exists on an idle store
-//! too. A failed probe yields no measurement; only a failed write of the log stops the store.
+//! A thread overwrites and fsyncs one block of a file at a fixed rate. Unlike the latency of Raft
+//! log writes, the result does not depend on the size of a store's batches, and exists on an idle
+//! store too. A failed probe yields no measurement; only a failed write of the Raft log stops the
+//! store.
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _, Write as _};

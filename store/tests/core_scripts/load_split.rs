@@ -1,5 +1,5 @@
-//! Tests of splits by load: the agent samples real requests, and picks split keys that divide them
-//! evenly.
+//! Tests of splits by load: the store's background state machine (`Agent`) samples real requests,
+//! and picks split keys that divide them evenly.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;

@@ -53,7 +53,7 @@ fn rollback_and_commit_at_the_same_timestamp_are_both_kept() {
         let error = world.commit(20, "k", 40).unwrap_err();
         assert!(
             matches!(error, MvccError::TxnLockNotFound { .. }),
-            "the commit belongs to another transaction: {error}"
+            "expected TxnLockNotFound, as the commit record is another transaction's; got {error}"
         );
     }
 }
@@ -134,7 +134,7 @@ fn own_rollback_record_is_not_mistaken_for_a_commit() {
         assert!(world.prewrite_at(&late, 40).is_err());
     }
     assert!(world.commit(10, "k", 40).is_err());
-    assert_eq!(world.rollback(10, "k"), Ok(()), "a repeated rollback succeeds");
+    assert_eq!(world.rollback(10, "k"), Ok(()), "a repeated rollback must succeed");
 }
 
 /// Guards against TiKV bug #9884: the client would have considered the transaction committed.
@@ -154,7 +154,7 @@ fn retry_after_fallback_stays_2pc() {
     assert!(["k", "l", "m"].iter().all(|name| world.lock(name).unwrap().async_commit.is_none()));
     let one_phase = txn.one_phase();
     assert_eq!(world.prewrite_at(&one_phase, 20), Ok(PrewriteOutcome::TwoPhase));
-    assert!(world.lock("k").is_some(), "the retry did not use 1PC either");
+    assert!(world.lock("k").is_some(), "the retry must not use 1PC either");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_repeated_commit_succeeds_and_a_late_rollback_does_not() {
     world.write(10, "k", &long_value('x'), 20);
     let before = world.record_counts();
     assert_eq!(world.commit(10, "k", 20), Ok(20));
-    assert_eq!(world.commit(10, "k", 25), Ok(20), "the first commit timestamp stands");
+    assert_eq!(world.commit(10, "k", 25), Ok(20), "a retry must return the first commit_ts");
     let refused = Err(MvccError::Committed { start_ts: ts(10), commit_ts: ts(20) });
     assert_eq!(world.rollback(10, "k"), refused);
     assert_eq!(world.record_counts(), before);

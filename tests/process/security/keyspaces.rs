@@ -111,7 +111,7 @@ impl App {
 
 #[track_caller]
 fn assert_fails<T, E: Debug>(result: Result<T, E>, expected: &str) {
-    let error = format!("{:?}", result.err().expect("it fails"));
+    let error = format!("{:?}", result.err().expect("the call should have failed"));
     assert!(error.contains(expected), "{error}");
 }
 

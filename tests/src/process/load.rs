@@ -2,10 +2,10 @@
 //!
 //! Keys start with one of twelve one-letter prefixes ([`key_prefixes`]), each in its own region
 //! after [`Cluster::split_and_spread_leaders`](super::Cluster::split_and_spread_leaders). For each
-//! prefix, the demos' load generator writes new keys sequentially, so gaps between acknowledgements
-//! measure the region's unavailability. Other tasks contend on two keys per prefix with puts of
-//! unique values, deletes, and leader and follower reads. Their operations form the history for the
-//! linearizability check.
+//! prefix, the CLI's load generator (`CheckedLoad`) writes new keys sequentially, so gaps between
+//! acknowledgements measure the region's unavailability. Other tasks contend on two keys per prefix
+//! with puts of unique values, deletes, and leader and follower reads. Their operations form the
+//! history for the linearizability check.
 //!
 //! Every task pauses briefly after each operation, which bounds the rate and the history's size.
 
@@ -139,12 +139,12 @@ impl TestLoad {
     pub async fn stop(mut self) -> LoadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
         while let Some(result) = self.tasks.join_next().await {
-            result.unwrap_or_else(|error| panic!("a client of the load: {error}"));
+            result.unwrap_or_else(|error| panic!("a workload task failed: {error}"));
         }
         let duration = self.elapsed();
         let timeline = self.writers.with_timeline(Clone::clone);
         let tally = self.writers.stop(Instant::now() + READ_BACK_TIMEOUT).await;
-        let tally = tally.unwrap_or_else(|error| panic!("reading back: {error}"));
+        let tally = tally.unwrap_or_else(|error| panic!("cannot read the keys back: {error}"));
         LoadReport { history: self.shared.recorder.history(), tally, timeline, duration }
     }
 }
@@ -200,7 +200,7 @@ async fn contend(shared: Arc<TestLoadShared>, client: Client, number: u64) {
     }
 }
 
-/// Awaits an operation, and panics if it outlives its deadline.
+/// Awaits an operation, and panics if it takes longer than `HANG_TIMEOUT`.
 async fn assert_completes<T>(
     what: &str,
     key: &Bytes,

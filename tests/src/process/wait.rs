@@ -15,7 +15,7 @@ pub fn until<T>(what: &str, timeout: Duration, mut check: impl FnMut() -> Result
         match check() {
             Ok(found) => return found,
             Err(last) if Instant::now() >= deadline => {
-                panic!("{what}: not within {timeout:?}; last seen: {last}")
+                panic!("timed out after {timeout:?} waiting for: {what}; last seen: {last}")
             }
             Err(_) => std::thread::sleep(POLL),
         }
@@ -40,7 +40,7 @@ where
         match seen {
             Ok(found) => return found,
             Err(last) if Instant::now() >= deadline => {
-                panic!("{what}: not within {timeout:?}; last seen: {last}")
+                panic!("timed out after {timeout:?} waiting for: {what}; last seen: {last}")
             }
             Err(_) => tokio::time::sleep(POLL).await,
         }

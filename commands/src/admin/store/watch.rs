@@ -22,7 +22,7 @@ const MAX_REGIONS: usize = 1_000_000;
 /// If no replica moves for this long, the reason is fetched from placement.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Watches until the store has left.
+/// Shows progress until the store has left the cluster.
 ///
 /// # Errors
 /// Placement stops responding, or the removal is cancelled.
@@ -104,7 +104,7 @@ impl RemovalWatcher {
     }
 
     /// Describes the longest-waiting operator. If none waits and the removal has stalled, describes
-    /// the last decision about a region that has no operator.
+    /// the last scheduling decision about a region that has no operator.
     async fn describe_wait(
         &self,
         placement: &PlacementClient,

@@ -1,18 +1,18 @@
 //! Detects stores whose fsyncs are much slower than their peers', and their recovery.
 //!
-//! Every store reports the results of its disk probe once a second; their mean is a *sample*. The
-//! *baseline* is the latency that a majority of the stores has stayed within for the last few
-//! seconds. A sample is an *outlier* if it is far above the baseline, so there is none while half
-//! of the stores or more are slow. A sample is judged only after a delay, when the other stores
-//! have reported the same period: a stall that all of them share then yields no outlier, not even
-//! at its start or end.
+//! Every store reports the results of its disk probe (periodic test fsyncs) once a second; their
+//! mean latency is a *sample*. The *baseline* is the latency that a majority of the stores has
+//! stayed within for the last few seconds. A sample is an *outlier* if it is far above the
+//! baseline, so there is none while half of the stores or more are slow. A sample is judged only
+//! after a delay, when the other stores have reported the same period: a stall that all of them
+//! share then yields no outlier, not even at its start or end.
 //!
 //! A store counts as slow once the scores of its recent outliers add up to a threshold, and
 //! recovers after a longer run of good samples. A disk that hangs completes no fsync and yields no
-//! outlier: elections and the `disk-stalled` condition handle that. `docs/adr/0065-slow-stores.md`
-//! gives the reasons.
+//! outlier: elections and the `disk-stalled` status condition handle that.
+//! `docs/adr/0065-slow-stores.md` gives the reasons.
 //!
-//! Only the list of slow stores is replicated. A new leader starts all counts from zero.
+//! Only the list of slow stores is replicated. A new placement leader starts all counts from zero.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -88,7 +88,7 @@ struct Sample {
 }
 
 impl SlowStoreDetector {
-    /// Creates the detector for a new leader, from the replicated list.
+    /// Creates the detector for a new placement leader, from the replicated list of slow stores.
     pub fn new(slow: SlowStores) -> Self {
         Self { slow, histories: BTreeMap::new(), evaluated_until: Instant::default() }
     }

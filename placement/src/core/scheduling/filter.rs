@@ -328,7 +328,8 @@ pub fn select_target_for(
 /// increases the region's total isolation, so the moves terminate. Returns `None` if no store is
 /// better, or if the better store is temporarily busy.
 ///
-/// This is cheap for a region whose isolation is already optimal: checkers call it for all regions.
+/// This is cheap for a region whose isolation is already optimal, which matters because checkers
+/// call it for all regions.
 pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(StoreId, StoreId)> {
     let role = RuleRole::Voters;
     let mut best: Option<(Isolation, StoreId, StoreId)> = None;

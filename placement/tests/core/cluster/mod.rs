@@ -128,11 +128,12 @@ pub struct Cluster {
     pub term: u64,
     pub regions: BTreeMap<RegionId, ModelRegion>,
     pub stores: BTreeMap<u64, ModelStore>,
-    /// Descriptions of the executed orders.
+    /// Descriptions of the orders (operator steps) that the stores have executed.
     pub executed: Vec<String>,
     /// If false, placement's proposals fail.
     pub replicates: bool,
-    /// If false, plans are replicated without their routes, as older versions do.
+    /// If false, `SaveRegions` commands are dropped, so operators are replicated without their
+    /// regions' metadata, as in older versions.
     pub saves_routes: bool,
     /// Each order arrives twice.
     pub duplicates_orders: bool,
@@ -197,8 +198,8 @@ impl Cluster {
         cluster
     }
 
-    /// Fails over to a new placement leader with the replicated state. The timestamp ceiling is
-    /// above the time of every former leader.
+    /// Fails over to a new placement leader with the replicated state. The persisted upper bound of
+    /// the timestamp oracle is first raised above the time of every former leader.
     pub fn failover(&mut self) {
         let ceiling_ms = self.leader.time_ms(self.now) + CEILING_AHEAD_MS + 1;
         self.machine.apply(Command::ExtendTime { ceiling_ms });
@@ -227,7 +228,7 @@ impl Cluster {
             }
             self.tick();
         }
-        panic!("{step} was not done: {:?}", self.executed);
+        panic!("timed out waiting for step {step}; executed: {:?}", self.executed);
     }
 
     /// Advances by 100 ms.
@@ -375,7 +376,8 @@ impl Cluster {
         stores
     }
 
-    /// Asserts that every region, including the sentinel region, has its voters on these stores.
+    /// Asserts that every region, including the empty last one (the sentinel), has its voters on
+    /// these stores.
     #[track_caller]
     pub fn assert_all_on<const N: usize>(&self, stores: [u64; N]) {
         for region in self.regions.keys() {

@@ -87,7 +87,8 @@ impl<T> ApplyBatch<T> {
 }
 
 impl AppliedSplit {
-    /// Publishes the split after its batch is written, and returns the new groups to host.
+    /// Updates the in-memory `RegionDirectory` after the split's batch is written, and returns the
+    /// children's Raft groups for the caller to create.
     pub(super) fn publish(
         self,
         slot: &AppliedRegion,
@@ -112,7 +113,7 @@ impl AppliedSplit {
 /// parent's plus the number of children.
 fn split_region(region: &Region, split: Split) -> Result<(Region, Vec<Region>), &'static str> {
     if split.children.is_empty() {
-        return Err("it names no new region");
+        return Err("no new region is specified");
     }
     let version = region.epoch.version + split.children.len() as u64;
     let epoch = Epoch { version, ..region.epoch };
@@ -127,7 +128,7 @@ fn split_region(region: &Region, split: Split) -> Result<(Region, Vec<Region>), 
             return Err("a split key is outside the region or out of order");
         }
         if child.peer_ids.len() != region.peers.len() || child.peer_ids.contains(&0) {
-            return Err("a new region needs one peer id for each replica");
+            return Err("a new region has a zero peer id, or not one peer id for each replica");
         }
         let peer = |(old, id): (&Peer, u64)| Peer { id: PeerId(id), ..*old };
         let peers = region.peers.iter().zip(child.peer_ids).map(peer).collect();

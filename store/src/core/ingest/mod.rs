@@ -1,11 +1,13 @@
 //! Ingests sorted records into a region as SST files, so that each replica writes them only once
 //! (`docs/adr/0053-restore-by-ingestion.md`).
 //!
-//! 1. **Every** replica stages the records at one epoch of the region: [`IngestWriter`].
+//! 1. **Every** replica *stages* the records (writes them to SST files) at one region epoch:
+//!    [`IngestWriter`].
 //! 2. The leader proposes a command that names the files. It is valid only at that epoch and raises
-//!    the version, so it is applied at most once, and only by replicas that have the files.
-//! 3. Applying it writes a marker with the applied index. The files are then ingested and the
-//!    marker is deleted. A store that finds the marker at startup resumes the ingestion.
+//!    the epoch's version, so it is applied at most once, and only by replicas that have the files.
+//! 3. Applying it writes a marker key atomically with the applied index. The files are then
+//!    ingested and the marker is deleted. A store that finds the marker at startup resumes the
+//!    ingestion.
 //!
 //! [`remove_stale_files`] removes files that were staged for an earlier epoch.
 
@@ -49,8 +51,9 @@ pub(super) fn mark(batch: &mut WriteBatch, files: &IngestFiles) {
     batch.put(Cf::Meta, MARKER_KEY, files.encode_to_vec());
 }
 
-/// Ingests the marked files, if any. Idempotent. Returns true if they overlapped corrupt data, in
-/// which case their replica is marked as quarantined.
+/// Ingests the files that the marker lists, if any. Idempotent. Returns true if they overlapped
+/// corrupt data, in which case their replica is quarantined: it serves nothing until a snapshot
+/// replaces it.
 pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
     let what = "the files of a restore";
     let Some(mark) = engine.get(Cf::Meta, MARKER_KEY)? else { return Ok(false) };
@@ -97,7 +100,7 @@ pub fn remove_stale_files(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, Eng
 }
 
 /// Returns a command that invalidates the files staged on all replicas of `region`, by raising its
-/// version. Returns `None` unless this store leads the region.
+/// epoch version. Returns `None` unless this store leads the region.
 pub fn abort_command(directory: &RegionDirectory, region: RegionId, time_ms: u64) -> Option<Bytes> {
     let region = directory.get(region).filter(|local| local.view().is_leader())?.region()?;
     // No merge is involved: `RefuseMerge` is used because it raises the version.

@@ -1,5 +1,5 @@
-//! A region's recent history of raw writes: applied [`operations`], for deduplication, and the
-//! change [`feed`], for watchers (`docs/adr/0046`).
+//! The *journal*, a region's recent history of raw writes: applied [`operations`], for
+//! deduplication, and the change [`feed`], for watchers (`docs/adr/0046`).
 //!
 //! Both are replicated state, identical on all replicas at each index. A small part is stored with
 //! the applied index. The rest is stored in [`Cf::Journal`] under the region's start key, so that

@@ -1,5 +1,6 @@
-//! Shares a region's clock and journal progress with other threads. The applier publishes them
-//! after the corresponding writes are in the engine and before it sends any response.
+//! Shares a region's clock (the time of its last applied command) and the state of its journal
+//! (deduplication records and change feed) with other threads. The applier publishes them after the
+//! corresponding writes are in the engine and before it sends any response.
 
 use std::sync::atomic::{
     AtomicBool, AtomicU64,

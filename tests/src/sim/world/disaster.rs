@@ -1,5 +1,5 @@
-//! Unsafe recovery: during the fault phase, at least half the stores are permanently lost. The
-//! cluster is recovered as by `quorate recover`, while survivors crash.
+//! Unsafe recovery: at the end of the fault injection phase, at least half the stores are
+//! permanently lost. The cluster is recovered as by `quorate recover`, while survivors crash.
 //!
 //! It must then converge as in any run: regions cover the key space, have all voters and equal
 //! replicas, and no replaced region remains. If for every region some survivor's log held all
@@ -30,7 +30,7 @@ pub struct DisasterOutcome {
     pub holes: u64,
     /// Survivors with a merge in progress.
     pub merging: u64,
-    /// Stores that crashed while executing their recovery order.
+    /// Stores that crashed while executing their part of the recovery plan.
     pub crashes: u64,
     /// Whether an applied entry was missing from all survivors.
     pub lossy: bool,
@@ -73,7 +73,7 @@ impl World {
             return self
                 .cx
                 .checks
-                .fail(|| format!("the recovery does not end: {remaining_problem}"));
+                .fail(|| format!("the recovery did not finish: {remaining_problem}"));
         }
         self.converge();
         self.read_all_keys();
@@ -95,7 +95,7 @@ impl World {
         for order in &plan.orders {
             // Execute each order twice, like an administrator who repeats the command.
             for may_crash in [true, false] {
-                self.wait_or_fail(5_000 * MS, "all stores", |it| {
+                self.wait_or_fail(5_000 * MS, "all processes to be up", |it| {
                     it.processes.values().all(|it| it.up.is_some())
                 });
                 let surveys = self.surveys().ok_or("a store is down")?;
@@ -133,7 +133,8 @@ impl World {
         self.store_nodes().into_iter().map(survey_of).collect()
     }
 
-    /// Retires the regions that the plan replaces, and records whether any of them loses entries.
+    /// Tells the invariant checker which regions the plan replaces, and records whether any of them
+    /// loses entries.
     fn record_plan(&mut self, plan: &RecoveryPlan, surveys: &[StoreSurvey]) {
         let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
         let is_replaced =
@@ -177,7 +178,7 @@ impl World {
                 Err(error) => host.cx.checks.fail(|| format!("{node} rejected its order: {error}")),
             }
         });
-        executed.expect("orders go to stores");
+        executed.expect("a recovery order should target a running store");
         if fails_after.is_some() {
             self.recovered.crashes += 1;
             self.kill(node, 10 * MS);

@@ -7,7 +7,8 @@ use crate::sim::event_queue::MS;
 use crate::sim::messages::ClientOp;
 use crate::sim::random::Span;
 
-/// The duration of a disk fault: from less than an election to long enough to count as a stall.
+/// The duration of a disk fault: from less than an election timeout to long enough to count as a
+/// stall.
 const FAULT_DURATION: Span = (500 * MS, 9_000 * MS);
 const THROTTLE_DURATION: u64 = 6_000 * MS;
 /// The time for a process to detect a full disk and announce it in its heartbeats.
@@ -132,7 +133,7 @@ impl World {
         self.run_for(DETECTION_TIME);
         let is_unchanged = self.cx.checks.region_of(&key).is_some_and(|current| current == region);
         if is_unchanged && World::is_idle(self) {
-            self.cx.checks.fail(|| format!("{} accepted a put while {node} is full", region.id));
+            self.cx.checks.fail(|| format!("{} accepted a put with {node}'s disk full", region.id));
         }
         let written = self.clients[0].written + u64::from(!World::is_idle(self));
         self.fill_disk(node, 0);

@@ -1,4 +1,5 @@
-//! One step of the lifecycle state machine for one group.
+//! One step of the member lifecycle state machine (join as a learner, become a voter, leave) for
+//! one Raft group.
 
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
 
@@ -11,7 +12,8 @@ use super::safety::check_joint_change;
 use super::{MemberIntent, MemberRecord, MemberState, next};
 use crate::core::cluster::events::{PendingEvent, Severity};
 
-/// Updates the records from the reported group and returns the next action and the new events.
+/// Updates the members' lifecycle records from the group's reported state, and returns the next
+/// action and the new events.
 pub fn step(
     group: &Group,
     records: &[MemberRecord],
@@ -59,7 +61,7 @@ fn check(group: &Group, next: &ConfStep) {
         let remains_voter = group.voters().any(|member| member.node == *to);
         assert!(
             remains_voter,
-            "{}: leadership goes to {to:?}, which is not a remaining voter",
+            "{}: leader transfer target {to:?} is not a voter in the new configuration",
             group.id
         );
     }
@@ -76,7 +78,7 @@ fn check(group: &Group, next: &ConfStep) {
         ConfChange::AddLearner { node, peer } => {
             assert!(
                 group.member_on(*node).is_none(),
-                "{}: {node:?} gets a second replica",
+                "{}: cannot add a learner on {node:?}, which already has a replica",
                 group.id
             );
             let is_new = peer.0 != 0 && group.peer(*peer).is_none();
@@ -84,7 +86,7 @@ fn check(group: &Group, next: &ConfStep) {
         }
         ConfChange::LeaveJoint => {
             let is_demoted = group.leader_member().is_some_and(|it| it.role == Role::DemotingVoter);
-            assert!(!is_demoted, "{}: the leader is left without a vote", group.id);
+            assert!(!is_demoted, "{}: LeaveJoint would demote the leader", group.id);
         }
         ConfChange::RemoveLearner { peer } => {
             let is_learner =
@@ -257,8 +259,8 @@ impl LifecycleStep<'_> {
         true
     }
 
-    /// Makes a learner a standby learner. If that cancels the replacement of a voter, returns a
-    /// message suffix such as `, s2 stays`.
+    /// Puts a learner on standby: it keeps replicating until a voter is needed. If that cancels the
+    /// replacement of a voter, returns a message suffix such as `, s2 stays`.
     fn enter_standby(&self, record: &mut MemberRecord, why: &str) -> String {
         record.enter(MemberState::StandbyLearner, why, self.now_ms);
         // A learner that was inherited in a split, or is in the placement group, has no operator

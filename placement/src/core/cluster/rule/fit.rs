@@ -6,8 +6,8 @@
 //! never displaces another. Regions have few replicas, so the cost is negligible.
 //!
 //! Unfilled slots are what the region **lacks**. Unmatched voters are **misplaced** if a voter slot
-//! is unfilled, and **surplus** otherwise. Unmatched learners are **spare**: a standby learner or a
-//! joining replica is never surplus.
+//! is unfilled, and **surplus** otherwise. Unmatched learners are listed separately, because they
+//! may be joining or on standby for promotion.
 
 use std::collections::BTreeMap;
 

@@ -58,7 +58,8 @@ impl LeaderRequest for wire::JoinRequest {
     }
 }
 
-/// A request to check whether `cluster_version` may be raised. Lost stores are ignored.
+/// A request to check whether `cluster_version` may be raised. Ignores stores that are removed or
+/// dead, have lost their data, or have not reported for the down timeout.
 #[derive(Debug)]
 pub struct CheckUpgrade {
     /// The new version.
@@ -101,7 +102,8 @@ impl LeaderRequest for CheckUpgrade {
             return Ok(RequestStep::Response(()));
         }
         let message = format!(
-            "cluster_version stays {}: {}; upgrade those processes, or replace the dead ones",
+            "cannot raise cluster_version from {}: {}; upgrade those processes, or replace the \
+             dead ones",
             ctx.cluster_version(),
             obstacles.join(", ")
         );
