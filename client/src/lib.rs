@@ -32,7 +32,7 @@
 //! - [`RawKv`]: the same operations as a trait, which [`Fake`] implements for application tests;
 //! - [`Transaction`]: Percolator transactions with snapshot isolation (`txn`);
 //! - [`Operation`]: a write with a user-chosen idempotency key;
-//! - [`Watcher`]: the changes of raw keys ([`watch`]);
+//! - [`Watcher`]: a stream of changes to raw keys ([`watch`]);
 //! - [`change_feed`]: the commits of transactional keys, in timestamp order;
 //! - [`bulk`]: export and import, for backup and restore;
 //! - [`idempotency`]: the operation ids that make retried writes idempotent;

@@ -35,7 +35,8 @@ pub use region::{Epoch, InvalidRegion, KeyRange, Peer, Region, Role};
 pub use timestamp::Tso;
 
 /// The SDK's user agent. Placement returns exact region boundaries to it, because the SDK sends raw
-/// and transactional lookups on one connection and rounds boundaries itself.
+/// and transactional lookups on one connection and itself rounds boundaries up to valid
+/// memcomparable keys.
 pub const USER_AGENT: &str = "quorate-client";
 
 /// Returns true if the value of a `user-agent` header belongs to Quorate's own SDK.

@@ -1,4 +1,5 @@
-//! The gRPC service through which `quorate recover` lists a store's replicas and sends it orders.
+//! The gRPC service through which `quorate recover` lists a store's replicas and recovers regions
+//! that have lost their quorum.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,8 +23,9 @@ use crate::placement_time::PlacementTime;
 use crate::service::RequestToken;
 
 /// Serves the calls of an unsafe recovery. `survey` lists the replicas. `fence` makes the store
-/// ignore the lost stores, and any placement group whose ids are below `id_floor`. `recover`
-/// replaces replicas that have no quorum with new regions.
+/// ignore the lost stores, and any placement group that predates the recovery (its largest
+/// allocated id is below `id_floor`). `recover` replaces replicas that have no quorum with new
+/// regions.
 #[derive(Clone)]
 pub(crate) struct StoreRecoveryService {
     identity: StoreIdentity,
@@ -112,7 +114,10 @@ impl StoreRecovery for StoreRecoveryService {
         let FenceRequest { cluster_id, lost, id_floor } = request.into_inner();
         self.check_cluster(cluster_id)?;
         if lost.contains(&self.identity.store.0) {
-            return Err(Status::failed_precondition(format!("{} is alive", self.identity.store)));
+            return Err(Status::failed_precondition(format!(
+                "{} is alive, but the request lists it as lost",
+                self.identity.store
+            )));
         }
         self.blocking(move |this| {
             this.addresses.cluster.fence(&lost, id_floor).map_err(|error| this.stop(error))?;

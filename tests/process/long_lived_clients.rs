@@ -90,7 +90,7 @@ fn replace_initial_member(cluster: &mut Cluster, number: usize) {
 /// How long the clients work without placement: `QUORATE_ABSENCE_SECONDS`, or 2 s.
 fn outage_duration() -> Duration {
     let seconds = std::env::var("QUORATE_ABSENCE_SECONDS").ok();
-    let parse = |text: String| text.parse().expect("QUORATE_ABSENCE_SECONDS is a whole number");
+    let parse = |text: String| text.parse().expect("QUORATE_ABSENCE_SECONDS must be an integer");
     Duration::from_secs(seconds.map_or(2, parse))
 }
 
@@ -139,7 +139,8 @@ async fn long_lived_clients_survive_cluster_changes() {
         cluster.wait_healthy().await;
     }
     // Change all of placement's ports twice, so that no configured address remains valid. Initial
-    // members cannot move and are replaced; joined members move with their data directories.
+    // members cannot change address and are replaced; members that joined later restart on new
+    // ports.
     for number in 0..cluster.placements.len() {
         replace_initial_member(&mut cluster, number);
         clients
@@ -168,7 +169,7 @@ async fn long_lived_clients_survive_cluster_changes() {
     }
     cluster.stores[1].kill();
     for letter in key_prefixes() {
-        retried("others take over without placement", RECOVERY_TIMEOUT, || {
+        retried("leader failover without placement", RECOVERY_TIMEOUT, || {
             clients.sdk.put(vec![letter], "without placement")
         })
         .await;

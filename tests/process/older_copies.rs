@@ -43,7 +43,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
     cluster.placements[2].kill();
     let client = cluster.client().await;
     retried("a put", TIMEOUT, || client.put("key", "value")).await;
-    until("a setting", TIMEOUT, || {
+    until("a settings change succeeds", TIMEOUT, || {
         let output = run_cli(&cluster, "settings set merge.min_age_ms=7000000");
         if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
@@ -51,7 +51,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
     // Stop the witnesses too, so that no leader remains and detection relies on persisted state.
     for (processes, copy) in [&mut cluster.stores, &mut cluster.placements].into_iter().zip(&copies)
     {
-        let [stale, witness, _] = &mut processes[..] else { panic!("three processes") };
+        let [stale, witness, _] = &mut processes[..] else { panic!("expected 3 processes") };
         stale.kill();
         stop(witness);
         witness.start();
@@ -131,7 +131,7 @@ async fn placement_refuses_an_older_copy_before_it_votes_and_replaces_its_replic
     let log_offset = cluster.stores[1].log_text().len();
     cluster.stores[1].start();
     retried("a put", TIMEOUT, || client.put("key", "new")).await;
-    until("placement witnesses the new run", TIMEOUT, || {
+    until("placement records the store's restart", TIMEOUT, || {
         let log = cluster.stores[1].log_text().split_off(log_offset);
         if log.contains("placement recorded this store start") { Ok(()) } else { Err(log) }
     });

@@ -62,7 +62,7 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
         1,
         &["placement-1 cannot start", "in use by quorate (pid", "stop that process"],
     );
-    assert!(pids.iter().all(|pid| is_alive(*pid)), "the original cluster keeps running");
+    assert!(pids.iter().all(|pid| is_alive(*pid)), "the original cluster must keep running");
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
 
     // A directory moved while running can be stopped at its new path and started again.
@@ -79,7 +79,7 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     let memory = up.run(&["config", "get", "s1", "memory_mib"]).with_code(0).stdout;
     assert!(
         memory.contains("\t896\t"),
-        "the store gets the total minus placement's share: {memory}"
+        "the store must get the total memory minus placement's share: {memory}"
     );
 
     // Restart from another working directory, after all processes were killed.
@@ -158,7 +158,7 @@ fn invalid_settings_are_rejected_before_anything_starts() {
     let refused = up.up(&["--store-config", &file]);
     assert_one_line_error(&refused);
     refused.assert_fails(1, &["my stores.toml line 2", "did you mean `split.region_bytes`"]);
-    assert!(!up.data.join("cluster.toml").exists(), "no cluster was created");
+    assert!(!up.data.join("cluster.toml").exists(), "invalid settings must not create a cluster");
 }
 
 /// Returns the number of active placement members in a listing.
@@ -218,7 +218,7 @@ fn placement_grows_and_its_first_member_is_removed() {
     up.down().with_code(0);
     let last = up.up(&[]).with_code(0);
     assert!(last.stderr.contains("placement-1 has left"), "{}", last.stderr);
-    assert_eq!(up.pids().len(), 2, "two stores");
+    assert_eq!(up.pids().len(), 2, "expected only the two stores to run");
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     up.run(&["status"]).with_code(0);
     up.run(&["rolling-restart", "--wait", "60"]).with_code(0);

@@ -53,8 +53,8 @@ async fn client_finds_the_new_leader_soon_after_an_election() {
     let elected = Instant::now();
     cluster.set_leader(1, Some(2));
     let delay = writer.await.unwrap().unwrap() - elected;
-    assert!(delay < Duration::from_millis(100), "{delay:?} after the election");
-    assert_eq!(cluster.state().applied, 2, "rejected requests are not applied");
+    assert!(delay < Duration::from_millis(100), "write completed {delay:?} after the election");
+    assert_eq!(cluster.state().applied, 2, "rejected requests must not be applied");
 }
 
 #[tokio::test]
@@ -169,7 +169,7 @@ async fn request_is_retried_during_a_merge() {
     let leader = client.locate("a").await.unwrap().leader.store;
     cluster.inject(leader.0, (0..6).map(|_| merging()));
     client.put("a", "2").await.unwrap();
-    assert!(cluster.state().faults[&leader].is_empty(), "all scripted errors were consumed");
+    assert!(cluster.state().faults[&leader].is_empty(), "some injected errors were not consumed");
     cluster.state().merge("m");
     client.put("b", "3").await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), Some(Bytes::from("2")));
@@ -291,11 +291,11 @@ async fn writes_fail_over_after_the_leader_is_killed() {
     let elected = Instant::now();
     cluster.set_leader(1, Some(3));
     let delay = writer.await.unwrap() - elected;
-    assert!(delay < Duration::from_millis(100), "{delay:?} after the election");
+    assert!(delay < Duration::from_millis(100), "write completed {delay:?} after the election");
     let values = client.batch_get(vec![Bytes::from("k")]).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("1")));
     let value = client.get_with("k", ReadOptions::follower()).await.unwrap();
-    assert_eq!(value, Some(Bytes::from("1")), "with one replica down, another responds");
+    assert_eq!(value, Some(Bytes::from("1")), "with one replica down, another must respond");
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! Connections to the other processes: one for each process and plane, opened when first needed.
+//! Connections to the other processes: one for each process and plane, opened when first needed. A
+//! plane is a class of traffic: control messages, log entries or snapshots.
 
 use std::collections::HashMap;
 use std::sync::Arc;

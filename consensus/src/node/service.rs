@@ -34,7 +34,7 @@ pub struct PeerService<T> {
 /// Validates the handshake and returns the caller's node id.
 pub(super) fn check_hello(identity: &NodeIdentity, hello: Option<Hello>) -> Result<NodeId, Status> {
     let hello =
-        hello.ok_or_else(|| Status::invalid_argument("the first frame must contain a hello"))?;
+        hello.ok_or_else(|| Status::invalid_argument("the first frame has no Hello handshake"))?;
     if hello.protocol > PROTOCOL {
         return Err(Status::failed_precondition(format!(
             "peer protocol {} is newer than ours, {PROTOCOL}; upgrade this process first",
@@ -43,7 +43,8 @@ pub(super) fn check_hello(identity: &NodeIdentity, hello: Option<Hello>) -> Resu
     }
     if hello.cluster_id != identity.cluster_id {
         return Err(Status::failed_precondition(format!(
-            "this process belongs to cluster {}, the caller to cluster {}; check its data directory and addresses",
+            "this process belongs to cluster {}, the caller to cluster {}; check the caller's \
+             data directory and addresses",
             identity.cluster_id, hello.cluster_id
         )));
     }
@@ -64,7 +65,8 @@ pub(super) fn check_hello(identity: &NodeIdentity, hello: Option<Hello>) -> Resu
     Ok(NodeId(hello.from_node))
 }
 
-/// Marks the connection as a peer's, so that it does not count against the client limit.
+/// Marks the connection as a peer's, so that it does not count against the limit on client
+/// connections.
 fn mark_peer_connection(caller: Option<Caller>) {
     if let Some(caller) = caller {
         caller.mark_as_peer();

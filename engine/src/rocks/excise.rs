@@ -1,9 +1,9 @@
 //! Removes damage from SST files while the database stays open. See `docs/adr/0054`.
 //!
 //! To *excise* a damaged range is to delete its keys and overwrite its blocks with empty ones
-//! (*blank* them). The range is always durably deleted, or recorded as lost, before its blocks are
-//! blanked. Otherwise the older versions that they shadowed would reappear, and at an unpredictable
-//! time if a block is still cached.
+//! (*blank* them). The range is always durably deleted, or recorded as *lost* (so that reads of it
+//! fail), before its blocks are blanked. Otherwise the older versions that they shadowed would
+//! reappear, and at an unpredictable time if a block is still cached.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -170,7 +170,8 @@ fn empty_blocks(
 ) -> Result<(), EngineError> {
     let blanked =
         SstFile::open(&file.path, file.size).and_then(|sst| sst.empty_blocks(&file.path, blocks));
-    // A staged file can be a hard link to this one, so its checksum must be verified again.
+    // A file staged for ingestion can be a hard link to this one, so its checksum must be verified
+    // again.
     shared.verified().lock().clear();
     match blanked {
         Ok(()) => Ok(()),

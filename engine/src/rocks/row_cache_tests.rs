@@ -1,4 +1,4 @@
-//! Tests that the cache always agrees with the engine.
+//! Tests that the row cache always agrees with the engine.
 #![allow(clippy::unwrap_used)]
 
 use std::ops::ControlFlow;
@@ -112,9 +112,9 @@ fn a_small_raw_value_is_cached_until_any_kind_of_write_changes_it() {
         let cache = RowCache::new(1 << 24);
         let get = |stored: Bytes| cache.get(cf, &key, || Ok(Some(stored))).ok().flatten();
         get(vec![0; MIN_BLOB_BYTES as usize].into());
-        assert_eq!(get("old".into()), Some("old".into()), "a blob is not cached");
+        assert_eq!(get("old".into()), Some("old".into()), "a blob must not be cached");
         assert_eq!(get("not read".into()), Some("old".into()));
-        assert_eq!(cache.get_newest(&key, || Ok(None)).ok(), Some(None), "families are separate");
+        assert_eq!(cache.get_newest(&key, || Ok(None)).ok(), Some(None), "hit in the wrong CF");
         assert_eq!(cache.write(&[op], || Ok::<_, ()>(())), Ok(()));
         assert_eq!(get("new".into()), Some("new".into()));
     }

@@ -15,7 +15,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::support::{TestState, region, report, seconds, status_led_by};
 
-/// A time at which a column of every period starts.
+/// A time that is aligned to the column width of every `HeatPeriod`.
 const START_MS: u64 = 86_400_000;
 
 fn writes(region: u64, written_keys: u64) -> (RegionId, KeyTraffic) {
@@ -36,7 +36,7 @@ fn numbered_boundaries(count: u64) -> Vec<String> {
     (1..count).map(|number| format!("{number:05}")).collect()
 }
 
-/// A leader, and a member that fetches its samples.
+/// Models a placement leader that samples traffic, and a member that keeps the sample history.
 struct HeatFixture {
     now_ms: u64,
     tree: RegionTree,

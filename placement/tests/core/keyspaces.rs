@@ -94,7 +94,7 @@ fn a_removal_revokes_the_grants_within_the_keyspace_only() {
     assert_eq!(rules(machine), before);
     change(machine, "shop", 1, Removing);
     assert_eq!(rules(machine).bindings, kept);
-    assert!(rules(machine).revision > before.revision, "stores take only newer rules");
+    assert!(rules(machine).revision > before.revision, "stores ignore an unchanged revision");
 }
 
 #[test]

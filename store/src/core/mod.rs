@@ -1,6 +1,6 @@
 //! The store's deterministic logic: no threads, sockets, clocks or randomness.
 //!
-//! The production shell and the simulator run the same code.
+//! The production server and the simulator run the same code.
 //!
 //! # The layers of a request
 //!
@@ -30,7 +30,7 @@
 //! * [`journal`]: the deduplication table and the recorded changes of watched raw keys.
 //! * [`error`]: the region errors that make a client retry.
 //!
-//! # The life of a replica
+//! # Replica lifecycle
 //!
 //! * [`startup`]: loads regions at startup, and bootstraps the first ones.
 //! * [`snapshot`]: creates Raft snapshots and installs them crash-safely.
@@ -40,8 +40,8 @@
 //!
 //! # Background work
 //!
-//! * [`agent`]: schedules reports, placement's orders, splits, GC, the creation and removal of
-//!   replicas, and the leader drain at shutdown.
+//! * [`agent`]: schedules reports, operator steps from placement, splits, GC, the creation and
+//!   removal of replicas, and the leader drain at shutdown.
 //! * [`split`]: decides when and where to split a region, and builds the command.
 //! * [`peers`], [`merge`]: turn placement's membership and merge steps into proposals.
 //! * [`report`], [`follower_report`]: reports to placement about the regions that this store leads,

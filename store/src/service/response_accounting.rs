@@ -11,7 +11,7 @@ use crate::core::RegionError;
 use crate::core::request::{RequestFailure, RequestKind, RequestOutput, RequestResult, to_wire};
 use crate::metrics::RequestOutcome;
 
-/// Minimum size of a response that counts against the response memory, in bytes.
+/// Minimum size of a response that counts against `limits.answer_bytes`, in bytes.
 pub(super) const MIN_CHARGED_BYTES: usize = 16 << 10;
 
 /// Upper bound on the framing bytes of a message that holds a single response.
@@ -128,7 +128,7 @@ impl AsRef<[u8]> for HeldBytes {
     }
 }
 
-/// Returns about how much memory a response takes, but no more than a connection may hold.
+/// Returns about how much memory a response takes, capped at `MAX_READ_BYTES`.
 pub(super) fn memory_size(response: &RequestResult) -> usize {
     response.as_ref().map_or(0, |output| size(output) + row_overhead(output)).min(MAX_READ_BYTES)
 }

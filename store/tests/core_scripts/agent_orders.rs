@@ -1,4 +1,5 @@
-//! Tests that an order is executed only if the region still matches what placement planned for.
+//! Tests that a store executes an order (an operator step from placement) only if the region still
+//! matches what placement planned for.
 
 use quorate_consensus::multi_raft::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
@@ -137,7 +138,7 @@ fn a_region_that_waits_for_its_merge_is_not_split() {
     let split = Step::Split(SplitStep { region_id: 1, epoch, keys: vec!["b".into()] });
     assert!(
         script.order_result(split).starts_with("refused: r1 is"),
-        "the region serves no requests"
+        "a frozen merge source must refuse to split"
     );
 }
 
@@ -191,7 +192,7 @@ fn a_replica_is_moved_step_by_step() {
     ] {
         let effects = script.order(change(conf_ver, step.clone()));
         assert_eq!(describe(&effects), ["change r1"]);
-        assert_eq!(describe(&script.apply(effects)), ["report [1]"], "reported immediately");
+        assert_eq!(describe(&script.apply(effects)), ["report [1]"], "no immediate report");
         assert_eq!(script.order_result(change(conf_ver, step)), "", "a repeated order is ignored");
     }
     let region = script.world.region(1);
@@ -219,7 +220,7 @@ fn membership_rule_violations_are_reported_to_placement() {
     assert_eq!(
         script.order_result(change(1, joint(&[], &[11, 12]))),
         "r1 to 3",
-        "leadership is transferred first"
+        "leadership must be transferred before the leader is demoted"
     );
 
     // Rejections by Raft and unknown outcomes are reported too.

@@ -8,7 +8,8 @@ use quorate_store::core::mvcc::*;
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, long_value, ts};
 
-/// Runs GC to completion at the safe point `safe_ms`, and returns the number of pages.
+/// Runs GC to completion at the safe point `safe_ms`, and returns the number of pages (batches
+/// bounded by `limits`).
 fn run(world: &mut World, safe_ms: u64, limits: GcLimits) -> usize {
     let (mut next_cursor, mut pages) = (Some(GcCursor::default()), 0);
     world.safe_point = ts(safe_ms);
@@ -95,7 +96,7 @@ fn requests_below_the_safe_point_are_refused() {
         ),
         Err(TxnFailure::Txn(MvccError::TooOld { .. }))
     ));
-    assert!(world.prewrite(&Txn::put(50, "k", "late")).is_err(), "the rollback at 50 is kept");
+    assert!(world.prewrite(&Txn::put(50, "k", "late")).is_err(), "GC removed the rollback at 50");
     assert_eq!(world.prewrite(&Txn::put(51, "k", "new")), Ok(PrewriteOutcome::TwoPhase));
 }
 

@@ -22,7 +22,8 @@ const INITIAL_BALANCE: i64 = 100;
 /// The commit mode of each teller (a task that transfers money between accounts).
 const COMMIT_MODES: [CommitMode; 4] =
     [CommitMode::TwoPhases, CommitMode::AsyncCommit, CommitMode::OnePhase, CommitMode::Pessimistic];
-/// Number of transfers per teller, and of audits, required between two faults.
+/// Number of transfers per teller, and of audits (checks of the total), required between two
+/// faults.
 const MIN_PROGRESS: u64 = 5;
 /// Timeout for that progress. Abandoned locks live for 3 s, or 20 s if they are pessimistic.
 const TIMEOUT: Duration = Duration::from_secs(150);
@@ -181,18 +182,18 @@ async fn bank_total_is_constant_across_kills_and_splits() {
     }
     tasks.spawn(auditor(Arc::clone(&client), Arc::clone(&stats)));
 
-    stats.await_progress("the bank works").await;
+    stats.await_progress("transfers and audits progress").await;
     let placement = cluster.placement().await;
     for round in 0..2 {
         cluster.stores[round as usize].kill();
-        stats.await_progress("the bank works without a store").await;
+        stats.await_progress("transfers and audits progress with one store down").await;
         let boundaries = [2, 6, 10].map(|number| boundary(&account(number + round)));
         cluster.split(&placement, boundaries.to_vec()).await;
-        stats.await_progress("the bank works after splits").await;
+        stats.await_progress("transfers and audits progress after splits").await;
         cluster.stores[round as usize].start();
         cluster.wait_healthy().await;
     }
-    stats.await_progress("the bank works after all faults").await;
+    stats.await_progress("transfers and audits progress after all faults").await;
     stats.stopped.store(true, Ordering::Relaxed);
     while let Some(ended) = tasks.join_next().await {
         ended.unwrap();

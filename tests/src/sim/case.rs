@@ -1,6 +1,7 @@
-//! A simulation case: a seed, the settings drawn from it, and an optional mutant.
+//! A simulation case: a seed, the settings drawn from it, and an optional mutant (a deliberately
+//! injected bug).
 //!
-//! A case that found a bug is pinned in `tests/pinned/` with a description. The file stores the
+//! A case that found a bug is saved in `tests/pinned/` with a description. The file stores the
 //! settings, so changing how they are drawn does not change the case. Settings newer than the file
 //! default to off.
 
@@ -69,7 +70,8 @@ impl Case {
         self
     }
 
-    /// Makes stores report write pressure, so that leaders delay and reject writes.
+    /// Makes stores report that they are close to a write stall, so that leaders delay and reject
+    /// writes.
     #[must_use]
     pub fn with_write_pressure(mut self) -> Self {
         self.settings.write_pressure = true;
@@ -135,7 +137,7 @@ impl Case {
 
     /// Serializes the case as JSON, to be saved as a regression case.
     pub fn to_text(&self) -> String {
-        serde_json::to_string_pretty(self).expect("settings are plain numbers") + "\n"
+        serde_json::to_string_pretty(self).expect("a case must serialize to JSON") + "\n"
     }
 
     /// Sets the description and records the enabled mutant, if any, in `bug_mutant`.

@@ -137,7 +137,9 @@ impl BenchClient {
             Ok(Swap::Swapped) => Ok(()),
             Ok(Swap::Found(found)) => {
                 *known = found;
-                Err("another client writes these keys: choose others with --prefix".to_owned())
+                Err("compare-and-swap found an unexpected value; if another client writes these \
+                     keys, choose others with --prefix"
+                    .to_owned())
             }
             Err(error) => Err(error.to_string()),
         }

@@ -72,7 +72,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
 
     let mut outcome = DemoOutcome::default();
     outcome.add_measurement(format!(
-        "{leaving} moved {} and left in {}, longest gap of any region {}",
+        "{leaving} moved {} and left in {}, longest gap between writes to a region {}",
         output::plural(replicas, "replica"),
         output::format_duration(took),
         output::format_duration(gap)
@@ -87,7 +87,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
             outcome.add_measurement("a removal that could not finish was refused");
         }
         Err(other) => outcome.check(false, other.to_string()),
-        Ok(_) => outcome.check(false, "a removal that can never finish was accepted"),
+        Ok(_) => outcome.check(false, "a store removal was accepted with too few stores left"),
     }
     outcome.check_load(&tally, Faults::None);
     outcome.check_records(cluster.verify().await);

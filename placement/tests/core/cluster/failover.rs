@@ -109,7 +109,8 @@ fn a_joint_configuration_without_an_operator_is_completed() {
     cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert_eq!(cluster.executed[0], "r100 leave");
-    // The demoted voter has no lifecycle record and was replaced, so it is removed.
+    // The demoted voter was replaced and placement tracks no membership change for it, so it is
+    // removed.
     assert_eq!(cluster.learners(FIRST), [0; 0]);
     let context = cluster.decisions(FIRST);
     assert!(context.iter().any(|why| why.starts_with("joint-checker")), "{context:?}");
@@ -123,7 +124,7 @@ fn a_split_during_a_stalled_move_does_not_block_store_removal() {
     cluster.run_seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
     let id = split_off(&mut cluster);
-    // The learners of both regions become stale, and later make progress again.
+    // The learners of both regions are marked stale for lack of progress, and later catch up.
     cluster.run_seconds(120);
     for region in [FIRST, id] {
         let stale = format!("{region} s4 is stale");
@@ -184,7 +185,7 @@ fn stale_saved_routes_destroy_no_replica() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
     cluster.run_seconds(2);
-    // The saved route predates the learner.
+    // The region descriptor that placement persists predates the learner.
     let saved = cluster.leader.to_save(100);
     cluster.machine.apply(Command::SaveRegions(saved));
     cluster.stores.get_mut(&4).unwrap().stuck = true;
@@ -199,7 +200,8 @@ fn stale_saved_routes_destroy_no_replica() {
     assert!(cluster.stores[&4].destroyed.is_empty());
 }
 
-/// Fails over to a placement leader that has only the saved routes and gets no reports for a while.
+/// Fails over to a placement leader that has only the persisted region descriptors and gets no
+/// reports for a while.
 fn failover_in_silence(cluster: &mut Cluster) {
     cluster.replace_leader();
     for _ in 0..20 {
@@ -279,12 +281,12 @@ fn no_version_is_sent_until_all_stores_have_reported() {
         ModelStore { dead: true, runs_old_binary: true, ..ModelStore::default() };
     cluster.failover();
     assert_eq!(store_version(&cluster), None);
-    // A joining store has no replicas, so it does not block the version.
+    // A joining store has no replicas, so the version is sent without waiting for its report.
     cluster.machine.apply(Command::JoinStore(store_join_request(5)));
     cluster.stores.get_mut(&4).unwrap().dead = false;
     cluster.report_all(true);
     assert_eq!(store_version(&cluster), Some(0));
-    // A store that is down no longer blocks the version.
+    // Once a store is declared down, the version is sent without waiting for its report.
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.failover();
     cluster.run_seconds(59);

@@ -121,7 +121,8 @@ fn sole_voter_moves_despite_a_failover_at_every_step() {
     let mut cluster = cluster(4, 1);
     let from = sole_voter_store(&cluster);
     move_replica(&mut cluster, from, 4);
-    // Destroy orders are repeated once per term, so do not count them.
+    // Each new placement leader resends the order to destroy the removed replica, so do not count
+    // it.
     let steps = |cluster: &Cluster| {
         cluster.executed.iter().filter(|step| !step.contains("destroys")).count()
     };
@@ -156,7 +157,7 @@ fn sole_voter_moves_despite_alternating_leaders() {
         }
         cluster.tick();
     }
-    assert_moved(&cluster, from, 4, "back and forth");
+    assert_moved(&cluster, from, 4, "alternating leaders");
 }
 
 /// Either store dies as soon as the joint configuration takes effect. The move waits for it, and

@@ -1,4 +1,5 @@
-//! Lifecycle scenarios with faults.
+//! Tests of Raft membership changes under faults. A *record* is placement's persisted state of a
+//! member that is being added, promoted or removed.
 
 use quorate_placement::core::changes::lifecycle::{
     ConfChange, ConfStep, MemberIntent, MemberState,
@@ -46,7 +47,7 @@ fn a_learner_that_makes_no_progress_is_reported_as_stale() {
     world.run_seconds(4);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
     let stale = |event: &&String| event.starts_with("r7 s4 is stale, no progress for");
-    assert_eq!(world.events.iter().filter(stale).count(), 1, "recorded once");
+    assert_eq!(world.events.iter().filter(stale).count(), 1, "expected exactly one event");
 }
 
 #[test]
@@ -77,7 +78,7 @@ fn a_learner_falls_behind_and_is_checked_again_before_the_joint_change() {
     world.run_seconds(4);
     assert!(matches!(world.next, ConfStep::Change(ConfChange::EnterJoint { .. })));
     assert!(matches!(world.state(4), MemberState::Promoting { .. }));
-    // The order got lost, and meanwhile the learner is cut off.
+    // The `EnterJoint` request was lost, and meanwhile the learner becomes unreachable.
     world.replication_rates.insert(4, 0);
     world.member(4).silent_ms = 9_000;
     world.executes_orders = true;
@@ -95,7 +96,7 @@ fn a_join_that_times_out_is_fully_rolled_back() {
     world.run_seconds(world.limits.join_ms / 1_000);
     assert_eq!(world.state(4), MemberState::Removed);
     assert!(world.has_event("r7 s4 did not join in time, rolled back"));
-    // The entry was in the log all along, and is applied now.
+    // The `AddLearner` entry was in the log all along, and is applied now.
     let peer = world.record(4).peer;
     world.apply(ConfChange::AddLearner { node: NodeId(4), peer });
     world.executes_orders = true;
@@ -333,7 +334,8 @@ fn a_stale_configuration_is_ignored() {
     world.replication_rates.insert(4, 1);
     world.run_seconds(4);
     assert_eq!(world.state(4), MemberState::Syncing);
-    // A new placement leader has stale saved routes, or a report from a deposed region leader.
+    // A new placement leader has a stale persisted descriptor, or a report from a deposed
+    // region leader.
     let newest = std::mem::replace(&mut world.group, before);
     let records = world.records.clone();
     world.step_lifecycle();
@@ -353,7 +355,7 @@ fn absence_from_a_saved_route_is_not_a_removal() {
     let mut world = World::new(3, 5);
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     let learner = world.group.members.pop().unwrap();
-    // A new placement leader has only the saved route, which predates the learner.
+    // A new placement leader has only the persisted region descriptor, which predates the learner.
     world.group.leader = None;
     world.run_second();
     assert_eq!(world.state(4), MemberState::Syncing);
@@ -361,5 +363,5 @@ fn absence_from_a_saved_route_is_not_a_removal() {
     world.group.leader = Some(PeerId(10));
     world.run_second();
     assert_eq!(world.state(4), MemberState::Syncing);
-    assert!(world.changes.is_empty(), "no change has to be undone");
+    assert!(world.changes.is_empty(), "expected no configuration change");
 }

@@ -148,7 +148,7 @@ impl LocalRegion {
         let leader = self.view.leader()?;
         self.state.load().region()?.peer(leader).copied()
     }
-    /// Returns the safe point. Reads below it and transactions that started at or below it are
+    /// Returns the GC safe point. Reads below it and transactions that started at or below it are
     /// rejected, because their versions may have been collected. Check it after reading: it is
     /// raised before any version is deleted.
     pub fn safe_point(&self) -> Tso {
@@ -177,7 +177,8 @@ impl LocalRegion {
     pub(in crate::core) fn set_collected(&self, up_to: Tso) {
         self.collected_ts.store(up_to.0, Ordering::Relaxed);
     }
-    /// Returns the region's clock and journal progress.
+    /// Returns the region's raw KV state: its clock for TTLs, and the progress of its journal (the
+    /// recent writes kept for deduplication and watches).
     pub fn raw(&self) -> &RawRegionState {
         &self.raw
     }
@@ -185,8 +186,8 @@ impl LocalRegion {
     pub(in crate::core) fn feeds(&self) -> &FeedSubscribers {
         &self.feeds
     }
-    /// Returns the ranges that were changed outside MVCC. Check them after reading: a gap is added
-    /// before the data changes.
+    /// Returns the ranges that were changed outside MVCC, which leaves a gap in their version
+    /// history. Check them after reading: a gap is added before the data changes.
     pub(in crate::core) fn history_gaps(&self) -> Vec<HistoryGap> {
         self.history_gaps.lock().clone()
     }
@@ -214,7 +215,7 @@ impl LocalRegion {
             | ReplicaState::Tombstone => false,
         }
     }
-    /// Replaces the state. The caller must hold the write lock on the directory's index.
+    /// Replaces the state. The caller must hold the write lock on the `RegionDirectory` index.
     pub(super) fn set(&self, state: ReplicaState) {
         let is_allowed = match &**self.state.load() {
             ReplicaState::Tombstone => matches!(state, ReplicaState::Tombstone),

@@ -32,8 +32,8 @@ pub(crate) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
 /// by the end of the request's own keyspace prefix.
 ///
 /// The two differ if the keyspace id ends in `ff`: clients end keyspace `r 00 00 ff` at
-/// `r 00 01 00`, but its prefix ends at `r 00 01`. No keyspace has a key in between, but a grant on
-/// the prefix does not cover that gap, so the request would be denied.
+/// `r 00 01 00`, but its prefix ends at `r 00 01`. No keyspace has a key in between, but a role
+/// grant on the prefix does not cover that gap, so the request would be denied.
 pub(super) fn clamp_ranges(cmd: &mut RequestCmd) {
     let is_v2 = |api_version: Option<u32>| api_version == Some(API_V2);
     let raw = |context: Option<Context>| is_v2(context.map(|it| it.api_version));
@@ -160,8 +160,8 @@ fn encoded(key: &Bytes) -> Bytes {
     if key.is_empty() { Bytes::new() } else { memcomparable::encode(key).into() }
 }
 
-/// Encodes a range bound. Clients see the region's end rounded up, outside the region, so that
-/// value is mapped back to the real end.
+/// Encodes a range bound. Clients see the region's end rounded up to a valid memcomparable key,
+/// outside the region, so that value is mapped back to the real end.
 fn encode_bound(key: &Bytes, region: &KeyRange) -> Bytes {
     let encoded_key = encoded(key);
     if encoded_key == memcomparable::up(&region.end) { region.end.clone() } else { encoded_key }

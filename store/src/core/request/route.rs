@@ -21,7 +21,7 @@ use super::keyspace::API_V2;
 /// in their memcomparable form.
 ///
 /// If the tag does not match the request, the epoch is removed too. No region has version 0, so
-/// admission then fails with `epoch_not_match`.
+/// the epoch check then fails with `epoch_not_match`.
 pub(in crate::core) fn resolve(context: Context, is_memcomparable: bool) -> Context {
     let (region, tag) = RouteTag::detach(context.region_id);
     let fits = match tag {
@@ -32,7 +32,7 @@ pub(in crate::core) fn resolve(context: Context, is_memcomparable: bool) -> Cont
     Context { region_id: region.0, region_epoch: context.region_epoch.filter(|_| fits), ..context }
 }
 
-/// If the raw API V1 request `cmd` was routed with rounded boundaries, returns the number of the
+/// If the raw API V1 request `cmd` was routed with rounded boundaries, returns the id of the
 /// client's connection to placement. Placement must be notified of its wrong guess, because some
 /// clients take routes only from placement and not from region errors.
 pub fn connection_with_wrong_encoding(cmd: &RequestCmd) -> Option<u32> {

@@ -1,5 +1,5 @@
 //! Drives merges if placement's schedulers are off. Each poll inspects both regions on their
-//! leaders and orders one step.
+//! leaders and sends one operator step.
 //!
 //! This driver keeps placement's guarantees to the stores:
 //! - A source is frozen only after its last configuration is in placement's log.
@@ -120,7 +120,8 @@ impl World {
     fn is_saved(&self, region: &Region) -> bool {
         let members = self.processes.values().filter_map(|it| it.member());
         let saved = members.filter_map(|member| member.state.saved_regions().get(region.id));
-        // The first configuration removed no replica, so it need not be saved.
+        // The initial configuration (`conf_ver` 1) follows no replica removal, so it need not be
+        // persisted.
         saved.map(|info| info.region.epoch.conf_ver).max().unwrap_or(1) >= region.epoch.conf_ver
     }
 

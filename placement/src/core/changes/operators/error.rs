@@ -1,4 +1,4 @@
-//! The errors for operators that cannot start or be cancelled.
+//! Errors from starting or cancelling an operator (a scheduling task, as in PD).
 
 use quorate_proto::{NodeId, RegionId, StoreId};
 use thiserror::Error;
@@ -69,7 +69,7 @@ impl OperatorError {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum MergeError {
-    #[error("{0} cannot be merged into itself: name one of its neighbours")]
+    #[error("{0} cannot be merged into itself: specify an adjacent region as the target")]
     SameRegion(RegionId),
     #[error("{0} is the cluster's last region, which is never merged")]
     Sentinel(RegionId),
@@ -87,14 +87,15 @@ pub enum MergeError {
     Joint(RegionId),
     #[error("{region} is frozen for a merge into {target}")]
     Frozen { region: RegionId, target: RegionId },
-    #[error("{0} has no reporting leader; try again in a few seconds")]
+    #[error("no leader of {0} has reported to placement; try again in a few seconds")]
     NoLeader(RegionId),
     #[error("{region} is unhealthy: its replica on {store} {what}; retry once it is healthy")]
     Unhealthy { region: RegionId, store: StoreId, what: &'static str },
     #[error("{region} has {voters} voters, {wanted} required: retry once it has that many")]
     Voters { region: RegionId, voters: usize, wanted: usize },
     #[error(
-        "{source_region} is on {here}, {target} is on {there}: regions are merged only on the same stores"
+        "{source_region} is on {here}, {target} is on {there}: a merge requires both regions to \
+         have their replicas on the same stores"
     )]
     OtherStores { source_region: RegionId, here: String, target: RegionId, there: String },
     #[error("merging {source_region} into {target} would cross a placement rule boundary at {at}")]

@@ -1,5 +1,5 @@
-//! Handles reports of host problems (such as a full disk) from stores and members, and of disk
-//! latency from stores.
+//! Handles reports of host problems (such as a full disk) from stores and placement members, and of
+//! disk latency from stores.
 
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};

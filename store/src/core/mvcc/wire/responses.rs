@@ -203,7 +203,7 @@ fn pairs(
     match rows {
         Ok(rows) => (rows.into_iter().map(pair).collect(), None),
         Err(error) => {
-            // The Rust client ignores the response-level error and would see an empty range.
+            // TiKV's Rust client ignores the response-level error and would see an empty range.
             let error = key_error(error);
             (
                 vec![KvPair { error: Some(Box::new(error.clone())), ..KvPair::default() }],
@@ -312,7 +312,7 @@ pub fn heart_beat_response(result: Result<u64, MvccError>) -> TxnHeartBeatRespon
 }
 
 /// Builds the response to `CheckTxnStatus`. It must contain a lock if and only if `lock_ttl` is not
-/// 0, or the Rust client panics.
+/// 0, or TiKV's Rust client panics.
 pub fn check_txn_status_response(result: Result<TxnStatus, MvccError>) -> CheckTxnStatusResponse {
     let mut response = CheckTxnStatusResponse::default();
     let action = match result {
