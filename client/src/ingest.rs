@@ -22,8 +22,8 @@ const CHUNK_BYTES: usize = 128 * 1024;
 /// Timeout of each step of an upload. It exceeds the store's own timeouts.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Loads many keys at a fraction of the cost of ordinary writes. It pays off from a few MiB per
-/// region.
+/// Loads many keys at a fraction of the cost of ordinary writes. It is worthwhile if each region
+/// receives at least a few MiB.
 ///
 /// It requires the `admin` role, **all** replicas of each region to be available, and no watch on
 /// those regions. It is not isolated from transactions, so do not run any on these keys meanwhile.
@@ -44,7 +44,7 @@ struct RegionUpload {
 }
 
 impl Ingestion {
-    /// Creates an ingestion of raw keys with their expiry.
+    /// Creates an ingestion of raw keys. Each record may have an expiry time.
     pub fn raw(client: &Client) -> Self {
         Self { client: client.clone(), transactional: false, upload: None }
     }

@@ -36,9 +36,9 @@ impl Machine {
         *CURRENT
     }
 
-    /// Returns the memory in MiB that Quorate uses unless it is configured: a quarter of the
-    /// machine, which may be shared, and at most half of a control group's limit, which also has to
-    /// hold the page cache.
+    /// Returns the memory in MiB that Quorate uses unless it is configured: a quarter of physical
+    /// memory, because the machine may be shared, and at most half of a control group's limit,
+    /// which also has to hold the page cache.
     pub fn default_memory_mib(&self) -> u64 {
         (self.memory_mib / 4).min(self.cgroup_mib.unwrap_or(u64::MAX) / 2)
     }

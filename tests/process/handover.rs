@@ -13,7 +13,8 @@ use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried, running_load};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A time too short for an election: none can succeed within 600 ms of a leader's last message.
 const BEFORE_ELECTIONS: Duration = Duration::from_millis(500);
-/// The duration of a pause, longer than the leader lease and the vote promise.
+/// The duration of a pause, longer than the leader lease and than the time for which followers
+/// refuse to vote after hearing from their leader.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Retries a put until it is acknowledged. Safe because the key has no other writer.
@@ -45,20 +46,21 @@ async fn terminated_store_transfers_its_leaders_first() {
         cluster.stores[number].terminate();
         let status = cluster.stores[number].wait_for_exit(DRAIN_TIMEOUT);
         assert_eq!(status.code(), Some(0), "{}", cluster.stores[number].log_text());
-        println!("{id} with {} leaders ended after {:?}", led.len(), started_at.elapsed());
+        println!("{id} with {} leaders exited after {:?}", led.len(), started_at.elapsed());
         // Leaders were transferred, not re-elected: they move faster than an election could.
         let others: Vec<_> = (0..ids.len()).filter(|other| *other != number).collect();
         let leaders = |other: &usize| cluster.stores[*other].health().unwrap()["leaders"].as_u64();
         until("the others lead all regions", BEFORE_ELECTIONS, || {
             let led: Option<u64> = others.iter().map(leaders).sum();
-            // 12 prefixes and the sentinel region.
+            // One region for each of the 12 prefixes, plus the empty region at the end of the key
+            // space.
             if led == Some(13) { Ok(()) } else { Err(format!("{led:?}")) }
         });
         load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
         let to = load.elapsed();
         cluster.stores[number].start();
         cluster.wait_healthy().await;
-        println!("{id} was away from {from:?} to {to:?}");
+        println!("{id} was down from {from:?} to {to:?}");
     }
     load.stop().await.check(500);
 }
@@ -76,7 +78,7 @@ async fn paused_leader_serves_no_stale_read() {
         if probed == 2 {
             break;
         }
-        let letter = *led_by(&cluster, *id).await.first().expect("every store leads something");
+        let letter = *led_by(&cluster, *id).await.first().expect("the store leads no region");
         let key = format!("{}/probe", char::from(letter));
         put_until_acknowledged(&client, &key, "old").await;
         let route = client.locate(key.clone()).await.unwrap();

@@ -49,13 +49,13 @@ async fn a_hot_range_is_split_spread_and_merged_afterwards() {
     for seed in 0..4 {
         readers.spawn(read(client.clone(), seed));
     }
-    eventually("every store leads a part", TIMEOUT, || async {
+    eventually("every store leads a region of the hot range", TIMEOUT, || async {
         let parts = parts(&placement).await?;
         let stores: BTreeSet<_> = parts.iter().filter_map(|it| Some(it.leader?.store)).collect();
         if stores.len() == 3 { Ok(()) } else { Err(format!("{parts:?}")) }
     })
     .await;
-    eventually("the split is explained and counted", TIMEOUT, || async {
+    eventually("the split appears in events and metrics", TIMEOUT, || async {
         let events = run_cli(&cluster, "events -o plain").stdout;
         if !events.contains("was split by load into") {
             return Err(events);

@@ -14,7 +14,8 @@ pub(super) const SEGMENT_FORMAT: u32 = 1;
 /// The error of [`Segment::from_file`] for a damaged file.
 pub(super) const BAD_CHECKSUM: &str = "is damaged: its checksum does not match";
 
-/// The name of a segment. Restorable periods and retention are computed from names alone.
+/// The name of a segment. Names alone determine which points in time can be restored and which
+/// segments must be retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentName {
     pub(super) cluster_id: u64,
@@ -29,7 +30,7 @@ pub(super) struct SegmentName {
 }
 
 impl SegmentName {
-    /// Returns the position of a new log. No file has this name.
+    /// Returns the placeholder parent of a new log's first segment. No file has this name.
     pub(super) fn origin(cluster_id: u64, origin: Tso) -> Self {
         Self { cluster_id, sealed_ts: origin, parent: origin, origin, until_ts: origin }
     }
@@ -80,10 +81,10 @@ pub(super) struct Segment {
     /// The changes of each key are in order.
     #[prost(message, repeated, tag = "3")]
     pub(super) raw: Vec<LoggedChange>,
-    /// The timestamp after which the change feed resumes.
+    /// The timestamp after which the change feed (of transactional keys) resumes.
     #[prost(uint64, tag = "4")]
     pub(super) feed_position: u64,
-    /// The revision from which the watch resumes.
+    /// The revision from which the watch (of raw keys) resumes.
     #[prost(string, tag = "5")]
     pub(super) watch_revision: String,
     /// The keyspaces that have existed since the parent's `until_ts`.

@@ -89,7 +89,7 @@ impl ProcessDescription {
 #[serde(deny_unknown_fields)]
 pub struct ClusterDescription {
     format: u32,
-    /// Whether `down` removes the data.
+    /// Whether `quorate down` removes the data.
     pub(crate) ephemeral: bool,
     /// The initial replica count, which is also the number of stores needed to bootstrap.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,8 +1,8 @@
 //! The local peer of one Raft group: raft-rs's `RawNode`, plus what raft-rs leaves to its user.
 //!
 //! [`RaftGroup`] owns the leader lease, the ReadIndex queue, quiescence, staggered elections, the
-//! vote promise and log truncation. It never sends, writes or applies: [`RaftGroup::collect`]
-//! returns these as effects.
+//! vote promise (not to vote shortly after hearing from a leader) and log truncation. It never
+//! sends, writes or applies: [`RaftGroup::collect`] returns these as effects.
 //!
 //! This file has the group's state and the entry points for requests. The rest is divided by
 //! subject:
@@ -110,12 +110,12 @@ pub(crate) struct GroupContext<'a> {
     /// No votes or campaigns before this time. Before it restarted, the process may have promised a
     /// leader not to vote.
     pub(crate) no_votes_before: Instant,
-    /// A lower bound on placement's clock in milliseconds, or 0 if unknown.
+    /// A lower bound on the placement service's clock in milliseconds, or 0 if unknown.
     pub(crate) time_ms: u64,
     /// The quiescent groups of this process.
     pub(crate) quiescent: &'a Arc<QuiescentGroups>,
-    /// The promises that this process and the others exchange in liveness heartbeats, which renew
-    /// leader leases.
+    /// The promises not to vote that this process and the others exchange in liveness heartbeats,
+    /// which renew leader leases.
     pub(crate) support: &'a StoreSupport,
 }
 
@@ -144,7 +144,7 @@ pub(crate) struct RaftGroup<T> {
     /// The last known leader (kept while there is none), and the time of the last contact with it.
     last_leader: u64,
     leader_contact: Option<Instant>,
-    /// The base election timeout and the stagger between ranks (see `elections.rs`), in ticks.
+    /// The base election timeout and the step between the voters' staggered timeouts, in ticks.
     election_ticks: (usize, usize),
     /// This peer's election timeout, in ticks.
     election_timeout_ticks: usize,
@@ -186,7 +186,7 @@ pub(crate) struct RaftGroup<T> {
     no_quorum_ticks: u32,
     /// Whether replication progress is published in the view.
     is_progress_published: bool,
-    /// When this peer, as a learner, last probed the other members.
+    /// When this peer, as a learner, last probed the other members to find the leader.
     last_probe: Instant,
     /// The term and leader that were last published to the view.
     published_leader: (u64, u64),

@@ -1,10 +1,10 @@
 //! Linearizable reads by batched ReadIndex rounds.
 //!
-//! Every round has a unique context (term, incarnation, sequence): raft-rs ignores duplicate
-//! contexts, and reusing one in a retry caused stale reads in etcd (#20418). raft-rs silently drops
-//! a round if there is no leader or the leader has not committed an entry in its term, so a round
-//! that times out is followed by another. A late response still counts. Otherwise reads would never
-//! finish on a network whose round trip exceeds the timeout.
+//! Every round has a unique context (term, id of this process run, sequence number): raft-rs
+//! ignores duplicate contexts, and reusing one in a retry caused stale reads in etcd (#20418).
+//! raft-rs silently drops a round if there is no leader or the leader has not committed an entry in
+//! its term, so a round that times out is followed by another. A late response still confirms its
+//! round. Otherwise reads would never finish on a network whose round trip exceeds the timeout.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -58,7 +58,7 @@ fn empty_file(size: u64, (session, file): (u64, u64)) -> Vec<u8> {
     // The metaindex must be adjacent to the footer.
     let footer_at = size as usize - FOOTER_BYTES;
     let metaindex_at = footer_at - TRAILER_BYTES - metaindex_size;
-    assert!(out.len() <= metaindex_at, "the metadata of an empty file fits in TAIL_BYTES");
+    assert!(out.len() <= metaindex_at, "the metadata of an empty SST file exceeds TAIL_BYTES");
     out.resize(metaindex_at, 0);
     out.extend(with_trailer(metaindex, SALT, metaindex_at as u64));
     out.extend(footer(SALT, metaindex_size as u32, footer_at as u64));

@@ -1,4 +1,5 @@
-//! Damaged SST files: reads fail only near the damage, writes continue, and excising removes it.
+//! Damaged SST files: reads fail only near the damage, writes continue, and `Engine::excise`
+//! deletes the damaged key range.
 
 use std::fs::{self, OpenOptions};
 use std::ops::ControlFlow;
@@ -280,7 +281,7 @@ fn the_rest_of_a_partly_excised_range_stays_unreadable() {
             assert_damaged(engine.multi_get(Cf::Data, &[&first, &boundary]));
             for direction in [Direction::Forward, Direction::Reverse] {
                 assert_damaged(engine.scan(Cf::Data, b"", b"", direction, &mut |key, _| {
-                    assert!(*key < *boundary || !covers(&damage, key), "{key:?} is lost");
+                    assert!(*key < *boundary || !covers(&damage, key), "read damaged {key:?}");
                     ControlFlow::Continue(())
                 }));
             }

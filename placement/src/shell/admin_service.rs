@@ -21,8 +21,9 @@ const EVENT_BUFFER: usize = 256;
 /// Implements the `Admin` gRPC service.
 pub(crate) struct AdminService(pub(crate) Arc<ServiceContext>);
 
-/// Generates the service's methods. Each one but the event stream delegates to its request type.
-/// The methods in the second list change the cluster and are audited.
+/// Generates the service's methods. Each one but the event stream delegates to its request type's
+/// `LeaderRequest` implementation. The methods in the second list change the cluster and are
+/// audited.
 macro_rules! admin_methods {
     ($($name:ident($request:ident),)* ; $($action:ident($change:ident),)*) => {
         #[tonic::async_trait]

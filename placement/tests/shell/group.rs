@@ -77,7 +77,7 @@ async fn timestamps_continue_across_leader_transfers() {
     for member in members.iter().flatten() {
         ids.insert(cluster_id(&mut member.pd()).await);
     }
-    assert_eq!(ids.len(), 1, "all members have the same cluster id");
+    assert_eq!(ids.len(), 1, "the members have different cluster ids");
     let id = *ids.first().unwrap();
 
     // A follower refuses the request and names the leader.
@@ -111,7 +111,7 @@ async fn timestamps_continue_across_leader_transfers() {
             next.is_some()
         })
         .await;
-        assert!(next.unwrap() > last, "time went back in round {round}");
+        assert!(next.unwrap() > last, "the timestamp did not increase in round {round}");
         last = next.unwrap();
         let found = pd.get_region(find.clone()).await.unwrap().into_inner();
         assert_eq!(found.region.unwrap().id, store.joined.initial_regions[0].id);

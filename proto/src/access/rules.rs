@@ -15,7 +15,7 @@ pub const MAX_GRANTS: usize = 4_000;
 /// Maximum bytes of a name or a prefix.
 const MAX_BYTES: usize = 255;
 
-/// A set of permissions that can be granted to a name.
+/// A set of permissions that can be granted to a client, identified by a name in its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AccessRole {
     /// Read and watch keys.
@@ -44,7 +44,7 @@ impl AccessRole {
     }
 }
 
-/// A role, bound to a name. Written `NAME=ROLE` or `NAME=ROLE:PREFIX`.
+/// A role, bound to a client name. Written `NAME=ROLE` or `NAME=ROLE:PREFIX`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoleGrant {
     pub(super) name: String,
@@ -58,19 +58,19 @@ impl TryFrom<RoleBinding> for RoleGrant {
     fn try_from(RoleBinding { name, role, prefix }: RoleBinding) -> Result<Self, String> {
         use AccessRole::{Admin, Monitor, Read, Write};
         let role = [Read, Write, Monitor, Admin].into_iter().find(|known| known.name() == role);
-        let role = role.ok_or("the roles are read, write, monitor and admin")?;
+        let role = role.ok_or("unknown role; the roles are read, write, monitor and admin")?;
         if !(1..=MAX_BYTES).contains(&name.len()) || name.contains(char::is_control) {
-            return Err(format!("a name has 1 to {MAX_BYTES} bytes, and no control characters"));
+            return Err(format!("a name must be 1 to {MAX_BYTES} bytes with no control characters"));
         }
         if prefix.len() > MAX_BYTES {
-            return Err(format!("a prefix has at most {MAX_BYTES} bytes"));
+            return Err(format!("a prefix must be at most {MAX_BYTES} bytes"));
         }
         if matches!(role, Monitor | Admin) && !prefix.is_empty() {
             return Err(format!("{} applies to the whole cluster; omit the prefix", role.name()));
         }
         if role == Admin && name == ANONYMOUS {
             return Err(
-                "an administrator needs a certificate; use a name from a certificate".to_owned()
+                "anonymous clients cannot be admin; use a name from a certificate".to_owned()
             );
         }
         Ok(Self { name, role, prefix })
@@ -89,7 +89,7 @@ impl FromStr for RoleGrant {
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, rest) = text
             .split_once('=')
-            .ok_or("write NAME=ROLE or NAME=ROLE:PREFIX, such as shop=write:shop/")?;
+            .ok_or("expected NAME=ROLE or NAME=ROLE:PREFIX, such as shop=write:shop/")?;
         let (role, prefix) = match rest.split_once(':') {
             // An empty prefix may come from an unset shell variable, and must not grant all keys.
             Some((_, "")) => {
@@ -149,14 +149,16 @@ impl AccessRules {
         }
         if grants.len() > MAX_GRANTS {
             return Err(format!(
-                "a cluster has at most {MAX_GRANTS} grants; revoke some, or use shorter prefixes"
+                "too many grants (at most {MAX_GRANTS}); revoke some, or combine several under a \
+                 common prefix"
             ));
         }
         let is_switched_off = change.clear && grants.is_empty();
         if !is_switched_off && grants.iter().all(|grant| grant.role != AccessRole::Admin) {
             let message = match self.is_empty() {
                 true => {
-                    "the first grant enables access control and denies everything else, so it must include an administrator: add NAME=admin"
+                    "the first grant enables access control and denies everything else, so it must \
+                     include an administrator: add NAME=admin"
                 }
                 false => {
                     "that would remove the last administrator; grant NAME=admin to another one first"

@@ -187,7 +187,8 @@ async fn handshake(
     stream: TcpStream,
 ) -> Result<TlsStream<BufReader<TcpStream>>, DialError> {
     let address = uri.authority().map_or("", |authority| authority.as_str());
-    // Nodes reload their files periodically. Clients reload before each handshake.
+    // Nodes (stores and placement members) reload their files periodically. Clients reload before
+    // each handshake.
     let is_node = !certificates.node_names().is_empty();
     if !is_node {
         let certificates = Arc::clone(&certificates);
@@ -206,7 +207,7 @@ async fn handshake(
         let presented = presented.and_then(|der| CertificateInfo::parse(der));
         if !presented.is_some_and(|presented| presented.is_named(certificates.node_names())) {
             return Err(
-                HandshakeError("its certificate has none of tls.node_names".to_owned()).into()
+                HandshakeError("its certificate has no name in tls.node_names".to_owned()).into()
             );
         }
     }
@@ -216,7 +217,7 @@ async fn handshake(
 fn explain_handshake_error(error: io::Error) -> DialError {
     use rustls::CertificateError::{BadSignature, UnknownIssuer};
     let message = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),
+        Some(rustls::Error::InvalidMessage(_)) => "the server does not speak TLS".to_owned(),
         Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) => {
             "its certificate is signed by an unknown authority; use the ca.crt of that cluster"
                 .to_owned()

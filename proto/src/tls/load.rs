@@ -1,5 +1,6 @@
-//! Builds rustls configurations from PEM files. A node verifies its own certificate as its peers
-//! will, so that a bad one fails at load time with a clear message instead of in their handshakes.
+//! Builds rustls configurations from PEM files. A node (store or placement member) verifies its own
+//! certificate as its peers will, so that a bad one fails at load time with a clear message instead
+//! of in their handshakes.
 
 use std::fs;
 use std::path::Path;
@@ -256,7 +257,7 @@ fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
     if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
         return Err(CertificateError::new(
             path,
-            "is not a regular file of at most 1 MiB; name a PEM file",
+            "is not a regular file of at most 1 MiB; specify a PEM file",
         ));
     }
     let bytes = fs::read(path).map_err(failed)?;

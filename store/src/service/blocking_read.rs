@@ -1,4 +1,5 @@
-//! Runs reads on blocking threads, once response memory and a reader permit are available.
+//! Runs reads on blocking threads, once memory for the response is reserved and a reader permit
+//! (from the semaphore that limits concurrent reads) is available.
 
 use std::sync::Arc;
 

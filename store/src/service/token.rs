@@ -2,9 +2,9 @@
 //!
 //! A [`RequestToken`] travels with a command or read through the Raft worker, which also applies
 //! the command, and is completed exactly once. A token that is dropped first, because its group was
-//! destroyed or the process is stopping, completes itself as lost. Results for a batched stream are
-//! queued in its [`Inbox`]. That queue needs no limit of its own: it has at most one entry per
-//! in-flight request, and those are limited.
+//! destroyed or the process is stopping, completes itself with `WaitOutcome::Lost`. Results for a
+//! batched stream are queued in its [`Inbox`]. That queue needs no limit of its own: it has at most
+//! one entry per in-flight request, and those are limited.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ pub(crate) enum WaitOutcome {
     Lost,
 }
 
-/// The outcome of a wait, and the request's timeline up to it.
+/// The outcome of a wait, and the time that the request has spent in each stage so far.
 pub(crate) type Completion = (WaitOutcome, Timeline);
 
 slotmap::new_key_type! {
@@ -132,7 +132,7 @@ impl RequestToken {
         self
     }
 
-    /// Attaches the connection's response quota, which the response counts against.
+    /// Attaches the connection's quota of response memory, which the response counts against.
     pub(crate) fn with_quota(mut self, quota: Option<&ResponseQuota>) -> Self {
         self.quota = quota.cloned();
         self

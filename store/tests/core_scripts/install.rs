@@ -111,7 +111,7 @@ fn a_snapshot_initializes_an_empty_replica() {
     assert!(matches!(&*world.local(1).state(), ReplicaState::Serving(_)));
     let before = dump(&world.engine, Cf::Meta);
     let world = world.crash(0);
-    assert_eq!(dump(&world.engine, Cf::Meta), before, "the change is durable on return");
+    assert_eq!(dump(&world.engine, Cf::Meta), before, "the install must survive a crash");
     assert_eq!(world.keys(), ["g", "h"]);
 }
 
@@ -165,7 +165,7 @@ fn a_crash_at_any_step_leaves_the_old_region_or_leads_to_the_new_one() {
                 }
             }
             if result.is_ok() {
-                assert!(steps >= 6, "write, sync, ingest, write, sync, discard: {steps}");
+                assert!(steps >= 6, "expected write, sync, ingest, write, sync, discard: {steps}");
                 break;
             }
         }
@@ -187,7 +187,7 @@ fn recovery_resumes_after_a_second_crash() {
         let engine = world.engine.crash(|_| 0);
         engine.fail_after(steps);
         let recovery = Applier::recover(Arc::new(engine.clone()), STORE).map(|_| ());
-        assert!(matches!(recovery, Err(EngineError::Fatal { .. })), "step {steps} fails");
+        assert!(matches!(recovery, Err(EngineError::Fatal { .. })), "step {steps} must fail");
         world.engine = engine;
         assert_installed(&world.crash(0));
     }

@@ -39,7 +39,7 @@ fn the_region_keeps_its_right_end_and_its_children_take_the_rest() {
     assert_eq!((two.group, two.peer), (RegionId(3), PeerId(31)));
     assert_eq!(one.applied, (LogIndex(5), Term(5)));
     assert_eq!(one.members.len(), 3);
-    assert!(one.campaign && two.campaign, "the parent's leader is here");
+    assert!(one.campaign && two.campaign, "children must campaign on the parent leader's store");
     assert_eq!(world.directory().find(b"m").unwrap().id(), RegionId(3));
     assert_eq!(world.keys(), ["a", "h", "n", "z"]);
 
@@ -221,7 +221,7 @@ fn check_cover(world: &World) {
     let all = world.directory().all();
     for (at, local) in all.iter().enumerate() {
         let region = local.region().unwrap();
-        assert_eq!(region.range.start, end, "{} begins where the last one ended", region.id);
+        assert_eq!(region.range.start, end, "gap or overlap before {}", region.id);
         end = region.range.end.clone();
         assert_eq!(end.is_empty(), at + 1 == all.len());
         assert!(world.directory().admit(&context(&region)).is_ok());

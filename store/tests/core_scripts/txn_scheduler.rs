@@ -110,8 +110,8 @@ impl Store {
         transaction.on_proposal_done(&self.scheduler, result, &mut self.woken)
     }
 
-    /// Applies the empty barrier command that opens the region's latch table, and advances the
-    /// task.
+    /// Applies the empty barrier command that must be applied before the region grants latches, and
+    /// advances the task.
     pub(super) fn open(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
         let step = self.advance(transaction, name);
         let step = self.replicate(transaction, step);
@@ -341,7 +341,7 @@ fn lock_waiters_are_woken_on_release() {
         })));
     let step = store.advance(&mut release, "release");
     store.replicate(&mut release, step);
-    assert_eq!(store.woken, ["second", "third"], "in order of arrival");
+    assert_eq!(store.woken, ["second", "third"], "waiters must be woken in arrival order");
     let step = store.advance(&mut second, "second");
     assert!(matches!(store.advance(&mut third, "third"), TxnStep::Wait), "the latch is held");
     assert!(lock_response(store.replicate(&mut second, step)).errors.is_empty());
@@ -418,6 +418,6 @@ fn status_check_resolves_an_expired_async_commit_transaction() {
     assert!(matches!(&step, TxnStep::ResolveTxn(lock) if lock.lock_version == 10), "{step:?}");
     assert!(
         matches!(advance(&mut store), TxnStep::ConfirmLease(_)),
-        "resolution is tried only once"
+        "the status check must not try to resolve the transaction again"
     );
 }

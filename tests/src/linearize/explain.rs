@@ -11,7 +11,8 @@ use super::{Model, OperationOf};
 /// Maximum number of operations shown per list.
 const SHOWN: usize = 8;
 
-/// Explains why operation `stuck` cannot follow the order `prefix`. Both are indices into `ops`.
+/// Explains why operation `stuck` cannot be *placed* (linearized) after the partial linearization
+/// `prefix`. Both are indices into `ops`.
 pub(super) fn explain<M: Model>(
     model: &M,
     ops: &[OperationOf<M>],
@@ -23,7 +24,7 @@ pub(super) fn explain<M: Model>(
         let op = &ops[i];
         state = model
             .step(&state, &op.input, op.output.as_ref())
-            .expect("the search only places what the model accepts");
+            .expect("the model rejected an operation that the search had linearized");
     }
 
     let mut text = format!("cannot be placed: {}\n", line(model, &ops[stuck]));

@@ -1,4 +1,5 @@
-//! Monitors the host of a node and exposes its [conditions](crate::conditions).
+//! Monitors the host of a node and exposes its [conditions](crate::conditions): ongoing faults such
+//! as a full or stalled disk.
 //!
 //! Liveness heartbeats also carry the disk-full state, so leaders learn of a full follower quickly
 //! and without placement (`docs/adr/0052-full-disks.md`).
@@ -85,7 +86,7 @@ impl Monitor {
             return Ok(());
         }
         let mib = bytes.div_ceil(1 << 20);
-        Err(format!("the receiver's disk has no free space for {mib} MiB above its reserve"))
+        Err(format!("the receiver's disk has no free space for {mib} MiB beyond reserved space"))
     }
 
     /// Logs `text` and reports it as a cluster event. It is displayed after this process's name.
@@ -101,14 +102,15 @@ impl Monitor {
         }
     }
 
-    /// Sets or clears the damage reported by `source`; see [`FaultDetector::set_damage`].
+    /// Sets or clears the description of data corruption found by `source`; see
+    /// [`FaultDetector::set_damage`].
     pub fn set_damage(&self, source: &'static str, text: Option<String>) {
         self.detector.lock().set_damage(source, text);
     }
 
     /// Includes the results of consistency checks in reports and metrics from now on.
     pub(super) fn watch_checks(&self, checks: Arc<LocalChecks>) {
-        assert!(self.checks.set(checks).is_ok(), "a node has one consistency service");
+        assert!(self.checks.set(checks).is_ok(), "watch_checks was called twice");
     }
 
     /// Records whether a node reports its disk as full.

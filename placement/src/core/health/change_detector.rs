@@ -1,9 +1,10 @@
 //! Generates events from changes in the cluster: stores that join or stop responding, regions that
 //! lose their leader or quorum, and placement members that stop responding.
 //!
-//! The detector compares each state with the previous one. A new placement leader takes the state
-//! it finds as the baseline and records no events for it. Leader elections can affect many regions
-//! at once, so they are summarized per store.
+//! The placement leader periodically scans the cluster, and the detector compares each state with
+//! the previous one. A new placement leader takes the state it finds as the baseline and records no
+//! events for it. Leader elections can affect many regions at once, so they are summarized per
+//! store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -263,7 +264,8 @@ impl ChangeDetector {
             .count()
     }
 
-    /// Returns when a region was last seen without a leader or a live majority, in placement time.
+    /// Returns when a region was last seen without a leader or a live majority, in milliseconds on
+    /// the placement leader's clock.
     pub fn last_unavailable_ms(&self, region: RegionId) -> Option<u64> {
         self.last_unavailable.get(&region).copied()
     }

@@ -43,7 +43,7 @@ impl Leader {
             match store {
                 _ if !settings.enabled => Some("slow_store.enabled is off"),
                 None => Some("it is down or removed"),
-                // A tier of learners may have slower disks on purpose.
+                // Stores that host only learners may have slower disks on purpose.
                 Some(store) if !self.policy.rules.may_use(RuleRole::Voters, &store.labels) => {
                     Some("the placement rules allow no voters on it")
                 }

@@ -110,7 +110,7 @@ fn refusals_suggest_a_remedy() {
     kill_store(&mut cluster, 5);
     let refusal = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(refusal.starts_with("s5 is not up"), "{refusal}");
-    assert_eq!(state(&cluster, 3), StoreState::Suspect, "nothing has changed");
+    assert_eq!(state(&cluster, 3), StoreState::Suspect, "a refusal must not change the state");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Checking requests, new replicas and snapshots against the directory.
+//! Checking requests, new replicas and snapshots against `RegionDirectory`, the in-memory index of
+//! this store's replicas.
 
 use std::sync::Arc;
 
@@ -30,8 +31,8 @@ pub struct AdmittedRegion {
 pub enum PeerAdmission {
     /// The replica exists: deliver the message.
     Exists,
-    /// Host this group, then deliver the message. The group has no members and no data until it
-    /// receives a snapshot.
+    /// Create this Raft group, then deliver the message. The group has no members and no data until
+    /// it receives a snapshot.
     Create(Box<NewGroup>),
     /// A local region still covers the range and has yet to split. Buffer the message briefly or
     /// drop it; the sender retries.
@@ -135,7 +136,7 @@ impl RegionDirectory {
     }
 
     /// Checks whether peer `to` may receive a snapshot of `region`. If so, reserves its range
-    /// until the replica is removed or reaches the snapshot's version. Local replicas of
+    /// until the replica is removed or reaches the snapshot's epoch version. Local replicas of
     /// `merged_regions`, which were merged into `region`, do not count as conflicts.
     ///
     /// # Errors

@@ -129,7 +129,7 @@ pub enum MemberRefusal {
     )]
     Moved { member: NodeId, address: String },
     #[error(
-        "placement-{} is or was recently running at {address}: it can move once it stops \
+        "placement-{} is or was recently running at {address}: it can change address once it stops \
          responding there; never run two processes from copies of one data directory", member.0
     )]
     StillRunning { member: NodeId, address: String },

@@ -16,16 +16,16 @@
 //! * Φ: the imbalance of hot load (see [`hot_region`]). hot-region lowers it. The others skip hot
 //!   regions, except that evict-leader moves any leader.
 //! * *U*: 0 if all replica counts are within the tolerance, else the sum of their squares. *B*: the
-//!   sum of the squared bytes (see [`balance_region`]). balance-region lowers them; leader
-//!   transfers do not affect them.
+//!   sum of the stores' squared data sizes (see [`balance_region`]). balance-region lowers them;
+//!   leader transfers do not affect them.
 //! * *L*: the sum of the squared leader counts. balance-leader lowers it.
 //!
-//! In addition, the isolation of a region's voters never decreases. The schedulers therefore cannot
-//! undo each other's moves, and a cluster with constant load reaches a fixed point. Small changes
-//! in load are absorbed by the tolerances (counts and bytes), by the minimum load difference and
-//! the error margin that a move of a hot region must exceed, and by the cooldown of hot regions. A
-//! split by load changes the set of regions, but only finitely often: each split divides the load,
-//! and a region below `hot.split_load` is not split.
+//! In addition, the spread of a region's voters across failure domains never decreases. The
+//! schedulers therefore cannot undo each other's moves, and a cluster with constant load reaches a
+//! fixed point. Small changes in load are absorbed by the tolerances (counts and bytes), by the
+//! minimum load difference and the error margin that a move of a hot region must exceed, and by the
+//! cooldown of hot regions. A split by load changes the set of regions, but only finitely often:
+//! each split divides the load, and a region below `hot.split_load` is not split.
 
 pub mod balance_leader;
 pub mod balance_region;
@@ -129,7 +129,7 @@ pub struct Schedulers {
     search: CandidateSearch,
     /// Regions that clients have asked to scatter.
     pub scatter: Scatter,
-    /// The recent load, and the splits by load.
+    /// The load-based split scheduler, which also tracks recent load.
     pub load_split: LoadSplit,
 }
 
@@ -147,7 +147,8 @@ impl Default for Schedulers {
 }
 
 impl Schedulers {
-    /// Runs one round and returns at most `capacity` proposed operators, none for a busy region.
+    /// Runs one round and returns at most `capacity` proposed operators, none for a region whose
+    /// operator is running or has just failed.
     pub fn plan(
         &mut self,
         view: &ClusterView,
