@@ -33,8 +33,8 @@ const OVERLOAD_EXPIRY: Duration = Duration::from_secs(60);
 /// `Beat` message cannot gain fields. No process has this id, so older releases ignore the entry.
 const PRESSURE_NODE_ID: u64 = u64::MAX - 64;
 
-/// An engine's debt in percent: 0 while flushes and compactions keep up, and 100 where the engine
-/// starts to stall writers.
+/// An engine's flush and compaction debt in percent: 0 while flushes and compactions keep up, and
+/// 100 where the engine starts to stall writers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pressure(u8);
 

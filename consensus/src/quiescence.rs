@@ -8,9 +8,9 @@
 //!
 //! A lasting mismatch means that a quiescent local replica still follows a node that no longer
 //! leads it, usually because the replica missed its own removal. No group between the two nodes can
-//! then advance its closed timestamp, and the replica would stay quiescent forever. So the replicas
-//! that follow that node repeat their quiescence acknowledgements, and a replica wakes up if its
-//! acknowledgement is rejected.
+//! then advance its closed timestamp (which stale reads depend on), and the replica would stay
+//! quiescent forever. So the replicas that follow that node repeat their quiescence
+//! acknowledgements, and a replica wakes up if its acknowledgement is rejected.
 //!
 //! Raft workers update the digests within a step, before any message of that step is sent. Network
 //! threads read them.
@@ -95,7 +95,7 @@ impl QuiescentGroups {
     }
 
     /// Begins a comparison round (one read of the digests for a liveness heartbeat) and returns its
-    /// number. Digests read afterwards include all groups that entered before.
+    /// number. Digests read afterwards include all groups added earlier by `enter`.
     pub fn begin_round(&self) -> u64 {
         self.rounds.fetch_add(1, Ordering::SeqCst) + 1
     }

@@ -23,7 +23,8 @@ pub struct GroupView {
     leader: AtomicU64,
     lease_until: AtomicU64,
     renew_at: AtomicU64,
-    /// The store support that extends the lease beyond `lease_until`.
+    /// Extends the lease beyond `lease_until` through *store support*: the followers' promises,
+    /// renewed by node-level heartbeats, not to elect another leader.
     support: RwLock<Option<SupportQuorum>>,
     /// Incremented by each revocation. A [`Lease`] of an earlier generation is invalid.
     generation: AtomicU64,
@@ -66,7 +67,8 @@ pub struct PeerProgress {
     /// The applied index that the member last reported. `None` if it has not reported since the
     /// election or since the group woke up. Older versions never report it.
     pub applied: Option<LogIndex>,
-    /// True while the member is being sent a snapshot, or needs a rebuild.
+    /// True while the member is being sent a snapshot, or needs one to replace damaged or lost
+    /// data.
     pub needs_snapshot: bool,
     /// True if its node is alive, but it lacks entries and has accepted none for three seconds.
     pub stalled: bool,
@@ -90,7 +92,7 @@ impl ReplicationStatus {
 /// election takes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostQuorum {
-    /// Number of voters on the side of the configuration that lacks a majority.
+    /// Number of voters. In a joint configuration, the size of the voter set that lacks a majority.
     pub voters: usize,
     /// The nodes of the unreachable voters.
     pub unreachable: Vec<NodeId>,

@@ -140,7 +140,7 @@ fn with_concurrent_apply(
         std::thread::spawn(move || {
             let mut random = 99;
             while pending.recv().is_ok() {
-                engine.write(data_batch(&mut random, 16, &value)).expect("the disk works");
+                engine.write(data_batch(&mut random, 16, &value)).expect("failed to write");
             }
         })
     };

@@ -29,7 +29,7 @@ pub struct EngineStats {
     pub snapshots: u64,
 }
 
-/// Sequence numbers of a data directory's syncs. They never decrease, even across a crash.
+/// The counter that numbers a data directory's WAL syncs. It never decreases, even across a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SyncNumbers {
     /// The number of the last sync before the engine was opened.

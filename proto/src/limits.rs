@@ -28,8 +28,8 @@ pub const CHANGE_FEED_SINCE: u32 = 12;
 /// The first cluster version with timed watches, which report the time of each change: older stores
 /// would not record the times.
 pub const TIMED_WATCH_SINCE: u32 = 12;
-/// The first cluster version with roles, restore and unsafe recovery. Older stores would not check
-/// permissions, and older placement members would drop the rules.
+/// The first cluster version with access control roles, restore and unsafe recovery. Older stores
+/// would not check permissions, and older placement members would drop the role bindings.
 pub const ROLES_AND_RESTORE_SINCE: u32 = 9;
 /// The former name of [`ROLES_AND_RESTORE_SINCE`].
 #[deprecated(since = "0.1.1", note = "renamed to `ROLES_AND_RESTORE_SINCE`")]
@@ -40,7 +40,7 @@ pub const RAW_EXTENSIONS_SINCE: u32 = 8;
 /// The former name of [`RAW_EXTENSIONS_SINCE`].
 #[deprecated(since = "0.1.1", note = "renamed to `RAW_EXTENSIONS_SINCE`")]
 pub const WHOLE_RAW_SINCE: u32 = RAW_EXTENSIONS_SINCE;
-/// Maximum length of the name in an operation id, in bytes.
+/// Maximum length of the name in an operation id (a write's idempotency key), in bytes.
 pub const MAX_OPERATION_NAME_BYTES: usize = 255;
 /// The first cluster version with transactions and GC safe points. Older stores would mistake
 /// transactional records for raw data.
@@ -110,15 +110,15 @@ pub const INITIAL_INDEX: u64 = 5;
 const _: () = {
     assert!(
         MAX_KEY_BYTES + MAX_VALUE_BYTES < MAX_ENTRY_BYTES,
-        "the largest pair fits into a command"
+        "the largest pair must fit in a command"
     );
     assert!(
         MAX_ENTRY_BYTES + MAX_FRAME_BYTES / 4 < MAX_FRAME_BYTES,
-        "the largest command fits in a partly filled frame"
+        "the largest command must fit in a partly filled frame"
     );
     assert!(
         MAX_KEY_BYTES + MAX_VALUE_BYTES < MAX_READ_BYTES,
-        "the largest pair fits in a scan response"
+        "the largest pair must fit in a scan response"
     );
 };
 

@@ -1,4 +1,5 @@
-//! Tests of encoding and rounding against their definitions, with keys near group boundaries.
+//! Tests of memcomparable encoding, and of rounding region boundaries up to valid encodings,
+//! against their definitions, with keys near group boundaries.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
@@ -95,7 +96,7 @@ fn region_between_adjacent_encodings_has_no_transactional_key() {
     assert_eq!(rounded(b"abc\0\0\0\0\0\xfab", b"abc\0\0\0\0\0\xfac"), None);
     let all = KeyRange::new(encode(b"abc"), encode(b"abd"));
     assert_eq!(rounded(b"abc", b"abd"), Some(all.clone()));
-    assert_eq!(round(&all), Some(all), "rounding leaves valid encodings unchanged");
+    assert_eq!(round(&all), Some(all), "rounding must not change valid encodings");
 }
 
 proptest! {
@@ -104,7 +105,7 @@ proptest! {
         let (one, other) = (encode(&left), encode(&right));
         prop_assert_eq!(one.len(), encoded_len(left.len()));
         prop_assert_eq!(one.cmp(&other), left.cmp(&right));
-        prop_assert!(left == right || !one.starts_with(&other), "no encoding is a prefix of another");
+        prop_assert!(left == right || !one.starts_with(&other), "encodings must be prefix-free");
         prop_assert_eq!(decode(&one).unwrap(), left);
     }
 
@@ -123,7 +124,7 @@ proptest! {
         prop_assert!(bound.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is not a valid encoding");
         for key in keys_near(&bound).iter().chain(&any) {
             let encoded = encode(key);
-            prop_assert_eq!(encoded >= bound, encoded >= rounded, "{:?} lies in between", key);
+            prop_assert_eq!(encoded >= bound, encoded >= rounded, "rounding skipped {:?}", key);
             // The same holds for all versions of the key.
             let version = [&encoded[..], &[0xff; 8]].concat();
             prop_assert_eq!(encoded >= rounded, version >= rounded);

@@ -52,14 +52,14 @@ impl Replica {
             .responses
             .remove(0)
             .cmd
-            .expect("the response is not empty")
+            .expect("expected a non-empty response")
     }
 }
 
 /// Checks for the region error that all clients report without a retry.
 #[track_caller]
 pub(crate) fn assert_not_retryable(error: Option<Box<errorpb::Error>>, wanted: &str) {
-    let error = error.expect("there is a region error");
+    let error = error.expect("expected a region error");
     assert!(error.raft_entry_too_large.is_some() && error.message.contains(wanted), "{error:?}");
 }
 
@@ -81,7 +81,8 @@ async fn request_fields_are_honoured_or_rejected() {
     let before = now(&client).await;
     commit(&client, &["a"], "new").await;
     let after = now(&client).await;
-    // The first write makes the store split off the sentinel, which changes the epoch.
+    // The first write makes the store split off the sentinel (the empty last region), which changes
+    // the epoch.
     eventually("the sentinel is split off", RECOVERY_TIMEOUT, || async {
         let region = client.placement().get_region("a").await.unwrap().region;
         if region.range.end.is_empty() { Err(format!("{region:?}")) } else { Ok(()) }

@@ -134,11 +134,11 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
         analytics: true,
     };
     change_replicas(&placement, add).await;
-    eventually("the learner is kept", CHANGE_TIMEOUT, || async {
+    eventually("the learner becomes permanent", CHANGE_TIMEOUT, || async {
         let request = wire::MembersRequest { region_id: region.id.0, placement: false };
         let listed = placement.lifecycles(request).await;
         let listed = listed.map_err(|error| error.to_string())?;
-        let learner = listed.iter().find(|it| it.node_id == fourth.0).ok_or("no lifecycle")?;
+        let learner = listed.iter().find(|it| it.node_id == fourth.0).ok_or("not a member")?;
         if learner.state == "KeepAsLearner" { Ok(()) } else { Err(format!("{learner:?}")) }
     })
     .await;
@@ -194,7 +194,7 @@ async fn a_store_leaves_and_does_not_come_back() {
     let fourth = cluster.join_store(&[]);
     let replicas =
         retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(request)).await;
-    // Twelve prefixes and the sentinel region.
+    // One region for each of the twelve key prefixes, plus the sentinel (the empty last region).
     assert_eq!(replicas, 13);
     await_removal(&placement, leaving).await;
     let wanted = with_replacement(&initial_stores, leaving, fourth);

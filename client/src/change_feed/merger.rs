@@ -30,9 +30,10 @@ pub struct FeedMerger {
     delivered: Position,
     /// The commit that is being assembled, and its size in bytes.
     commit: Option<(Commit, usize)>,
-    /// The timestamp of the last round.
+    /// The upper timestamp bound of the last round (one read from every store).
     to_ts: Tso,
-    /// The `min_commit_ts` of pushed transactions, by start timestamp.
+    /// The transactions whose `min_commit_ts` the feed has raised (pushed) to read past their
+    /// locks: the new value, by start timestamp.
     pushed_txns: BTreeMap<Tso, Tso>,
 }
 

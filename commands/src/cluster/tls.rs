@@ -97,7 +97,8 @@ pub(super) fn configured_files(dir: &Path) -> Option<TlsFiles> {
     }
     let placement = saved_settings::<PlacementConfig>(dir).map(|settings| settings.tls);
     let stores = saved_settings::<StoreConfig>(dir).map(|settings| settings.tls);
-    // Skip the TLS mode `allow`: during its rollout, some processes do not serve TLS yet.
+    // Skip the TLS mode `allow` (accept TLS, dial in plaintext): during its rollout, some processes
+    // do not serve TLS yet.
     let mut all = placement.into_iter().chain(stores);
     let tls = all.find(|tls| !tls.ca.is_empty() && tls.mode != TlsMode::Allow)?;
     Some(TlsFiles::new(tls.ca).with_identity(tls.cert, tls.key))

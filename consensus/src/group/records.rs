@@ -12,7 +12,7 @@ const HARD_STATE: u8 = 1;
 const TRUNCATED: u8 = 2;
 const ENTRY: u8 = 3;
 const ENTRIES_END: u8 = 4;
-/// The tag of the highest index that the replica has acknowledged and then lost.
+/// The tag of the highest index that the replica acknowledged to a leader but lost from its log.
 const ACKNOWLEDGED: u8 = 5;
 
 const VERSION: u8 = 1;
@@ -101,7 +101,7 @@ pub(crate) fn acknowledged_key(group: RegionId) -> Bytes {
     record_key(group, ACKNOWLEDGED)
 }
 
-/// Records an index that the replica has acknowledged and then lost.
+/// Records an index that the replica acknowledged to a leader but lost from its log.
 pub(crate) fn put_acknowledged(group: RegionId, index: u64, batch: &mut WriteBatch) {
     batch.put(Cf::Raft, acknowledged_key(group), [&[VERSION][..], &index.to_be_bytes()].concat());
 }

@@ -21,7 +21,7 @@ pub struct NewGroup {
     pub peer: PeerId,
     /// All members, the local one included.
     pub members: Vec<GroupMember>,
-    /// The state machine's applied index and term (5 and 5 for a new group).
+    /// The state machine's applied index and term (both `INITIAL_INDEX` for a new group).
     pub applied: (LogIndex, Term),
     /// The view through which the local peer's state is published.
     pub view: Arc<GroupView>,
@@ -44,7 +44,8 @@ pub enum RaftEvent<T> {
         /// The message.
         envelope: Box<Envelope>,
     },
-    /// A liveness heartbeat, which also covers the quiescent groups that the sender leads.
+    /// A node-level heartbeat, which replaces the Raft heartbeats of the quiescent groups that the
+    /// sender leads.
     LivenessHeartbeat {
         /// The sender's node.
         from: NodeId,
@@ -88,7 +89,8 @@ pub enum RaftEvent<T> {
         /// The group whose lease is renewed.
         group: RegionId,
     },
-    /// End a group's quiescence, because its local replica was quarantined.
+    /// End a group's quiescence, because its local replica was quarantined: its data must not be
+    /// served until a snapshot replaces it.
     Wake {
         /// The group to wake.
         group: RegionId,
@@ -129,7 +131,7 @@ pub enum RaftEvent<T> {
         term: Term,
     },
     /// The snapshot requested by [`SnapshotRequest`] was taken at this index. The log after it is
-    /// retained, within its limits, until the receiver has caught up.
+    /// retained, within the log's size limits, until the receiver has caught up.
     SnapshotTaken {
         /// The group.
         group: RegionId,
@@ -275,13 +277,13 @@ pub struct SnapshotRequest {
 }
 
 /// A received snapshot to install. `batch` holds the matching log and hard state. The state machine
-/// adds its `Installing` mark, writes the batch synced, ingests the file, and then sends
-/// [`RaftEvent::Installed`]. The group is paused until then.
+/// adds a marker that lets it finish the installation after a crash, writes the batch synced,
+/// ingests the file, and then sends [`RaftEvent::Installed`]. The group is paused until then.
 #[derive(Debug)]
 pub struct SnapshotInstall {
     /// The group.
     pub group: RegionId,
-    /// Name of the staged file.
+    /// Name of the staged file: the received data, not yet ingested.
     pub id: String,
     /// The snapshot's last index.
     pub index: LogIndex,
@@ -375,7 +377,7 @@ impl<T> Effects<T> {
     }
 }
 
-/// The combined log writes of all groups that were active in one turn of a worker.
+/// The combined log writes of all groups that were active in one iteration of a worker's loop.
 #[derive(Debug)]
 pub struct PersistTask {
     /// Identifies the write when its completion is reported.

@@ -4,8 +4,8 @@
 //! across all column families. Each unsynced batch keeps an undo record, so that
 //! [`MemoryEngine::crash`] can roll back all but a prefix of them. A sync drops the undo records.
 //!
-//! Staged files are durable once finished and are not part of that sequence. As in
-//! [`RocksEngine`], an ingest syncs all earlier writes and is itself durable.
+//! Staged files (data written for a later ingest) are durable once finished and are not part of
+//! that sequence. As in [`RocksEngine`], an ingest syncs all earlier writes and is itself durable.
 //!
 //! The engine is deterministic: it uses no clock, randomness or hash order.
 //!
@@ -135,7 +135,7 @@ impl MemoryState {
     fn count_disk_operation(&mut self) -> Result<(), EngineError> {
         self.check_writable()?;
         match &mut self.operations_left {
-            Some(0) => return Err(self.poison(fault("a change"))),
+            Some(0) => return Err(self.poison(fault("writing to disk"))),
             Some(left) => *left -= 1,
             None => {}
         }

@@ -1,4 +1,4 @@
-//! Ingests staged files into RocksDB.
+//! Ingests staged files (sets of external SST files) into RocksDB.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;

@@ -17,7 +17,7 @@ use crate::{EngineError, RocksEngine, ScrubStep};
 pub(super) struct ScrubCursor {
     /// The files left in this pass; the last one is being verified.
     files: Vec<LiveSst>,
-    /// The file being verified (once its metadata has passed), and the index of its next block.
+    /// The file being verified (once its metadata is verified), and the index of its next block.
     open: Option<(SstFile, usize)>,
     /// The blob files left in this pass. They are verified after the SST files.
     blobs: Vec<LiveBlob>,

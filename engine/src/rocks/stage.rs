@@ -8,8 +8,9 @@
 //!
 //! RocksDB cannot append to an SST file that another process started. So a staged file is a
 //! sequence of segments, each a complete, durable SST file of one column family. Every checkpoint
-//! closes a segment and records it in the list. If a segment's first entries are incompressible,
-//! compression is disabled for it, because RocksDB would otherwise try to compress every block.
+//! (a point from which writing can resume) closes a segment and records it in the list. If a
+//! segment's first entries are incompressible, compression is disabled for it, because RocksDB
+//! would otherwise try to compress every block.
 
 use std::fs::{self, File};
 use std::io;
@@ -135,14 +136,14 @@ impl RocksStage {
             .sync_all()
             .and_then(|()| StagedSegment::of(&path, current.number))
             .map_err(|error| EngineError::from_io(WRITING, &error))?;
-        self.list.parts.last_mut().expect("a segment has entries").segments.push(segment);
+        self.list.parts.last_mut().expect("no CF for the segment").segments.push(segment);
         self.current = None;
         Ok(())
     }
 
     /// Starts a segment with the sampled entries. On failure they remain in the sample.
     fn begin_segment(&mut self) -> Result<(), EngineError> {
-        let cf = self.list.parts.last().expect("a sample has entries").cf;
+        let cf = self.list.parts.last().expect("no CF for the sampled entries").cf;
         let options = self.shared.staged_options(cf);
         let options =
             if self.sample.is_compressible() { &options.compressed } else { &options.uncompressed };

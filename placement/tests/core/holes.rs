@@ -40,7 +40,7 @@ impl Placement {
         self.report_region(&first);
     }
 
-    /// Advances `count` seconds and returns the text of the hole condition, if any.
+    /// Advances `count` seconds and returns the status message about holes, if any.
     fn condition_after(&mut self, count: u64) -> Option<String> {
         for _ in 0..count {
             self.second += 1;

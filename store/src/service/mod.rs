@@ -119,7 +119,7 @@ pub(crate) struct RequestHandler {
     /// Permits for point reads on blocking threads.
     disk_reads: Arc<Semaphore>,
     shutdown_mode: AtomicU8,
-    /// The inboxes of open streams, which are woken when the store stops.
+    /// The result queues of open `BatchCommands` streams, used to wake them when the store stops.
     inboxes: Mutex<Vec<Weak<Inbox>>>,
 }
 
@@ -295,7 +295,7 @@ impl RequestHandler {
             response.send(None);
             // The client gets the streamed response instead of this placeholder. The placeholder is
             // an error, so it cannot be mistaken for the result.
-            result = Err(RegionError::Busy("a large response was lost").into());
+            result = Err(RegionError::Busy("failed to stream a large response").into());
         }
         let mut response = to_wire(kind, result);
         if is_raw_v2 {

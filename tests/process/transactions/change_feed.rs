@@ -44,7 +44,7 @@ pub(super) async fn catch_up(client: &Client, feed: &mut ChangeFeed) -> Vec<Comm
     while feed.position() < now {
         let before = feed.position();
         if let FeedEvent::Commit(commit) = next_event(feed).await.unwrap() {
-            assert!(commit.commit_ts > before, "{commit:?} follows {before:?}");
+            assert!(commit.commit_ts > before, "{commit:?} is not after {before:?}");
             commits.push(commit);
         }
     }
@@ -124,14 +124,14 @@ async fn a_feed_mirrors_all_transactions_through_splits_merges_and_kills() {
             times.entry(value).or_default().push(commit.commit_ts);
         }
     }
-    assert!(times.values().all(|at| at.len() == 2 && at[0] == at[1]), "a transaction is torn");
+    assert!(times.values().all(|at| at.len() == 2 && at[0] == at[1]), "a commit is not atomic");
     for values in acknowledged {
         assert!(!values.is_empty() && values.iter().all(|value| times.contains_key(value)));
     }
     let stored = client.snapshot(feed.position()).scan("", "", 100).await.unwrap();
     assert_eq!(Vec::from_iter(mirror), stored);
     let mut replay = client.change_feed(.., after(started).buffer_bytes(100_000)).await.unwrap();
-    assert!(catch_up(&client, &mut replay).await == commits, "the history differs");
+    assert!(catch_up(&client, &mut replay).await == commits, "the replay differs from the feed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -130,7 +130,7 @@ impl Rounds {
         let from = self.load.elapsed();
         while self.load.elapsed() < from + self.window {
             self.cluster.screen.set_rows(vec![self.load.progress_line()]);
-            self.cluster.check_deadline("the window before a change")?;
+            self.cluster.check_deadline("the baseline measurement before a change")?;
             self.cluster.pause().await;
         }
         let started_at = self.load.elapsed();
@@ -218,7 +218,7 @@ impl Rounds {
         let (name, id) = self.cluster.add_store().await?;
         let stores = self.cluster.store_ids().await?;
         let even = |regions: &[RegionInfo]| Spread::of(regions, &stores).is_even();
-        self.until(&format!("{name} has its share"), even).await?;
+        self.until(&format!("{name} has its share of replicas and leaders"), even).await?;
         Ok((name, id))
     }
 
@@ -238,7 +238,7 @@ impl Rounds {
             }
             self.cluster
                 .screen
-                .set_rows(vec![format!("removing {name} again"), self.load.progress_line()]);
+                .set_rows(vec![format!("removing store {name}"), self.load.progress_line()]);
             self.cluster.check_deadline(&format!("{name} has left"))?;
             self.cluster.pause().await;
         }

@@ -30,7 +30,7 @@ pub use self::timeline::{WriteStats, WriteTimeline};
 const KEYS: usize = 8;
 /// Pause after each operation. Limits the rate, to leave CPU time for the cluster.
 pub const PAUSE: Duration = Duration::from_millis(20);
-/// The window in which the progress line looks for write gaps.
+/// The window in which the progress line looks for the longest time without an acknowledged write.
 const LOOK_BACK: Duration = Duration::from_secs(10);
 /// Maximum number of violations kept with their descriptions.
 const MAX_VIOLATIONS: usize = 5;
@@ -279,8 +279,8 @@ impl Drop for CheckedLoad {
     }
 }
 
-/// Returns a key under a range's prefix. A new generation replaces a key that was retired after a
-/// write with an unknown outcome.
+/// Returns a key under a range's prefix. After a write with an unknown outcome, the writer abandons
+/// the key and continues with the next `generation`.
 pub fn key(range: &[u8], number: usize, generation: u64) -> Bytes {
     let mut key = BytesMut::from(range);
     key.put_slice(format!("/load/{number:07}.{generation}").as_bytes());

@@ -27,7 +27,7 @@ pub struct MergeArgs {
     /// Do not wait for the merge to finish
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
-    /// Cancel this region's running merge; if the merge has blocked the region, it serves again
+    /// Cancel this region's running merge; a region blocked by the merge resumes serving
     #[arg(long, conflicts_with = "into")]
     cancel: bool,
     #[command(flatten)]

@@ -2,7 +2,7 @@
 //!
 //! The engine lists damage to region data in [`Engine::damage`], where the store finds it. Damage
 //! to the Raft log or to metadata cannot be repaired in place and is reported to placement as a
-//! lasting problem of the process.
+//! persistent health condition of this node.
 
 use std::sync::{Arc, Weak};
 use std::thread::sleep;

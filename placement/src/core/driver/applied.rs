@@ -186,7 +186,7 @@ impl AppliedStatus {
             wire::SnapshotState::decode(install.state).map_err(|error| fatal(error.to_string()))?;
         if state.version > CLUSTER_VERSION {
             return Err(fatal(format!(
-                "it has version {}, this binary supports up to {CLUSTER_VERSION}: upgrade it",
+                "it has version {}, this binary supports up to {CLUSTER_VERSION}: upgrade quorate",
                 state.version
             )));
         }
@@ -207,7 +207,7 @@ impl AppliedStatus {
             // member cannot recover without this snapshot.
             let is_lost =
                 matches!(error, EngineError::NotStaged { .. } | EngineError::BadStaged { .. });
-            let reason = "it was being installed and is gone or damaged";
+            let reason = "its file is missing or damaged, so the installation cannot finish";
             if is_lost { corrupt(&format!("snapshot {file}"), reason) } else { error }
         })?;
         let mut batch = WriteBatch::new();
@@ -227,12 +227,13 @@ impl AppliedStatus {
 
     fn from_wire(wire: wire::Applied) -> Result<Self, EngineError> {
         let members = members(wire.members);
-        let members = members.map_err(|error| corrupt("its list of members", error))?;
+        let members = members.map_err(|error| corrupt("placement's member list", error))?;
         Ok(Self { index: LogIndex(wire.index), term: Term(wire.term), members })
     }
 }
 
-/// Ingests a snapshot's file. The snapshot replaces all keys, so damaged files are excised first.
+/// Ingests a snapshot's file. The snapshot replaces all keys, so the key ranges of damaged files
+/// can be deleted first.
 fn replace_state(engine: &dyn Engine, file: &str) -> Result<(), EngineError> {
     let mut damaged = engine.damage();
     // Each attempt reveals only the first damaged file.

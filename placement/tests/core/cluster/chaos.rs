@@ -67,7 +67,7 @@ fn inject(cluster: &mut Cluster, rng: &mut Rng) {
         }
     }
     if rng.one_in(30) {
-        // Start delaying a store's orders, or deliver the delayed ones.
+        // Start delaying placement's commands to a store, or deliver the delayed ones.
         let id = 1 + rng.below(3);
         let store = cluster.stores.get_mut(&id).unwrap();
         store.delays_all_orders = true;

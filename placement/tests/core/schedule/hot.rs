@@ -31,7 +31,7 @@ fn six_hot_leaders_on_one_store_are_shared_by_three() {
     model.run(10, STEP);
     assert_eq!(leader_loads(&model).into_values().collect::<Vec<_>>(), [4_000; 3]);
     let (_, leaders, _) = model.skews();
-    assert!(leaders <= 0.10, "cold leaders offset the hot ones: {:?}", model.counts());
+    assert!(leaders <= 0.10, "leader counts are unbalanced: {:?}", model.counts());
     model.run(5, STEP);
     assert_converged(&model);
     model.assert_no_thrash();
@@ -78,7 +78,7 @@ fn followers_move_if_no_leader_can() {
     model.run(40, STEP);
     let loads = leader_loads(&model);
     let max = *loads.values().max().unwrap();
-    assert!(max <= 20_000, "each store leads one hot region: {loads:?}");
+    assert!(max <= 20_000, "a store leads more than one hot region: {loads:?}");
     let followers = model.started.iter().filter(|operator| {
         operator.candidate.proposer == "hot-region"
             && operator.candidate.goal.moves_replica().0.is_some()

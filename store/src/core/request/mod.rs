@@ -13,7 +13,8 @@
 //!           └───────┴── read barrier to the leader (transactional read on a follower)
 //! ```
 //!
-//! A request that waits for Raft may be refused ([`refusal_to_failure`]) or get no result at all
+//! A read barrier makes the leader record the read's timestamp and wait for commits in flight. A
+//! request that waits for Raft may be refused ([`refusal_to_failure`]) or get no result at all
 //! ([`no_response_failure`]).
 //!
 //! A request passes through `access` (authorization), `kinds` or `txn_parse` (parsing), `dispatch`
@@ -154,9 +155,11 @@ impl From<ReadError> for RequestFailure {
             ReadError::Region(error) => RequestFailure::Region(error),
             ReadError::Engine(error) => RequestFailure::Engine(error),
             // Callers normally wait and retry instead of returning these two.
-            ReadError::Expiring => RequestFailure::Region(RegionError::Busy("a key is expiring")),
+            ReadError::Expiring => RequestFailure::Region(RegionError::Busy(
+                "a key's TTL has passed, but its expiry is not replicated yet; retry later",
+            )),
             ReadError::CommitPending => {
-                RequestFailure::Region(RegionError::Busy("a commit is being applied"))
+                RequestFailure::Region(RegionError::Busy("an in-flight commit blocks this read"))
             }
         }
     }

@@ -1,7 +1,8 @@
 //! The store's side of unsafe recovery after the loss of a quorum (`docs/adr/0050`).
 //!
-//! [`survey`] reports the local replicas. A recovery order then retires the replicas of groups that
-//! have no quorum and creates new regions from their data:
+//! [`survey`] reports the local replicas. A recovery order (this store's part of the recovery plan)
+//! then retires (stops and removes) the replicas of groups that have no quorum and creates new
+//! regions from their data:
 //!
 //! 1. The order is checked against local state, persisted and fsynced.
 //! 2. The retired replicas' logs are applied to their ends (`replay`).
@@ -67,7 +68,7 @@ struct ParsedOrder {
 impl ParsedOrder {
     fn parse(order: &RecoveryOrder, store: StoreId) -> Result<Self, String> {
         if order.store_id != store.0 {
-            return Err(format!("it is for s{}, and this is {store}", order.store_id));
+            return Err(format!("it is for s{}, but this store is {store}", order.store_id));
         }
         let create = order.create.iter().cloned().map(Region::try_from);
         let create: Vec<_> = create.collect::<Result<_, _>>().map_err(|error| error.to_string())?;

@@ -25,14 +25,15 @@ use crate::sim::process::role::Host;
 pub(super) struct PendingCall {
     pub(super) from: NodeId,
     pub(super) number: u64,
-    /// Whether this is a membership check, whose caller interprets errors itself.
+    /// Whether this is a `JoinMember` request (a join or a membership check), whose caller
+    /// interprets errors itself.
     is_membership_check: bool,
     pub(super) call: Box<dyn SimCall>,
     /// Whether the request resumes on the next state change.
     pub(super) awaits_state_change: bool,
 }
 
-/// A leader call whose response is converted to a `PdReply`.
+/// A request to placement's leader whose response is converted to a `PdReply`.
 pub(super) trait SimCall {
     fn step(
         &mut self,

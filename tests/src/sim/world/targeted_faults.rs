@@ -21,7 +21,7 @@ use crate::sim::random::{Span, StreamId};
 /// How long to wait for the step.
 const STEP_WAIT: Span = (500 * MS, 3_000 * MS);
 const POLL_INTERVAL: u64 = MS;
-/// The delay of a duplicated order.
+/// The delay of a duplicated order (a command from placement to a store).
 const LATE_ORDER_DELAY: Span = (0, 250 * MS);
 /// An isolation long enough to miss a message but too short for failure detection.
 const BRIEF_ISOLATION: Span = (20 * MS, 600 * MS);
@@ -70,7 +70,7 @@ impl World {
         }
     }
 
-    /// Injects the fault if the step has been ordered, and otherwise polls again.
+    /// Injects the fault if a store has been told to execute the step, and otherwise polls again.
     pub(super) fn poll_targeted_fault(&mut self, fault: TargetedFault) {
         let mut ordered = self.cx.ordered.iter();
         let matching_step =
@@ -93,7 +93,8 @@ impl World {
         let delay = self.draw(delay_span);
         let (kind, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));
         match (step, kind) {
-            // The store may miss its removal and the destroy order, and return undetected.
+            // The store may miss both its peer's removal and the order to destroy the peer, and
+            // reconnect before it is detected as down.
             (CriticalStep::Remove, 0..=2) => self.cut_off_for(node, BRIEF_ISOLATION),
             (CriticalStep::Remove, 3) => self.cut_off(node),
             // The store can still send, but receives nothing.
@@ -133,8 +134,8 @@ impl World {
         }
     }
 
-    /// Bumps the target's epoch while the source freezes, then sends late orders to commit the
-    /// merge.
+    /// Bumps the target's epoch while the source executes `PrepareMerge`, then sends late orders to
+    /// commit the merge.
     fn outdate_merge_target(&mut self, source: RegionId, target: RegionId) {
         let Some((store, local)) = self.local_at_leader(target) else { return };
         let Some(region) = local.region() else { return };

@@ -177,7 +177,8 @@ fn lost_spans(inventory: &Inventory<'_>) -> Result<Vec<LostSpan>, RecoveryRefusa
             continue;
         }
         let best = inventory.best_replica(at);
-        // The sentinel region holds no keys, so an empty region must not span its boundary.
+        // The sentinel (the last region) must stay empty, so a new empty region must not span its
+        // start key.
         let is_boundary = best.is_none() && inventory.keys(&(at..at + 1)).start == SENTINEL_START;
         match spans.last_mut() {
             Some((span, last)) if span.end == at && *last == best && !is_boundary => span.end += 1,
@@ -204,7 +205,7 @@ enum RecoveryRound {
     CleanUp,
 }
 
-/// The recovery orders, in execution order.
+/// The commands for each store and phase, in execution order.
 struct StoreOrders<'a> {
     prepare_response: &'a PrepareResponse,
     orders: BTreeMap<(RecoveryRound, StoreId), RecoveryOrder>,
