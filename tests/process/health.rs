@@ -1,7 +1,7 @@
 //! `status`, the metrics and `may-stop` reflect killed, paused and wiped processes.
 //!
-//! Stores are suspected only after an hour here, so whatever these tests see comes from the fast
-//! failure detector.
+//! These tests set the heartbeat timeout `store.suspect_ms` to an hour, so every failure that they
+//! observe comes from the fast failure detector.
 
 use std::time::Duration;
 

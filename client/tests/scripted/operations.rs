@@ -26,7 +26,7 @@ async fn put_get_delete_by_key_range() {
     client.delete("m").await.unwrap();
     assert_eq!(client.get("m").await.unwrap(), None);
     client.put("empty", "").await.unwrap();
-    assert_eq!(client.get("empty").await.unwrap(), Some(Bytes::new()), "an empty value is a value");
+    assert_eq!(client.get("empty").await.unwrap(), Some(Bytes::new()), "expected an empty value");
     assert_eq!(cluster.state().region_lookups, 1, "one lookup fetches the neighbours too");
     let route = client.locate("m").await.unwrap();
     assert_eq!((route.region.id.0, route.leader.store.0), (2, 2));

@@ -148,7 +148,8 @@ pub async fn member(command: MemberCommand) -> CliResult {
         Action::Replace => "will be replaced",
     };
     if region_id == 0 && !matches!(action, Action::Hold | Action::Release) {
-        // Placement's own group has no operators.
+        // Changes to placement's own Raft group run without an operator, so there is no operator id
+        // to print.
         output::note(&format!("{} {message}; see `quorate member watch placement`", change.member));
         return Ok(());
     }

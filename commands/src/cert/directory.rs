@@ -136,7 +136,9 @@ impl CertificateDir<'_> {
             Some(_) => {
                 Err(key_error("belongs to an expired authority; run `quorate cert ca --rotate`"))
             }
-            None => Err(key_error("belongs to no authority in ca.crt; restore the two together")),
+            None => Err(key_error(
+                "belongs to no authority in ca.crt; restore both files from the same backup",
+            )),
         }
     }
 

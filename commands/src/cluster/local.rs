@@ -153,7 +153,7 @@ impl LocalCluster {
         for member in &removed {
             shutdown::stop(&[member], false)?;
             output::note(&format!(
-                "{} has left the cluster and is not started any more; {} can be removed",
+                "{} has left the cluster and will not be started again; {} can be removed",
                 member.name(),
                 ClusterDescription::data_dir_of(&self.dir, member).display()
             ));
@@ -256,7 +256,7 @@ impl LocalCluster {
         Ok(self.report(deadline).await?.status)
     }
 
-    /// Like [`Self::status`], but also returns the failures that the cluster tolerates.
+    /// Like [`Self::status`], but also returns how many failures the cluster can tolerate.
     ///
     /// # Errors
     /// No placement member responds before the deadline.
@@ -272,8 +272,9 @@ impl LocalCluster {
         self.cluster.connect(PlacementOptions { deadline, ..PlacementOptions::default() }).await
     }
 
-    /// Returns whether placement's regions cover the whole key space. Routes are persisted lazily,
-    /// so after a restart a recently split region may not have reported yet.
+    /// Returns whether placement's regions cover the whole key space. Placement persists its region
+    /// map lazily, so after a restart a recently split region may be missing until its next
+    /// heartbeat.
     async fn knows_all_regions(&self, deadline: Instant) -> CliResult<bool> {
         let regions = self.placement(deadline).await?.scan_regions("", "", 0).await?;
         let ranges = regions.iter().map(|info| &info.region.range);

@@ -1,7 +1,8 @@
 //! `quorate kv`: reads and writes keys and ranges, and imports and exports files.
 //!
 //! Keys and values use one syntax everywhere: UTF-8, with `\xNN` for every unprintable byte.
-//! Commands use raw keys, or transactional keys with `--txn`; `view` hides the difference for reads.
+//! Commands use raw keys, or transactional keys with `--txn`; the module `view` hides the
+//! difference for reads.
 
 pub(crate) mod as_of;
 mod batches;
@@ -115,7 +116,7 @@ enum Kv {
     },
     /// Delete all keys of a range or a prefix, after a confirmation
     DeleteRange(delete_range::DeleteRangeArgs),
-    /// Compare and swap: write only over an expected value; exit code 4 on a mismatch
+    /// Compare and swap: write only if the current value matches; exit code 4 on a mismatch
     #[command(
         group = clap::ArgGroup::new("condition").required(true),
         after_help = "On a mismatch nothing is written, and stdout has the value that was found."

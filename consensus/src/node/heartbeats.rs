@@ -85,7 +85,8 @@ pub(super) async fn send_heartbeats(
         let pressure = heartbeats.monitor.own_pressure();
         for (node, mut heartbeat) in heartbeats.build(&to, time_ms) {
             pressure.attach(&mut heartbeat);
-            // Add the number of our latest fsync, by which peers detect an older copy of our data.
+            // Add the sequence number of our latest fsync, so that peers can detect if this node
+            // later restarts from an older copy of its data directory.
             heartbeat.vouches.push(witness.heartbeat_entry());
             links.send_heartbeat(node, Beat { disk_full, ..heartbeat });
         }

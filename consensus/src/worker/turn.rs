@@ -13,11 +13,13 @@ use crate::time::Instant;
 /// One step of a turn. Its effect must not be observable before the step is executed.
 #[derive(Debug)]
 pub enum TurnStep<T> {
-    /// Collect the groups' effects as of this time.
+    /// Collect the Raft groups' pending [`Effects`] (messages, writes, entries to apply) as of this
+    /// time.
     Collect(Instant),
     /// Send messages.
     Send(Vec<OutgoingMessage>),
-    /// Complete the requests that do not end in an applied entry.
+    /// Complete the requests whose result does not come from applying an entry, such as rejected
+    /// proposals.
     Reply(Vec<(T, Reply)>),
     /// Report leader changes.
     Leaders(Vec<LeaderChange>),
@@ -29,13 +31,13 @@ pub enum TurnStep<T> {
 
 /// Appends the effects that do not block to `steps`, and queues the others as disk jobs.
 ///
-/// 1. Messages are sent in parallel with the write. Those that depend on the write are held until
+/// 1. Messages are sent in parallel with the Raft log write. Those that depend on it are held until
 ///    [`MultiRaft::on_persisted`](crate::multi_raft::MultiRaft::on_persisted).
 /// 2. Entries that clients are waiting for are applied first. All entries to apply are already
 ///    committed and durable locally, so none has to wait for the write.
 /// 3. Snapshots are installed and replicas deleted after the entries, and after the write, which
-///    may include their records. Staged files are removed last, because an installation may need
-///    them.
+///    may include Raft state of those replicas. Files of discarded snapshots are removed last,
+///    because an installation may need them.
 pub(super) fn queue_effects<T>(
     effects: Effects<T>,
     steps: &mut VecDeque<TurnStep<T>>,

@@ -85,8 +85,8 @@ pub struct RocksOptions {
     pub log_prefix_bytes: usize,
     /// Lets a group of writers fill memtables while the next group writes the log. Default false.
     pub pipelined_write: bool,
-    /// A replacement file system, for tests that inject faults. It covers the database and staged
-    /// files, but no other files in the data directory.
+    /// A replacement file system, for tests that inject faults. It covers the database and the SST
+    /// files staged for ingestion, but no other files in the data directory.
     pub env: Option<Env>,
 }
 
@@ -124,7 +124,7 @@ pub(super) struct PreparedOptions {
     pub(super) database: Options,
     pub(super) families: Vec<ColumnFamilyDescriptor>,
     pub(super) cache: Cache,
-    /// For each family of [`Cf::REGIONAL`].
+    /// Options of SST files to ingest, for each family of [`Cf::REGIONAL`].
     pub(super) staged: Vec<StagedOptions>,
     pub(super) suspects: Arc<SuspectQueue>,
 }
@@ -195,8 +195,8 @@ impl RocksOptions {
         if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
             options.set_level_zero_file_num_compaction_trigger(APPEND_MOSTLY_L0_TRIGGER);
         }
-        // Raft logs and journals are bounded per region and soon deleted, so compression gains
-        // little.
+        // Raft logs and journals (recent operation ids and changes to watched keys) are bounded per
+        // region and soon deleted, so compression gains little.
         if matches!(cf, Cf::Raft | Cf::Journal) {
             never_compress(&mut options);
         }
@@ -232,7 +232,8 @@ impl RocksOptions {
             options.set_env(env);
         }
         // Recycling needs point-in-time recovery: a recycled file ends in old records, which look
-        // like a torn tail. The file `SYNCED` distinguishes that from a loss of synced entries.
+        // like a torn tail. The file `SYNCED`, which holds the number of the last WAL sync,
+        // distinguishes that from a loss of synced entries.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         options.set_recycle_log_file_num(self.recycled_logs);
         // Otherwise recovery skips a closed WAL file that is missing or ends early.

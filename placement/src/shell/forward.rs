@@ -66,7 +66,7 @@ type UpstreamSlot = Arc<Mutex<Option<Arc<Upstream>>>>;
 
 /// How a call is forwarded.
 enum Mode {
-    /// Relayed unchanged: the per-RPC requirement is the only authorization check.
+    /// Relayed unchanged: the permission that the RPC requires is the only authorization check.
     Relay(Requirement),
     /// Forwarded by its service, which first checks the message against the caller's role.
     ByService,

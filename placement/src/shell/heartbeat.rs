@@ -1,4 +1,5 @@
-//! Serves the stores' heartbeat streams: receives reports and sends responses and orders.
+//! Serves the stores' heartbeat streams: receives reports and sends responses and *orders*
+//! (operator steps for the store to execute).
 //!
 //! The response to a report carries placement's clock and the store's orders. Orders planned
 //! between reports are pushed immediately, with sequence 0 and no clock. A stream ends when this

@@ -33,7 +33,7 @@ pub(crate) async fn status(context: &ServiceContext) -> Result<wire::StatusRespo
     Ok(status)
 }
 
-/// The service that adds the tolerated failures to the status.
+/// The service that returns the status together with how many failures the cluster can tolerate.
 pub(crate) struct ResilienceService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]

@@ -15,7 +15,7 @@ use crate::support::TestState;
 
 const START_MS: u64 = 1_700_000_000_000;
 
-/// Returns a reading at which both clocks agree.
+/// Returns a reading at which the monotonic clock and the wall clock agree.
 fn at(wall_ms: u64) -> ClockReading {
     ClockReading { now: Instant::from_millis(wall_ms - START_MS + 3_600_000), wall_ms }
 }
@@ -32,7 +32,7 @@ fn take_over(machine: &mut TestState, at: ClockReading) -> TimestampOracle {
     let CommandOutcome::Time { previous_ms, ceiling_ms } =
         machine.apply(Command::ExtendTime { ceiling_ms })
     else {
-        panic!("no ceiling")
+        panic!("ExtendTime did not return a timestamp ceiling")
     };
     TimestampOracle::new(previous_ms, ceiling_ms, at)
 }
@@ -101,14 +101,14 @@ fn timestamps_keep_advancing_after_a_fast_clock_is_corrected() {
             oracle.allocate(1, at).unwrap();
         }
         let passed = oracle.clock_ms(at) - started_at;
-        assert!((9_800..10_000).contains(&passed), "{passed} ms in ten seconds");
+        assert!((9_800..10_000).contains(&passed), "the oracle advanced {passed} ms in 10 s");
     }
     let mut polls = 0;
     while oracle.clock_ms(at) > at.wall_ms {
         advance_clocks(&mut at, 1_000);
         polls += 1;
         raise_ceiling(&mut machine, &mut oracle, at);
-        assert!(polls < 80 * 3_600, "an hour of clock skew is absorbed within 80 hours");
+        assert!(polls < 80 * 3_600, "an hour of clock skew was not absorbed within 80 hours");
     }
     assert_eq!(oracle.clock_ms(at), at.wall_ms);
 }

@@ -154,7 +154,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
     /// Processes one timeline event.
     fn advance(&mut self, budget: u64) -> SearchProgress {
         let event = self.timeline.event(self.cursor);
-        match (event.expect("an open operation has its return in the list"), self.pass) {
+        match (event.expect("the timeline lacks the return of an unplaced operation"), self.pass) {
             (TimelineEvent::Call(id), pass) => {
                 let node = self.cursor;
                 self.cursor = self.timeline.after(node);
@@ -196,7 +196,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         match self.pass {
             CandidatePass::Observers => assert!(
                 after == self.state,
-                "the model calls {:?} an observer, yet it changes the state",
+                "the model reports {:?} as read-only, but it changed the state",
                 op.input,
             ),
             CandidatePass::Unknown if after == self.state => return SearchProgress::Continue,
@@ -276,7 +276,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
     }
 
     fn failure(self) -> SearchOutcome {
-        let best = self.best.expect("a search that ends without an order was blocked");
+        let best = self.best.expect("the search failed without recording a blocking operation");
         SearchOutcome::NoOrder {
             prefix: best.order.into_iter().map(|id| self.timeline.index(id)).collect(),
             stuck: self.timeline.index(best.by),

@@ -32,7 +32,7 @@ pub struct RebalanceArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 60,
           value_parser = clap::value_parser!(u16).range(3..=1_000))]
     regions: u16,
-    /// Seconds after rebalancing and the load have ended during which no operator may start
+    /// Seconds to keep watching after rebalancing and the load end; fail if an operator starts
     #[arg(long, value_name = "SECONDS", default_value_t = 0,
           value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     still: u64,
@@ -154,7 +154,7 @@ async fn operators_started_within(
             "no operator may start for {} more",
             output::format_duration(left)
         )]);
-        cluster.check_deadline("no operator has started for long enough")?;
+        cluster.check_deadline("the end of the --still period")?;
         cluster.pause().await;
     }
     Ok(started.into_values().collect())

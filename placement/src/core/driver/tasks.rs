@@ -1,6 +1,7 @@
 //! The leader's background tasks: taking over after an election, raising the timestamp ceiling (the
 //! replicated upper bound of all issued timestamps), bootstrapping the first regions, scheduling,
-//! saving routes, changing the placement group's members, and advancing the GC safe points.
+//! persisting the region map, changing the placement group's members, and advancing the GC safe
+//! points.
 //!
 //! To add a task, write a function and list it in [`TASKS`].
 
@@ -49,7 +50,8 @@ const GROUP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff after a failed proposal.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// Maximum number of orders per message. The rest go in later messages.
+/// Maximum number of orders (operator steps addressed to a store) per message. The rest go in later
+/// messages.
 pub(super) const MAX_ORDERS: usize = 64;
 
 /// A background proposal in flight.
@@ -159,7 +161,7 @@ impl PlacementDriver {
         let result = match outcome {
             RaftOutcome::Applied(response) => Ok(response),
             RaftOutcome::Refused(refusal) => Err(refusal.to_string()),
-            RaftOutcome::ReadAt => Err("the proposal completed as a read".to_owned()),
+            RaftOutcome::ReadAt => Err("Raft returned a read result for a proposal".to_owned()),
         };
         match (&proposal, &result) {
             (
@@ -263,7 +265,7 @@ impl LeaderContext<'_> {
         self.propose(LeaderProposal::Active(store), &Command::ActivateStore(store));
     }
 
-    /// Returns the orders that are due for a store, and marks them as sent.
+    /// Returns the operator steps that are due for a store, and marks them as sent.
     pub(super) fn take_due_orders(&mut self, store: StoreId) -> wire::StoreOrders {
         let orders = self.leader.orders_for(store, MAX_ORDERS, self.at.now);
         for order in &orders {
@@ -293,7 +295,7 @@ fn bootstrap_regions(ctx: &mut LeaderContext<'_>) -> Duration {
     SCHEDULE_INTERVAL
 }
 
-/// Advances scheduling, and sends the resulting orders to the connected stores.
+/// Advances scheduling, and sends the resulting operator steps to the connected stores.
 fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
     ctx.leader.record_running(ctx.at.now);
     for store in ctx.leader.tick(ctx.state, ctx.at.now) {
@@ -315,7 +317,7 @@ fn replicate(ctx: &mut LeaderContext<'_>) -> Duration {
     REPLICATE_INTERVAL
 }
 
-/// Persists changed routes for the next leader.
+/// Persists the changed entries of the region map for the next leader.
 fn save_routes(ctx: &mut LeaderContext<'_>) -> Duration {
     let regions = ctx.leader.to_save(MAX_SAVED_REGIONS);
     if !regions.is_empty() {

@@ -1,7 +1,9 @@
-//! Drives region merges on the leader: issues orders, ends operators and records events.
+//! Drives region merges on the placement leader: sends merge steps to stores, ends operators and
+//! records events.
 //!
-//! A merge first *freezes* its source region (`PrepareMerge`). A frozen region that has no merge
-//! operator gets a rollback operator, regardless of how it was frozen.
+//! A merge first *freezes* its source region (`PrepareMerge`), which then serves no requests. A
+//! frozen region that has no merge operator gets a rollback operator, regardless of how it was
+//! frozen.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
@@ -74,8 +76,8 @@ impl Leader {
             MergeStep::Wait(why) => self.operators.set_step(region, None, why),
             MergeStep::Order { at, epoch, step } => {
                 self.check_merge_step(operator, at, &step);
-                // Check the saved route too: it is proposed before the operator, but its proposal
-                // may have been rejected.
+                // Check the region's persisted metadata too: it is proposed before the operator,
+                // but its proposal may have been rejected.
                 let saved = state.saved_regions().get(region).map(|info| info.region.epoch);
                 let is_prepare_merge = matches!(step, OperatorStep::PrepareMerge { .. });
                 let is_durable = state.operators().get(&operator.id) == self.operators.of(region)
@@ -99,25 +101,25 @@ impl Leader {
         }
     }
 
-    /// Asserts that regions never overlap: a source is either merged completely or resumes.
+    /// Asserts that regions never overlap: a source is either merged completely or rolled back.
     fn check_merge_step(&self, operator: &Operator, at: RegionId, step: &OperatorStep) {
         let region = operator.region;
         let frozen_merge = self.tree.get(region).and_then(|info| info.merging);
         if let OperatorStep::CommitMerge { frozen, .. } = step {
             let is_expected_target =
                 matches!(operator.goal, OperatorGoal::MergeInto { target, .. } if target == at);
-            assert!(is_expected_target, "{region} is merged into {at}, which is not its target");
+            assert!(is_expected_target, "CommitMerge of {region} addressed to wrong target {at}");
             let is_fully_replicated =
                 frozen_merge.is_some_and(|it| it.replicated_to_all && it.frozen_index == *frozen);
             assert!(
                 is_fully_replicated,
-                "{region} is merged before all of its replicas have its log"
+                "CommitMerge of {region} issued before all its replicas have the PrepareMerge entry"
             );
         } else if let OperatorStep::RollbackMerge { target, .. } = step {
             let epoch_changed = |it: ReportedMerge| target.epoch != it.target_epoch;
             assert!(
                 frozen_merge.is_some_and(epoch_changed),
-                "{region} resumes while it may be merged"
+                "RollbackMerge of {region} issued while the target could still commit the merge"
             );
         }
     }
@@ -158,8 +160,8 @@ impl Leader {
         self.operators.end(region, outcome, now_ms);
     }
 
-    /// Aborts a merge. If one of its orders was already sent, the operator ends only once that
-    /// order can no longer take effect.
+    /// Aborts a merge. If one of its steps was already sent, the operator ends only once that step
+    /// can no longer take effect.
     pub(super) fn abort_merge(&mut self, region: RegionId, why: OperatorOutcome, now_ms: u64) {
         self.regions_to_advance.insert(region);
         let Some(operator) = self.operators.of(region) else { return };
@@ -194,8 +196,8 @@ impl Leader {
         Ok(id)
     }
 
-    /// Starts a merge on request, into the best neighbour if `into` is `None`. Returns the operator
-    /// id and the target region.
+    /// Starts a merge that a user requested, into the best neighbour if `into` is `None`. Returns
+    /// the operator id and the target region.
     ///
     /// # Errors
     /// If a rule forbids the merge.

@@ -89,14 +89,15 @@ pub struct Applier {
     pub(super) slots: HashMap<RegionId, AppliedRegion, FxBuildHasher>,
     /// Damaged ranges that the engine is currently excising (dropping from its files).
     pub(super) excising: Vec<Damage>,
-    /// Damage whose replicas are quarantined, but which has not been reported as an event yet.
+    /// Damage whose replicas are quarantined (taken out of service), but which has not been
+    /// reported as an event yet.
     pub(super) findings: Vec<super::quarantine::DamageFinding>,
 }
 
 /// Writes and responses that one call of [`Applier::apply`] has accumulated but not yet written.
 struct ApplyBatch<T> {
     batch: WriteBatch,
-    /// Number of leading operations whose applied indexes are already in the batch.
+    /// Length of the prefix of `batch` whose writes are covered by an applied index in the batch.
     saved_ops: usize,
     overlay: Overlay,
     /// True if the batch deletes most of a region's keys as expired, which triggers a compaction.
@@ -139,7 +140,7 @@ enum RegionChange {
     Split(AppliedSplit),
     /// The region's membership changed.
     Peers(Arc<Region>),
-    /// The region froze for a merge, resumed, or raised its version.
+    /// The region applied `PrepareMerge` or `RollbackMerge`, or raised its epoch version.
     Epoch(Arc<Region>, Option<PendingMerge>),
     /// The region absorbed its neighbour.
     Merge(AppliedMerge),
@@ -158,7 +159,7 @@ impl Applier {
         }
     }
 
-    /// Returns the region directory that this applier maintains.
+    /// Returns the in-memory [`RegionDirectory`] that this applier maintains.
     pub fn directory(&self) -> &Arc<RegionDirectory> {
         &self.directory
     }
@@ -211,8 +212,9 @@ impl Applier {
         Ok(outcome)
     }
 
-    /// Takes a region's apply state out of `slots`. Returns `None` for a region that is known to be
-    /// merged: it must apply nothing more, so that decisions about its range remain valid.
+    /// Takes a region's apply state out of `slots`. Returns `None` for a region that another store
+    /// reported as merged: it must apply nothing more, so that decisions about its range remain
+    /// valid.
     fn take_region(&mut self, region: RegionId) -> Option<AppliedRegion> {
         let slot = self.slots.remove(&region)?;
         if slot.local.known_merged().is_none() {
@@ -341,8 +343,9 @@ impl Applier {
         Some((group, local.peer()))
     }
 
-    /// Deletes the Raft state of a region that was merged or retired by unsafe recovery. Its group
-    /// must already be removed from its worker. Does nothing for other regions.
+    /// Deletes the Raft state of a region that was merged, or whose range unsafe recovery assigned
+    /// to another region. Its group must already be removed from its worker. Does nothing for other
+    /// regions.
     ///
     /// # Errors
     /// Returns an engine error, which is fatal.

@@ -1,8 +1,9 @@
 //! The store's side of the change feed for transactional keys (`docs/adr/0069`).
 //!
-//! A feed is a series of MVCC reads. Each returns the commits of some regions between a position
-//! and a fresh timestamp, in timestamp order, and stops at the first lock. The rules that make a
-//! snapshot read repeatable guarantee that no commit can appear in that interval later.
+//! A feed is a series of MVCC reads. Each returns the commits of some regions between the
+//! consumer's position and a fresh timestamp, in timestamp order, and stops at the first lock. The
+//! rules that make a snapshot read repeatable guarantee that no commit can appear in that interval
+//! later.
 //!
 //! * `read`: the steps of one read.
 //! * `index`: a feed's unread commits and locks in timestamp order, because the engine has them in
@@ -107,7 +108,8 @@ impl ChangeFeeds {
         feed.map_or(Poll::Ready(()), |feed| feed.index.lock().poll_changes(from, waker))
     }
 
-    /// Returns the task that closes a region's open history gaps, if it has any.
+    /// Returns the task that sets the end timestamp of a region's history gaps (key ranges changed
+    /// outside MVCC), if any of them lacks one.
     pub fn close_gaps(&self, region: RegionId) -> Option<TxnTask> {
         gaps::closing_task(&*self.directory.get(region)?, self.directory.store())
     }

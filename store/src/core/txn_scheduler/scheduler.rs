@@ -1,10 +1,10 @@
 //! Per-region latch tables.
 //!
-//! Each locally led region has a table for its current term and version, with the latches of its
-//! keys and their waiters. A table is opened by proposing an empty command as a barrier. Once that
-//! is applied, every earlier proposal has been applied or never will be, because commands are valid
-//! only in the term and version that they carry. If either changes, the table is closed and its
-//! waiters start over.
+//! Each locally led region has a table for its current term and epoch version, with the latches of
+//! its keys and their waiters. A new table is *opened* (made usable) by proposing an empty command
+//! as a barrier. Once that is applied, every earlier proposal has been applied or never will be,
+//! because commands are valid only in the term and version that they carry. If either changes, the
+//! table is *closed* (discarded) and its waiters start over.
 //!
 //! After a proposal with an unknown outcome, the table grants no more latches. It is closed once
 //! the last holder releases. The next table's barrier is ordered after that proposal, if it reached
@@ -18,7 +18,7 @@ use quorate_proto::{KeyRange, RegionId, Term, Tso};
 use super::concurrency::ConcurrencyManager;
 use crate::core::mvcc::{Key, Latches, MemoryLockId, PendingPrewrite, Ticket};
 
-/// Number of tables at which idle ones are closed.
+/// Number of tables at which idle ones are discarded.
 const MAX_TABLES: usize = 1_024;
 
 /// The term and region version under which a command is evaluated.
@@ -55,7 +55,8 @@ pub(super) enum AcquireResult {
     /// The request must open the table: propose an empty command, call [`TxnScheduler::on_opened`],
     /// and then retry.
     MustOpen(LatchHandle),
-    /// The table is closing. The request is woken when it may retry.
+    /// The table grants no latches, because a proposal's outcome is unknown. The request is woken
+    /// when it may retry.
     Closed,
     /// The request's term or region version is stale.
     Outdated,
@@ -66,7 +67,7 @@ pub(super) enum AcquireResult {
 pub(super) enum LatchStatus {
     Held,
     Waiting,
-    /// The table is closed or closing, so the request must start over.
+    /// The table was discarded or grants no more latches, so the request must start over.
     TableClosed,
 }
 
@@ -186,7 +187,7 @@ impl<W: Clone> TxnScheduler<W> {
         self.last_number += 1;
         let number = self.last_number;
         let mut latches = Latches::default();
-        // Latch the whole range until the table is open.
+        // Latch the whole range until the barrier command is applied.
         let (ticket, _) = latches.acquire_range(KeyRange::default());
         let table = LatchTable {
             number,
@@ -214,20 +215,21 @@ impl<W: Clone> TxnScheduler<W> {
         self.tables.get_mut(&handle.region).filter(|table| table.number == handle.table)
     }
 
-    /// Returns the table in which `handle` holds its latches, unless it is closed.
+    /// Returns the table in which `handle` holds its latches, unless it was discarded.
     fn holder_table(&mut self, handle: LatchHandle) -> Option<&mut LatchTable<W>> {
         let table = self.table(handle)?;
         assert!(table.holders.contains(&handle.ticket), "{handle:?} does not hold its latches");
         Some(table)
     }
 
-    /// Opens the table once its empty command is applied, and clears the earlier memory locks.
+    /// Makes the table usable once its barrier command is applied, and clears the region's earlier
+    /// in-memory locks.
     pub(super) fn on_opened(&mut self, handle: LatchHandle, to_wake: &mut Vec<W>) {
         if let Some(table) = self.holder_table(handle) {
-            // Internal tasks without latches do not wait for the table to open.
+            // Internal tasks without latches do not wait for the barrier command.
             let mut others = table.holders.iter().filter(|ticket| **ticket != handle.ticket);
             let hold_no_keys = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
-            assert!(hold_no_keys, "keys are latched before their table is open");
+            assert!(hold_no_keys, "keys were latched before the barrier command was applied");
             let leadership = table.leadership;
             self.concurrency.open(handle.region, leadership);
             self.release(handle, true, to_wake);
@@ -263,8 +265,8 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// Releases the latches after a proposal whose outcome is unknown, and starts closing the
-    /// table.
+    /// Releases the latches after a proposal whose outcome is unknown. The table grants no more
+    /// latches, and is discarded once its last holder releases.
     pub(super) fn release_undetermined(&mut self, handle: LatchHandle, to_wake: &mut Vec<W>) {
         let Some(table) = self.table(handle) else { return };
         table.poisoned = true;
@@ -307,8 +309,9 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// Adds memory locks for a prewrite that has no timestamp yet, and returns the commit timestamp
-    /// that the client proposed, if it is usable. Returns `None` if the table is closed.
+    /// Adds memory locks for a prewrite that has no commit timestamp yet, and returns the commit
+    /// timestamp that the client proposed, if it is usable. Returns `None` if the table was
+    /// discarded.
     pub(super) fn add_memory_lock(
         &mut self,
         handle: LatchHandle,

@@ -1,4 +1,5 @@
-//! Mutants of the read path: wrappers that alter the steps that the core returns.
+//! Mutants (deliberately injected bugs) of the read path: wrappers that alter the steps that
+//! `quorate_store::core` returns.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ impl StoreRole {
         next
     }
 
-    /// Calls [`ReadRequest::execute`]. A mutant hides commits in flight.
+    /// Calls [`ReadRequest::execute`]. A mutant ignores the in-memory locks of commits in flight.
     pub(super) fn execute_read(
         &self,
         read: &ReadRequest,

@@ -321,5 +321,5 @@ fn is_too_old(error: &KeyError) -> bool {
 pub(super) fn balance(value: Option<&[u8]>) -> i64 {
     let Some(value) = value else { return INITIAL_BALANCE };
     let text = std::str::from_utf8(value).ok().and_then(|text| text.split(':').next());
-    text.and_then(|text| text.parse().ok()).expect("a balance, then the writer's name")
+    text.and_then(|text| text.parse().ok()).expect("the value should be BALANCE:WRITER")
 }

@@ -81,7 +81,7 @@ struct SharedState {
     committed: u64,
     /// Transactions aborted by deadlock detection.
     deadlocks: u64,
-    /// Commits at the timestamp that the client offered.
+    /// One-phase commits that used the commit timestamp proposed by the client.
     client_commit_ts_used: u64,
     /// A violation that the client detected, such as a wrong total.
     violation: Option<String>,

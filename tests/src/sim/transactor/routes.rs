@@ -39,7 +39,7 @@ impl CachedRegion {
         if end.is_empty() {
             end
         } else {
-            memcomparable::decode(&end).expect("a rounded boundary decodes")
+            memcomparable::decode(&end).expect("`memcomparable::up` should return a valid encoding")
         }
     }
 }

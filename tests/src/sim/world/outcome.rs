@@ -25,7 +25,7 @@ pub struct SeedOutcome {
     pub transactions: u64,
     /// Transactions aborted by deadlock detection.
     pub deadlocks: u64,
-    /// Commits at the timestamp that their client offered.
+    /// One-phase commits that used the commit timestamp proposed by their client.
     pub client_commit_ts_used: u64,
     /// Changes that the change feed delivered.
     pub feed_changes: u64,
@@ -37,17 +37,17 @@ pub struct SeedOutcome {
     pub elections: u64,
     /// Number of regions after convergence.
     pub regions: u64,
-    /// Puts that were staged as files on all replicas.
+    /// Puts that were staged on all replicas as SST files for ingestion.
     pub ingested: u64,
     /// Regions that were split by load.
     pub load_splits: u64,
     /// Writes that admission control delayed.
     pub delayed_writes: u64,
-    /// Replicas that were quarantined because of damage.
+    /// Replicas that were taken out of service because their data was corrupt.
     pub quarantined: u64,
     /// Consistency checks that compared two or more checksums.
     pub consistency_checks: u64,
-    /// Injected divergences that a check found.
+    /// Injected differences between replicas that a consistency check found.
     pub divergences: u64,
     /// Snapshots installed.
     pub installs: u64,
@@ -55,7 +55,7 @@ pub struct SeedOutcome {
     pub transfers: Transfers,
     /// Regions that were merged into a neighbour.
     pub merges: u64,
-    /// Regions frozen for a merge.
+    /// Regions that applied `PrepareMerge`.
     pub merge_freezes: u64,
     /// Merges that were rolled back.
     pub rollbacks: u64,

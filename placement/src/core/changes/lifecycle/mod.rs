@@ -29,9 +29,9 @@
 //!   voters and a live majority (`safety`).
 //! * A joint configuration is completed, never rolled back, before anything else happens.
 //! * No decision is based on a configuration older than the records. Such a configuration can come
-//!   from saved routes after a placement failover, or from a deposed region leader.
-//! * Without a reporting leader, no decision is made and no member changes state, because a new
-//!   placement leader starts from saved routes that may be stale.
+//!   from the persisted region map after a placement failover, or from a deposed region leader.
+//! * Without reports from the group's leader, no decision is made and no member changes state,
+//!   because a new placement leader starts from a persisted region map that may be stale.
 //! * Only the measurements of the group's leader make a learner ready. The learner's self-reported
 //!   applied index can only delay its readiness.
 //! * A healthy learner is never removed for lack of a partner.
@@ -220,7 +220,8 @@ pub struct MemberRecord {
     pub state: MemberState,
     /// When it entered this state.
     pub since_ms: u64,
-    /// When it started to join. This starts the stall timer and defines the order of arrival.
+    /// When it started to join. This starts the timeout for making no progress, and defines the
+    /// order of arrival.
     pub joined_ms: u64,
     /// A learner's intent before its promotion or move started. It is restored if that operator is
     /// aborted.

@@ -1,4 +1,5 @@
-//! The operator controller: tracks each change to a region until a report shows it complete.
+//! The operator controller: tracks each change to a region until a store's heartbeat report shows
+//! it complete.
 //!
 //! This is the only part of the core that acts on regions. An operator belongs to one region and
 //! has an [`OperatorGoal`]. Its next [`OperatorStep`] is derived from the reported region and sent
@@ -12,10 +13,10 @@
 //! the target region ([`OperatorController::set_step_at`]).
 //!
 //! Limits: one operator per region (a merge also occupies its target), and [`MAX_OPERATORS`] in
-//! total. After a failure, the region backs off for [`FAILURE_BACKOFF`], and a store that failed
-//! to add the replica backs off exponentially. The last [`MAX_ENDED`] ended operators are
-//! replicated with their outcomes, so the next placement leader can list them and keeps their
-//! backoffs.
+//! total. After a failure, the region is not scheduled for [`FAILURE_BACKOFF`], and a store that
+//! failed to add the replica is avoided with exponential backoff. The last [`MAX_ENDED`] ended
+//! operators are replicated with their outcomes, so the next placement leader can list them and
+//! keeps their backoffs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -117,7 +118,7 @@ pub struct OperatorController {
     failures: Failures,
     ended: VecDeque<EndedOperator>,
     outcome_counts: BTreeMap<&'static str, u64>,
-    /// Unsent orders to destroy removed replicas, each with the store that hosted the replica.
+    /// Unsent commands to destroy removed replicas, each with the store that hosted the replica.
     destroy_orders: Vec<(StoreId, Order)>,
 }
 
@@ -264,7 +265,7 @@ impl OperatorController {
             OperatorGoal::TransferLeader { .. } => return,
             OperatorGoal::Split { .. } if same_version => return,
             OperatorGoal::SplitByLoad { .. } if !same_version => OperatorOutcome::Done,
-            // The store drops an order for an older epoch.
+            // The store ignores a step issued for an older epoch.
             OperatorGoal::SplitByLoad { .. } if info.region.epoch != operator.epoch => {
                 OperatorOutcome::Superseded
             }
