@@ -130,7 +130,7 @@ impl Bench {
                 self.tick()?;
             }
         }
-        assert_eq!(self.applied, rounds * batch, "every command is applied once");
+        assert_eq!(self.applied, rounds * batch, "every command must be applied once");
         let micros = |seconds: f64| seconds * 1e6 / self.applied as f64;
         let engines: f64 = self.processes.iter().map(|process| process.engine_seconds).sum();
         println!(

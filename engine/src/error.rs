@@ -97,9 +97,9 @@ pub enum EngineError {
     LostWrites {
         /// The data directory.
         path: String,
-        /// Number of the last sync that is known to have succeeded.
+        /// Sequence number of the last WAL sync that is known to have succeeded.
         synced: u64,
-        /// Number of the last sync found after recovery.
+        /// Sequence number of the last WAL sync found after recovery.
         recovered: u64,
     },
     /// The data directory is an older copy: it lacks writes that another process has observed.
@@ -125,7 +125,7 @@ pub enum EngineError {
     /// The result exceeds the size limit of a non-blocking read.
     #[error("result is too large for a non-blocking read; retry as a blocking read")]
     TooLarge,
-    /// There is no finished staged file of that name.
+    /// There is no fully written *staged file* (data received for later ingestion) of that name.
     #[error("no staged file {name}; receive the snapshot again")]
     NotStaged {
         /// The requested name.

@@ -114,8 +114,8 @@ pub fn bootstrap_regions(response: &JoinResponse) -> Result<Option<Vec<Region>>,
     regions.map_err(|error| StoreError::Refused(format!("invalid bootstrap regions: {error}")))
 }
 
-/// Returns a random nonzero id for a data directory or an incarnation. The randomness comes from
-/// the operating system, through the seed of `RandomState`.
+/// Returns a random nonzero id for a data directory or an incarnation (one run of the process). The
+/// randomness comes from the operating system, through the seed of `RandomState`.
 pub(crate) fn random_id() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }

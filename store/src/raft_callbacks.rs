@@ -64,14 +64,14 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
     }
 
     fn before_propose(&self, token: &mut RequestToken, now: Instant) {
-        // The stage is unknown until `before_apply` divides the elapsed time into the wait for the
-        // local fsync and the wait for the followers. A proposal that is refused or dropped before
-        // then may have waited for either.
+        // The request's latency stage is unknown until `before_apply` divides the elapsed time into
+        // the wait for the local fsync and the wait for the followers. A proposal that is refused
+        // or dropped before then may have waited for either.
         token.timeline.enter(Stage::Unknown, now);
     }
 
     fn before_apply(&self, tokens: &mut [RequestToken], syncs: &RecentSyncs, now: Instant) {
-        // The entry was proposed together with its last command.
+        // An entry batches several commands. Its proposal time is that of the last one.
         let Some(proposed) = tokens.last().map(|token| token.timeline.since()) else { return };
         self.metrics.replication.record(now.since(proposed));
         let durable = syncs.durable_at(proposed).unwrap_or(proposed);

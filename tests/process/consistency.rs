@@ -69,8 +69,8 @@ async fn cluster_with_data(placements: usize) -> Cluster {
     cluster
 }
 
-/// Waits until every store reports `regions` unresolved regions. Followers learn the verdict after
-/// the leader does.
+/// Waits until every store reports `regions` regions in which no checksum has a majority. Followers
+/// learn the verdict after the leader does.
 fn await_unresolved(cluster: &Cluster, regions: u64) {
     until("all stores know the verdict", TIMEOUT, || {
         let counts: Vec<_> = cluster.stores.iter().map(|store| metric(store, UNRESOLVED)).collect();
@@ -96,7 +96,7 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
         tamper(&mut cluster.stores[victim], cf, &stored, value);
         let store = ids[victim];
         // The first replica to be tampered with is its region's leader.
-        eventually("the victim leads", TIMEOUT, || async {
+        eventually("the tampered replica is the leader", TIMEOUT, || async {
             let info = placement.get_region(key).await.map_err(|error| error.to_string())?;
             if victim > 0 || info.leader.is_some_and(|leader| leader.store == store) {
                 return Ok(());
@@ -109,7 +109,8 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
         assert!(row["note"].as_str().unwrap().contains(&format!("({part})")), "{row}");
         let region = format!("of {} ", row["region"].as_str().unwrap());
         await_event(&cluster, "replica-diverged", &[&format!("{store} "), &region, part]).await;
-        // The event precedes the quarantine, so one more check can find the same difference.
+        // The event is recorded before the replica is taken out of service, so one more check can
+        // find the same difference.
         until("the replica is rebuilt", TIMEOUT, || {
             match check(&cluster, &format!("--key {key}"), 3) {
                 (0, _) => Ok(()),

@@ -73,6 +73,6 @@ async fn import_succeeds_while_regions_split() {
     }
     let regions = cluster.covering_regions().await.len();
     println!("{regions} regions");
-    assert!(regions >= 8, "only {regions} regions: nothing has split");
+    assert!(regions >= 8, "only {regions} regions: expected at least 8 after splits");
     cluster.wait_healthy().await;
 }

@@ -139,8 +139,8 @@ impl Lane {
         }
     }
 
-    /// Opens a connection to `store` on the runtime of `directory`, with at most `in_flight`
-    /// requests in flight. Requests can be queued before the connection is established.
+    /// Opens a connection to `store` on the Tokio runtime of the `StoreDirectory`, with at most
+    /// `in_flight` requests in flight. Requests can be queued before the connection is established.
     pub(crate) fn open(
         store: StoreId,
         in_flight: usize,

@@ -19,7 +19,7 @@ use crate::Result;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl PlacementClient {
-    /// Returns all keyspaces by id, including the tombstones of removed ones.
+    /// Returns all keyspaces in id order, including the tombstones of removed ones.
     ///
     /// # Errors
     /// As [`Self::join`].

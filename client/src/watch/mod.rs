@@ -43,7 +43,8 @@ use crate::{
 /// Maximum bytes of changes that a watch requests at a time, across all its regions. Each poll can
 /// return at least one change.
 const BUFFER_BYTES: usize = 16 << 20;
-/// Added to the timeouts of a long poll. It exceeds the time for which a store holds a poll.
+/// Added to the timeouts of a long poll. It exceeds the time that a store waits for changes before
+/// it responds.
 const LONG_POLL_MARGIN: Duration = Duration::from_millis(1_500);
 
 /// A change to watched keys.
@@ -119,7 +120,7 @@ impl Client {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
             let Some(rest) = rest else { return Ok(cursors) };
             cursors.handle_response(&rest, self.poll_changes(&rest, tag).await?);
-            // Discard the initial `Missed` event: a new watch does not cover the past.
+            // Discard the initial `Missed` event: a new watch reports no earlier changes.
             cursors.next_event();
         }
     }

@@ -63,7 +63,8 @@ fn a_wider_level_outweighs_narrower_ones() {
 }
 
 proptest! {
-    /// A replica's own isolation equals its contribution to the group's.
+    /// Adding a replica raises a group's isolation (its number of replica pairs in different
+    /// failure domains) exactly if the replica is in such a pair.
     #[test]
     fn a_groups_isolation_is_the_sum_of_its_pairs(
         stores in proptest::collection::vec((0u8..3, 0u8..3, 0u8..3), 1..7),

@@ -20,7 +20,7 @@ use super::error::RegionError;
 /// The leader's action for a membership step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeersPlan {
-    /// Propose a change of the group's members: see `Event::ChangeMembers`.
+    /// Propose a change of the group's members: see `RaftEvent::ChangeMembers`.
     Change {
         /// All members after the change.
         members: Vec<GroupMember>,
@@ -36,7 +36,7 @@ pub enum PeersPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PeersError {
     /// The store id or the peer id is zero.
-    #[error("the step names no store or no replica")]
+    #[error("the membership change names no store or no replica: an id is zero")]
     NoId,
     /// The peer is not a member of the region.
     #[error("{peer} is not a replica of {region}")]

@@ -46,7 +46,7 @@ impl Applier {
         let mut applier = Self::empty(engine, store);
         let mut states = keys::region_states(applier.engine.as_ref())?;
         // Resume snapshot installations last. If one finds corruption, the affected replicas must
-        // already be loaded to be quarantined.
+        // already be loaded to be quarantined (taken out of service).
         states.sort_by_key(|(_, state)| state.state() == PeerState::Installing);
         let applied: BTreeMap<_, _> =
             keys::apply_states(applier.engine.as_ref())?.into_iter().collect();
@@ -133,7 +133,7 @@ impl Applier {
                 let region = parse_region(stored.region)?;
                 let snapshot = stored
                     .installing
-                    .ok_or_else(|| corrupt(&what, &"it does not name its snapshot"))?;
+                    .ok_or_else(|| corrupt(&what, &"it is `Installing` but names no snapshot"))?;
                 let local = self
                     .directory
                     .insert(peer, ReplicaState::Installing(Arc::clone(&region)))

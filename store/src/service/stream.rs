@@ -358,8 +358,8 @@ impl BatchStream {
     /// Fails the requests that have timed out. Checks eight times per timeout period.
     fn expire(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
         let timeout = self.handler.limits.timeout();
-        // The stream is not polled while a large response is sent. Results that have arrived
-        // meanwhile must not be reported as lost.
+        // The stream is not polled while a large response is sent. Requests whose results have
+        // arrived meanwhile must not time out.
         while !self.slots.is_empty() && self.outcomes.is_empty() {
             if !self.timer_armed {
                 let next = tokio::time::Instant::now() + timeout / 8;

@@ -149,7 +149,7 @@ impl SimClient {
         let follower = scripted_op.is_none() && cx.random_bool(stream, cx.settings.followers);
         let ignores_leader =
             scripted_op.is_none() && cx.random_bool(stream, cx.settings.random_replica_fraction);
-        // Packets held on cut links can delay an election for seconds after healing.
+        // Packets queued during a partition can delay an election for seconds after it heals.
         let timeout = if scripted_op.is_some() { 10_000 * MS } else { cx.settings.deadline };
         let may_be_stale = scripted_op.is_none();
         let operation = scripted_op.unwrap_or_else(|| self.draw(cx));

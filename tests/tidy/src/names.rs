@@ -100,7 +100,7 @@ pub fn check_commands(path: &str, text: &str, root: &CliCommand) -> Vec<String> 
     problems
 }
 
-/// Returns a problem for each flag in a text that is neither the program's nor a known foreign one.
+/// Returns a problem for each flag in a text that is neither the program's nor in `FOREIGN_FLAGS`.
 pub fn check_flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let known = root.all_flags();
     let part_of_flag = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';

@@ -88,7 +88,7 @@ impl SurveyedStores {
         let silent = silent.iter().map(|(store, _)| store);
         Err(CliFailure::unavailable(format!(
             "no response from {} ({first} at {address}: {}); restart them if possible, which loses \
-             no data; if they are permanently lost, plan with --lost {}",
+             no data; if they are permanently lost, plan a recovery with --lost {}",
             join_ids(silent.clone()),
             why.unwrap_or("another store has this address"),
             join_ids(lost.iter().chain(silent))

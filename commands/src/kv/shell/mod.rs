@@ -134,7 +134,10 @@ impl KvShell<'_> {
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
             Ok(ShellCommand::Kv(command)) if command.reads_stdin() => {
-                Err(CliFailure::error("stdin holds the shell's commands: name a file"))
+                Err(CliFailure::error(
+                    "stdin holds the shell's commands, so data cannot be read from it; pass a file \
+                     path instead of `-`",
+                ))
             }
             Ok(ShellCommand::Kv(command)) => super::execute(*command, self.cluster).await,
             Err(error) if error.use_stderr() => {

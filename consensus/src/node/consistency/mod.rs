@@ -1,9 +1,10 @@
 //! Runs [consistency checks](crate::consistency) for stores and placement members alike.
 //!
-//! [`CheckedMachine`] wraps the state machine and takes a snapshot when it applies a check's marker
-//! entry. [`ConsistencyService`] leads checks (`leader`) and takes part in them (`replica`). A
-//! replica's participation lasts as long as one gRPC stream, so a leader that fails leaves no
-//! snapshot and no thread behind.
+//! [`CheckedMachine`] wraps the state machine and takes a snapshot when it applies a check's
+//! *marker*, the no-op log entry at which every replica computes its checksum.
+//! [`ConsistencyService`] leads checks (`leader`) and takes part in them (`replica`). A replica's
+//! participation lasts as long as one gRPC stream, so a leader that fails leaves no snapshot and no
+//! thread behind.
 
 mod leader;
 mod machine;
@@ -49,7 +50,7 @@ pub trait CheckHost: Send + Sync + 'static {
     /// Returns the local replica of a group, if it has data.
     fn peer(&self, group: RegionId) -> Option<PeerId>;
 
-    /// Returns the applied members of a group, if this process leads it.
+    /// Returns the members in a group's applied configuration, if this process leads it.
     fn led_members(&self, group: RegionId) -> Option<Vec<GroupMember>>;
 
     /// Replicates a no-op command that carries the check's marker, and waits until it is applied

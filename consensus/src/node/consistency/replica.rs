@@ -31,7 +31,7 @@ impl ConsistencyService {
     /// this returns.
     pub(super) async fn join(&self, mut steps: StepStream) -> Result<ChecksumStream, Status> {
         let invalid =
-            || Status::invalid_argument("a check must begin with its region, peer and id");
+            || Status::invalid_argument("consistency check got no valid `Begin` message");
         let Ok(Some(Step::Begin(begin))) = timeout(CALL_TIMEOUT, next(&mut steps)).await else {
             return Err(invalid());
         };
@@ -72,7 +72,7 @@ impl ConsistencyService {
         let replaced = || Status::aborted("the replica was replaced or removed during the check");
         let source = timeout(MARKER_TIMEOUT, snapshot)
             .await
-            .map_err(|_| Status::deadline_exceeded("the replica lags behind the checked index"))?
+            .map_err(|_| Status::deadline_exceeded("the replica did not catch up in time"))?
             .map_err(|_| replaced())?;
         let (host, checks) = (Arc::clone(&self.host), Arc::clone(&self.checks));
         let computed = background::spawn("checksum", move || {

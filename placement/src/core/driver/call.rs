@@ -161,7 +161,8 @@ impl<A> CallStep<A> {
 pub struct LeaderCall<R: LeaderRequest> {
     request: R,
     started: Instant,
-    /// The id of the operator or event that the request started, so that it is not started twice.
+    /// Set once the request has had a side effect, so that it is not repeated. Holds the id of the
+    /// resulting operator or event, if any.
     side_effect_id: Option<u64>,
     phase: CallPhase<R::Response>,
 }
@@ -255,7 +256,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
             if at.now.since(self.started) < TAKEOVER_TIMEOUT {
                 return CallStep::Wait(POLL_INTERVAL);
             }
-            let message = "the placement leader is still taking over; try again";
+            let message = "the new placement leader is not ready yet; try again";
             return CallStep::Done(Err(PlacementRefusal::new(RefusalKind::Unavailable, message)));
         }
         if !self.request.needs_leader_check() {

@@ -20,9 +20,10 @@ use crate::core::health::conditions::RULE_UNSATISFIABLE;
 use crate::core::health::responsiveness::is_unreachable;
 use crate::core::replicated::state::ClusterState;
 
-/// The state that is shown for a store that has stopped responding and is not yet suspect.
+/// The state that is shown for a store that has stopped responding, but not yet for long enough to
+/// become `StoreState::Suspect`.
 pub const SILENT: &str = "Silent";
-/// The condition of a store that has stopped responding and is not yet suspect.
+/// The health condition of a store that has stopped responding and is not yet `Suspect`.
 pub const STORE_SILENT: &str = "store-silent";
 /// The condition of a store whose replicas are known to be gone.
 pub const STORE_DATA_LOST: &str = "store-data-lost";
@@ -104,7 +105,8 @@ impl Leader {
     }
 
     /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All
-    /// other regions are [steady](RegionStatus::is_steady) and have only caught-up replicas.
+    /// other regions are [steady](RegionStatus::is_steady) (they have a leader and nothing in
+    /// progress) and have only caught-up replicas.
     ///
     /// Returns `None` if there may be more than `limit`, or if a steady region may have too few
     /// voters to satisfy its rules or to survive the loss of one.
@@ -134,7 +136,8 @@ impl Leader {
         Some(ids.into_iter().filter_map(|id| self.tree.get(id)).map(|info| info.as_ref()).collect())
     }
 
-    /// Returns whether a store has stopped responding. This is detected long before it is suspect.
+    /// Returns whether a store has stopped responding. This is detected long before its state
+    /// becomes `Suspect`.
     pub(super) fn is_silent(&self, store: StoreId, now: Instant) -> bool {
         self.responsiveness.is_silent(store, now)
     }
@@ -151,7 +154,8 @@ impl Leader {
         peer: &Peer,
         stores: &LiveStores,
     ) -> ReplicaHealth {
-        // A quiescent leader reports nothing about its followers, so use the store-level link.
+        // A quiescent leader reports nothing about its followers, so check whether the two stores
+        // can reach each other.
         let is_cut_off = |leader: StoreId| {
             (stores.unreachable.contains(&leader) || stores.unreachable.contains(&peer.store))
                 && stores.live.contains(&leader)

@@ -186,10 +186,10 @@ impl Leader {
         }
     }
 
-    /// Returns whether the repair of a lost voter preempts the region's operator. A move that only
-    /// improves the region is aborted; an addition or a promotion continues after the repair. A
-    /// requested move, another repair and a change that has reached its joint step are never
-    /// preempted.
+    /// Returns whether the repair of a lost voter preempts the region's operator. A scheduled move
+    /// off a store that is not lost is aborted; an addition or a promotion continues after the
+    /// repair. A user-requested move, another repair and a change that may have entered a joint
+    /// configuration are never preempted.
     fn may_preempt(&self, info: &RegionStatus, lost: &BTreeSet<StoreId>) -> bool {
         let region = info.region.id;
         let Some(operator) = self.operators.of(region) else { return false };

@@ -1,9 +1,9 @@
 //! Membership changes of the placement group. Its members are added, promoted, replaced and removed
-//! by the same lifecycle as the replicas of a region.
+//! by the same state machine (`lifecycle`) as the replicas of a region.
 //!
-//! This process leads the Raft group, so it needs no reports and no operator. A step goes to the
-//! shell as soon as the records that require it are replicated, and is derived again until the
-//! replicated member list reflects it.
+//! This process leads the Raft group, so it needs no region heartbeats and no operator. A step is
+//! returned for execution as soon as the `MemberRecord`s that require it are replicated, and is
+//! derived again until the replicated member list reflects it.
 //!
 //! The target number of voters follows from the members that joined: the smallest odd number that
 //! includes all intended voters, at most [`MAX_VOTERS`]. A single new member stays a learner until
@@ -63,7 +63,8 @@ impl Leader {
         &self.placement_wait_reason
     }
 
-    /// Advances the placement group. Returns the next step once its records are replicated.
+    /// Advances the placement group's membership change. Returns the next step once its member
+    /// records are replicated.
     pub fn advance_placement_group(
         &mut self,
         state: &ClusterState,

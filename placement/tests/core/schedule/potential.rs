@@ -10,7 +10,7 @@ use quorate_proto::{RegionId, StoreId};
 
 use super::model::Model;
 
-/// A region's expected stores and leader.
+/// A region's stores and leader once all running operators finish.
 #[derive(Clone, Debug)]
 pub struct ExpectedRegion {
     pub stores: BTreeSet<StoreId>,
@@ -57,7 +57,7 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
         if let Some(sum) = expected.leader.and_then(|leader| sums.get_mut(&leader)) {
             sum[2] += 1.0;
         }
-        // The hot regions are those that the test gave load, all in one dimension.
+        // The hot regions are those that the test gave load, all of one kind (reads or writes).
         let truth = &model.actual_regions[id];
         let load = (truth.writes + truth.reads) as f64;
         if load > 0.0 {

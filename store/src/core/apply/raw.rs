@@ -1,5 +1,6 @@
 //! Applies commands that change data. Conditional writes are evaluated here, in log order and by
-//! the region's clock. Writes with an operation id are deduplicated per key.
+//! the region's clock (the latest proposal time that it has applied). Writes with an operation id
+//! are deduplicated per key.
 
 use std::sync::atomic::Ordering;
 
@@ -32,7 +33,7 @@ pub enum WriteOutput {
     },
     /// The value after an increment.
     Sum(i64),
-    /// The cursors from which changes are now recorded.
+    /// The watch cursors from which changes are now recorded.
     Subscribed(Vec<Cursor>),
     /// The write changed nothing. Carries the message for the user.
     Failed(&'static str),
@@ -208,7 +209,7 @@ impl<T> DataWriter<'_, T> {
     fn expire(&mut self, expire: &Expire) -> Result<(), EngineError> {
         self.pending.needs_compaction |= expire.compact;
         for key in &expire.keys {
-            // The key may have been rewritten since the leader's sweep.
+            // The key may have been rewritten since the leader's scan for expired keys.
             if self
                 .stored_value(key)?
                 .is_some_and(|(_, expires_ms)| expires_ms <= self.slot.time_ms)
@@ -250,7 +251,7 @@ impl<T> DataWriter<'_, T> {
         Ok(())
     }
 
-    /// Records a change in the journal if the region has watchers.
+    /// Records a change in the watch history (`Cf::Journal`) if the region has watchers.
     fn notify_watchers(&mut self, change: impl FnOnce() -> (Kind, Bytes, Bytes, u64)) {
         if self.slot.journal.feed.is_watched() {
             self.slot.journal.feed.record(change(), self.slot.time_ms, &mut self.pending.batch);

@@ -2,8 +2,8 @@
 //!
 //! A command is a length-prefixed protobuf message (`quorate.command.Command`), so that one log
 //! entry can hold several. [`put_all`] and [`delete_all`] encode it by hand: a value is copied
-//! once, from the request into the entry, with its flags byte appended. [`Commands`] decodes
-//! without copying: keys and values share the entry's memory.
+//! once, from the request into the entry, followed by the flags byte that marks whether it has a
+//! TTL. [`Commands`] decodes without copying: keys and values share the entry's memory.
 //!
 //! All size limits are checked here, so log entries are known to respect them. If the cluster may
 //! contain older stores, [`check_bounds`] enforces their lower limits.
@@ -34,7 +34,7 @@ pub struct Stamp {
     pub version: u64,
     /// Configuration version of the epoch. Data writes ignore it.
     pub conf_ver: u64,
-    /// Placement time, milliseconds since the Unix epoch.
+    /// The time by placement's clock, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 
@@ -181,10 +181,10 @@ pub fn txn_writes(
         let (cf, key, value) = match op {
             Op::Put { cf, key, value } => (cf, key, Some(value)),
             Op::Delete { cf, key } => (cf, key, None),
-            Op::DeleteRange { .. } => panic!("transactions delete key by key"),
+            Op::DeleteRange { .. } => panic!("unexpected range deletion in a transaction's writes"),
         };
         let family = cf.number().filter(|_| *cf != Cf::Data);
-        let family = u32::from(family.expect("transactions write to MVCC column families"));
+        let family = u32::from(family.expect("txn writes must use an MVCC column family"));
         let (value, delete) = (value.cloned().unwrap_or_default(), value.is_none());
         Write { key: key.clone(), value, delete, family }
     };
@@ -209,12 +209,14 @@ pub fn delete_versions(
         return Err(CommandError::EmptyRange);
     }
     let range = DeleteRange { start, end, transactional: true };
-    // Replicas of older releases record no history gaps, and all replicas must have the same ones.
+    // A `HistoryGap` tells change feeds that a range changed outside MVCC. Older releases record
+    // none, and all replicas must have the same ones.
     let opens_gap = cluster_version >= CHANGE_FEED_SINCE;
     encode(Command { delete_range: Some(range), term: term.0, opens_gap, ..stamped(stamp) })
 }
 
-/// Encodes a command that closes the region's open history gaps at a fresh `timestamp`.
+/// Encodes a command that sets a fresh `timestamp` as the end time of each of the region's
+/// `HistoryGap`s (ranges changed outside MVCC) that has none yet.
 pub(super) fn close_history_gaps(stamp: Stamp, term: Term, timestamp: Tso) -> Bytes {
     let command = Command { close_gaps_ts: timestamp.0, term: term.0, ..stamped(stamp) };
     encode(command).expect("a command without keys is small")
@@ -294,7 +296,8 @@ pub fn refuse_merge(stamp: Stamp) -> Result<Bytes, CommandError> {
     encode(Command { refuse_merge: Some(RefuseMerge {}), ..stamped(stamp) })
 }
 
-/// Encodes a no-op that only advances the region's clock.
+/// Encodes a no-op that only advances the region's clock, the latest proposal time that it has
+/// applied.
 pub fn tick(stamp: Stamp) -> Bytes {
     stamped(stamp).encode_length_delimited_to_vec().into()
 }

@@ -30,7 +30,7 @@ pub const MAX_CLOCK_SKEW_MS: u64 = 5 * MINUTE_MS;
 pub const RETENTION_MS: u64 = 20 * MINUTE_MS;
 const _: () = assert!(
     MAX_CLOCK_SKEW_MS + MAX_AGE_MS < RETENTION_MS,
-    "a record outlives all retries of its operation"
+    "a record must outlive all retries of its operation"
 );
 /// Extra retention, so that old records are trimmed in batches.
 const TRIM_INTERVAL_MS: u64 = 5 * MINUTE_MS;
@@ -177,7 +177,7 @@ impl Operations {
 
     /// Records an admitted operation.
     pub(in crate::core) fn record(&mut self, record: &OperationRecord, batch: &mut WriteBatch) {
-        assert!(self.is_loaded, "an operation is looked up before it is applied");
+        assert!(self.is_loaded, "deduplication table not loaded: call `find` before `record`");
         let encoded = record.encode_length_delimited_to_vec();
         self.tail.extend_from_slice(&encoded);
         self.oldest_ms = self.oldest_ms.min(record.time_ms);

@@ -38,7 +38,7 @@ pub(crate) struct IncomingSnapshots {
     calls: BTreeMap<SnapshotCall, SnapshotReceiving>,
     /// Streams that wait for an earlier stream of the same transfer to close.
     waiting: Vec<(SnapshotCall, TransferRequest, Envelope)>,
-    /// Partial transfers from an earlier incarnation that have not been resumed yet.
+    /// Partial transfers from before a restart that have not been resumed yet.
     restored_ids: BTreeSet<String>,
 }
 
@@ -52,7 +52,7 @@ struct SnapshotReceiving {
 }
 
 impl IncomingSnapshots {
-    /// Restores the partial transfers that earlier incarnations left on disk.
+    /// Restores the partial transfers that earlier runs of the process left on disk.
     pub(super) fn new(
         settings: &SnapshotSettings,
         disk: &MemoryEngine,

@@ -1,12 +1,12 @@
-//! Rolls back the lifecycle changes of an aborted operator.
+//! Rolls back the pending membership changes of an aborted operator.
 
 use quorate_proto::NodeId;
 
 use super::{MemberIntent, MemberRecord, MemberState};
 
-/// Returns the records after `operator` is aborted, with `why` as their reason. Before the joint
-/// change, everything is rolled back; after it, the remaining steps are completed. `votes` returns
-/// whether a member votes in either configuration.
+/// Returns the member records after `operator` is aborted, with `why` as their reason. If the group
+/// has not entered the joint configuration, everything is rolled back; otherwise the remaining
+/// steps are completed. `votes` returns whether a member votes in either configuration.
 pub fn cancel(
     records: &[MemberRecord],
     votes: impl Fn(NodeId) -> bool,
@@ -16,7 +16,7 @@ pub fn cancel(
 ) -> Vec<MemberRecord> {
     let mut kept = records.to_vec();
     for record in &mut kept {
-        // A standby learner that was to replace a voter returns to standby.
+        // A spare learner that was chosen to replace a voter becomes a spare again.
         if let MemberIntent::Vote { replacing: Some(old) } = record.intent
             && record.operator != operator
             && records.iter().any(|other| other.node == old && other.operator == operator)
