@@ -10,8 +10,9 @@ use thiserror::Error as ThisError;
 #[derive(Clone, Debug, ThisError, PartialEq, Eq)]
 pub enum Error {
     /// A write was sent but got no response, so it may have been applied or may still be. The
-    /// client has retried it for as long as that was safe. A named write
-    /// ([`Client::operation`](crate::Client::operation)) can be retried or queried.
+    /// client has retried it for as long as that was safe. A write with a caller-chosen idempotency
+    /// key ([`Client::operation`](crate::Client::operation)) can be retried, or its outcome
+    /// queried.
     #[error(
         "{operation}: outcome unknown, the write may have been applied ({cause}); \
          read the key to find out, or retry if the write is idempotent"

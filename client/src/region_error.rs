@@ -11,7 +11,7 @@ pub(crate) enum RegionError {
     NotLeader(Option<Peer>),
     /// The region was split or merged, or its membership changed. Holds the current regions.
     EpochNotMatch(Vec<Region>),
-    /// The cached descriptor is wrong and must be fetched from placement again.
+    /// The cached region metadata is wrong and must be fetched from placement again.
     WrongRegion(&'static str),
     /// The store's address now belongs to another store.
     WrongStore,
@@ -26,14 +26,14 @@ pub(crate) enum RegionError {
     },
     /// The replica is briefly unavailable, for example awaiting a lease, a merge or initialization.
     NotReady(&'static str),
-    /// The replica is too stale for the read's bound. The leader can serve the read.
+    /// The replica lags by more than the stale read allows. The leader can serve the read.
     DataIsNotReady,
     /// The command was dropped after it was proposed, and may have been applied.
     StaleCommand,
     /// The request or its response exceeds the size limit.
     TooLarge(String),
-    /// The operation id's issue time is too far from the region's clock. Holds the region's time in
-    /// milliseconds.
+    /// The issue time of the operation id (a write's idempotency key) is too far from the region's
+    /// replicated clock. Holds the region's time in milliseconds.
     OperationIdOutOfWindow(u64),
     /// The cluster version does not support operation ids.
     NoOperationIds,
@@ -110,7 +110,8 @@ impl From<errorpb::Error> for RegionError {
         if wire.store_not_match.is_some() {
             return Self::WrongStore;
         }
-        // Check this before `server_is_busy`, which is also set for the benefit of other clients.
+        // Check this before `server_is_busy`, which is also set for clients that do not know
+        // `no_quorum`.
         if let Some(lost) = wire.no_quorum {
             let unreachable_stores = lost.silent_store_ids.into_iter().map(StoreId).collect();
             return Self::NoQuorum { reason: wire.message, unreachable_stores };

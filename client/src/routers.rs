@@ -2,8 +2,8 @@
 //!
 //! Raw keys are routed unchanged. Transactional keys are routed in their memcomparable encoding,
 //! and placement and stores round the region boundaries that they report to transactional clients
-//! ([`memcomparable`]). A shared cache would therefore sometimes route a key to the wrong side of a
-//! boundary.
+//! up to valid encodings ([`memcomparable`]). A shared cache would therefore sometimes route a key
+//! to the wrong side of a boundary.
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -40,8 +40,8 @@ impl KeyMode {
         }
     }
 
-    /// Rounds a region's boundaries for this mode. Returns `None` if no key of this mode lies in
-    /// the region.
+    /// In transactional mode, rounds a region's boundaries up to valid memcomparable encodings.
+    /// Returns `None` if no key of this mode lies in the region.
     pub(crate) fn round_region(self, region: Region) -> Option<Region> {
         match self {
             Self::Raw => Some(region),

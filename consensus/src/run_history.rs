@@ -89,7 +89,7 @@ impl RunHistory {
         self.0.last().map(|run| RunPoint { sync_number: 0, ..*run })
     }
 
-    /// Returns true if the directory has provably lost a point that a peer has `seen`.
+    /// Returns true if the directory has provably lost a point that a witness has `seen`.
     pub(crate) fn has_lost(&self, seen: &RunPoint) -> bool {
         self.0.first().is_some_and(|oldest| oldest.generation <= seen.generation)
             && !self
@@ -129,7 +129,7 @@ pub(crate) struct Observations(BTreeMap<NodeId, Observation>);
 #[derive(Debug)]
 struct Observation {
     seen: RunPoint,
-    /// The point that was last handed out for saving, or was restored from disk.
+    /// The point that `take_unsaved` last returned, or that was restored from disk.
     saved: Option<RunPoint>,
     /// When `seen` was observed; `None` if that was in an earlier run of the witness.
     at: Option<Instant>,

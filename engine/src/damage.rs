@@ -5,7 +5,8 @@ use quorate_proto::KeyRange;
 
 use super::Cf;
 
-/// A key range that a damaged file makes unreadable, in one family of [`Cf::REGIONAL`].
+/// A key range that a damaged file makes unreadable, in one column family of region data
+/// ([`Cf::REGIONAL`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The column family.

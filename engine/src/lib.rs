@@ -174,9 +174,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
         self.sync()
     }
 
-    /// Creates a staged file: sorted entries of [`Cf::REGIONAL`], kept outside the database until
-    /// they are ingested. An unfinished file of the same name is removed; a finished one is kept
-    /// until the new file replaces it. Only one [`Stage`] per name may exist at a time.
+    /// Creates a staged file: sorted entries of region data ([`Cf::REGIONAL`]), kept outside the
+    /// database until they are ingested. An unfinished file of the same name is removed; a finished
+    /// one is kept until the new file replaces it. Only one [`Stage`] per name may exist at a time.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -297,8 +297,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
         false
     }
 
-    /// Returns the sync sequence numbers of the data directory, without blocking. They are zero for
-    /// an engine without a data directory.
+    /// Returns the sequence numbers of the last sync before opening and of the latest sync, without
+    /// blocking. They are zero for an engine without a data directory.
     fn sync_numbers(&self) -> SyncNumbers {
         SyncNumbers::default()
     }
@@ -388,6 +388,6 @@ fn check_staged_name(name: &str) {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     assert!(
         (1..=100).contains(&name.len()) && name.bytes().all(plain),
-        "a staged file's name is 1 to 100 letters, digits, '-' and '_', got {name:?}"
+        "a staged file's name must be 1 to 100 letters, digits, '-' and '_', got {name:?}"
     );
 }

@@ -25,7 +25,7 @@ const VALUE_BYTES: usize = 256 << 10;
 const WRITES: usize = 160;
 /// Number of values that are not deleted.
 const KEPT: usize = 8;
-/// Enough writes to truncate the log past a stopped store.
+/// Enough writes to truncate the Raft log so that a stopped store needs a snapshot.
 const MISSED_WRITES: usize = 48;
 
 /// A small tmpfs.
@@ -153,7 +153,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     let disk = match Disk::mount(&dir.path().join("disk")) {
         Ok(disk) => disk,
         Err(error) => {
-            println!("skipped: no small disk can be mounted ({error}); that requires root");
+            println!("skipped: cannot mount a tmpfs ({error}); that requires root");
             return;
         }
     };
@@ -217,7 +217,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     let message = ["no space left", "free some space", "no acknowledged write is lost"];
     eventually("the disk runs out", TIMEOUT, || async {
         disk.set_free_mib(0);
-        // The other replicas may commit this, or it may fail with its leader.
+        // The other replicas may commit this, or it may fail if the leader is on the full store.
         let _ = client.put("more", value(0)).await;
         cluster.stores[0].log_text().contains(message[0]).then_some(()).ok_or("not yet".to_owned())
     })

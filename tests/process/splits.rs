@@ -21,7 +21,7 @@ async fn a_hundred_splits_under_load() {
     // The test counts regions, so only its own splits may create any.
     cluster.quorate(&["settings", "set", "hot.split_load=0"]).with_code(0);
     let all = all_prefixes();
-    // Start with a single region, so that the prefix splits also happen under load.
+    // Start with a single region, so that the splits between key prefixes also happen under load.
     let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
     load.wait_for_progress(&all, 5, RECOVERY_TIMEOUT).await;
     let placement = cluster.placement().await;
@@ -46,7 +46,7 @@ async fn a_hundred_splits_under_load() {
     load.stop().await.check(1_000);
     println!("{splits} splits in {took:?}");
     assert!(splits >= 100);
-    // The split-off regions, plus the first region and the sentinel.
+    // The split-off regions, plus the first region and the empty last one (the sentinel).
     assert_eq!(cluster.covering_regions().await.len(), splits + 2);
     cluster.wait_healthy().await;
 }

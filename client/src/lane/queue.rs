@@ -21,10 +21,10 @@ pub(crate) struct LaneRequest<C, R> {
 /// When a request expires.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AttemptDeadline {
-    /// The end of this attempt.
+    /// The deadline of this attempt.
     pub(crate) attempt: Instant,
-    /// The end of the operation. It replaces `attempt` while a large message is in transit on the
-    /// connection.
+    /// The deadline of the operation, including retries. It replaces `attempt` while a large
+    /// message is in transit on the connection.
     pub(crate) operation: Instant,
 }
 

@@ -14,12 +14,12 @@ use reqwest::Url;
 
 use super::http::{self, BucketConnector};
 
-/// Timeout for one request including its body. Several chunks may share a slow link.
+/// Timeout for one request including its body. Several concurrent transfers may share a slow link.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum delay between retries.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The flags for a repository in a bucket.
+/// The flags for a backup repository in an S3 bucket.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct BucketArgs {
     /// An S3-compatible server instead of Amazon's [default: AWS_ENDPOINT_URL_S3, else
@@ -48,7 +48,7 @@ impl BucketArgs {
         });
         let builder = self.configure(variables)?.with_bucket_name(bucket);
         // Fails harmlessly if a TLS crypto provider is already installed.
-        #[allow(deprecated, reason = "reqwest takes the provider of the process")]
+        #[allow(deprecated, reason = "reqwest uses the process-wide crypto provider")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig {
             backoff: BackoffConfig { max_backoff: MAX_BACKOFF, ..BackoffConfig::default() },

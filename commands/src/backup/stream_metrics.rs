@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 use crate::exit::{CliFailure, CliResult};
 
-/// The state that a stream exports.
+/// The metric values of a running `backup stream` (continuous backup).
 pub(super) struct StreamMetrics {
     /// How far the stored change log is behind the cluster, and when that was measured. The
     /// exported lag keeps growing while the stream is stuck.

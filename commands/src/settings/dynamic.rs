@@ -52,7 +52,7 @@ pub(super) fn load<S: Settings>(dir: &Path) -> CliResult<BTreeMap<String, Value>
     let found = file::parse(&path, &file::read(&path)?, &defaults::<S>()?)
         .map_err(|failure| damaged(failure.message.trim_end_matches(file::ADVICE)))?;
     match found.iter().find(|(key, _)| !is_dynamic::<S>(key)) {
-        Some((key, _)) => Err(damaged(&format!("{} cannot set {key}", path.display()))),
+        Some((key, _)) => Err(damaged(&format!("{} sets non-dynamic key {key}", path.display()))),
         None => Ok(found.into_iter().map(|setting| clamp::<S>(&path, setting)).collect()),
     }
 }
@@ -114,8 +114,9 @@ impl RunningSettings {
         let (cache, max) = (cache_mib(&settings), self.max_cache_mib);
         if cache != cache_mib(&before) && !(1..=max).contains(&cache) {
             return Err(CliFailure::error(format!(
-                "{CACHE_KEY} would be {cache}; the running process accepts 1 to {max}, {} times what it \
-                 started with. For more, restart it with --{} and without that key in {}",
+                "{CACHE_KEY} would be {cache}; the running process accepts 1 to {max}, {} times \
+                 its size at startup. For a larger cache, restart with --{} after removing the \
+                 setting from {}",
                 RocksEngine::CACHE_GROWTH,
                 flag(CACHE_KEY),
                 node.dir().join(FILE).display()
@@ -186,7 +187,7 @@ fn check_known<S: Settings>(key: &str) -> CliResult {
     } else if let Some(near) = file::nearest(key, &known) {
         format!("did you mean {near}?")
     } else {
-        "`quorate config get` lists all".to_owned()
+        "`quorate config get` lists all settings".to_owned()
     };
     Err(CliFailure::error(format!("the process has no setting {key:?}; {advice}")))
 }

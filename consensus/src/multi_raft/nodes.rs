@@ -25,7 +25,8 @@ pub(super) enum LivenessChange {
     TimedOut { node: NodeId, last: Instant },
     /// Heartbeats resumed, from the same incarnation.
     NodeRecovered { node: NodeId },
-    /// The node has restarted, so its earlier heartbeats no longer cover any quiescent group.
+    /// The node has restarted, so its earlier heartbeats no longer prove that it leads any
+    /// quiescent group.
     Restarted { node: NodeId, last: Instant },
 }
 
@@ -89,7 +90,7 @@ impl NodeTracker {
         }
     }
 
-    /// Forgets processes that share no group with this worker any more.
+    /// Stops tracking nodes that no longer host a member of any of this worker's groups.
     pub(super) fn retain(&mut self, shared: &BTreeSet<NodeId>) {
         self.nodes.retain(|node, _| shared.contains(node));
         self.down.retain(|node| shared.contains(node));

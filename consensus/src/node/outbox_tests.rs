@@ -43,14 +43,14 @@ fn the_handshake_comes_first_and_messages_stay_in_order() {
     let mut stream = Frames { first, ..frames(&outbox) };
     let (all, ended) = drain(&mut stream);
     assert!(!ended);
-    assert_eq!(all.len(), 2, "the handshake, then everything at once");
+    assert_eq!(all.len(), 2, "expected the handshake, then one frame with all messages");
     assert!(all[0].hello.is_some() && all[0].envelopes.is_empty());
     let order: Vec<u64> = all[1].envelopes.iter().map(|envelope| envelope.index).collect();
     assert_eq!(order, [0, 1, 2, 3, 4]);
     assert_eq!(
         all[1].beat,
         Some(Beat { incarnation: 1, sequence: 2, ..Beat::default() }),
-        "only the latest heartbeat"
+        "only the latest heartbeat must be sent"
     );
 }
 

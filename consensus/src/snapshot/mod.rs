@@ -1,8 +1,8 @@
 //! The IO-free logic of snapshot transfers: admission, chunking and resuming.
 //!
 //! The sender's [`SendQueue`] has one job for each snapshot that Raft requests, in request order. A
-//! job whose receiver is busy, or whose connection broke, waits without losing its position. It
-//! reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveRegistry`] tracks which
+//! job whose receiver is busy, or whose connection broke, waits without losing its queue position.
+//! It reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveRegistry`] tracks which
 //! transfers are running, which are partly on disk, and the order of those that wait. A
 //! [`ChunkWriter`] verifies the chunks of one transfer and writes them to its *staged file*, which
 //! the engine later ingests. Both sides limit their rate with a `ByteLimiter`.
@@ -10,8 +10,8 @@
 //! Each transfer has a globally unique id. All its attempts send the same chunks, read from the
 //! same engine snapshot. A restarted sender or a new leader starts a new transfer.
 //!
-//! Deliberately absent: priorities (placement limits the moves that it schedules), and transfers
-//! with several senders.
+//! Deliberately absent: priorities (placement limits the replica moves that it schedules), and
+//! transfers with several senders.
 
 mod chunking;
 mod incoming;

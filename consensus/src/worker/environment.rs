@@ -13,7 +13,7 @@ use crate::multi_raft::{
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 
-/// All IO of a worker. Only the last three methods may block; only disk jobs call them.
+/// All IO of a worker. Only the last three methods may block; only a `DiskJob` calls them.
 pub trait Environment<T> {
     /// The state machine of all groups of the process.
     type StateMachine: StateMachine<Token = T>;
@@ -24,7 +24,7 @@ pub trait Environment<T> {
     /// [`MultiRaft::set_placement_time`](crate::multi_raft::MultiRaft::set_placement_time).
     fn placement_ms(&self, now: Instant) -> u64;
 
-    /// Sends messages, in order for each process and plane. They may get lost.
+    /// Sends messages, in order for each destination and connection (`Plane`). They may get lost.
     fn send(&mut self, messages: Vec<OutgoingMessage>);
     /// Completes the request identified by `token`.
     fn reply(&mut self, token: T, reply: Reply);
@@ -42,16 +42,17 @@ pub trait Environment<T> {
     /// Queues a snapshot for sending. The worker receives
     /// [`WorkerMsg::Snapshot`](super::WorkerMsg::Snapshot) when a send slot is free.
     fn enqueue_snapshot(&mut self, request: SnapshotRequest);
-    /// Supplies the snapshot for a ticket. `None` means that there is nothing to send.
+    /// Supplies the snapshot for the queued transfer `ticket`. `None` means that there is nothing
+    /// to send.
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>);
 
-    /// Writes a batch of the log. With `sync` it is durable when this returns, and so is everything
-    /// that was written before it.
+    /// Writes a batch to the Raft log. With `sync` it is durable when this returns, and so is
+    /// everything that was written before it.
     ///
     /// # Errors
     /// The process must stop: unsynced writes are lost and must not be acknowledged.
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError>;
-    /// Removes the staged file of an unwanted snapshot.
+    /// Removes the received file of a snapshot that will not be installed.
     fn discard_staged(&mut self, id: &str);
     /// Locks the state machine for one call. See [`StateMachine::fork`].
     fn machine(&mut self) -> impl DerefMut<Target = Self::StateMachine>;
@@ -71,8 +72,8 @@ pub trait StateMachine {
         None
     }
 
-    /// Applies entries in order and completes their tokens. Writes data and applied index
-    /// atomically, without a sync, because the log can replay them.
+    /// Applies entries in order and completes the requests that proposed them. Writes data and
+    /// applied index atomically, without a sync, because the log can replay them.
     ///
     /// # Errors
     /// An error of the engine stops the process.
@@ -84,8 +85,9 @@ pub trait StateMachine {
     /// An error of the engine stops the process.
     fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError>;
 
-    /// Replaces a group's data with a received snapshot, crash-safely: writes `install.batch` and
-    /// an `Installing` mark synced, ingests the file, then writes the new state synced.
+    /// Replaces a group's data with a received snapshot, crash-safely: durably writes
+    /// `install.batch` and an install-in-progress marker, ingests the file, then durably writes the
+    /// new state.
     ///
     /// # Errors
     /// An error of the engine stops the process.

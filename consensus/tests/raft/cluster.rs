@@ -45,7 +45,7 @@ pub(crate) struct Cluster {
     pub(crate) in_flight: Vec<(u64, u64, InFlight)>,
     /// The (from, to) links that drop all messages.
     pub(crate) cuts: BTreeSet<(u64, u64)>,
-    /// If true, snapshots are delivered only on command.
+    /// If true, snapshots are delivered only when the test calls `send_snapshots`.
     pub(crate) holds_snapshots: bool,
     snapshots: Vec<Snapshot>,
     tickets: u64,
@@ -55,7 +55,7 @@ pub(crate) struct Cluster {
     /// The (term, node) of each elected leader, and the (node, peer) of each unknown peer report.
     pub(crate) leaders: Vec<(u64, u64)>,
     pub(crate) unknown_peers: Vec<(u64, u64)>,
-    /// The output since the last command.
+    /// The output since the last command of the test script.
     pub(crate) output: Vec<String>,
 }
 
@@ -134,7 +134,7 @@ impl Cluster {
         self.step(node, event);
     }
 
-    /// Queues an event for the node's next turn.
+    /// Queues an event for the node's next turn (one iteration of its Raft worker's loop).
     pub(crate) fn step(&mut self, node: u64, event: RaftEvent<u64>) {
         self.host(node).msgs.push(WorkerMsg::Event(event));
     }
@@ -252,7 +252,7 @@ impl Cluster {
         made_progress
     }
 
-    /// Runs one turn of a node, and then its jobs. Returns false if it is idle or hung.
+    /// Runs one turn of a node, and then its disk jobs. Returns false if it is idle or hung.
     pub(crate) fn run_turn(&mut self, node: u64) -> bool {
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.is_running) else {
             return false;
@@ -280,7 +280,8 @@ impl Cluster {
         self.collect_output(node);
     }
 
-    /// Finishes the node's paused job in a lane, if there is one, and starts the next jobs.
+    /// Finishes the node's paused disk job in `lane` (log writes or state machine calls), if there
+    /// is one, and starts the next jobs.
     pub(crate) fn resume(&mut self, node: u64, lane: Lane) {
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.is_running) else { return };
         let Some(at) = host.paused_jobs.iter().position(|job| job.lane() == lane) else { return };
@@ -297,7 +298,7 @@ impl Cluster {
             if is_old_version {
                 envelope.applied = 0;
             }
-            assert_ne!(plane, Plane::Bulk, "snapshots are sent separately");
+            assert_ne!(plane, Plane::Bulk, "a snapshot was sent as an ordinary Raft message");
             self.post(node, to.0, InFlight::Message(Box::new(envelope)));
         }
         self.output.extend(done.output);

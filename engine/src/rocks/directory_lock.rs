@@ -1,7 +1,7 @@
 //! Keeps other processes out of a data directory while it is verified and used.
 //!
-//! RocksDB takes its own lock only when it opens a database for writing. The checks before that
-//! would mistake the changing files of a running process for damage.
+//! RocksDB takes its own lock only when it opens a database for writing. The integrity checks
+//! before that would mistake the changing files of a running process for damage.
 
 use std::fs::File;
 use std::io;

@@ -88,7 +88,7 @@ fn a_lost_flush_is_refused_and_a_torn_manifest_tail_is_not() {
     drop(engine);
     let lost = copy(dir.path());
     truncate(&lost.path().join("db").join(manifest.file_name().unwrap()), before);
-    let error = open(lost.path()).err().expect("two flushes are lost");
+    let error = open(lost.path()).err().expect("opened although the MANIFEST lacks two flushes");
     assert!(error.to_string().contains("are missing"), "{error}");
 
     let mut bytes = fs::read(&manifest).unwrap();

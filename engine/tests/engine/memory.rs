@@ -82,7 +82,7 @@ fn a_failed_sync_is_never_repeated() {
     assert_eq!(engine.sync(), Err(error.clone()));
     assert_eq!(engine.write(put("b", "1")), Err(error.clone()));
     assert_eq!(engine.ingest("file", b"", b""), Err(error));
-    assert_eq!(data(&engine), ["a=1"], "reads still work");
+    assert_eq!(data(&engine), ["a=1"], "reads must work after a failed sync");
     assert_eq!(data(&engine.crash(|_| 0)), Vec::<String>::new());
 }
 
@@ -118,7 +118,7 @@ fn a_scan_callback_may_write_to_the_engine() {
             std::ops::ControlFlow::Continue(())
         })
         .unwrap();
-    assert_eq!(seen, 100, "a scan sees the state at its start");
+    assert_eq!(seen, 100, "a scan must see the state at its start");
     assert_eq!(engine.stats().snapshots, 0);
 }
 

@@ -1,4 +1,4 @@
-//! The gRPC server of a member, which runs both before and after the member takes part in Raft.
+//! The gRPC server of a placement member. It runs both before and after the Raft node starts.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Tests restarting a sole joined member at another address. Moves within a larger group are
-//! covered by the process tests, where connections close when a process exits.
+//! Tests an address change of a placement member that joined a group and is now its only member.
+//! Address changes within a larger group are covered by the process tests, where connections close
+//! when a process exits.
 
 use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement::change_member_request::Action;
@@ -43,7 +44,7 @@ async fn a_lone_member_is_replaced_and_its_replacement_changes_address() {
     assert_eq!(cluster_id(&mut second.pd()).await, id);
     second.stop().await;
 
-    // A sole member records its new address without asking for confirmation.
+    // A sole member records its new address without confirmation from other members.
     let config = at_new_address(&config);
     let to = config.listen.clone();
     let moved = Member::start(config);

@@ -17,7 +17,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// The quota of one request stream.
 #[derive(Debug)]
 pub(crate) struct BackgroundQuota {
-    /// The share in percent of one core.
+    /// The allowed service time, in percent of one core.
     share: u32,
     /// The foreground work counter at the last check.
     foreground_work: u64,

@@ -30,7 +30,7 @@ const MAX_QUEUED_LINES: usize = 32;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RequestSummary {
     pub(super) kind: RequestKind,
-    /// The request's region, or 0 until the request has had to wait.
+    /// The request's region, or 0 until the request first becomes `RequestProgress::Pending`.
     pub(super) region: RegionId,
     pub(super) key: LoggedKey,
     pub(super) arrival: Instant,

@@ -13,7 +13,7 @@ use crate::testing::{TestStore, get};
 async fn background_stream_pauses_under_foreground_load_and_resumes() {
     let store = TestStore::new(StoreLimitsConfig::default());
     let (Client { requests, responses }, mut other) = (Client::new(&store), Client::new(&store));
-    // The minimum share, regardless of the number of cores.
+    // 0 selects the minimum share of service time, regardless of the number of cores.
     let mut background = Client { requests, responses: responses.with_background_share(Some(0)) };
     for id in 1..=3 {
         background.send(vec![(id, get("a"))]).await;

@@ -14,7 +14,7 @@ const EXPECTED_ERRORS: [&str; 5] =
 /// Everything that a workload recorded.
 #[derive(Debug)]
 pub struct LoadReport {
-    /// Every operation on the contended keys.
+    /// Every operation on the contended keys, which several clients access concurrently.
     pub history: Vec<KvOperation>,
     /// The counts of acknowledged, lost and failed writes, from reading them back.
     pub tally: LoadTally,

@@ -1,5 +1,6 @@
-//! Mutants of the transactional and raw APIs, injected by altering requests, responses, commands
-//! and placement's orders in transit. Most reproduce bugs that other systems have had.
+//! Mutants (deliberate bugs that the simulator must detect) of the transactional and raw APIs,
+//! injected by altering requests, responses, Raft commands and placement's instructions to stores
+//! in transit. Most reproduce bugs that other systems have had.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -75,7 +76,7 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &SimContext) {
     }
 }
 
-/// Returns the commit timestamp that a prewrite offers, if any.
+/// Returns the commit timestamp that the client proposes in a prewrite, if any.
 pub(super) fn offered_commit_ts(request: &RequestCmd) -> Option<Tso> {
     let RequestCmd::Prewrite(req) = request else { return None };
     (req.max_commit_ts == 0 && req.min_commit_ts > 0).then_some(Tso(req.min_commit_ts))
@@ -194,7 +195,7 @@ fn is_pessimistic(write: &Write) -> bool {
         && lock.is_ok_and(|lock| lock.kind() == stored_lock::Kind::Pessimistic)
 }
 
-/// Mutates placement's orders to a store.
+/// Mutates placement's instructions to a store.
 pub(super) fn mutate_orders(orders: &mut StoreOrders, cx: &SimContext) {
     if let Some(points) =
         orders.safe_points.as_mut().filter(|_| cx.has_mutant(Mutant::GcBeforeLocksResolved))

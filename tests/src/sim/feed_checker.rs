@@ -38,7 +38,7 @@ impl FeedLog {
                     self.position = at;
                 }
             }
-            _ => return Err(format!("a feed at {} went back to {event:?}", self.position)),
+            _ => return Err(format!("a feed resolved to {} sent stale {event:?}", self.position)),
         }
         Ok(())
     }

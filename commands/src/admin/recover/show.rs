@@ -59,9 +59,9 @@ fn risk(range: &RecoveredRange, leader_index: u64) -> String {
         time_ms => format!("writes after {}", output::utc_time(time_ms)),
     };
     match leader_index.saturating_sub(survivor.last_index) {
-        _ if range.outdated => format!("{writes}; it missed a split or a merge"),
+        _ if range.outdated => format!("{writes}; the survivor missed a split or a merge"),
         0 => writes,
-        behind => format!("{writes}; behind by {behind} or more"),
+        behind => format!("{writes}; behind by {behind} or more log entries"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reports *conditions* (lasting problems, such as a full disk) and *incidents* (one-time events)
-//! to placement. The caller supplies `send`, which fills in the reporter's role and returns whether
-//! placement's leader accepted the report.
+//! to placement. The caller supplies `send`, which fills in the process type (store or placement
+//! member) and returns whether placement's leader accepted the report.
 
 use std::fs;
 use std::io::Read as _;
@@ -72,7 +72,7 @@ impl Monitor {
         };
         self.detector.lock().previous_run_failed(&reason);
         if let Err(error) = fs::remove_file(&path) {
-            tracing::warn!(%error, path = %path.display(), "cannot remove a file");
+            tracing::warn!(%error, path = %path.display(), "cannot remove the failure report file");
         }
     }
 

@@ -1,8 +1,9 @@
-//! Host problems that stores and placement members report to the leader: *conditions*, which last
-//! (such as a full disk), and *incidents*, which happen once.
+//! Host problems that stores and placement members report to the placement leader: *conditions*,
+//! which last (such as a full disk), and *incidents*, which happen once.
 //!
 //! This is soft state: a process repeats its conditions for as long as they hold. An incident
-//! becomes an event once per term; if the response is lost in a failover, it may be recorded twice.
+//! is added to the cluster's event log once per placement leader term; if the response is lost in a
+//! failover, it may be recorded twice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

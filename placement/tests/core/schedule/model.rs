@@ -78,14 +78,15 @@ pub struct Model {
     pub running: BTreeMap<RegionId, RunningOperator>,
     cpu_us: BTreeMap<StoreId, u64>,
     reported_at: Instant,
-    /// Stores that have sent their full report.
+    /// Stores that have sent a report of all the regions that they lead.
     fully_reported: BTreeSet<StoreId>,
     pub next_peer: u64,
     rng_state: u64,
 }
 
 impl Model {
-    /// Creates one store per label set, with no region but the sentinel.
+    /// Creates one store per label set, with no region but the sentinel (the last region, which is
+    /// kept empty).
     pub fn new(labels: &[&[(&str, &str)]]) -> Self {
         let start = seconds(0);
         let mut model = Model {
@@ -236,7 +237,7 @@ impl Model {
 
     fn begin(&mut self, candidate: OperatorCandidate) {
         let truth = &self.actual_regions[&candidate.region];
-        assert_ne!(candidate.region, SENTINEL, "the sentinel is left alone");
+        assert_ne!(candidate.region, SENTINEL, "the sentinel region must not be scheduled");
         assert_eq!(candidate.epoch, truth.region.epoch);
         assert!(!candidate.reason.is_empty());
         self.limits.consume(&candidate.goal, truth.bytes, self.now);
@@ -244,7 +245,7 @@ impl Model {
         let running = RunningOperator { goal: candidate.goal.clone(), steps_done: 0, next };
         assert!(
             self.running.insert(candidate.region, running).is_none(),
-            "one operator per region"
+            "the region already has a running operator"
         );
         self.started.push(StartedOperator { at: self.now, candidate });
     }

@@ -1,7 +1,8 @@
-//! A simulated store: the production region directory, applier and read path.
+//! A simulated store: the production `RegionDirectory` (the in-memory index of local replicas),
+//! `Applier` and `ReadPath`.
 //!
-//! This file holds its state and applies its logs. [`serving`] handles requests, and [`background`]
-//! runs background work.
+//! This file holds its state and applies its Raft log entries. [`serving`] handles requests, and
+//! [`background`] runs background work.
 
 mod admission;
 mod background;
@@ -70,21 +71,21 @@ pub(crate) struct StoreRole {
     feed_reads: BTreeMap<u64, PendingFeedRead>,
     /// Whether a graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
-    /// For a mutant: the previous timestamp fetched for a transaction.
+    /// For an injected bug (`Mutant`): the previous timestamp fetched for a transaction.
     previous_timestamp: Option<Tso>,
-    /// The last number given to a token, job, task or call.
+    /// The last id that `next_number` allocated.
     last_number: u64,
     /// The last region epochs seen in this incarnation.
     epochs: BTreeMap<RegionId, Epoch>,
-    /// For a mutant: regions whose joint configuration this store entered.
+    /// For an injected bug (`Mutant`): regions whose joint configuration this store entered.
     joint_entered: BTreeSet<RegionId>,
-    /// The state machine of background work.
+    /// Drives background work, such as reports to placement, splits and GC.
     agent: Agent,
     /// The estimate of placement's clock.
     time: Arc<PlacementTime>,
     /// Changed regions that the agent has not been notified of.
     pub(crate) changed: BTreeSet<RegionId>,
-    /// The agent's proposals, by token.
+    /// Maps the token of each pending proposal of `agent` to the agent's own id for it.
     proposed: BTreeMap<u64, u64>,
     identity: StoreIdentity,
     /// What the store has learned from placement, such as addresses and the cluster version.
@@ -102,14 +103,14 @@ pub(crate) struct StoreRole {
     placement_requests: BTreeMap<u64, (RequestPurpose, Instant)>,
     /// Queued reports. Only one is in flight, to preserve the order of a stream.
     reports: VecDeque<StoreReport>,
-    /// Corrupt ranges to excise next. Their replicas are already quarantined.
+    /// Corrupt ranges to delete next (`Engine::excise`). Their replicas no longer serve data.
     pending_excisions: Vec<Damage>,
 }
 
 /// Loads or creates the store's identity on `disk`.
 fn identity(node: NodeId, disk: &MemoryEngine, cx: &SimContext) -> StoreIdentity {
     let data_id = cx.data_ids.get(&node).copied().unwrap_or(node.0);
-    StoreIdentity::open(disk, Path::new(""), data_id).expect("the disk is that of a store")
+    StoreIdentity::open(disk, Path::new(""), data_id).expect("cannot load the store's identity")
 }
 
 impl StoreRole {
@@ -192,7 +193,8 @@ impl StoreRole {
         let mut results = Vec::new();
         let committed = self::versions::committed_keys(&tasks, host);
         let outcome = self.apply_checked(tasks, &mut results, host);
-        // If this store is damaged, intact replicas record the same versions.
+        // Record the committed MVCC versions for the checkers. If this store's data is corrupt,
+        // intact replicas record them.
         if !committed.is_empty() && !self.is_damaged(host.disk) {
             self::versions::record_current(&committed, host)?;
         }
@@ -267,7 +269,7 @@ impl StoreRole {
         if let Some(committed) = committed.filter(|_| !is_new).filter(|it| it.0 < index) {
             let node = host.node;
             host.cx.checks.fail(|| {
-                format!("{node} applied {group} up to {index}, with {committed} committed")
+                format!("{node} applied {group} up to {index}, past commit index {committed}")
             });
         }
         Ok(())
@@ -312,7 +314,7 @@ impl StoreRole {
         self.changed.extend(change.is_local.then_some(change.group));
     }
 
-    /// Checks the invariants of this store's region directory.
+    /// Checks the invariants of this store's `RegionDirectory`.
     pub(crate) fn check_directory(&mut self, host: &mut Host<'_>) {
         host.cx.checks.check_directory(host.node, &self.directory, &mut self.epochs);
     }

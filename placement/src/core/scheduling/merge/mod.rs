@@ -7,8 +7,8 @@
 //!   the target ([`OperatorStep::CommitMerge`]). The merge is done when the target owns the
 //!   source's keys. If it times out or is cancelled, or if the target changes for another reason,
 //!   the operator becomes a rollback.
-//! * [`OperatorGoal::RollBackMerge`]: if the source is frozen, the target bumps its version, so
-//!   that no merge planned earlier can commit ([`OperatorStep::RefuseMerge`]), and then the source
+//! * [`OperatorGoal::RollBackMerge`]: if the source is frozen, the target bumps its epoch version,
+//!   so that no earlier merge can commit ([`OperatorStep::RefuseMerge`]), and then the source
 //!   resumes ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have
 //!   `PrepareMerge` in its log, so it bumps its own version, after which that entry cannot apply.
 //!
@@ -83,7 +83,8 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
     let is_timed_out = is_merge && now_ms >= operator.deadline_ms;
     match &source.merging {
         _ if is_timed_out => MergeStep::Abort(OperatorOutcome::TimedOut),
-        // Routes saved by a previous placement leader do not say whether the region is frozen.
+        // Region metadata saved by a previous placement leader does not say whether the region is
+        // frozen.
         None if !source.leader_reported => {
             MergeStep::Wait(format!("a report from the leader of {id}"))
         }
