@@ -36,7 +36,8 @@ async fn workloads_run_and_their_results_are_compared() {
         assert_eq!(client.scan_keys("", "", 1_000).await.unwrap().len(), keys, "{workload}");
     }
 
-    // All requests are due at once, so the last one's latency includes all others.
+    // All requests are scheduled at once, so the last one's latency includes the service time of
+    // all others.
     let open_loop = run("--workload get --clients 1 --rate 100000000");
     let total_service_us = 200.0 * open_loop["service_time_us"]["mean"].as_f64().unwrap();
     assert!(

@@ -27,8 +27,8 @@ pub(super) const BURST_BYTES: usize = 16 << 10;
     mut_arg("prefix", |arg| arg.help("Watch keys with this prefix, instead of KEY and END")),
     after_help = "\
 Prints one line per event: put KEY VALUE, delete KEY, expire KEY, delete-range START END, or missed START \
-END for changes that are no longer kept (then the exit code is 2). The revision is on stderr when the \
-watch is ready and when it ends, and with -o json in every event.
+END for changes that are no longer kept (then the exit code is 2). The revision to resume from is \
+printed on stderr when the watch is ready and when it ends, and with -o json in every event.
 
 With --txn, prints whole transactions in commit order: a line put KEY VALUE or delete KEY for each change, \
 then commit TIMESTAMP. With -o json, each commit is one line."

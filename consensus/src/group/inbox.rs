@@ -41,11 +41,11 @@ impl<T> RaftGroup<T> {
             if let Some(response) = unknown_follower_response(&envelope) {
                 self.send(response, effects);
             }
-            tracing::debug!(group = %self.id, to = envelope.to_peer, "dropped a message to another peer");
+            tracing::debug!(group = %self.id, to = envelope.to_peer, "dropped a message addressed to another peer");
             return;
         }
-        // A message may carry a follower's pledge not to vote, or release this peer from the pledge
-        // that it made (see `support.rs`).
+        // A message may carry a follower's pledge not to vote (the basis of the leader lease), or
+        // release this peer from the pledge that it made (see `support.rs`).
         self.record_pledge(&envelope, context);
         self.check_release(&envelope, context);
         match envelope.kind {

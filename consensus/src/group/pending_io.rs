@@ -1,6 +1,6 @@
 //! A group's log writes and applies that are in flight, and the messages that wait for them.
 //!
-//! The group keeps running while the disk works. Only these wait:
+//! The group keeps running during disk IO. Only these wait:
 //!
 //! * Outgoing votes and append responses, until all earlier writes are durable.
 //! * A follower's acknowledgement of entries that the leader has not fsynced yet. The leader cannot
@@ -155,7 +155,8 @@ impl<T> RaftGroup<T> {
             || self.durable_index() < self.raw_node.raft.raft_log.last_index()
     }
 
-    /// Keeps a `MsgTimeoutNow` that arrives while the disk is busy. Returns any other message.
+    /// Defers a `MsgTimeoutNow` that arrives during a log write or an apply. Returns any other
+    /// message.
     pub(super) fn defer_transfer(&mut self, message: Message, now: Instant) -> Option<Message> {
         if message.msg_type != MessageType::MsgTimeoutNow || !self.waits_for_disk() {
             return Some(message);
@@ -164,7 +165,8 @@ impl<T> RaftGroup<T> {
         None
     }
 
-    /// Campaigns for a deferred transfer once the disk is done, unless the leader has given up.
+    /// Campaigns for a deferred leadership transfer once log writes and applies have finished,
+    /// unless the transfer has timed out.
     pub(super) fn resume_transfer(&mut self, context: &GroupContext<'_>) {
         if self.io.deferred_timeout_now.is_none() || self.waits_for_disk() {
             return;

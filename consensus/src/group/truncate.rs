@@ -71,7 +71,7 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) {
-        // During an installation the log in memory is ahead of the engine.
+        // While a snapshot is being installed, the log in memory is newer than the one on disk.
         if std::mem::take(&mut self.is_log_damaged) && !self.is_installing() {
             self.raw_node.mut_store().rewrite_applied(batch);
         }

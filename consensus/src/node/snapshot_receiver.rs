@@ -1,4 +1,5 @@
-//! Receives snapshots: verifies the chunks and writes them to a staged file of the engine.
+//! Receives snapshots: verifies the chunks and writes them to a *staged file* (SST files that the
+//! engine ingests later).
 //!
 //! If an RPC is interrupted, the received data is made durable and the next RPC of the same
 //! transfer resumes after it, even across a restart. Abandoned transfers are removed.
@@ -251,7 +252,7 @@ impl SnapshotReceiver {
                 }
                 Ok(chunk)
             }
-            Ok(Ok(None)) => Err("the sender ended the call".to_owned()),
+            Ok(Ok(None)) => Err("the sender ended the call before the last chunk".to_owned()),
             Ok(Err(status)) => Err(status.message().to_owned()),
             Err(_) => Err("timed out waiting for a chunk".to_owned()),
         }

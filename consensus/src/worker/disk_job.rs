@@ -33,7 +33,7 @@ pub enum DiskJob<T> {
     Merged(MergeNotice),
     /// Delete the stored data of a removed replica.
     Destroy(RegionId, PeerId),
-    /// Remove an unwanted staged file.
+    /// Remove the staged file of a received snapshot that will not be installed.
     Discard(String),
 }
 

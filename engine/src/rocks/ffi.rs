@@ -15,8 +15,9 @@ use super::suspects::{SuspectQueue, is_file_damage};
 const COMPACTION: u32 = 1;
 const ASYNC_FILE_OPEN: u32 = 7;
 
-/// Makes a compaction that hits a damaged file report it to `suspects` and retry later, instead of
-/// stopping all writes. Other background errors are handled as usual.
+/// Makes a compaction that hits a damaged file report it to `suspects` (the queue of files to
+/// verify) and retry later, instead of stopping all writes. Other background errors are handled as
+/// usual.
 pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue>) {
     unsafe extern "C" fn ignore<T>(_: *mut c_void, _: *const T) {}
     unsafe extern "C" fn ignore_job<T>(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const T) {}
@@ -42,8 +43,8 @@ pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue
             Some(ignore),
         );
         ffi::rocksdb_options_add_eventlistener(options.as_raw_ptr(), listener);
-        // A file whose damaged blocks were emptied has fewer entries than its table properties
-        // record.
+        // A file whose damaged blocks were replaced with empty ones has fewer entries than its
+        // table properties record.
         ffi::rocksdb_options_set_compaction_verify_record_count(options.as_raw_ptr(), 0);
     }
 }

@@ -75,7 +75,7 @@ pub struct RocksEngine {
     shared: Arc<RocksShared>,
 }
 
-/// State shared by handles, snapshots and stages.
+/// State shared by handles, snapshots and the writers of staged files (SST files to be ingested).
 struct RocksShared {
     /// Handles that point into `database`, indexed by [`Cf::index`].
     families: [&'static ColumnFamily; Cf::ALL.len()],

@@ -62,7 +62,7 @@ pub fn bind(
         },
         _ => bad(error.to_string()),
     };
-    let mut last_error = bad("the name has no address".to_owned());
+    let mut last_error = bad("the host name resolves to no address".to_owned());
     for candidate in resolved {
         match TcpListener::bind(candidate) {
             Ok(listener) => {
@@ -106,7 +106,7 @@ pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenEr
         return Ok(advertise.to_owned());
     }
     if bound.ip().is_unspecified() {
-        let reason = "it means every address of this machine, which others cannot dial; set \
+        let reason = "it is a wildcard for every address, which others cannot dial; set \
                       advertise to HOST:PORT";
         return Err(bad("listen", &bound.to_string(), reason));
     }
@@ -120,10 +120,10 @@ pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenEr
 pub fn check_dialable(address: &str) -> Result<(), &'static str> {
     let (host, port) = host_and_port(address)?;
     if port == 0 {
-        return Err("port 0 cannot be dialled; name the real port");
+        return Err("port 0 cannot be dialled; specify the real port");
     }
     if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-        return Err("it means every address of a machine, which others cannot dial; name one");
+        return Err("it is a wildcard for every address, which others cannot dial; specify a host");
     }
     Ok(())
 }

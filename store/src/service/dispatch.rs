@@ -27,9 +27,11 @@ pub(super) enum RequestProgress {
     /// The request has completed. Holds its result, and the time of completion if the clock was
     /// read.
     Done(RequestResult, Option<Instant>),
-    /// The request must wait for an operation on this region. A token delivers the outcome.
+    /// The request must wait for an operation on this region. A [`RequestToken`] delivers the
+    /// outcome.
     Pending(RegionId, PendingOp),
-    /// The request has succeeded with a response that must go through the call's outbox.
+    /// The request has succeeded with a response that is sent while it is still being read from the
+    /// engine, through the call's `Outbox`.
     Streamed(Box<StreamedResponse>),
 }
 
@@ -41,7 +43,8 @@ impl RequestHandler {
         permissions: Option<&mut LivePermissions>,
         now: Instant,
     ) -> Option<(RequestKind, RequestProgress)> {
-        // Set if placement gave this raw client the region boundaries of a transactional one.
+        // Set if placement gave this raw client region boundaries encoded for a transactional
+        // client.
         let misrouted_connection = request::route::connection_with_wrong_encoding(&cmd);
         let (kind, request) = match permissions {
             Some(permissions) => {

@@ -2,9 +2,10 @@
 //! that cannot reach it.
 //!
 //! The relay copies HTTP/2 bodies without decoding them, so unary calls and `BatchCommands` work
-//! alike and flow control reaches from end to end. It dials only stores that placement has named.
-//! It replaces that metadata with the client's identity, which the target trusts only from a node
-//! and authorizes like a direct call. A call that carries an identity is never relayed again.
+//! alike and flow control reaches from end to end. It dials only stores that are registered with
+//! placement. It replaces that metadata with the client's identity, which the target trusts only
+//! from a node and authorizes like a direct call. A call that carries an identity is never relayed
+//! again.
 //!
 //! Each client connection has its own connection to a target. A shared one would let a client that
 //! does not read use up the flow control window and the target's response quota for all other
@@ -158,7 +159,7 @@ impl CallRelay {
                 let channel = self.channel(caller, &target)?;
                 Ok(Some((target, channel)))
             }
-            (Some(_), Some(_)) => Err(Status::invalid_argument("a call is forwarded only once")),
+            (Some(_), Some(_)) => Err(Status::invalid_argument("call was already forwarded")),
         }
     }
 
@@ -207,11 +208,11 @@ fn forwarded_for_header(client: &Principal) -> Result<HeaderValue, Status> {
         Principal::Client(names) => OriginalCaller::Client(names.clone()),
         Principal::Node => OriginalCaller::Node,
         Principal::LacksTls | Principal::LacksCertificate => {
-            return Err(Status::unauthenticated(format!("calls of {client} are not forwarded")));
+            return Err(Status::unauthenticated(format!("cannot forward a call from {client}")));
         }
     };
     let value = serde_json::to_vec(&origin).ok().and_then(|json| json.try_into().ok());
-    value.ok_or_else(|| Status::invalid_argument("the certificate's names cannot be forwarded"))
+    value.ok_or_else(|| Status::invalid_argument("cannot encode certificate names as a header"))
 }
 
 /// Returns the caller that `relay` has named in [`FORWARDED_FOR`].

@@ -116,8 +116,8 @@ impl RequestHandler {
         next
     }
 
-    /// Reads from the engine. A point read that misses the cache still runs inline while such reads
-    /// are no slower than a handoff to another thread. Its latency is recorded.
+    /// Reads from the engine. A point read that misses the cache still runs inline as long as such
+    /// reads are no slower than a handoff to another thread. Its latency is recorded.
     fn read_engine(
         &self,
         read: &ReadRequest,
@@ -179,7 +179,8 @@ impl RequestHandler {
         });
     }
 
-    /// Continues a read on a follower once the leader has responded to the read barrier.
+    /// Continues a read on a follower once the leader has responded to the read barrier, an empty
+    /// scan that records the read timestamp and waits for memory locks.
     pub(super) fn read_after_barrier(
         self: &Arc<Self>,
         store: StoreId,

@@ -89,14 +89,15 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     }
     let dir = MemberDataDir::open_empty(&args.data).map_err(to_failure)?.ok_or_else(not_empty)?;
     let lost = args.lost.iter().map(|store| store.0).collect();
-    // The stores recognize the former placement group by its ids, which are below this value.
+    // The stores recognize the former placement group by the ids that it allocates, which are below
+    // this value.
     let id_floor = rebuilt.counters.last_id;
     stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
     former.iter().try_for_each(MemberDataDir::supersede).map_err(to_failure)?;
     dir.bootstrap(rebuilt).map_err(to_failure)?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
     output::note(&format!(
-        "Rebuilt. Never start a former member again. Start the new one, then let others join:\n  \
+        "Rebuilt. Never start a former member again. Start the new one, then add more members:\n  \
          quorate placement --data {} --listen {}",
         quoted(&data),
         quoted(&args.advertise)

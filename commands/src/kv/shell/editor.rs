@@ -40,7 +40,7 @@ pub(super) fn new(client: Client) -> Reedline {
     keys.add_binding(KeyModifiers::NONE, KeyCode::Tab, ReedlineEvent::UntilFound(tab));
     keys.add_binding(KeyModifiers::SHIFT, KeyCode::BackTab, ReedlineEvent::MenuPrevious);
     let history = history().unwrap_or_else(|error| {
-        output::note(&format!("history is not kept: {error}; check XDG_STATE_HOME"));
+        output::note(&format!("cannot save the history: {error}; check XDG_STATE_HOME"));
         FileBackedHistory::default()
     });
     let menu = ColumnarMenu::default().with_name(MENU).with_marker("> ");

@@ -33,7 +33,7 @@ impl Default for Levels {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadLevels {
-    #[error("name at most {MAX_LEVELS} failure domain levels, not {0}")]
+    #[error("specify at most {MAX_LEVELS} failure domain levels, not {0}")]
     TooMany(usize),
     #[error(
         "{0:?} is not a valid label name: list levels from widest to narrowest, as zone,rack,host"

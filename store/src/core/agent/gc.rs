@@ -41,7 +41,7 @@ pub(super) struct GcState {
     led_regions: BTreeMap<RegionId, RegionGcState>,
     /// Regions still to be checked in the current pass over the store's regions.
     to_check: VecDeque<RegionId>,
-    /// Running tasks by call id, each with its region and the region's version.
+    /// Running tasks by call id, each with its region and the region's epoch version.
     in_flight: BTreeMap<u64, (RegionId, u64, MaintenanceTask)>,
     paused_until: BTreeMap<RegionId, Instant>,
     next_check: Instant,
@@ -52,8 +52,8 @@ pub(super) struct GcState {
 struct RegionGcState {
     /// The GC safe point up to which the region has been collected.
     up_to: Tso,
-    /// Last observed version, term and written bytes. `changed_ms` is when they last changed, by
-    /// placement's clock.
+    /// Last observed epoch version, term and written bytes. `changed_ms` is when they last changed,
+    /// by placement's clock.
     seen: (u64, Term, u64),
     changed_ms: u64,
     /// The last key of the latest batch of locks, if that batch was full.

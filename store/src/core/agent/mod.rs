@@ -1,6 +1,7 @@
-//! The store's background state machine. It reports to placement and executes its orders, splits
-//! oversized regions, creates missing replicas and removes stale ones, schedules MVCC GC and TTL
-//! expiry, and drains leaders at shutdown.
+//! The store's background state machine. It reports to placement and executes its *orders*
+//! (scheduling commands), splits oversized regions, creates missing replicas and removes stale
+//! ones, schedules MVCC GC and TTL expiry, and drains leaders (transfers them to other stores) at
+//! shutdown.
 //!
 //! [`Agent::step`] takes an event and returns effects as data. It never blocks: the result of an
 //! effect arrives as a later event, in any order. The caller sends [`AgentEvent::Tick`] at the time

@@ -1,5 +1,6 @@
 //! Periodic maintenance (*housekeeping*) of the regions that this store leads: removes expired
-//! keys, trims journals and renews the subscriptions of raw watches that are still polled.
+//! keys, trims journals (recent raw writes, kept for deduplication and watches) and renews the
+//! subscriptions of raw watches that are still polled.
 //!
 //! All changes go through Raft commands, so that replicas stay identical. Expired keys are found by
 //! a sweep of the region, which starts once its earliest expiry time has passed.
@@ -151,7 +152,7 @@ impl Agent {
             Ok(keys) => {
                 let range = &sweep.admitted.region.range;
                 let are_in_range = keys.iter().all(|key| range.contains(key));
-                assert!(are_in_range, "{region} removes keys of another region");
+                assert!(are_in_range, "TTL sweep of {region} found keys outside the region");
                 let compact = sweep.from.is_none()
                     && sweep.expired >= sweep.live_keys.max(MIN_DELETES_TO_COMPACT);
                 let expire = Raw::Expire(Expire { keys, compact });

@@ -40,7 +40,7 @@ pub(in crate::core) struct Feed {
     segments: Vec<Segment>,
     /// Changes made by the entry being applied.
     changes: Vec<(Change, ChangeTime)>,
-    /// Whether the times of changes are stored too.
+    /// Whether each change is stored with its write time and expiry time.
     is_timed: bool,
     /// Whether the proposer of the command being applied knew placement's time.
     is_time_known: bool,
@@ -217,7 +217,8 @@ impl Feed {
 
     pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
         // End an expired subscription now, or the next watcher would revive all its ranges. Without
-        // a log of watched ranges, do as older versions: end it at the next write to a watched key.
+        // individually stored ranges, match older versions: end it at the next write to a watched
+        // key.
         if self.watched.as_ref().is_some_and(|watched| watched.logged > 0) {
             self.check_subscription(time_ms, batch);
         }
@@ -239,7 +240,7 @@ impl Feed {
         reader: &dyn Reader,
         batch: &mut WriteBatch,
     ) -> Result<Vec<Self>, EngineError> {
-        // A stored log of watched ranges implies that all stores support gaps between those ranges.
+        // If watched ranges are stored individually, all stores support gaps between them.
         let mut keeps_holes = false;
         // Erase first, because a new region may have the same start key as an old one.
         for watched in before.iter_mut().filter_map(|old| old.watched.as_mut()) {

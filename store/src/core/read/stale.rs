@@ -1,9 +1,10 @@
 //! Stale reads: any sufficiently fresh replica serves them without contacting another process.
 //!
 //! A replica is as fresh as the latest closed timestamp from its leader that it has caught up with
-//! ([`GroupView::closed_timestamp`]). For a quiescent group, liveness heartbeats advance that
-//! timestamp ([`StoreLiveness`]). The timestamp's age is the greater of two values: its distance
-//! from the upper bound of placement's clock, and the local time since it was received. So even if
+//! ([`GroupView::closed_timestamp`]). It has applied every write acknowledged up to that time. For
+//! a quiescent (hibernated) group, liveness heartbeats between stores advance that timestamp
+//! ([`StoreLiveness`]). The timestamp's age is the greater of two values: its distance from the
+//! upper bound of placement's clock, and the local time since it was received. So even if
 //! placement's clock jumps, the age is underestimated by at most the timestamp's time in transit.
 //!
 //! [`GroupView::closed_timestamp`]: quorate_consensus::view::GroupView::closed_timestamp

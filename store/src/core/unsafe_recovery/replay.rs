@@ -1,4 +1,5 @@
-//! Builds new regions from retired replicas, working only on the engine.
+//! Builds new regions from *retired* replicas: those that unsafe recovery removes because their
+//! groups have no quorum. Works directly on the engine, without Raft.
 //!
 //! A follower learns late that an entry is committed, so the unapplied part of its log may contain
 //! acknowledged writes. The whole log is therefore applied, by a separate applier that knows only
@@ -26,7 +27,7 @@ use crate::core::keys;
 use crate::core::snapshot::{serving_state, tombstone_state};
 
 /// Applies the retired replicas' logs and creates the new regions (steps 2 and 3 in the parent
-/// module). The order must already be persisted.
+/// module). `order`, this store's part of the recovery plan, must already be persisted.
 pub(super) fn finish(
     engine: &Arc<dyn Engine>,
     store: StoreId,
@@ -101,7 +102,8 @@ pub(super) fn finish(
     engine.write_synced(batch)
 }
 
-/// Deletes a region's metadata, its journal and the data that no new region covers.
+/// Deletes a region's metadata, its journal (recent raw write history) and the data that no new
+/// region covers.
 fn erase(old: &Region, create: &[Region], batch: &mut WriteBatch) {
     batch.delete(Cf::Meta, keys::region_state(old.id));
     keys::delete_apply_state(batch, old.id);
@@ -153,7 +155,7 @@ impl Applier {
     }
 
     /// Returns false if the entry removes the local replica, splits off a region that already
-    /// exists here, or merges a source that is not a retired replica frozen for that merge.
+    /// exists here, or merges a source that is not a retired replica that has prepared that merge.
     fn can_apply(
         &self,
         slot: &AppliedRegion,

@@ -4,9 +4,10 @@
 //! * [`boundary`]: regions that span a placement rule boundary.
 //! * [`merge`]: small adjacent regions.
 //!
-//! The member lifecycle, not a checker, handles joint configurations and learners, including those
-//! that are stale, unresponsive, left over, or waiting to be promoted in a pair. If the lifecycle
-//! needs a change that no operator is driving, the placement leader creates an operator for it.
+//! The membership change state machine (`lifecycle`), not a checker, handles joint configurations
+//! and learners, including those that are stale, unresponsive, left over, or waiting to be promoted
+//! in a pair (to keep the voter count odd). If the lifecycle needs a change that no operator is
+//! driving, the placement leader creates an operator for it.
 //!
 //! Checkers only read; they never start an operator themselves.
 
