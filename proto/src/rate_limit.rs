@@ -2,7 +2,7 @@
 //! API.
 //!
 //! `now` is the time since any fixed origin. The caller reads the clock and does the waiting, so
-//! deterministic cores can use this module too.
+//! deterministic code without I/O can use this module too.
 
 use std::time::Duration;
 

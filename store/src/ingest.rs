@@ -234,7 +234,7 @@ impl Ingest for IngestService {
         }
         let plan = IngestPlan::new(self.handler.directory(), *header).map_err(refused)?;
         let files = self.stage_all(plan.headers(), chunks).await?;
-        // The role may have been revoked during the upload.
+        // The caller's admin role may have been revoked during the upload.
         if let Err(denial) = caller.permissions().check(Requirement::Admin) {
             caller.security().record_denial(&caller, &denial);
             return Err(Status::permission_denied(denial.to_string()));

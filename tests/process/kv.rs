@@ -1,4 +1,5 @@
-//! `quorate kv` in scripts: conditions, counters, TTLs, operation ids, watches and files.
+//! `quorate kv` in scripts: compare-and-swap, counters, TTLs, operation ids (idempotency keys),
+//! watches, import and export.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,4 +1,4 @@
-//! Removes the only store of single-replica regions, under a checked workload.
+//! Removes the only store of single-replica regions, under a workload whose history is verified.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     let second = cluster.join_store(&[]);
     let replicas =
         retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(request)).await;
-    // Twelve prefixes and the sentinel region.
+    // One region for each of the twelve key prefixes, and the empty last region (the sentinel).
     assert_eq!(replicas, 13);
     eventually("some replicas have moved", CHANGE_TIMEOUT, || async {
         match replicas_on(&placement, first).await {

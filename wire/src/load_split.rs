@@ -1,4 +1,5 @@
-//! The encoding of a split by load, in orders and in replicated operators (ADR 66).
+//! The encoding of a split by load, in placement's commands to stores and in replicated operators
+//! (ADR 66).
 //!
 //! Placement knows how many parts it wants, but only the store can choose the keys. The split keys
 //! are therefore placeholders: one empty key, which is never a valid split key, per new region.

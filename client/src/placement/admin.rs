@@ -92,8 +92,8 @@ impl PlacementClient {
         self.core.call("set_scheduler", self.deadline(), call).await.map(|_| ())
     }
 
-    /// Returns the lifecycle state of the replicas in a membership change, and of all placement
-    /// members.
+    /// Returns the lifecycle state (such as joining, syncing or ready) of the replicas in a
+    /// membership change, and of all placement members.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -127,8 +127,8 @@ impl PlacementClient {
         self.preview_member_change(request).await
     }
 
-    /// Requests a change to a member's lifecycle. Returns the id of the operator that performs it,
-    /// or 0 if none is needed.
+    /// Requests a change to a Raft group member, such as its promotion or removal. Returns the id
+    /// of the operator that performs it, or 0 if none is needed.
     ///
     /// # Errors
     /// As [`Self::join`]. Rejected if the change violates a membership rule.

@@ -99,7 +99,7 @@ async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) ->
     let still_running = shutdown::stop(&[&member], false)?;
     if !still_running.is_empty() {
         return Err(CliFailure::error(format!(
-            "{name} does not exit; see its log, then run `quorate down --force` and `quorate \
+            "{name} did not exit; see its log, then run `quorate down --force` and `quorate \
              up`"
         )));
     }
@@ -171,7 +171,7 @@ async fn stop_blocker(
     let placement = client(local, deadline).await?;
     match check_stop(&placement, &local.member(next)?.address).await? {
         StopSafety::Safe(_) => Ok(None),
-        // Waiting cannot help, so proceed.
+        // The process is a Raft group's only voter. Waiting cannot help, so proceed.
         StopSafety::OnlyVoter(reason) => {
             output::note(&format!("{reason}: that group is unavailable until {next} is back"));
             Ok(None)

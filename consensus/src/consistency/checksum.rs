@@ -61,7 +61,8 @@ pub fn checksum(
     Ok(throttle(unreported).is_continue().then_some(sum))
 }
 
-/// Names the parts in which two checksums differ, such as `raw data, journal`.
+/// Names the parts in which two checksums differ, such as `raw data, journal`. The journal holds
+/// recent operation ids and changes to watched keys.
 pub fn differing_parts(one: &StateChecksum, other: &StateChecksum) -> String {
     let parts = [
         ("raw data", one.raw != other.raw),

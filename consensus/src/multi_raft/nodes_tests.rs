@@ -23,7 +23,7 @@ fn a_new_node_is_alive_for_one_timeout() {
         [LivenessChange::TimedOut { node: NODE, last: at(1_000) }]
     );
     assert!(nodes.is_down(NODE));
-    assert!(nodes.detect_timeouts(at(9_000)).is_empty(), "reported once");
+    assert!(nodes.detect_timeouts(at(9_000)).is_empty(), "the timeout was reported twice");
     // The node is alive after all.
     assert_eq!(
         nodes.on_heartbeat(NODE, 7, at(9_100)),
@@ -53,7 +53,7 @@ fn a_restart_is_detected_without_a_timeout() {
     assert_eq!(
         nodes.on_heartbeat(NODE, 9, at(2_200)),
         Some(LivenessChange::Restarted { node: NODE, last: at(1_500) }),
-        "a new incarnation after a timeout is reported as a restart, not as a recovery"
+        "a new process after a timeout must be reported as a restart, not as a recovery"
     );
 }
 
@@ -62,7 +62,7 @@ fn only_nodes_that_share_a_group_are_neighbours() {
     let mut nodes = nodes();
     let (other, third) = (NodeId(3), NodeId(4));
     nodes.on_heartbeat(other, 1, at(1_000));
-    assert_eq!(nodes.neighbours().collect::<Vec<_>>(), [NODE], "no shared group");
+    assert_eq!(nodes.neighbours().collect::<Vec<_>>(), [NODE], "node 3 shares no Raft group");
     assert_eq!(nodes.last_heartbeat(other), Some(at(1_000)));
     nodes.track(other, at(1_100));
     nodes.track(third, at(1_100));

@@ -70,8 +70,8 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
     reason.map_or(Ok(()), |reason| Err(EngineError::OlderCopy { reason }))
 }
 
-/// Returns the history that a node started with this `incarnation` will have, so that witnesses can
-/// check it beforehand. Writes nothing.
+/// Returns the history that a node started with this `incarnation` (an id that is unique to each
+/// start) will have, so that witnesses can check it beforehand. Writes nothing.
 ///
 /// # Errors
 /// The engine failed.
@@ -105,8 +105,8 @@ pub struct Witness {
     failure: Weak<FailureSender>,
     history: RunHistory,
     peers: Mutex<Observations>,
-    /// The points observed for stores; empty on a store. Separate from `peers`, because members and
-    /// stores are numbered independently.
+    /// The points observed for stores; empty on a store. Separate from `peers`, because placement
+    /// members and stores are numbered independently.
     stores: Mutex<Observations>,
 }
 
@@ -156,7 +156,7 @@ impl Witness {
                 point.ok_or_else(|| Status::invalid_argument("invalid run and sync numbers"))?;
             stores.observe(store, point, clock::now());
         }
-        // The connection of a store must not count against the client limit.
+        // The connection of a store must not count against the limit on client connections.
         if let Some(caller) = request.extensions().get::<Caller>() {
             caller.mark_as_peer();
         }
@@ -192,7 +192,8 @@ impl Witness {
         Ok(check(&self.peers.lock(), from, &history)?.current())
     }
 
-    /// Removes the sync number from a heartbeat of an admitted `run`, and records it.
+    /// Removes the sync number from a peer's heartbeat and records it for `run`, the peer's current
+    /// run as returned by `admit`.
     pub(super) fn observe(&self, from: NodeId, run: RunPoint, heartbeat: &mut Beat) {
         let Some(vouch) = heartbeat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER_NODE_ID)
         else {

@@ -1,4 +1,4 @@
-//! Formats the state of nodes and messages for the scripts' output.
+//! Formats the state of nodes and messages for the output of the Raft test scripts.
 
 use quorate_consensus::liveness::quorum_time;
 use quorate_consensus::multi_raft::GroupMember;
@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::host::{Host, format_members};
 
 impl Cluster {
-    /// Prints the members that each node has applied.
+    /// Prints the Raft configuration that each node has applied.
     pub(crate) fn print_members(&mut self, group: u64) {
         let hosts = self.hosts.iter().filter(|(_, host)| host.is_running);
         let line = |(node, host): (&u64, &Host)| {
@@ -53,7 +53,7 @@ impl Cluster {
         self.output.extend(lines);
     }
 
-    /// Prints each member's committed but unapplied entries, as the leader publishes them.
+    /// Prints each member's committed but unapplied entries, as known to the leader.
     pub(crate) fn print_unapplied(&mut self, node: u64, group: u64) {
         let Some(replication) = self.hosts[&node].groups[&group].view.replication() else {
             return self.emit("settled".to_owned());
@@ -65,7 +65,7 @@ impl Cluster {
         self.output.extend(lines);
     }
 
-    /// Prints the minimum match index that a peer publishes.
+    /// Prints the minimum match index of the group, as known to the peer on `node`.
     pub(crate) fn lowest_match(&mut self, node: u64, group: u64) {
         let index = self.hosts[&node].groups[&group].view.lowest_match();
         self.output.push(format!("lowest match index {index}"));
@@ -91,7 +91,7 @@ impl Cluster {
         self.output.extend(lines);
     }
 
-    /// Prints the closed timestamp that liveness heartbeats give a quiescent replica.
+    /// Prints the closed timestamp that a quiescent replica derives from node liveness heartbeats.
     pub(crate) fn quiescent_closed_timestamp(&mut self, node: u64, group: u64) {
         let host = &self.hosts[&node];
         let hosted = &host.groups[&group];

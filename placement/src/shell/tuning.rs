@@ -1,4 +1,4 @@
-//! Applies the [dynamic settings](crate::config::DYNAMIC) of a member.
+//! Applies the [dynamic settings](crate::config::DYNAMIC) of a placement member.
 
 use std::sync::Arc;
 

@@ -51,7 +51,8 @@ impl Placement {
         })
     }
 
-    /// Reports that `store` hosts this replica, and returns the resulting orders.
+    /// Reports that `store` hosts this replica, and returns the commands (`Order`) that placement
+    /// then sends to that store.
     fn report_hosted(
         &mut self,
         store: u64,

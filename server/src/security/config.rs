@@ -80,7 +80,8 @@ impl TlsConfig {
         match [&self.ca, &self.cert, &self.key].map(String::is_empty) {
             [true, true, true] => Ok(None),
             [false, false, false] if self.node_names.is_empty() => Err(format!(
-                "tls.node_names is empty; `quorate cert node` writes the name {NODE_NAME}"
+                "tls.node_names is empty; certificates from `quorate cert node` are named \
+                 {NODE_NAME}"
             )),
             [false, false, false] => {
                 Ok(Some(TlsFiles::new(&self.ca).with_identity(&self.cert, &self.key)))

@@ -1,4 +1,5 @@
-//! Tests of the pacing of writes, and of the choice of the stores that set the pace.
+//! Tests of write throttling (*pacing*), and of which stores limit a region's write rate. A store's
+//! *pressure* is its flush and compaction backlog, from 0 % (normal) to 100 % (write stall).
 
 #![allow(clippy::unwrap_used)]
 

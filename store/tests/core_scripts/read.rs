@@ -1,4 +1,5 @@
-//! Tests of raw reads: admission, results, and the confirmation that can invalidate a result.
+//! Tests of raw reads: the epoch and lease checks before a read (*admission*), its results, and the
+//! recheck after it (*confirmation*), which can invalidate a result.
 
 use std::sync::Arc;
 

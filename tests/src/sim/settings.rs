@@ -1,8 +1,9 @@
 //! The settings of a run, randomized from its seed: cluster size, latencies and fault rates.
 //!
-//! Each setting is drawn from its own named stream, so adding one does not change the others. Each
-//! default reproduces the behaviour from before the setting existed, so that saved regression cases
-//! (`tests/pinned/`) still replay. Those files store the field names, so rename a field there too.
+//! Each setting is drawn from its own named random number stream, so adding one does not change the
+//! others. Each default reproduces the behaviour from before the setting existed, so that saved
+//! regression cases (`tests/pinned/`) still replay. Those files store the field names, so rename a
+//! field there too.
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
@@ -37,7 +38,7 @@ pub(crate) struct SimSettings {
     pub(crate) delay: Span,
     pub(crate) loss: f64,
     pub(crate) duplicate: f64,
-    /// Fraction of frames that are reordered.
+    /// Fraction of network frames that are reordered.
     pub(crate) reorder: f64,
     /// Fraction of frames that a cut link delivers seconds late.
     pub(crate) late: f64,
@@ -73,13 +74,14 @@ pub(crate) struct SimSettings {
     pub(crate) moves: Span,
     /// Whether placement's schedulers run. Otherwise only the simulator moves replicas.
     pub(crate) schedulers_run: bool,
-    /// Fraction of removed replicas whose store gets a destroy order.
+    /// Fraction of removed replicas whose store is explicitly told to destroy them.
     pub(crate) destroy_orders: f64,
     /// Whether a store may be permanently lost while a voter elsewhere has no data yet.
     pub(crate) allow_uninitialized_voters: bool,
-    /// Fraction of read steps after which the process is paused.
+    /// Probability that a store's process is paused between two steps of serving a read.
     pub(crate) pause_in_read: f64,
-    /// Fraction of admitted reads that wait long for a thread while their process keeps running.
+    /// Fraction of reads that, after their leadership check, wait long for a thread while their
+    /// process keeps running.
     pub(crate) stall_in_read: f64,
     /// Milliseconds without a heartbeat after which placement declares a store or member down. Its
     /// other timeouts are shortened to match. If zero, all of them outlast the run.
@@ -92,7 +94,8 @@ pub(crate) struct SimSettings {
     /// The number of transactional clients, and of their bank accounts.
     pub(crate) txn_clients: u64,
     pub(crate) accounts: u64,
-    /// The number of single-writer raw clients. Only in runs without transactions.
+    /// The number of raw clients that are each the only writer of their keys. Only in runs without
+    /// transactions.
     #[serde(default)]
     pub(crate) single_writers: u64,
     /// The MVCC retention. If zero, it outlasts the run.
@@ -103,7 +106,7 @@ pub(crate) struct SimSettings {
     pub(crate) final_scenario: bool,
     /// Whether some puts use SST ingestion during the fault phase.
     pub(crate) ingestion: bool,
-    /// Whether stores report write pressure during the fault phase.
+    /// Whether stores report a compaction backlog, which throttles writes, during the fault phase.
     pub(crate) write_pressure: bool,
     /// Whether consistency checks run, and one replica is made to diverge at the end.
     pub(crate) consistency: bool,
@@ -206,7 +209,7 @@ pub(crate) struct FaultWeights {
     pub(crate) targeted: u64,
     /// A disk is full, or hangs, for a while.
     pub(crate) disk: u64,
-    /// A store's files are corrupted. Only in cases that enable it.
+    /// A store's files are corrupted. Zero unless the test case sets it.
     pub(crate) damage: u64,
 }
 
@@ -253,8 +256,8 @@ impl SimSettings {
         let txn_clients = pick(&mut rng_for("transactors"), &[0, 2, 3]);
         let single_writers =
             if txn_clients == 0 { pick(&mut rng_for("owners"), &[0, 2]) } else { 0 };
-        // MVCC versions and journals enlarge regions by this factor. Scale the chunk size to keep
-        // the number of chunks per snapshot similar.
+        // MVCC versions and `Cf::Journal` records enlarge regions by this factor. Scale the chunk
+        // size to keep the number of chunks per snapshot similar.
         let size_factor = if txn_clients + single_writers > 0 { 50 } else { 1 };
         let down_ms = pick(&mut rng_for("down"), &[2_500, 4_000, 7_000]);
         Self {
@@ -416,7 +419,8 @@ impl SimSettings {
 }
 
 /// Draws the range of clock rates. The ratio of the fastest to the slowest (1.2 / 0.82) stays below
-/// 1.5, the ratio of `vote_promise_ms` to the lease duration, so leases remain safe.
+/// 1.5, the ratio of `vote_promise_ms` (how long a follower refuses votes after hearing from its
+/// leader) to the lease duration, so leases remain safe.
 fn rates(rng: &mut SmallRng) -> Span {
     pick(rng, &[(1_000_000, 1_000_000), (950_000, 1_050_000), (820_000, 1_200_000)])
 }

@@ -244,7 +244,8 @@ impl Loads {
         self.cpu_usage.get(&store).map_or(0.0, |cpu| cpu.rate)
     }
 
-    /// Records that a region was evicted from the tree, or that its report was rejected.
+    /// Records that a region was evicted from the region tree by an overlapping one, or that its
+    /// report was rejected.
     pub fn mark_departed(&mut self, region: RegionId) {
         if self.regions.by_id.contains_key(&region) {
             Arc::make_mut(&mut self.departed).insert(region);

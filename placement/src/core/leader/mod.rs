@@ -1,9 +1,10 @@
 //! The placement leader's in-memory state and decisions, for one term.
 //!
 //! [`Leader`] is rebuilt from the replicated [`ClusterState`] after every election. The saved
-//! region tree lets it route at once, store reports complete the tree within seconds, and the
-//! replicated operators and lifecycles resume where they were. It proposes nothing itself: the
-//! shell polls [`Leader::to_save`] and [`Leader::to_propose`].
+//! region tree lets it serve *routes* (a region's range, replicas and leader) at once, store
+//! reports complete the tree within seconds, and the replicated operators and *lifecycles* (the
+//! progress of each joining or leaving member) resume where they were. It proposes nothing itself:
+//! the caller polls [`Leader::to_save`] and [`Leader::to_propose`].
 //!
 //! A membership change starts as a [`MemberChange`] from a user, a checker or a scheduler.
 //! [`Leader::start_operator`] validates it and creates an operator with that [`OperatorGoal`], and
@@ -140,7 +141,7 @@ pub struct Leader {
     applied_settings: Option<(ClusterSettings, u32)>,
     /// Regions whose changed routes have yet to be proposed.
     unsaved_routes: BTreeSet<RegionId>,
-    /// Regions to advance on the next tick.
+    /// Regions whose membership change or operator is advanced on the next tick.
     regions_to_advance: BTreeSet<RegionId>,
     /// Replicas whose stores were ordered to destroy them, with the epoch that excludes them.
     destroyed: BTreeMap<(RegionId, PeerId), Epoch>,
@@ -154,7 +155,7 @@ pub struct Leader {
     pub(super) issued_timestamps: bool,
     /// The wait-for graph of transactions.
     pub(super) deadlocks: DeadlockDetector,
-    /// Host conditions reported by stores and members.
+    /// Host problems, such as a full disk, reported by stores and placement members.
     pub(super) conditions: ClusterConditions,
     /// The checkers' cursor: the last region patrolled.
     patrol_cursor: RegionId,
@@ -409,7 +410,8 @@ impl Leader {
         let (mut saved, mut key_bytes) = (Vec::new(), 0);
         while saved.len() < limit && key_bytes < SAVED_KEY_BYTES {
             let Some(id) = self.unsaved_routes.pop_first() else { break };
-            // Include removed regions: the next leader needs their last configuration.
+            // Include regions that have left the tree, as after a merge: the next leader needs
+            // their last configuration.
             if let Some(info) = self.tree.get(id).or_else(|| self.tree.former(id)) {
                 key_bytes += info.region.range.start.len() + info.region.range.end.len();
                 saved.push(info.to_saved());

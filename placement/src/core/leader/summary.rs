@@ -1,5 +1,5 @@
-//! The leader's summaries of the cluster: region health, status counts, lifecycle groups, and
-//! bounded lists of regions and their traffic.
+//! The leader's summaries of the cluster: region health, status counts, the Raft group state that
+//! membership changes use, and bounded lists of regions and their traffic.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -34,7 +34,8 @@ pub struct StatusCounts {
     pub without_quorum: u64,
     /// Store failures that the weakest region can survive with a quorum of live, caught-up voters.
     pub tolerated_failures: u32,
-    /// Regions that a merge has frozen for longer than a merge normally takes.
+    /// Merge sources that have been frozen (rejecting writes) for longer than a merge normally
+    /// takes.
     pub long_frozen: u64,
     /// Pairs of stores that cannot reach each other.
     pub partitions: u64,
@@ -53,12 +54,13 @@ pub struct StatusCounts {
 const MAX_LISTED: u32 = 200;
 
 impl Leader {
-    /// Returns the number of voters that the rules require for a region.
+    /// Returns the number of voters that the placement rules require for a region.
     pub fn target_voters(&self, info: &RegionStatus) -> usize {
         self.policy.rules.voters_at(&info.region.range.start) as usize
     }
 
-    /// Builds the lifecycle's view of a region from its last report and the state of its stores.
+    /// Builds a region's `Group`, the input of the membership state machine, from its last report
+    /// and the state of its stores.
     pub fn group(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> Group {
         let leader = info.leader.filter(|leader| {
             let store = state.stores().get(&leader.store);
@@ -184,7 +186,8 @@ impl Leader {
         self.operators.running().find(|running| running.operator.id == id)
     }
 
-    /// Returns the stores that have reported and are not suspect, down or removed.
+    /// Returns the stores that have reported and are not suspect (overdue to report), down or
+    /// removed.
     pub(super) fn serving_stores(&self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
         let serves = |store: &&Arc<StoreInfo>| match self.stores.state(store, now) {
             StoreState::Up => true,
@@ -210,8 +213,8 @@ impl Leader {
         })
     }
 
-    /// Returns the current conditions: uncovered key ranges first, then those that processes
-    /// report, then slow stores.
+    /// Returns the cluster's current problems: uncovered key ranges first, then those that
+    /// processes report, then slow stores.
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
         let conditions = self.holes.condition().into_iter().chain(self.conditions.active(now));
         conditions.chain(self.slow_store_conditions()).collect()

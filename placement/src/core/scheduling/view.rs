@@ -1,8 +1,8 @@
 //! A snapshot of the cluster for scheduling.
 //!
 //! This is the input of checkers and schedulers. Building it takes time linear in the number of
-//! stores: it shares the region tree and the loads. Drop it before the next report, which would
-//! otherwise have to copy both.
+//! stores: it shares the region tree and the loads. Both are copy-on-write, so drop the view before
+//! the next store report updates them.
 //!
 //! [`ExpectedCounts`] counts a store's leaders, replicas and bytes **as they will be once all
 //! running operators finish**, so that a repeated round does not repeat a move. After starting an
@@ -193,7 +193,8 @@ pub struct ClusterView {
     pub stores: BTreeMap<StoreId, StoreView>,
     /// Each store's expected counts.
     pub expected_counts: ExpectedStoreCounts,
-    /// The widest failure domain level that separates any two stores.
+    /// The index of the outermost location label (such as zone, then rack) in which any two stores
+    /// differ, or `MAX_LEVELS` if none differ.
     pub widest_level: usize,
     tree: RegionTree,
     loads: Loads,
@@ -344,7 +345,7 @@ impl ClusterView {
         (!info.is_sentinel()).then_some(RegionView { info, load })
     }
 
-    /// Returns the rules that govern a region.
+    /// Returns the placement rules that govern a region.
     pub fn rules_of(&self, info: &RegionStatus) -> &[Rule] {
         self.policy.rules.at(&info.region.range.start)
     }

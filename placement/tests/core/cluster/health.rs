@@ -1,4 +1,5 @@
-//! Tests that health reflects store reports within seconds, long before a store is suspect.
+//! Tests that health reflects store reports within seconds, long before a silent store reaches
+//! `StoreState::Suspect`.
 
 use quorate_consensus::conditions::FaultDetector;
 use quorate_placement::core::cluster::stores::StoreState;
@@ -204,7 +205,7 @@ fn a_store_that_returns_with_an_empty_disk_is_repaired_at_once() {
     assert_eq!((cluster.health_counts(), cluster.conditions()), ((0, 0, 1), vec![]));
 }
 
-/// Reports that a process with this id was refused as an older copy.
+/// Reports that a process with this id was refused because its data directory is an older copy.
 fn report_older_copy(cluster: &mut Cluster, placement: bool, node_id: u64, incarnation: u64) {
     let mut detector = FaultDetector::default();
     detector.refused_as_older_copy(false);

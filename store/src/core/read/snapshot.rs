@@ -1,8 +1,8 @@
 //! Reads from an engine snapshot that emit their rows in pages, so that memory use does not grow
 //! with the result.
 //!
-//! Everything that decides what a read returns is fixed with the snapshot: the region, its time and
-//! its safe point. So repeating a read yields the same pages.
+//! Everything that decides what a read returns is fixed with the snapshot: the region, the time
+//! used for TTL expiry, and the GC safe point. So repeating a read yields the same pages.
 
 use bytes::Bytes;
 use quorate_engine::{Cf, Reader};
@@ -32,7 +32,8 @@ pub(in crate::core) struct RegionSnapshot {
 }
 
 impl ReadPath {
-    /// Takes a snapshot. Like any engine read, it is valid only once `permit` is confirmed.
+    /// Takes a snapshot. Like any engine read, it is valid only once `ReadPath::confirm` has
+    /// rechecked `permit`.
     pub(in crate::core) fn snapshot(&self, permit: &AdmittedRead) -> RegionSnapshot {
         let reader = self.engine.snapshot();
         // Load the safe point after the snapshot, so that it covers every version already
@@ -61,7 +62,8 @@ impl RegionSnapshot {
         self.permit.region()
     }
 
-    /// Returns the command that resolves [`ReadError::Expiring`].
+    /// Returns the Raft command that advances the region's replicated TTL clock, so that a read
+    /// that failed with [`ReadError::Expiring`] can be retried.
     pub(in crate::core) fn tick(&self) -> Result<Bytes, RegionError> {
         self.permit.tick()
     }
@@ -124,7 +126,7 @@ impl RegionSnapshot {
         let mut visit = |row: Row| pages.push(mvcc::row_bytes(&row), row);
         let view = self.view();
         let result = match read {
-            TxnRead::Get(..) => panic!("a single value is not read in pages"),
+            TxnRead::Get(..) => panic!("a single-key get cannot be read in pages"),
             TxnRead::BatchGet(at, keys) => {
                 for key in keys {
                     self.permit.admitted.check_key(Key::new(key).encoded())?;

@@ -9,7 +9,8 @@ use super::scheduler::Leadership;
 use crate::core::mvcc::{MemoryLockId, MemoryLocks, PendingPrewrite, ReadTimestamps};
 
 /// The [`MemoryLocks`] of each region. A reader ignores the locks of another Raft term or epoch
-/// version: their commits were applied before the read was admitted, or never will be.
+/// version: their commits were applied before the read passed its lease or read index check, or
+/// never will be.
 #[derive(Debug, Default)]
 pub struct ConcurrencyManager {
     regions: RwLock<BTreeMap<RegionId, (Leadership, MemoryLocks)>>,

@@ -143,7 +143,7 @@ impl World {
         }
     }
 
-    /// Like [`World::wait`], but a timeout is a violation.
+    /// Like [`World::wait`], but a timeout fails the run.
     pub(crate) fn wait_or_fail(
         &mut self,
         within: u64,
@@ -180,7 +180,8 @@ impl World {
         for client in &mut self.clients {
             history.append(&mut client.extra_history);
         }
-        // With a dozen clients on one key, one seed in thousands exceeds the default budget.
+        // With a dozen clients on one key, one seed in thousands exceeds the linearizability
+        // checker's default step limit.
         match check_kv_within(&history, 10 * DEFAULT_BUDGET) {
             KvVerdict::Linearizable => {}
             bad @ (KvVerdict::Illegal { .. } | KvVerdict::Unknown { .. }) => {

@@ -1,18 +1,21 @@
 //! Membership changes that users and schedulers request, the Raft configuration changes that they
-//! consist of, and the result of one lifecycle step.
+//! consist of, and the result of one step of the *lifecycle*: the state machine that adds, promotes
+//! and removes members.
 
 use quorate_proto::{NodeId, PeerId};
 
 use super::{MemberRecord, ReplicaRole};
 use crate::core::cluster::events::PendingEvent;
 
-/// A requested change of a group's members. It never changes a configuration directly: it creates
-/// records ([`super::begin()`]), from which the state machine proceeds.
+/// A requested change of a group's members. It never changes a configuration directly: it creates a
+/// `MemberRecord` for each affected member ([`super::begin()`]), from which the lifecycle derives
+/// the configuration changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum MemberChange {
-    /// Adds a member. A standard member waits as a learner until it can be promoted together with a
-    /// second learner (its partner), so that the number of voters stays odd.
+    /// Adds a member. A future voter (`ReplicaRole::Standard`) waits as a learner until it can be
+    /// promoted together with a second learner (its partner), so that the number of voters stays
+    /// odd.
     Add { to: NodeId, role: ReplicaRole },
     /// Replaces a member with a new one, or with an existing learner, in the same role: add, catch
     /// up, swap in one joint change, remove.
@@ -20,7 +23,7 @@ pub enum MemberChange {
     /// Removes a member: a learner alone, or a voter together with a second voter, so that the
     /// number of voters stays odd.
     Remove { from: NodeId },
-    /// Promotes ready learners to voters in one joint change.
+    /// Promotes caught-up learners to voters in one joint change.
     Promote { nodes: Vec<NodeId> },
     /// Demotes voters to learners in one joint change.
     Demote { nodes: Vec<NodeId> },

@@ -1,5 +1,5 @@
-//! Encoding of operators, lifecycles, events and slow stores. Commands and stored records share
-//! this format.
+//! Encoding of operators, lifecycles (each Raft group's `MemberRecord`s), events and slow stores.
+//! Commands and stored records share this format.
 //!
 //! The protobuf schema uses other names: `news` are events, `notes` are operator outcomes, and an
 //! `aim` is a `MemberIntent`.
