@@ -1,4 +1,4 @@
-//! Generates the public wire types: `proto/*.proto` without the server-only lines.
+//! Generates the public wire types: `proto/*.proto` without the lines marked `// [server]`.
 
 mod codegen;
 

@@ -33,13 +33,13 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;
     cluster.split_and_spread_leaders().await;
     let version = cluster.wait_healthy().await.cluster_version;
-    assert!(version < KNOWN_VERSION, "the older program knows version {version} already");
+    assert!(version < KNOWN_VERSION, "the older binary already supports cluster version {version}");
     let options = LoadOptions { pause: Duration::from_millis(20), ..LoadOptions::default() };
     let (load, prefixes) = (TestLoad::start(&clients(&cluster).await, options), all_prefixes());
     let raise = ["settings", "set", &format!("cluster_version={KNOWN_VERSION}")];
     load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
 
-    // Upgrade machine by machine, so that old and new stores meet old and new members.
+    // Upgrade machine by machine, so that old and new stores meet old and new placement members.
     for machine in 0..3 {
         restart(&mut cluster.stores[machine], &program());
         cluster.wait_healthy().await;
@@ -49,10 +49,10 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
         if machine == 1 {
             let store = format!("{} runs an older program", cluster.store_ids()[2]);
-            until("a newer leader names the processes that block the version", TIMEOUT, || {
+            until("an upgraded leader names the processes that run the older binary", TIMEOUT, || {
                 cluster.quorate(&["placement", "transfer-leader", "1"]);
                 let output = cluster.quorate(&raise);
-                assert_ne!(output.code, 0, "raised too early");
+                assert_ne!(output.code, 0, "cluster_version was raised while older binaries run");
                 let named =
                     [&store, "placement-3 runs an older"].map(|it| output.stderr.contains(it));
                 if named == [true; 2] { Ok(()) } else { Err(output.stderr) }
@@ -101,7 +101,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         assert_start_refused(&mut late, &["too old", &format!("cluster_version {KNOWN_VERSION}")]);
     }
     load.wait_for_progress(&prefixes, 100, TIMEOUT).await;
-    // The older binary rejects a directory of the newer one, and leaves it usable.
+    // The older binary rejects a data directory written by the newer one, and leaves it usable.
     for process in [&mut cluster.stores[0], &mut cluster.placements[0]] {
         restart(process, &older);
         assert_start_refused(process, &["newer", "up to"]);

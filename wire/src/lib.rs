@@ -59,10 +59,10 @@ pub fn map_as_public(
     command: Cmd,
     map: impl FnOnce(public_request::request::Cmd) -> public_request::request::Cmd,
 ) -> Cmd {
-    const SAME: &str = "both types are the same message";
+    const SAME: &str = "the public and server types should be the same protobuf message";
     let public: public_request::Request = transcode(&Request { cmd: Some(command) }).expect(SAME);
     let mapped = public_request::Request { cmd: public.cmd.map(map) };
-    transcode::<Request>(&mapped).expect(SAME).cmd.expect("the command exists in both types")
+    transcode::<Request>(&mapped).expect(SAME).cmd.expect("the command must not be server-only")
 }
 
 #[cfg(test)]

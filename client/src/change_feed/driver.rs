@@ -180,7 +180,7 @@ impl FeedDriver {
                 let reason = match &outcome {
                     RoundOutcome::Blocked(reason) | RoundOutcome::Rerouted(reason) => reason,
                     RoundOutcome::Read => {
-                        "it waits for unfinished commits; see `quorate txn locks`"
+                        "waiting for transactions to finish committing; see `quorate txn locks`"
                     }
                 };
                 slot.send(Err(FeedError::Stalled { reason: reason.to_owned() }));
@@ -265,7 +265,8 @@ impl FeedDriver {
         })
     }
 
-    /// Passes the cached routes of the range to the merger. Returns true if they have changed.
+    /// Passes the cached routes of the range to the `FeedMerger`, which combines the stores' pages.
+    /// Returns true if they have changed.
     async fn build_routes(&mut self) -> Result<bool> {
         let (inner, keys) = (&self.client.inner, KeyMode::Transactional);
         let (mut routes, mut first_keys) = (Vec::new(), BTreeMap::new());
@@ -307,7 +308,7 @@ impl FeedDriver {
         let result = match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => ReadResult::Invalid(reason),
             Code::Unimplemented => {
-                ReadResult::Invalid(format!("{store} has no change feed: upgrade the cluster"))
+                ReadResult::Invalid(format!("{store} lacks change feeds: upgrade the cluster"))
             }
             _ => {
                 self.client.inner.stores.directory().forget_channel(store);
@@ -350,7 +351,7 @@ impl FeedDriver {
             if self.polled_stores.insert(store) {
                 let client = self.client.clone();
                 self.long_polls.spawn(async move {
-                    // The next read runs into the same error, and handles it.
+                    // Ignore any error: the next read gets it too, and handles it.
                     let _ = async { connect(&client, store).await?.wait(request).await }.await;
                     store
                 });

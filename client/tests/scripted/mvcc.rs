@@ -205,7 +205,7 @@ impl Mvcc {
                 ResponseCmd::CheckSecondaryLocks(response.into())
             }
             RequestCmd::ResolveLock(m) => {
-                assert!(!m.keys.is_empty(), "would release all locks of the region");
+                assert!(!m.keys.is_empty(), "unexpected region-wide ResolveLock (no keys)");
                 m.keys.iter().for_each(|key| self.key(key).end(m.start_version, m.commit_version));
                 ResponseCmd::ResolveLock(Box::default())
             }
@@ -219,7 +219,7 @@ impl Mvcc {
                     ..Default::default()
                 }))
             }
-            other => panic!("the client does not send {other:?}"),
+            other => panic!("unexpected request from the client: {other:?}"),
         }
     }
 
@@ -351,7 +351,8 @@ impl Mvcc {
     }
 }
 
-/// Rounds a region's boundaries for transactional clients.
+/// Rounds a region's boundaries up to valid memcomparable keys, which transactional clients can
+/// decode. Returns `None` if the region can contain no transactional key.
 pub(crate) fn round_boundaries(region: Region) -> Option<Region> {
     let range = memcomparable::round(&region.range)?;
     Some(Region { range, ..region })
@@ -367,7 +368,7 @@ macro_rules! kinds {
         pub(crate) fn context_and_range(command: &RequestCmd) -> (kv::Context, KeyRange) {
             let (context, (start, end)) = match command {
                 $(RequestCmd::$kind($m) => ($m.context.clone().unwrap(), $keys),)*
-                other => panic!("the client does not send {other:?}"),
+                other => panic!("unexpected request from the client: {other:?}"),
             };
             let TxnContext { region_id, region_epoch, peer, .. } = context;
             let context = kv::Context { region_id, region_epoch, peer, ..Default::default() };
@@ -380,7 +381,7 @@ macro_rules! kinds {
                     let reply = kv::$response { region_error: error, ..Default::default() };
                     ResponseCmd::$kind(reply.into())
                 })*
-                other => panic!("the client does not send {other:?}"),
+                other => panic!("unexpected request from the client: {other:?}"),
             }
         }
     };

@@ -68,7 +68,7 @@ pub(crate) struct Health {
     tolerable_problems: usize,
     /// Number of regions, including the sentinel region (the empty last region).
     pub(crate) regions: u64,
-    /// Regions with fewer live replicas than their target.
+    /// Number of regions with fewer live replicas than their target.
     pub(crate) under_replicated: u64,
     /// Operators in flight.
     pub(crate) running_operators: u32,
@@ -186,8 +186,8 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         problems: severe,
         tolerated_store_failures: match &report.resilience {
             Some(measured) => measured.tolerated_store_failures.into(),
-            // A leader of an older release does not measure this: claim fault tolerance only if
-            // healthy.
+            // A placement leader of an older release does not report this: claim fault tolerance
+            // only if healthy.
             None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
             None => 0,
         },
@@ -205,8 +205,9 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
 fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> {
     let (id, silent) = (store_id(entry), entry.silent_ms / 1000);
     if entry.store.as_ref().is_some_and(|store| store.state() == metapb::StoreState::Offline) {
-        // An offline store has lost its address to another store. A leader of this release reports
-        // that as a condition, so describe it here only for an older leader.
+        // `Offline` means that another store has registered this store's address. A placement
+        // leader of this release reports that in `status.conditions`, so describe it here only for
+        // an older leader.
         return report
             .resilience
             .is_none()
@@ -254,7 +255,7 @@ mod tests {
 
     use super::*;
 
-    /// Evaluates the status as if it came from an older leader.
+    /// Evaluates the status as if it came from a placement leader of an older release.
     fn evaluate(status: &StatusResponse) -> Health {
         super::evaluate(&ClusterReport::new(status.clone(), None))
     }

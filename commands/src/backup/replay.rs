@@ -56,7 +56,8 @@ impl ReplayBatch {
         batch
     }
 
-    /// Deletes all raw keys of `range` except `spared`, the key of the restore's checkpoint.
+    /// Records the deletion of all raw keys of `range` except `spared`, the key of the restore's
+    /// checkpoint.
     fn delete_range(&mut self, range: &KeyRange, spared: &Bytes) {
         while let Some((key, _)) = self.raw.range::<Bytes, _>(&range.start..).next()
             && range.contains(key)

@@ -1,4 +1,4 @@
-//! Golden scripts that run several workers against each other over in-memory engines.
+//! Golden scripts that run several Raft workers against each other over in-memory engines.
 //!
 //! See [`script`] for the language. `QUORATE_REWRITE=1 cargo test -p quorate-consensus --test raft`
 //! rewrites the expected output in the scripts; review the diff before you commit it.

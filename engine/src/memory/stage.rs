@@ -1,4 +1,4 @@
-//! Staged files of the in-memory engine.
+//! Staged files of the in-memory engine: the equivalent of SST files written for later ingestion.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl MemoryStage {
 
 impl Stage for MemoryStage {
     fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        assert!(cf.number().is_some(), "{cf:?} holds no region data");
+        assert!(cf.number().is_some(), "cannot stage {cf:?}: it holds no region data");
         if self
             .entries
             .last()

@@ -21,7 +21,8 @@ fn region(id: u64, (start, end): (&str, &str), version: u64, roles: &str) -> Reg
     }
 }
 
-/// Builds a store's survey: its replicas, each with its last log term and index.
+/// Builds a store's survey (its report to the recovery planner): its replicas, each with its last
+/// log term and index.
 fn store(store_id: u64, replicas: &[(&Region, (u64, u64))]) -> StoreSurvey {
     let replica = |&(region, (last_term, last_index)): &(&Region, _)| ReplicaSurvey {
         region: Some(region.into()),
@@ -130,7 +131,8 @@ fn a_plan_is_refused_once_a_log_has_grown_or_the_majority_is_back() {
     );
 }
 
-/// Splits, merges and moves regions at random. Each of two survivors is surveyed at a random time.
+/// Splits, merges and moves regions at random. Each of two surviving stores reports its replicas at
+/// a random time.
 fn survivors(rng: &mut SmallRng) -> Vec<StoreSurvey> {
     let all = ["VVV", "V-VV", "-VVV", "LVVV", "LLVVV", "--VVV", "VDVI", "VVVVV"];
     let mut regions = vec![region(1, ALL, 1, all[rng.random_range(0..all.len())])];
@@ -171,7 +173,8 @@ fn holders(surveys: &[StoreSurvey], key: &[u8]) -> Vec<(Region, ReplicaSurvey)> 
     all
 }
 
-/// Executes the plan, checking it after each order, and returns the resulting surveys.
+/// Executes the plan, checking it after each store's `RecoveryOrder`, and returns the resulting
+/// surveys.
 fn execute_plan(
     planned: &RecoveryPlan,
     mut surveys: Vec<StoreSurvey>,
@@ -241,6 +244,6 @@ fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
     }
     assert!(
         plans > 1_000 && holes > 100 && kept > 100,
-        "{plans} plans, {holes} holes, {kept} kept"
+        "too few cases: {plans} plans, {holes} keys without a survivor, {kept} unaffected keys"
     );
 }

@@ -10,7 +10,8 @@ use super::{AgentDriver, PlacementHandle};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
 
-/// Sends the monitor's conditions, such as a full or stalled disk, to placement.
+/// Sends the problems (*conditions*) that the monitor detects, such as a full or stalled disk, to
+/// placement.
 #[derive(Clone)]
 pub(crate) struct ConditionReporter {
     placement: Arc<PlacementHandle>,

@@ -167,7 +167,8 @@ impl AgentDriver {
         work.reports = Some(reports);
     }
 
-    /// Persists the role bindings and cluster metadata that accompany placement's orders.
+    /// Persists the role bindings and cluster metadata that accompany placement's heartbeat
+    /// response.
     async fn persist_orders(&self, orders: &mut StoreOrders) {
         if let Some(rules) = orders.rules.take() {
             let Joiner { engine, security, .. } = self.joiner.clone();
@@ -288,7 +289,7 @@ impl AgentDriver {
         token
     }
 
-    /// Fills in the report's fields that only the shell knows.
+    /// Fills in the report's fields that the IO-free `Agent` does not know, such as disk usage.
     fn fill_report(&self, report: &mut StoreReport, DiskUsage { disk, used }: DiskUsage) {
         let (counters, snapshots) = (self.node.counters(), self.node.snapshots());
         let unreachable = self.node.unreachable_nodes().into_iter().map(|node| node.0);
@@ -308,7 +309,7 @@ impl AgentDriver {
     }
 }
 
-/// Makes one attempt to join.
+/// Makes one attempt to register this store with placement.
 async fn connect(
     placement: Arc<PlacementHandle>,
     joiner: Joiner,

@@ -30,18 +30,18 @@ async fn stream_at_its_in_flight_limit_is_not_read() {
     client.send(vec![(1, put("a", "1")), (2, put("b", "1")), (3, large)]).await;
     client.send(vec![(4, put("d", "1"))]).await;
     assert!(client.poll().is_none());
-    assert_eq!(store.raft.count(), 2, "the other requests wait for a slot");
+    assert_eq!(store.raft.count(), 2, "the other requests should wait for a slot");
     let charged_bytes = store.handler.budget().bytes();
     assert!(
         charged_bytes > LARGE as u64,
-        "{charged_bytes}: decoded requests count before they start"
+        "only {charged_bytes} bytes are charged; queued requests should count against the budget"
     );
 
     let mut held = store.raft.take_held();
     store.raft.finish(held.remove(0));
     assert_eq!(client.next().await.request_ids, [1]);
     assert!(client.poll().is_none());
-    assert_eq!(store.raft.count(), 1, "one free slot admits one request");
+    assert_eq!(store.raft.count(), 1, "one free slot should admit one request");
     held.extend(store.raft.take_held());
     held.into_iter().for_each(|held| store.raft.finish(held));
     let mut seen = client.next().await.request_ids;
@@ -81,7 +81,7 @@ async fn pending_requests_time_out() {
     client.send(vec![(3, get("a"))]).await;
     let message = client.next().await;
     assert_eq!(message.request_ids, [3]);
-    assert_eq!(get_response(&message, 0).value, "1", "the late write did happen");
+    assert_eq!(get_response(&message, 0).value, "1", "the timed-out write should be applied");
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn a_large_scan_runs_on_a_blocking_thread() {
     let mut client = Client::new(&store);
     client.send(vec![(1, scan("", 10)), (2, scan("", 1))]).await;
     let first = client.next().await;
-    assert_eq!(first.request_ids, [2], "the small scan completes inline");
+    assert_eq!(first.request_ids, [2], "the small scan should complete inline");
     let second = client.next().await;
     let Some(ResponseCmd::RawScan(found)) = &second.responses[0].cmd else { panic!() };
     assert_eq!((second.request_ids[0], found.kvs.len()), (1, 2));
@@ -152,7 +152,7 @@ async fn stopping_store_completes_accepted_requests_and_closes_the_stream() {
     assert!(client.poll().is_none());
     store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
     assert_eq!(client.next().await.request_ids, [1]);
-    assert!(client.responses.next().await.is_none(), "the second request was never read");
+    assert!(client.responses.next().await.is_none(), "the second request should not be read");
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,14 +163,14 @@ async fn active_client_is_redirected_before_its_stream_closes() {
     client.next().await;
     store.follow(LEFT, StoreId(2));
     store.handler.close_streams(StreamShutdown::Idle);
-    assert!(client.poll().is_none(), "the stream has not been idle for long enough");
+    assert!(client.poll().is_none(), "the stream should stay open until its idle timeout");
     tokio::time::advance(Duration::from_millis(90)).await;
     client.send(vec![(2, put("a", "2"))]).await;
     let message = client.next().await;
     let error = put_response(&message, 0).region_error.as_ref().unwrap();
-    assert!(error.not_leader.is_some(), "the write was definitely not applied");
+    assert!(error.not_leader.is_some(), "expected NotLeader, which the client can safely retry");
     tokio::time::advance(Duration::from_millis(90)).await;
-    assert!(client.poll().is_none(), "idle time counts from the last request");
+    assert!(client.poll().is_none(), "idle time should count from the last request");
     assert!(client.responses.next().await.is_none());
 }
 

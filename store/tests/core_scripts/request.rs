@@ -50,7 +50,7 @@ fn read_that_loses_its_lease_is_retried_with_read_index() {
     let next = read.on_executed(&reads, &first, found, LATE);
     assert!(matches!(next, ReadStep::ReadIndex(RegionId(1))), "{next:?}");
 
-    // The locally applied state suffices, even if the leader has changed.
+    // Once the read index is applied, the read is served locally, even if the leader has changed.
     read.read_index_applied();
     world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
     let second = permit(read.next(&reads, LATE));
@@ -81,7 +81,7 @@ fn stale_read_that_loses_its_lease_is_served_locally() {
     let ReadStep::Respond(Err(RequestFailure::Region(refused))) = next else { panic!("{next:?}") };
     assert!(
         matches!(refused, RegionError::DataIsNotReady { .. }),
-        "the replica's staleness is unknown"
+        "expected DataIsNotReady while the replica's staleness is unknown"
     );
     world.local(1).view().set_closed_timestamp(101_000, NOW);
     permit(read.admit_stale(&reads, 1_000, &clock));

@@ -47,7 +47,7 @@ impl RunningStore {
     }
 
     async fn stop(self) {
-        self.stop.send(()).expect("the store runs");
+        self.stop.send(()).expect("the store should still be running");
         tokio::time::timeout(TIMEOUT, self.exit_result).await.unwrap().unwrap().unwrap();
     }
 
@@ -163,7 +163,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     // The health service and the status pages respond.
     let mut health = HealthClient::new(connect(&join.address).await);
     let response = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
-    assert_eq!(response.status, 1, "serving");
+    assert_eq!(response.status, 1, "expected the health status SERVING");
     assert!(http(&join.status_address, "/ready").await.starts_with("HTTP/1.1 200"));
     let page = http(&join.status_address, "/health?regions=1").await;
     assert!(page.contains("\"id\":1") && page.contains("\"is_leader\":true"), "{page}");

@@ -1,4 +1,4 @@
-//! Locks with many secondaries count with their full size in every response.
+//! Tests that a lock's list of secondary keys counts towards the size limit of every response.
 
 use bytes::Bytes;
 use prost::Message;

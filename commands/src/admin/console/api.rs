@@ -126,7 +126,7 @@ async fn locks(
 ) -> ApiResult<Response> {
     let range = KeyRange::with_prefix(&parse_bound(&query.prefix)?[..]);
     if !range.start.is_empty() {
-        // Otherwise a caller could find a hidden key by trying prefixes.
+        // Otherwise a caller could discover a key that it may not read by trying prefixes.
         let allowed = caller.permissions().check_range(AccessRole::Read, &range.start, &range.end);
         allowed.map_err(|denial| (StatusCode::FORBIDDEN, denial.to_string()))?;
     }

@@ -10,7 +10,7 @@ use crate::screen;
 /// A sample of the replicas that remain on the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RemovalSample {
-    /// Time since the watch started.
+    /// Time since the command started to track the removal.
     pub(super) at: Duration,
     /// Number of remaining replicas.
     pub(super) remaining_replicas: u64,

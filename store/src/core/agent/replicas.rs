@@ -26,7 +26,8 @@ use crate::core::directory::{LocalRegion, PeerAdmission, RegionDirectory};
 use crate::core::peers;
 use crate::core::snapshot::parse_state;
 
-/// Number of scans over all replicas per `AgentOptions::leader_silence`.
+/// Number of scans over all replicas per `AgentOptions::leader_silence`, the time without a leader
+/// after which a replica's region is looked up.
 const CHECKS_PER_TIMEOUT: u32 = 5;
 /// Maximum number of queued lookups. Further unknown peers are ignored until their next message.
 const MAX_QUEUED_LOOKUPS: usize = 1_024;

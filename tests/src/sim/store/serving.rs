@@ -2,7 +2,7 @@
 //!
 //! `quorate_store::core::request` decides each step, and this module executes it in virtual time.
 //! Each step of a read is a separate event, so that a pause, split, snapshot or leader change can
-//! fall between any two. Mutants alter steps or responses.
+//! fall between any two. Mutants (deliberately injected bugs) alter steps or responses.
 
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_engine::EngineError;
@@ -42,7 +42,7 @@ pub(crate) struct SimCaller {
     pub(super) kind: Option<RequestKind>,
 }
 
-/// The request that waits for a Raft token.
+/// A request that waits for a reply, such as a proposal's result, identified by a `SimToken`.
 pub(crate) enum TokenWaiter {
     Write {
         caller: SimCaller,
@@ -62,13 +62,14 @@ pub(super) enum ServingJob {
     Validate(Box<PendingRead>, AdmittedRead, Result<request::RequestOutput, ReadError>),
     /// The read is blocked by a commit in flight.
     AwaitCommit(Box<PendingRead>),
-    /// The read barrier with this token times out, if it is still pending.
+    /// Times out the read barrier with this token, if it is still pending. A read barrier is a
+    /// follower's request that the leader record a read timestamp and wait for memory locks.
     BarrierTimeout(u64),
     /// Starts a write that admission control has delayed.
     Admitted(Box<PendingWrite>),
     /// The next step of a task (a transactional request in progress).
     Transaction(u64),
-    /// Makes one pass over a region's waiting watch polls.
+    /// Checks a region's pending long polls from watch clients for changes to return.
     WatchRound(RegionId),
     /// Executes an admitted read of a change feed.
     FeedRead(u64),
@@ -182,7 +183,7 @@ impl StoreRole {
                 | PendingOp::ReadBarrier(..)
                 | PendingOp::BlockingRead(_)
                 | PendingOp::InFlightCommit(_)),
-            )) => unreachable!("only a read in progress waits for {op:?}"),
+            )) => unreachable!("unexpected first step of a request: {op:?}"),
             Err(failure) => self.fail(caller, failure, host),
         }
     }

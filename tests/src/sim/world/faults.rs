@@ -19,7 +19,8 @@ pub(crate) enum Fault {
     Kill { node: NodeId, down: u64 },
     /// A store begins a graceful shutdown.
     Stop { node: NodeId },
-    /// A stopping store exits, whether or not it has drained, and restarts after `down`.
+    /// A stopping store exits, whether or not it has transferred its leaders away, and restarts
+    /// after `down`.
     End { node: NodeId, down: u64 },
     /// A process is paused.
     Pause { node: NodeId, pause: u64 },
@@ -39,7 +40,7 @@ pub(crate) enum Fault {
     VotePromiseAttack(Box<VotePromiseAttack>),
     /// A replacement for a lost store joins.
     JoinStore,
-    /// Waits until `until` for a partly staged snapshot, then kills its receiver or sender or
+    /// Waits until `until` for a partly received snapshot, then kills its receiver or sender or
     /// breaks their connection.
     InterruptSnapshot { until: u64 },
     /// A process asks to become a member of placement.
@@ -52,7 +53,7 @@ pub(crate) enum Fault {
     TransferLeader { group: RegionId, to: NodeId },
     /// Waits for a critical step and injects a fault during it.
     Targeted(TargetedFault),
-    /// A delayed, possibly outdated merge order arrives.
+    /// A delayed, possibly outdated merge command from placement arrives.
     LateMergeOrder { source: RegionId },
 }
 

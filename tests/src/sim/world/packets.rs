@@ -120,7 +120,7 @@ impl World {
                 Body::FeedResponse { call, result } => {
                     client.on_feed_response(call, result, &mut self.cx)
                 }
-                other => panic!("a transactional client gets {other:?}"),
+                other => panic!("unexpected packet for a transactional client: {other:?}"),
             }
             return;
         }
@@ -149,7 +149,8 @@ impl World {
         }
     }
 
-    /// Simulates a refused connection to a process that is down.
+    /// Simulates a refused connection: the receiver is down, or knows that the sender is a
+    /// permanently removed store.
     fn refuse_connection(&mut self, packet: Packet) {
         let Packet { from, to, body, .. } = packet;
         match body {

@@ -1,4 +1,5 @@
-//! The timeouts and thresholds of the lifecycle. Each is a cluster setting.
+//! The timeouts and thresholds of the member lifecycle, in which a member joins a Raft group as a
+//! learner, becomes *ready* (caught up), and is promoted to voter. Each is a cluster setting.
 
 /// The lifecycle's timeouts (in milliseconds) and thresholds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -8,10 +9,11 @@ pub struct LifecycleLimits {
     /// How long a ready learner waits for a second one. Learners are promoted in pairs to keep the
     /// number of voters odd.
     pub pairing_ms: u64,
-    /// How long a ready learner waits for promotion before it becomes a standby learner.
+    /// How long a ready learner waits for promotion before it becomes a standby learner, which
+    /// keeps replicating until a voter is needed.
     pub promotion_ms: u64,
-    /// A lagging learner is stale after this long without progress. Each snapshot chunk counts as
-    /// progress, so the total time allowed for a snapshot scales with its size and rate.
+    /// A lagging learner counts as stalled after this long without progress. Each snapshot chunk
+    /// counts as progress, so the total time allowed for a snapshot scales with its size and rate.
     pub stall_ms: u64,
     /// A learner is removed after this long without contact.
     pub zombie_ms: u64,

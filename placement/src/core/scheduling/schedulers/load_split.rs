@@ -78,7 +78,7 @@ pub struct LoadSplitCounts {
     pub declined: u64,
 }
 
-/// The scheduler's state between rounds.
+/// The scheduler's state between scheduling rounds.
 #[derive(Debug, Default)]
 pub struct LoadSplit {
     loads: RecentLoads,
@@ -165,7 +165,8 @@ impl LoadSplit {
         }
     }
 
-    /// Follows the running split. Call it before each round. Returns the split's outcome, once.
+    /// Updates the phase of the running split. Call it before each round. Returns the split's
+    /// outcome, once.
     pub fn observe(
         &mut self,
         tree: &RegionTree,
@@ -337,7 +338,7 @@ impl LoadSplit {
         Ok(())
     }
 
-    /// Ends the running attempt and pauses its range.
+    /// Ends the running attempt and delays further splits of its key range.
     fn finish(&mut self, settings: &HotSettings, now: Instant) {
         let Some(Attempt { region, store, phase, .. }) = self.running.take() else {
             return;
