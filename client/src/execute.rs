@@ -86,7 +86,7 @@ pub(crate) struct RetryState {
     pub(crate) timed_out_attempts: u32,
     /// The operation id of a write, assigned at its first attempt.
     pub(crate) operation_id: Option<OperationIdGuard>,
-    /// The id derived from the user's name for the write.
+    /// The id derived from the idempotency key (operation name) that the user gave the write.
     pub(crate) named_operation_id: Option<Box<OperationId>>,
     /// Why the last attempt failed.
     pub(crate) last_error: String,
@@ -214,14 +214,14 @@ impl RetryState {
     }
 }
 
-/// Builds the request for a region, or returns `None` if it does not fit that region.
+/// Builds the request for a region, or returns `None` if its keys are not all in that region.
 type RequestBuilder<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<RequestCmd> + Sync + 'a;
 
 /// The result of a request to one region.
 pub(crate) enum Exchange {
     /// The response, and the route that the request used.
     Response(StoreResponse, Arc<Route>),
-    /// The request no longer fits the region and must be partitioned again.
+    /// The request's keys are no longer all in one region, so they must be partitioned again.
     Moved,
     /// The response would be too large, so the read must be smaller. Holds the store's message.
     TooLarge(String),

@@ -1,7 +1,7 @@
 //! Exponential backoff, shared by the client and the servers. Internal: not a stable API.
 //!
 //! The caller counts the failures, supplies any randomness and does the waiting, so deterministic
-//! cores can use this module too.
+//! (sans-I/O) state machines can use this module too.
 
 use std::time::Duration;
 

@@ -95,7 +95,7 @@ async fn a_stuck_transaction_is_resolved_through_its_primary() {
     assert_eq!(dead_client.client.txn_locks("", "", 9).await.unwrap(), []);
     assert!(
         dead_client.commit(open, "a", dead_client.now().await).await.is_some(),
-        "the rollback is final"
+        "a commit after the rollback must fail"
     );
     assert!(!dead_client.has_value("c").await && dead_client.has_value("y").await);
 }

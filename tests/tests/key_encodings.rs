@@ -1,5 +1,5 @@
-//! Models of TiKV's clients against the real lookup and serving cores, with binary keys and
-//! boundaries.
+//! Runs models of TiKV's clients against placement's real region lookup and the store's real
+//! request handling, with binary keys and region boundaries.
 //!
 //! The property: an operation returns exactly the right result or fails, whichever key encoding
 //! placement guesses for the client. It never fails if the client has its own connection to
@@ -28,7 +28,7 @@ const OPERATIONS: usize = 40;
 type Key = Vec<u8>;
 
 /// Returns a non-empty key. It uses only a few distinct byte values, so that keys often fall near
-/// region boundaries and their rounded forms.
+/// region boundaries and the memcomparable encodings that those are rounded up to.
 fn random_key(rng: &mut SmallRng) -> Key {
     let short = |rng: &mut SmallRng| -> Key {
         (0..rng.random_range(1..=3)).map(|_| *[0, 1, b'p', 0xff].choose(rng).unwrap()).collect()
@@ -179,7 +179,8 @@ fn no_sequence_of_key_encoding_guesses_gives_a_wrong_result() {
     }
 }
 
-/// Shows that the client models detect the wrong results that route tags prevent.
+/// Shows that the client models detect the wrong results that route tags prevent. A `RouteTag`
+/// records placement's guess of the key encoding in the region id.
 #[test]
 fn without_route_tags_wrong_encoding_guesses_give_wrong_results() {
     let tally = run(ClientKind::RawV1, Connection::Own, false);

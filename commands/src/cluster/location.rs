@@ -1,13 +1,14 @@
 //! Determines whether a running process belongs to a given data directory.
 //!
-//! A directory may be moved while its processes run. A copy of it lists the original's processes,
-//! which must not be stopped through the copy and do not count as running there.
+//! A directory may be moved while its processes run. A copy of it holds the pids of the original's
+//! processes, which must not be stopped through the copy and do not count as running there.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Which data directory a process uses, relative to a member's directory.
+/// Which data directory a process uses, relative to that of a cluster member (a store or a
+/// placement node).
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ProcessLocation {
     /// The member's directory.

@@ -27,7 +27,7 @@ pub struct PendingCheck {
 /// # Panics
 /// If `command` has no length prefix.
 pub fn mark(mut command: Bytes, id: CheckId) -> Bytes {
-    prost::decode_length_delimiter(&mut command).expect("a command starts with its length");
+    prost::decode_length_delimiter(&mut command).expect("command should have a length prefix");
     let marker = CheckMarker { check_id: id.0.get() }.encode_to_vec();
     let mut marked = Vec::new();
     prost::encoding::encode_varint((command.len() + marker.len()) as u64, &mut marked);

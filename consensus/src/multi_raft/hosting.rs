@@ -26,7 +26,7 @@ impl<T> MultiRaft<T> {
         // Peer ids only increase, so a local peer with a lower id than the addressee was replaced.
         if self.groups.get(&id).is_none_or(|group| group.peer() < peer) {
             if let Some(envelope) = crate::group::unknown_follower_response(&envelope) {
-                // The sender is quiescent under a leader that no longer exists, so wake it.
+                // The sender is a quiescent follower whose leader no longer exists, so wake it.
                 let plane = Plane::Control;
                 return self.pending.messages.push(OutgoingMessage { to: from, plane, envelope });
             }
@@ -74,8 +74,8 @@ impl<T> MultiRaft<T> {
             if known.is_initialised() || known.has_install_in_flight() || new.members.is_empty() {
                 return;
             }
-            // A split created the group while its empty peer waited for a snapshot. The new peer
-            // loads the empty peer's term and vote from the engine, once they are written.
+            // A split created the group while its uninitialised peer waited for a snapshot. The new
+            // peer loads that peer's term and vote from the engine, once they are written.
             if known.is_writing() {
                 last_write = self.last_issued_write;
             }
@@ -120,7 +120,8 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Reports that the state machine has handled one of [`Effects::destroyed`](super::Effects).
+    /// Reports that the state machine has handled the deletion of a peer listed in
+    /// [`Effects::destroyed`](super::Effects).
     pub fn on_deleted(&mut self, group: RegionId) {
         if let Entry::Occupied(mut queued) = self.deleting.entry(group) {
             queued.get_mut().remove(0);

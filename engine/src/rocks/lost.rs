@@ -91,7 +91,7 @@ pub(super) fn delete(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
 fn store(engine: &RocksEngine, ranges: Vec<Damage>) -> Result<(), EngineError> {
     let (shared, mut bytes) = (&engine.shared, Vec::new());
     for range in &ranges {
-        bytes.put_u8(range.cf.number().expect("only region data is excised"));
+        bytes.put_u8(range.cf.number().expect("lost range should be in a region data CF"));
         for field in [&range.start[..], &range.end[..], range.reason.as_bytes()] {
             bytes.put_u32(field.len() as u32);
             bytes.put_slice(field);

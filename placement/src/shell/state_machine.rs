@@ -26,7 +26,7 @@ use crate::core::replicated::state::ClusterState;
 pub(crate) enum ProposalToken {
     /// An RPC handler.
     Call(oneshot::Sender<RaftOutcome>),
-    /// The driver, with its proposal number.
+    /// The `PlacementDriver`, with its proposal number.
     Driver(u64, DriverEvents),
 }
 
@@ -128,8 +128,8 @@ impl RaftCallbacks<ProposalToken> for DriverReplies {
     }
 }
 
-/// Resolves member addresses through the driver. The reference is weak to avoid a cycle: the
-/// context owns the Raft node.
+/// Resolves member addresses through the `PlacementDriver`. The reference is weak to avoid a cycle:
+/// the context owns the Raft node.
 pub(crate) struct MemberAddresses(pub(crate) Weak<ServiceContext>);
 
 impl AddressResolver for MemberAddresses {

@@ -92,7 +92,7 @@ impl Replica {
 #[test]
 fn a_crash_loses_only_what_the_log_replays() {
     let replica = Replica::bootstrapped();
-    assert!(replica.engine.unsynced() > 0, "applying does not sync");
+    assert!(replica.engine.unsynced() > 0, "applying must not sync");
     // No write survives the crash, so the member starts over and replays the log.
     let recovered = Replica::open(replica.engine.crash(|_| 0));
     assert_eq!(recovered.applied.index, LogIndex(INITIAL_INDEX));
@@ -173,7 +173,7 @@ fn members_that_joined_are_found_after_a_restart_and_in_a_snapshot() {
     let CommandOutcome::MemberJoined(id) = responses[0] else {
         panic!("not admitted: {responses:?}")
     };
-    assert!(id.0 > 3, "the ids of the initial members are skipped");
+    assert!(id.0 > 3, "a new member must not reuse an initial member's id");
     let version = replica.state.counters().members_version;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.chain([(id, Role::Learner)]).collect();

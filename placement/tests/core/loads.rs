@@ -45,7 +45,7 @@ fn a_steady_rate_is_independent_of_the_report_interval() {
 fn rate_needs_two_reports_and_smooths_bursts() {
     let mut loads = Loads::default();
     report_counts(&mut loads, 1, 0, 1_000_000, 0);
-    assert_eq!(load(&loads, 0), RegionLoad::default(), "the interval is unknown");
+    assert_eq!(load(&loads, 0), RegionLoad::default(), "one report must not yield a rate");
     report_counts(&mut loads, 1, 6, 6_000, 0);
     let burst = load(&loads, 6).written_keys;
     assert!(
@@ -96,7 +96,7 @@ fn cpu_usage_is_measured_and_reset_by_a_restart() {
         cores = report_cpu(second, 1, 5_000_000 + second * 1_500_000);
     }
     assert!(approx_eq(cores, 1.5), "{cores}");
-    assert_eq!(report_cpu(601, 2, 10), 0.0, "a restart resets the CPU usage");
+    assert_eq!(report_cpu(601, 2, 10), 0.0, "a restart must reset the CPU usage");
 }
 
 #[test]

@@ -38,10 +38,10 @@ async fn a_slow_lookup_serves_later_attempts() {
     for _ in 0..2 {
         assert_eq!(timeout(TIMEOUT, resolve()).await.unwrap().unwrap(), at(1));
     }
-    assert!(LOOKUPS.load(Ordering::SeqCst) <= 2, "attempts share a lookup");
+    assert!(LOOKUPS.load(Ordering::SeqCst) <= 2, "attempts must share a lookup");
     RESPONSES.store(2, Ordering::SeqCst);
     let updated = async { while resolve().await.unwrap() != at(2) {} };
-    timeout(TIMEOUT, updated).await.expect("the new address is used");
+    timeout(TIMEOUT, updated).await.expect("timed out waiting for the new address");
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn a_connection_that_accepts_no_data_is_closed() {
     let mut stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     tcp::set_user_timeout(&stream, Duration::from_millis(300)).unwrap();
     let writing = async { while stream.write_all(&[0; 4096]).await.is_ok() {} };
-    timeout(TIMEOUT, writing).await.expect("a write fails");
+    timeout(TIMEOUT, writing).await.expect("timed out waiting for a write to fail");
 }
 
 /// Sends `bytes` to a silent peer and waits for the keepalive timeout. The peer responds to the
@@ -117,6 +117,6 @@ async fn silence_is_tolerated_only_during_an_upload_to_a_live_peer() {
     let probes = probes_until_timeout(64 << 10, u8::MAX).await;
     assert!(
         (1..10).contains(&probes),
-        "probes stop once even a slow upload would be done: {probes}"
+        "probes must stop once even a slow upload would be done: {probes}"
     );
 }

@@ -1,5 +1,5 @@
-//! Tests of the applier: it writes the data and the applied index, and returns one result per
-//! token.
+//! Tests of the applier: it writes the data and the applied index, and returns one result per token
+//! (the id of a waiting request).
 
 use bytes::Bytes;
 use quorate_engine::{Engine, EngineError, MemoryEngine};
@@ -14,7 +14,7 @@ fn two_regions() -> World {
     World::new(vec![region(1, "", "m"), region(2, "m", "")])
 }
 
-/// Returns a region's stored applied index and applied time.
+/// Returns a region's stored applied index and the latest time among its applied commands.
 fn applied(engine: &MemoryEngine, id: u64) -> (u64, u64) {
     let states = keys::apply_states(engine).unwrap();
     let (_, state) = states.into_iter().find(|(region, _)| region.0 == id).unwrap();

@@ -59,7 +59,8 @@ impl Spread {
         skew(self.stores.values().map(|counts| counts.leaders))
     }
 
-    /// Returns whether the stores differ by at most one, or by at most a tenth of the mean.
+    /// Returns whether the stores' voter counts and leader counts each differ by at most one, or by
+    /// at most a tenth of the mean.
     pub(super) fn is_even(&self) -> bool {
         let even = |field: fn(&StoreCounts) -> u64| {
             let counts = self.stores.values().map(field);

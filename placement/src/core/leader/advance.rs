@@ -1,9 +1,9 @@
 //! Advances one region's membership change by one step, and decides when its operator has
 //! succeeded or failed.
 //!
-//! Each step is recomputed from the reported region and its lifecycle records, so it depends on no
-//! unreplicated state. A step goes to the operator controller only after the records and the
-//! operator that require it are replicated.
+//! Each step is recomputed from the reported region and its lifecycle records (a `MemberRecord` for
+//! each replica in transition), so it depends on no unreplicated state. A step goes to the operator
+//! controller only after the records and the operator that require it are replicated.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
@@ -22,7 +22,7 @@ use crate::core::replicated::command::PLANS_SINCE;
 use crate::core::replicated::state::ClusterState;
 
 impl Leader {
-    /// Returns whether the cluster version supports plans: replicated operators and lifecycles.
+    /// Returns whether the cluster version supports replicated operators and lifecycle records.
     pub(super) fn supports_plans(state: &ClusterState) -> bool {
         state.cluster().is_some_and(|cluster| cluster.version >= PLANS_SINCE)
     }
@@ -36,7 +36,7 @@ impl Leader {
         match self.tree.former(region) {
             Some(former) => self.tree.covers(&former.region.range),
             // The region may exist but be unreported, if it was split from a region that is known
-            // only from saved routes.
+            // only from placement's persisted region metadata, which may be stale.
             None => {
                 let mut unsteady = self.tree.unsteady().filter_map(|id| self.tree.get(id));
                 self.tree.is_complete() && unsteady.all(|info| info.leader_reported)
@@ -107,7 +107,8 @@ impl Leader {
     }
 
     /// Creates lifecycle records for learners that have none because a split copied them from the
-    /// parent region. Each inherits the intent of the neighbouring region's learner on its store.
+    /// parent region. Each inherits the `MemberIntent` (become a voter, stay a learner or leave) of
+    /// the neighbouring region's learner on its store.
     fn adopt_learners(
         &self,
         info: &RegionStatus,
@@ -206,7 +207,7 @@ impl Leader {
     ) {
         let region = operator.region;
         if group.leader.is_none() {
-            // Saved routes cannot show whether the operator has finished.
+            // Only a report from the region's leader can show whether the operator has finished.
             let wait_reason = "the region has no reporting leader".to_owned();
             return self.operators.set_step(region, None, wait_reason);
         }
@@ -245,7 +246,7 @@ impl Leader {
             }
             ConfStep::Wait(why) => self.operators.set_step(region, None, why),
             ConfStep::Nothing => {
-                self.operators.set_step(region, None, "its effect is not reported yet".to_owned());
+                self.operators.set_step(region, None, "the change is not reported yet".to_owned());
             }
         }
     }
@@ -309,17 +310,18 @@ impl Leader {
         now_ms: u64,
     ) -> Vec<MemberRecord> {
         let is_kept = |record: &MemberRecord| match (&operator.goal, end) {
-            // Keep a learner that failed to catch up as a standby: it may still catch up later.
+            // Keep replicating to a learner that failed to catch up: it may still catch up later.
             (OperatorGoal::Members(MemberChange::Add { to, .. }), OperatorOutcome::Failed(_)) => {
                 record.node == *to
             }
-            // Preempted by a repair: keep the change, which the lifecycle completes afterwards.
+            // Preempted by a replica repair: keep the records, so that the change resumes
+            // afterwards.
             (
                 OperatorGoal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. }),
                 OperatorOutcome::Superseded,
             ) => record.operator == operator.id,
-            // Preempted by a repair: a caught-up learner is the fastest replacement for the lost
-            // voter.
+            // Preempted by a replica repair: a caught-up learner is the fastest replacement for the
+            // lost voter.
             (OperatorGoal::Members(MemberChange::Move { to, .. }), OperatorOutcome::Superseded) => {
                 record.node == *to && record.state.ready_since().is_some()
             }
@@ -334,9 +336,9 @@ impl Leader {
         lifecycle::cancel(&records, is_voter, operator.id, &why, now_ms)
     }
 
-    /// Starts an operator for a step that the lifecycle requires while none is running: leaving a
-    /// joint configuration, promoting a pair of learners, removing a `Zombie` learner, or cleaning
-    /// up after a rollback.
+    /// Starts an operator for a step that the lifecycle records require while no operator is
+    /// running: leaving a joint configuration, promoting two learners together, removing a
+    /// long-unreachable (`Zombie`) learner, or cleaning up after a rollback.
     fn start_lifecycle_operator(
         &mut self,
         info: &RegionStatus,
@@ -420,7 +422,7 @@ fn outcome(
     let change = match goal {
         OperatorGoal::Members(change) => change,
         OperatorGoal::LeaveJoint => return Some(Ok(())),
-        // These are not driven by lifecycles.
+        // These are not driven by lifecycle records.
         OperatorGoal::TransferLeader { .. }
         | OperatorGoal::Split { .. }
         | OperatorGoal::SplitByLoad { .. }
@@ -474,7 +476,8 @@ fn is_removed(record: &MemberRecord) -> bool {
 }
 
 /// Returns the outcome of adding a replica. The addition is complete once the replica is a voter, a
-/// permanent learner, or a learner that waits for a second learner or for its promotion delay.
+/// permanent learner, or a learner that waits for a second learner (to keep the voter count odd) or
+/// for its promotion delay.
 fn addition_outcome(
     role: Option<Role>,
     record: Option<&MemberRecord>,

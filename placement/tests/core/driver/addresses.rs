@@ -31,7 +31,7 @@ fn an_announced_address_applies_until_the_log_catches_up() {
     };
     assert_eq!(announce("old:1", 10), "m2:1", "the applied log already covers this index");
     assert_eq!(announce("new:1", 12), "new:1");
-    assert_eq!(announce("old:1", 11), "new:1", "an announcement from before the move is ignored");
+    assert_eq!(announce("old:1", 11), "new:1", "an older announcement must be ignored");
     assert_eq!(announce("newer:1", 15), "newer:1");
     node.view.set_applied(LogIndex(15));
     assert_eq!(node.driver.address(NodeId(2), &node.state), Some("m2:1"));

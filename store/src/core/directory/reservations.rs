@@ -3,9 +3,10 @@
 //! A snapshot may cover keys that its replica does not hold: the replica has no data yet, or the
 //! region has grown through a merge. No other region's snapshot may take those keys meanwhile.
 //!
-//! The directory is not told whether a snapshot was abandoned or is waiting for the disk. A
-//! reservation therefore lasts until its replica is removed or reaches the snapshot's version,
-//! through any snapshot or through its log. A replica has at most one reservation per version.
+//! The `RegionDirectory` is not told whether a snapshot was abandoned or is waiting for the disk. A
+//! reservation therefore lasts until its replica is removed or reaches the snapshot's region epoch
+//! version, through any snapshot or through its log. A replica has at most one reservation per
+//! version.
 
 use std::sync::Arc;
 

@@ -184,7 +184,7 @@ fn invalid(message: &str) -> Result<ClientRequest, RequestFailure> {
 
 fn batch_put(req: RawBatchPutRequest) -> Result<ClientRequest, RequestFailure> {
     if req.ttls.len() > 1 && req.ttls.len() != req.pairs.len() {
-        return invalid("send one time to live for all pairs, or one for each");
+        return invalid("wrong TTL count: send one time to live for all pairs, or one for each");
     }
     // Older clients set only `ttl`.
     let ttls = req.ttls.iter().copied().cycle().chain(std::iter::repeat(req.ttl));
@@ -226,9 +226,10 @@ fn with_operation_id(
     mut request: ClientRequest,
 ) -> Result<ClientRequest, RequestFailure> {
     let ClientRequest::Write(write) = &mut request else {
-        return invalid("only raw writes take an operation id");
+        return invalid("unexpected operation id: only raw writes take an operation id");
     };
-    // One extra byte distinguishes user-chosen names from generated client ids.
+    // One extra byte distinguishes user-chosen operation names (idempotency keys) from generated
+    // client ids.
     if !(1..=MAX_OPERATION_NAME_BYTES + 1).contains(&id.client.len()) {
         return invalid("the client part of an operation id must have 1 to 256 bytes");
     }

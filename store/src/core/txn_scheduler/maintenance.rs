@@ -1,12 +1,13 @@
 //! Internal tasks that a leader runs through the transaction scheduler: MVCC garbage collection,
-//! resolving proposals whose outcome is unknown, and closing the history gaps of change feeds.
+//! resolving proposals whose outcome is unknown, and setting the end timestamps of *history gaps*
+//! (key ranges changed outside MVCC, which a change feed cannot report).
 //!
 //! GC has two phases, because a transaction's outcome is recorded in one region while its locks are
 //! in others. First **every** region raises its safe point, so that it rejects older requests, and
 //! its older locks are resolved ([`MaintenanceTask::RaiseSafePoint`]). The safe point is
 //! replicated, so later leaders enforce it too. Then versions that no read can need are deleted
-//! ([`MaintenanceTask::Gc`]). The leader plans these deletions as commands, so that replicas stay
-//! identical.
+//! ([`MaintenanceTask::Gc`]). The leader proposes these deletions as Raft commands, so that
+//! replicas stay identical.
 
 use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::{KeyRange, Tso};
@@ -36,7 +37,7 @@ pub enum MaintenanceTask {
     /// Deletes versions that no read at or above this timestamp needs. All regions must have
     /// completed [`MaintenanceTask::RaiseSafePoint`] up to it.
     Gc(Tso),
-    /// Closes the region's open history gaps with a fresh timestamp: see
+    /// Sets a fresh end timestamp on each of the region's history gaps that lacks one: see
     /// [`change_feed`](crate::core::change_feed).
     CloseHistoryGaps,
 }
@@ -62,7 +63,7 @@ impl RunningMaintenance {
         match self.task {
             // Wait for commands in flight, which started under the old safe point.
             MaintenanceTask::RaiseSafePoint(_) => LatchScope::Range(region.clone()),
-            // No range deletion may open a gap after the timestamp has been fetched.
+            // No range deletion may add a history gap after the timestamp has been fetched.
             MaintenanceTask::CloseHistoryGaps => LatchScope::Range(region.clone()),
             // GC needs no latches, because no command changes obsolete versions.
             MaintenanceTask::Barrier | MaintenanceTask::Gc(_) => LatchScope::Keys(Vec::new()),
@@ -102,7 +103,7 @@ impl RunningMaintenance {
         }
     }
 
-    /// Advances to the next page. Returns true if there is one.
+    /// Advances to the next batch of GC deletions. Returns true if there is one.
     pub(super) fn next_page(&mut self) -> bool {
         let next = self.next.take();
         let has_more = next.is_some();

@@ -65,7 +65,7 @@ pub(crate) struct Process {
     /// Raft log fsyncs take `throttle_delay` longer until this time.
     pub(crate) throttled_until: u64,
     pub(crate) throttle_delay: u64,
-    /// The disk is full, except for its reserve, until this time.
+    /// The disk is full, except for its reserved space, until this time.
     pub(crate) full_until: u64,
     pub(crate) up: Option<RunningProcess>,
 }
@@ -76,7 +76,8 @@ pub(crate) struct RunningProcess {
     pub(crate) role: SimRole,
     pub(crate) sending: OutgoingSnapshots,
     pub(crate) receiving: IncomingSnapshots,
-    /// Tracks the liveness heartbeats that cover quiescent groups.
+    /// Tracks the liveness heartbeats between nodes, which replace the Raft heartbeats of quiescent
+    /// groups.
     liveness: StoreLiveness,
     quiescent: Arc<QuiescentGroups>,
     monitor: SimMonitor,
@@ -218,7 +219,7 @@ impl Process {
     }
 
     fn running(&mut self) -> &mut RunningProcess {
-        self.up.as_mut().expect("only a running process is stepped")
+        self.up.as_mut().expect("process should be running")
     }
 
     fn worker_of(&self, group: RegionId) -> usize {
@@ -289,7 +290,7 @@ impl Process {
         self.post_to_all(|| multi_raft::RaftEvent::Unreachable { node }, cx);
     }
 
-    /// Runs the services' periodic work.
+    /// Runs the periodic work of the store or placement member.
     pub(crate) fn tick(&mut self, cx: &mut SimContext) {
         let (node, run_number) = (self.id, self.run_number);
         cx.schedule_after(
@@ -309,8 +310,8 @@ impl Process {
             if cx.has_mutant(Mutant::ClosedTimestampBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
-            // `merged_into` holds the support epoch, except in merge notifications, which are
-            // the messages that set `region`.
+            // `merged_into` holds the epoch of the node-level lease (`StoreSupport`), except in
+            // merge notifications, which are the messages that set `region`.
             if cx.has_mutant(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
                 envelope.merged_into = envelope.merged_into.min(1);
             }
@@ -324,7 +325,8 @@ impl Process {
         }
     }
 
-    /// For a mutant: returns whether this is a pre-vote request from a quiescent group's leader.
+    /// Returns whether this is a pre-vote request from a quiescent group's leader. Used only by the
+    /// injected bug `Mutant::RestartUnnoticed`.
     fn is_prevote_from_quiescent_leader(&mut self, message: &Envelope) -> bool {
         let view = self.running().role.view(RegionId(message.group));
         message.kind == MessageType::MsgRequestPreVote as u32
@@ -380,7 +382,7 @@ impl Process {
         time_ms
     }
 
-    /// Runs `act` on the process's services, then posts the Raft events that it produced.
+    /// Runs `act` on the store or placement member, then posts the Raft events that it produced.
     pub(crate) fn with_role<R>(
         &mut self,
         cx: &mut SimContext,
@@ -388,7 +390,7 @@ impl Process {
     ) -> R {
         let now = self.local_time(cx);
         let (node, run_number) = (self.id, self.run_number);
-        let up = self.up.as_mut().expect("only a running process is stepped");
+        let up = self.up.as_mut().expect("process should be running");
         let (disk, monitor, liveness) = (&self.disk, &up.monitor, &up.liveness);
         let mut host = Host {
             node,

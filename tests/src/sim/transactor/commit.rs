@@ -129,7 +129,8 @@ impl TxnClient {
         // falls back to 2PC.
         let (min_commit_ts, max_commit_ts) = match txn.sets_bounds {
             true => (txn.start + 1, txn.start + (MAX_COMMIT_WINDOW_MS << 18)),
-            // Like the SDK: offer a commit timestamp, possibly with a delay before sending.
+            // Like the SDK: suggest the 1PC commit timestamp in `min_commit_ts`, possibly with a
+            // delay before sending.
             false
                 if protocol == CommitProtocol::OnePhase
                     && txn.for_update == 0

@@ -1,8 +1,8 @@
 //! The working state that the schedulers share during one round.
 //!
 //! A round starts from the cluster view and applies each proposal to this state at once, so that
-//! later proposals account for it: the stores' expected counts change, the region becomes
-//! unavailable to other schedulers, and one fewer operator may be proposed.
+//! later proposals account for it: the stores' expected leader and replica counts change, the
+//! region becomes unavailable to other schedulers, and one fewer operator may be proposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +16,8 @@ use crate::core::scheduling::view::{ClusterView, ExpectedStoreCounts};
 
 /// Maximum concurrent leader transfers for balance. Each stalls its region for some milliseconds.
 pub const MAX_TRANSFERS: usize = 16;
-/// Maximum concurrent leader transfers during an eviction. It is higher because the store is
-/// waiting for them.
+/// Maximum concurrent leader transfers while all leaders are being evicted from a store. It is
+/// higher because the store is waiting for them.
 pub const MAX_EVICTIONS: usize = 64;
 /// Maximum concurrent replica moves for balance.
 pub const MAX_MOVES: usize = 32;
@@ -83,13 +83,15 @@ impl<'a> RoundState<'a> {
         self.moves > 0
     }
 
-    /// Returns whether a region is not busy and has no proposal in this round yet.
+    /// Returns whether a region has no running or recently failed operator, and no proposal in this
+    /// round yet.
     pub(super) fn is_free(&self, info: &RegionStatus) -> bool {
         !self.view.busy.contains(&info.region.id)
             && !self.proposed_regions.contains(&info.region.id)
     }
 
-    /// Returns whether the balance schedulers may move a region: it is free and not hot.
+    /// Returns whether the balance schedulers may move a region: it passes `is_free` and is not
+    /// hot.
     pub(super) fn is_movable(&self, info: &RegionStatus) -> bool {
         self.is_free(info) && !self.hot.contains(&info.region.id)
     }

@@ -52,8 +52,8 @@ impl TxnTask {
         };
     }
 
-    /// Makes the request fetch a timestamp first if it is ahead of `latest_ms`, the store's reading
-    /// of placement's clock.
+    /// Makes the request fetch a timestamp first if `max_stored_ts` is more than `TOLERANCE_MS`
+    /// ahead of `latest_ms`, the store's estimate of placement's clock.
     pub(in crate::core) fn compare_with_clock(&mut self, latest_ms: u64) {
         if self.is_ahead_of(latest_ms) {
             self.phase = TxnPhase::CheckingTimestamp;
