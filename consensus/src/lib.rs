@@ -2,8 +2,8 @@
 //!
 //! A *group* is one Raft group. A *Raft worker* drives many groups on a few threads
 //! ([`multi_raft`]). A *node* is a process that hosts peers of groups. All decision logic is
-//! deterministic and free of IO (see `docs/ARCHITECTURE.md`). Only [`node`], the production shell,
-//! uses threads, sockets and clocks.
+//! deterministic and free of IO (see `docs/ARCHITECTURE.md`). Only [`node`], the production IO
+//! layer, uses threads, sockets and clocks.
 //!
 //! Storage is in [`quorate_engine`]. Listeners, TLS and status pages are in [`quorate_server`].
 

@@ -14,8 +14,8 @@
 //! A raw write skips the scheduler and MVCC. A read goes from the request layer to [`core::read`],
 //! and normally bypasses the Raft log.
 //!
-//! [`core`] holds the deterministic logic, without IO. The rest of this crate is the shell that
-//! runs it:
+//! [`core`] holds the deterministic logic, without IO. The rest of this crate is the IO layer (the
+//! *shell*) that runs it:
 //!
 //! * `run`: startup and shutdown; the entry point is [`run()`].
 //! * [`config`]: the settings.

@@ -11,7 +11,8 @@ use quorate_server::metrics::Exposition;
 
 use crate::service::RequestToken;
 
-/// The Raft groups of this store. No method blocks, and each token is completed exactly once.
+/// The Raft groups of this store. No method blocks, and each token (a request's completion handle)
+/// is completed exactly once.
 pub(crate) trait Raft: Send + Sync + 'static {
     /// Replicates a command.
     fn propose(&self, region: RegionId, command: Bytes, token: RequestToken, suspends_lease: bool);
@@ -19,14 +20,15 @@ pub(crate) trait Raft: Send + Sync + 'static {
     fn read(&self, region: RegionId, token: RequestToken);
     /// Renews a lease that is in use and about to expire.
     fn renew_lease(&self, region: RegionId);
-    /// Returns what liveness heartbeats confirm about a quiescent group (see
-    /// [`Node::quiescence_proof`]).
+    /// Returns the times up to which liveness heartbeats confirm that a group stayed quiescent
+    /// (hibernated) on each node (see [`Node::quiescence_proof`]).
     fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof>;
     /// Returns the stores with a full disk, among those that share a region with this one.
     fn full_nodes(&self) -> Vec<NodeId> {
         Vec::new()
     }
-    /// Returns the write pressures of the stores, or `None` if no store is under pressure.
+    /// Returns each store's write pressure (how close it is to a write stall), or `None` if no
+    /// store is under pressure.
     fn pressures(&self) -> Option<MutexGuard<'_, NodePressures>>;
     /// Returns true while the local disk is stalled.
     fn is_stalled(&self) -> bool {

@@ -228,7 +228,7 @@ async fn a_running_scan_holds_back_gc_and_older_times_are_rejected() {
     kv(&cluster, "delete-range --txn --prefix f/3 --yes", 0);
     let deleted = client.placement().timestamp().await.unwrap();
     sh(&cluster, "$Q settings set gc.retention_ms=1000").with_code(0);
-    until("the scan holds the safe point", RECOVERY_TIMEOUT, || {
+    until("the scan holds back the GC safe point", RECOVERY_TIMEOUT, || {
         let status = cluster.quorate(&["status"]).stdout;
         status.contains("held back by \"kv snapshot").then_some(()).ok_or(status)
     });
@@ -236,7 +236,7 @@ async fn a_running_scan_holds_back_gc_and_older_times_are_rejected() {
     assert!(scan.wait().unwrap().success());
     assert!(scanned.iter().eq(records.lines()));
 
-    eventually("the hold is released", RECOVERY_TIMEOUT, || async {
+    eventually("the GC safe point passes the deletion", RECOVERY_TIMEOUT, || async {
         let safe_point = client.placement().safe_point().await.unwrap();
         (safe_point > deleted).then_some(()).ok_or(format!("{safe_point:?}"))
     })

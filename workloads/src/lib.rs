@@ -1,5 +1,5 @@
-//! Workloads that exercise a cluster: `quorate bench`, `quorate demo`, and the checked load that
-//! demos and process tests run while they inject faults.
+//! Workloads that exercise a cluster: `quorate bench`, `quorate demo`, and the self-verifying
+//! read/write load that demos and process tests run while they inject faults.
 
 pub mod bench;
 pub mod demo;

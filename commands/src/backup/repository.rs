@@ -3,7 +3,7 @@
 //! ```text
 //! backups/NAME       a manifest; written last, and never overwritten
 //! chunks/AB/DIGEST   a chunk, shared by all backups that contain it
-//! claims/NAME-ID     a manifest that is about to be published
+//! claims/NAME-ID     a manifest that is about to be written to backups/
 //! deleting/ID        a list of chunks that a prune is about to delete
 //! floors/CLUSTER-TS  an empty file: that cluster's change log has been pruned up to this timestamp
 //! log/CLUSTER-…      a segment of that cluster's change log
@@ -226,7 +226,8 @@ impl Repository {
                 .is_ok_and(|older| older.cluster_id != latest.cluster_id)
             {
                 return Err(CliFailure::error(format!(
-                    "{} and {name} are the latest backups of different clusters: name one",
+                    "{} and {name} are the latest backups of different clusters: specify a \
+                     backup by name instead of `latest`",
                     latest.name()
                 )));
             }

@@ -76,7 +76,7 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     let range = args.range.non_empty_range()?;
     let stream = args.open_stream().map_err(|error| args.write_error(error))?;
     if stream.is_some() && args.resume {
-        return Err(CliFailure::error("a pipe cannot be resumed: give a file to use --resume"));
+        return Err(CliFailure::error("--resume needs a file, not stdout, a pipe or a device"));
     }
     if stream.is_none() && !args.force && args.file.exists() {
         let name = args.file.display();

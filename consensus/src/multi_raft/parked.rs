@@ -1,8 +1,9 @@
 //! A short-lived buffer of messages for groups that are not hosted yet.
 //!
 //! Replicas apply a split at different times, so the new region's first messages may arrive before
-//! the local replica exists. Dropping them would cost an election timeout. The staged file of a
-//! dropped snapshot message is returned for removal.
+//! the local replica exists. Dropping them would cost an election timeout. If a snapshot message is
+//! dropped, the name of its staged file (the received snapshot data) is returned so that the caller
+//! can delete it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,8 +16,9 @@ use crate::time::Instant;
 
 /// Maximum time for which a group's messages are kept.
 const MAX_AGE: Duration = Duration::from_secs(3);
-/// Maximum interval between reports that a group is missing. The first intervals are shorter,
-/// because placement may learn of a new replica slightly after its messages arrive.
+/// Maximum interval between reports that a message's group has no replica on this node. The first
+/// intervals are shorter, because placement may learn of a new replica slightly after its messages
+/// arrive.
 const MAX_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const REPORT_BACKOFF_STEP: Duration = Duration::from_millis(100);
 /// Maximum number of messages per group. Further ones are dropped, and Raft resends them.
@@ -45,7 +47,7 @@ struct ParkedMessages {
 pub(super) struct ParkOutcome {
     /// The message's staged file, if the message was dropped.
     pub(super) discarded_file: Option<String>,
-    /// Whether to report the group as missing.
+    /// Whether to report that the group has no replica on this node.
     pub(super) should_report: bool,
 }
 

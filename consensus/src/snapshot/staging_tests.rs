@@ -142,7 +142,7 @@ fn a_digest_mismatch_fails_the_transfer() {
     assert_eq!(outcome, Err(ReceiveOutcome::Failed("truncated record".to_owned())));
 }
 
-/// Every family of a region is transferred, and a transfer can resume inside any family.
+/// Every column family of a region is transferred, and a transfer can resume inside any of them.
 #[test]
 fn every_family_of_a_region_arrives() {
     let sender = MemoryEngine::new();

@@ -62,8 +62,8 @@ impl Security {
         let mut security = Self { config: config.clone(), certificates, ..Self::default() };
         for address in listening {
             if !security.requires_tls() && !address.ip().to_canonical().is_loopback() {
-                tracing::warn!(%address, "listens beyond loopback without requiring TLS: any host that can connect has access; \
-                     see `quorate cert --help`");
+                tracing::warn!(%address, "listening on a non-loopback address without requiring \
+                     TLS: any host that can connect has access; see `quorate cert --help`");
                 security.exposed_addresses.push(address.to_string());
             }
         }

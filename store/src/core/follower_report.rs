@@ -1,10 +1,10 @@
 //! Reports to placement about replicas that this store does not lead.
 //!
-//! A quiescent replica relies on liveness heartbeats from its leader's process. If it misses both
-//! its removal and the order to destroy it, those heartbeats continue as long as the two processes
-//! share any other group, and the replica would never be removed. So the store reports all its
-//! replicas, a few per report, and placement orders the removal of those that a newer configuration
-//! excludes.
+//! A quiescent (hibernated) replica relies on liveness heartbeats from its leader's process. If it
+//! misses both its removal and the order to destroy it, those heartbeats continue as long as the
+//! two processes share any other group, and the replica would never be removed. So the store
+//! reports all its replicas, a few per report, and placement orders the removal of those that a
+//! newer configuration excludes.
 //!
 //! If placement does not know a region, the region's followers report its metadata. There are two
 //! cases. If the region lost its leader right after a split, placement adds it. If the region no
@@ -21,7 +21,8 @@ use quorate_proto::wire::placement::{HostedReplica, RegionReport};
 use super::directory::LocalRegion;
 use super::peers::known_conf_ver;
 
-/// Time to cycle through all replicas. The first cycle on a new stream runs at full speed.
+/// Time to cycle through all replicas. The first cycle on a new report stream to placement sends
+/// `MAX_PER_REPORT` replicas per report.
 const CYCLE_DURATION: Duration = Duration::from_secs(45 * 60);
 /// Maximum number of replicas per report.
 const MAX_PER_REPORT: usize = 256;

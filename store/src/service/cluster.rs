@@ -34,8 +34,9 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
         start: Bytes,
         split_keys: Vec<Bytes>,
     ) -> BoxFuture<'_, Result<Vec<Region>, String>>;
-    /// Sends a follower's read barrier to the leader's store. Returns `None` if no response arrives
-    /// in time.
+    /// Sends a follower's read barrier to the leader's store: an empty scan that makes the leader
+    /// record the read timestamp and wait for commits in flight. Returns `None` if no response
+    /// arrives in time.
     fn read_barrier(
         &self,
         to: StoreId,

@@ -1,4 +1,4 @@
-//! Tests of the change feed's reads, with the SDK's merger as the client.
+//! Tests of the change feed's reads, with the SDK's `FeedMerger` as the client.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -251,7 +251,7 @@ fn a_range_deletion_ends_the_feeds_that_it_affects() {
     delete_versions_in(&mut store.world, 1, b"c", b"e");
     assert!(
         matches!(feed.read_page(&store, 20), Err(ReadResult::Retry(_))),
-        "the gap has no end yet"
+        "expected a retry while the deletion's HistoryGap has no until_ts"
     );
     let mut task = feed.admit(&store, 30, Duration::ZERO).take_tasks().remove(0);
     assert!(matches!(store.open(&mut task, "task"), TxnStep::FetchTimestamp));
@@ -277,7 +277,7 @@ fn history_gaps_survive_merges_splits_restarts_and_snapshots() {
     let mut world: World = World::three_regions();
     let (stamp, range) = (stamp(&world.region(2), 0), mvcc::encoded_range(b"n", b"o"));
     world.apply(2, command::delete_versions(stamp, Term(6), range, CHANGE_FEED_SINCE - 1).unwrap());
-    assert_eq!(stored_gaps(&world, 2), [], "a replica of an older release would have none");
+    assert_eq!(stored_gaps(&world, 2), [], "an older cluster version must record no gaps");
     let deleted = (0..20).map(|number| [&[b'n', number][..], &[0; 1_000]].concat());
     for key in deleted.clone() {
         delete_versions_in(&mut world, 2, &key, &[&key[..], b"z"].concat());

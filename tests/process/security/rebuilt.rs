@@ -1,4 +1,4 @@
-//! Roles outlive the loss of all of placement.
+//! Tests that access control roles survive the loss of all placement members.
 
 use quorate_tests::process::ClusterPermit;
 

@@ -44,7 +44,7 @@ impl VoterMonitor {
     /// If the task panicked.
     pub async fn stop(mut self) -> VoterReport {
         self.stop.store(true, Ordering::Relaxed);
-        (&mut self.task).await.unwrap_or_else(|error| panic!("the voter monitor: {error}"))
+        (&mut self.task).await.unwrap_or_else(|error| panic!("voter monitor failed: {error}"))
     }
 }
 

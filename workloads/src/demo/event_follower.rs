@@ -17,7 +17,7 @@ pub(super) struct EventFollower {
     events: UnboundedReceiver<Event>,
     task: JoinHandle<()>,
     printed_kinds: BTreeSet<String>,
-    /// The promotions in all regions, in event order.
+    /// The learner-to-voter promotions in all regions, in event order.
     promotions: Vec<Promotion>,
 }
 
@@ -36,7 +36,8 @@ impl EventFollower {
         Self { events, task, printed_kinds: BTreeSet::new(), promotions: Vec::new() }
     }
 
-    /// Prints the member events of `region` since the last call, and records all promotions.
+    /// Prints the membership change events of `region` since the last call, and records all
+    /// promotions.
     pub(super) fn print_events(&mut self, cluster: &DemoCluster, region: RegionId) {
         while let Ok(event) = self.events.try_recv() {
             self.promotions.extend(Promotion::from_event(&event));

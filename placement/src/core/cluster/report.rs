@@ -96,7 +96,7 @@ pub struct ReceivedReport {
     pub leaderless: Vec<RegionStatus>,
     /// A rotating subset of the replicas that it does not lead.
     pub hosted: Vec<HostedReplica>,
-    /// The traffic that its replicas have served since its last regular report.
+    /// The traffic that its replicas have served since its last periodic report.
     pub traffic: Vec<(RegionId, KeyTraffic)>,
     /// Stores that share a region with it and that it cannot reach.
     pub unreachable: Vec<StoreId>,
@@ -106,7 +106,7 @@ pub struct ReceivedReport {
 #[derive(Debug, Error, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadReport {
-    #[error("the report has no store id: join first")]
+    #[error("the report has no store id: the store must join the cluster first")]
     NoStore,
     #[error("a report carries {0} regions; send at most {MAX_REPORTED_REGIONS} in one")]
     TooManyRegions(usize),

@@ -1,8 +1,9 @@
-//! The leader's working copy of the lifecycle records of all groups.
+//! The placement leader's working copy of the lifecycle records of all Raft groups. Each
+//! `MemberRecord` tracks one member through a membership change.
 //!
-//! The leader changes its own copy and proposes the differences. A step is issued only after the
-//! records that require it are replicated ([`Lifecycles::is_durable`]), so the next leader always
-//! knows about every step that was issued.
+//! The leader changes its own copy and proposes the differences. A membership change step is issued
+//! only after the records that require it are replicated ([`Lifecycles::is_durable`]), so the next
+//! leader always knows about every step that was issued.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,8 @@ use quorate_wire::pdpb;
 use super::{START_MS, TestMember, leadership};
 use crate::support::store_join_request;
 
-/// Reports for a store that leads all regions and has resolved their locks up to `resolved`.
+/// Sends a heartbeat from a store that leads all regions and has resolved their locks up to
+/// `resolved`.
 fn report(
     node: &mut TestMember,
     regions: &[metapb::Region],

@@ -234,8 +234,8 @@ impl RegionDirectory {
         self.index.read().removed_peer(region)
     }
 
-    /// Publishes a split after it is written, and returns the new replicas. `children` are in key
-    /// order; those that already exist uninitialized keep their view.
+    /// Records a split after it is written to the engine, and returns the new replicas. `children`
+    /// are in key order; those that already exist uninitialized keep their `GroupView`.
     pub(super) fn split(
         &self,
         parent: &Arc<LocalRegion>,
@@ -284,8 +284,9 @@ impl RegionDirectory {
         merged_regions: &[RegionId],
     ) -> Result<Vec<ReplacedReplica>, RegionConflict> {
         let mut index = self.index.write();
-        // Include the regions found at admission. If A was merged into B and B into this region,
-        // B's replica may have been destroyed since, and A could then no longer be found.
+        // Include the merged regions that were found when the snapshot reserved its range. If A was
+        // merged into B and B into this region, B's replica may have been destroyed since, and A
+        // could then no longer be found.
         let merged_regions = [merged_regions, index.reservations.replaced_by(region)].concat();
         let obsolete = index.check_snapshot(local, region, &merged_regions)?;
         let mut replaced = Vec::with_capacity(obsolete.len());
@@ -305,7 +306,8 @@ impl RegionDirectory {
         Ok(replaced)
     }
 
-    /// Publishes a membership change after it is written. A removed local replica stops serving.
+    /// Records a membership change after it is written to the engine. A removed local replica stops
+    /// serving.
     pub(super) fn change_peers(&self, local: &LocalRegion, region: Arc<Region>) {
         let _index_guard = self.index.write();
         local.set(match region.peer(local.peer()) {

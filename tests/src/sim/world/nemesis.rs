@@ -141,7 +141,8 @@ impl World {
         }
     }
 
-    /// Starts a [`VotePromiseAttack`] on a random region.
+    /// Starts a [`VotePromiseAttack`] on a random region. It tests that a restarted follower grants
+    /// no vote while the old leader's lease is valid.
     fn attack_vote_promise(&mut self) {
         let Some(region) = self.random_region() else { return };
         let Some(leader) = self.leader_of(region.id) else { return };
@@ -239,7 +240,7 @@ impl World {
         self.joining_dir_id.is_none() && self.cx.checks.regions().all(is_healthy)
     }
 
-    /// Permanently loses a store and adds another to take over its replicas.
+    /// Kills a store permanently and adds another to take over its replicas.
     pub(super) fn replace(&mut self, node: NodeId) {
         self.lose_permanently(node);
         self.break_streams_with(node);
@@ -278,7 +279,7 @@ impl World {
         self.ask_placement(&PdRequest::Merge(region.id));
     }
 
-    /// Kills or isolates the leader of a merge's frozen source or of its target.
+    /// Kills or isolates the leader of the source or target region of a prepared merge.
     fn disrupt_merge(&mut self) {
         let locals = self.stores().flat_map(|store| store.directory.all());
         let frozen = locals.filter_map(|local| local.merging());
@@ -303,7 +304,7 @@ impl World {
         self.perform(Fault::InterruptSnapshot { until });
     }
 
-    /// Interrupts a partly staged snapshot transfer, waiting for one until `until`.
+    /// Interrupts a partly received snapshot transfer, waiting for one until `until`.
     pub(super) fn interrupt_snapshot(&mut self, until: u64) {
         let mut streams = Vec::new();
         for process in self.processes.values() {

@@ -31,7 +31,8 @@ impl LeaderRequest for pdpb::ScatterRegionRequest {
         let ids = if is_single { std::slice::from_ref(&self.region_id) } else { &self.regions_id };
         if ids.len() > MAX_REGIONS || ids.contains(&0) || self.group.len() > MAX_GROUP_BYTES {
             let message = format!(
-                "name 1 to {MAX_REGIONS} regions, and a group of at most {MAX_GROUP_BYTES} bytes"
+                "a scatter request needs 1 to {MAX_REGIONS} nonzero region ids and a group name of \
+                 at most {MAX_GROUP_BYTES} bytes"
             );
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
