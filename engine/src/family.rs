@@ -21,8 +21,9 @@ pub enum Cf {
     Value,
     /// Rollback records, keyed like values. Lookups almost always miss.
     Rollback,
-    /// A region's short-lived record of operation ids and of changes to watched keys, under a
-    /// memcomparable raw key plus a suffix. Does not count toward the region's size.
+    /// A region's short-lived record of operation ids (which deduplicate retried writes) and of
+    /// changes to watched keys, under a memcomparable raw key plus a suffix. Does not count toward
+    /// the region's size.
     Journal,
 }
 

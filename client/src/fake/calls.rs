@@ -1,4 +1,4 @@
-//! The [`RawKv`] implementation of the fake.
+//! The [`RawKv`] implementation of the in-memory fake client.
 
 use std::time::Duration;
 

@@ -26,7 +26,7 @@ const PAGE: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ResolvedTransaction {
-    /// The commit timestamp; `None` if the lock was rolled back.
+    /// The commit timestamp; `None` if the transaction was rolled back.
     pub committed: Option<Timestamp>,
     /// The number of its locks that were found and released.
     pub locks: usize,

@@ -38,9 +38,9 @@ async fn lost_quorum_fails_after_one_retry() {
     cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
     let error = put_fails_fast(&client).await;
     assert!(matches!(error, Error::NoQuorum { .. }) && error.is_retryable(), "{error}");
-    assert!(!error.is_undetermined(), "nothing was written");
+    assert!(!error.is_undetermined(), "the write must be reported as not applied");
     assert!(error.to_string().contains("start s2 and s3 again"), "{error}");
-    assert!(cluster.state().region_lookups > lookups, "placement is queried for the leader");
+    assert!(cluster.state().region_lookups > lookups, "the client must look up the leader again");
     assert_eq!(cluster.state().faults[&StoreId(1)].len(), 6, "exactly two attempts");
 }
 

@@ -65,7 +65,7 @@ pub(super) async fn check(client: &Client, saved: &[SavedKeyspace]) -> CliResult
         if let Some(SavedKeyspace { id, name }) = saved.iter().find(conflicts) {
             return Err(CliFailure::error(format!(
                 "the backup has the keyspace {name:?} with id {id}, and this cluster has {:?} with \
-                 id {} ({}): restore into a new cluster, or --into-prefix",
+                 id {} ({}): restore into a new cluster, or use --into-prefix",
                 existing.name,
                 existing.id,
                 existing.state().as_str_name().to_lowercase()

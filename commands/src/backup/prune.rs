@@ -1,5 +1,6 @@
 //! `backup delete` and `backup prune`, which need no cluster. Both delete manifests first, and then
-//! all log segments and chunks that no remaining backup needs.
+//! all change log segments and chunks (data files shared between backups) that no remaining backup
+//! needs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -36,8 +37,8 @@ pub struct BackupPruneArgs {
     from: RepositoryArgs,
     #[command(flatten)]
     retention: Retention,
-    /// Keep only the change log that restores this much recent time, such as 7d [default: all of it
-    /// since the oldest kept backup]
+    /// Keep only the change log needed to restore to any time in the last DURATION, such as 7d
+    /// [default: all of it since the oldest kept backup]
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     keep_log: Option<Duration>,
     #[command(flatten)]

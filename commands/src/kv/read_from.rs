@@ -35,7 +35,7 @@ fn parse(text: &str) -> Result<ReadFrom, String> {
             Ok(millis) if millis > 0 => Ok(ReadFrom::Stale(Duration::from_millis(millis))),
             Ok(_) | Err(_) => Err(format!("`{millis}` is not a positive number of milliseconds")),
         },
-        None | Some(_) => Err("write leader, follower, learner, stale, or stale:MS".to_owned()),
+        None | Some(_) => Err("expected leader, follower, learner, stale, or stale:MS".to_owned()),
     }
 }
 

@@ -10,7 +10,7 @@ pub fn now() -> Instant {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a valid timespec that outlives the call.
     let status = unsafe { libc::clock_gettime(CLOCK, &mut time) };
-    assert_eq!(status, 0, "every supported kernel has this clock");
+    assert_eq!(status, 0, "clock_gettime failed for the monotonic clock");
     Instant((time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64 + 1)
 }
 

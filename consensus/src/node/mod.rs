@@ -1,4 +1,4 @@
-//! The production shell: worker threads, streams between processes, snapshots.
+//! The production runtime of the Raft groups: worker threads, streams between processes, snapshots.
 //!
 //! A [`Node`] runs each [worker](crate::worker) on its own threads, with the real engine, network
 //! and clock. It contains no protocol logic.
@@ -74,7 +74,7 @@ pub struct NodeOptions {
     pub node: NodeId,
     /// The cluster id. Nodes of other clusters are rejected.
     pub cluster_id: u64,
-    /// Identifies this run. Must differ at every start.
+    /// Identifies this run of the process. Must differ at every start.
     pub incarnation: u64,
     /// Number of Raft workers. One is enough for up to four cores.
     pub workers: usize,
@@ -111,7 +111,8 @@ pub struct Node<T> {
 }
 
 impl<T: Send + 'static> Node<T> {
-    /// Starts workers and links. Groups are opened on the workers.
+    /// Starts the Raft workers and the links (streams to other nodes). Groups are opened on the
+    /// workers.
     ///
     /// # Errors
     /// A thread cannot be started, or the engine failed.
@@ -328,7 +329,8 @@ impl<T: Send + 'static> Node<T> {
         self.mailboxes.try_notify(group, RaftEvent::TransferLeader { group, to });
     }
 
-    /// Ends the quiescence of a group whose local replica was quarantined.
+    /// Ends the quiescence of a group whose local replica was quarantined (taken out of service
+    /// because its data is damaged or inconsistent).
     pub fn wake(&self, group: RegionId) {
         self.mailboxes.notify(group, RaftEvent::Wake { group });
     }
@@ -398,7 +400,7 @@ impl<T: Send + 'static> Node<T> {
         all
     }
 
-    /// Returns the number of hosted groups and how many are awake, as of the last tick.
+    /// Returns the number of hosted groups and how many are not quiescent, as of the last tick.
     pub fn group_counts(&self) -> (u64, u64) {
         self.worker_statuses.iter().fold((0, 0), |(groups, awake), worker_status| {
             (

@@ -1,4 +1,4 @@
-//! The production shell: three nodes in one process, on loopback ports, over real engines.
+//! Tests of `Node`: three nodes in one process, on loopback ports, over real engines.
 #![allow(clippy::unwrap_used)]
 
 mod cluster;

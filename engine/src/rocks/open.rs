@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! FORMAT    version of this layout, written before anything else
-//! SYNCED    number of the last sync (see the module `synced`)
+//! SYNCED    serial number of the last WAL fsync (see the module `synced`)
 //! FAILURE   why the previous process stopped; kept until the next one has read it
 //! PROBE     one block that a store overwrites to measure its fsync latency
 //! db/       RocksDB, with its lock file
@@ -26,7 +26,7 @@ use super::{list, verify};
 use crate::space::space;
 use crate::{EngineError, RocksOptions};
 
-/// Version of the directory layout and data format. 2 added the MVCC families, 3 the journal.
+/// Version of the directory layout and data format. 2 added the MVCC families, 3 `Cf::Journal`.
 /// Opening an older directory upgrades it, after which older programs cannot open it.
 pub(super) const FORMAT: u32 = 3;
 

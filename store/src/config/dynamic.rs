@@ -41,8 +41,8 @@ pub(crate) struct DynamicSettings {
 }
 
 impl DynamicSettings {
-    /// Creates the target of setting changes, and the channel on which the agent receives changes
-    /// of the split settings.
+    /// Creates the store's `ConfigTarget`, and the channel on which its background `Agent`
+    /// receives changes of the split settings.
     pub(crate) fn new(
         driver: &AgentDriver,
         engine: &RocksEngine,

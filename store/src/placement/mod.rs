@@ -1,5 +1,5 @@
-//! The store's calls to placement, through the SDK's client: joining, and the effects of
-//! [`crate::core::agent`].
+//! The store's calls to placement, through the SDK's client: joining the cluster, and the calls
+//! requested by the background state machine in [`crate::core::agent`].
 
 mod barriers;
 mod conditions;

@@ -81,7 +81,7 @@ pub(crate) async fn check_directory(
     }
 }
 
-/// Reports this run's progress to all current members. Never returns.
+/// Reports this process's start and latest fsync to all current placement members. Never returns.
 pub(crate) async fn report_loop(
     witness: Arc<Witness>,
     addresses: Arc<AddressBook>,

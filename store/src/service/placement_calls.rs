@@ -1,6 +1,6 @@
 //! Calls to placement that a client's request causes: `SplitRegion`, and reporting a raw client
-//! that placement mistook for a transactional one. Both are bounded, and neither runs on a network
-//! thread.
+//! that placement mistook for a transactional one. Both have a concurrency limit, and neither runs
+//! on a network thread.
 
 use std::sync::Arc;
 

@@ -29,7 +29,8 @@ pub(crate) enum Stage {
     Quorum,
     /// Being applied.
     Apply,
-    /// Waiting for a ReadIndex or a read barrier.
+    /// Waiting for a ReadIndex or a read barrier (a follower's request that the leader check for
+    /// commits in flight on the keys to be read).
     ReadIndex,
     /// Reading on a blocking thread, or waiting for one.
     DiskRead,

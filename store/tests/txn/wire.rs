@@ -105,7 +105,7 @@ fn lock_response_fills_only_the_requested_fields() {
 fn cleanup_returns_the_commit_version() {
     assert_eq!(cleanup_response(Ok(CleanupOutcome::Committed(ts(5)))).commit_version, ts(5).0);
     let unknown = cleanup_response(Ok(CleanupOutcome::Unknown(lock_info(10))));
-    assert!(unknown.error.unwrap().locked.is_some(), "the client retries");
+    assert!(unknown.error.unwrap().locked.is_some(), "expected a lock error, which clients retry");
 }
 
 fn prewrite_request() -> kvrpcpb::PrewriteRequest {

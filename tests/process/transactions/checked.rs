@@ -115,17 +115,17 @@ async fn histories_satisfy_snapshot_isolation() {
         committed: AtomicU64::new(0),
     });
     let clients: Vec<_> = (0..4).map(|seed| tokio::spawn(Arc::clone(&load).run(seed))).collect();
-    load.await_progress("at first").await;
+    load.await_progress("commits before any fault").await;
     for store in 0..3 {
         cluster.stores[store].kill();
-        load.await_progress("without a store").await;
+        load.await_progress("commits while a store is down").await;
         cluster.stores[store].start();
         cluster.wait_healthy().await;
     }
     // Split among the accounts at a boundary that is not a valid memcomparable key.
     let split_key = super::boundary(&account(6)).slice(..10);
     cluster.split(client.placement(), vec![split_key.clone()]).await;
-    load.await_progress("after a split").await;
+    load.await_progress("commits after a split").await;
     let source = cluster.client().await.locate(split_key).await.unwrap().region.id;
     eventually("a merge", RECOVERY_TIMEOUT, || async {
         let output = cluster.quorate(&["region", "merge", &source.to_string()]);
@@ -133,10 +133,10 @@ async fn histories_satisfy_snapshot_isolation() {
         if is_there { Err(output.stderr) } else { Ok(()) }
     })
     .await;
-    load.await_progress("after a merge").await;
+    load.await_progress("commits after a merge").await;
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
-    load.await_progress("with another leader of placement").await;
+    load.await_progress("commits after the placement leader is killed").await;
 
     load.stopped.store(true, Ordering::Relaxed);
     let mut history = Vec::new();

@@ -19,7 +19,8 @@ const SETTINGS: &str = "";
 const MIN_WRITES: usize = 10;
 /// How long the load runs undisturbed before the first kill.
 const WARM_UP: Duration = Duration::from_secs(5);
-/// Target for the longest write gap, with default settings on a machine that is not overloaded.
+/// Target for the longest write gap (time between acknowledged writes to a region), with default
+/// settings on a machine that is not overloaded.
 const TARGET_GAP: Duration = Duration::from_millis(1_500);
 /// Gaps are measured from this long before a kill, so that the last write before it counts.
 const LOOK_BACK: Duration = Duration::from_millis(300);
@@ -37,7 +38,8 @@ pub struct FailoverArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 3,
           value_parser = clap::value_parser!(u16).range(1..=1_000))]
     kills: u16,
-    /// Write only to the regions that the next victim leads, to keep the load low with many regions
+    /// Write only to the regions led by the next store to be killed, to keep the load low with many
+    /// regions
     #[arg(long)]
     led_only: bool,
     /// Milliseconds between a response and the same writer's next write
@@ -97,7 +99,7 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
         cluster.local.wait_ready(|member| member.name() == name, cluster.deadline).await?;
         cluster.local.wait_healthy(cluster.deadline).await?;
         cluster.wait_until_balanced().await?;
-        cluster.screen.println(&format!("{name} is back, has caught up, and leads its share"));
+        cluster.screen.println(&format!("{name} is back and has caught up; leaders are balanced"));
     }
     cluster.screen.clear();
     let tally = load.stop(cluster.deadline).await?;
@@ -106,7 +108,7 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     let (longest, median) = (gaps[gaps.len() - 1], gaps[gaps.len() / 2]);
     let mut outcome = DemoOutcome::default();
     outcome.add_measurement(format!(
-        "{} stores killed, longest gap of any region {}, median of the kills {} (wanted: under {})",
+        "{} stores killed, longest gap of any region {}, median across kills {} (wanted: under {})",
         args.kills,
         output::format_duration(longest),
         output::format_duration(median),
@@ -168,7 +170,7 @@ async fn wait_until_served(cluster: &mut DemoCluster, load: &CheckedLoad, what: 
         }
         cluster.screen.set_rows(vec![
             load.progress_line(),
-            format!("{} key ranges are waiting", stalled.len()),
+            format!("{} key ranges are stalled", stalled.len()),
         ]);
         cluster.check_deadline(what)?;
         cluster.pause().await;

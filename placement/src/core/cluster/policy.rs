@@ -1,7 +1,7 @@
 //! The scheduling policy: placement rules, failure domains and thresholds.
 //!
-//! These are plain values with defaults. The leader builds a policy from the cluster settings and
-//! passes it to every [`crate::core::scheduling::view::ClusterView`].
+//! These are plain values with defaults. The placement leader builds a policy from the cluster
+//! settings and passes it to every [`crate::core::scheduling::view::ClusterView`].
 
 use std::time::Duration;
 

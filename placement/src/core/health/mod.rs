@@ -1,8 +1,9 @@
-//! Detectors that the leader feeds with store reports. All their state is in memory.
+//! Detectors that the placement leader feeds with store reports. All their state is in memory.
 //!
 //! They find unresponsive stores ([`responsiveness`]), [`slow_stores`], network [`partition`]s and
-//! [`holes`] in the key space. [`conditions`] holds the problems that processes report about
-//! themselves, and [`change_detector`] turns changes in the cluster into events.
+//! [`holes`] (key ranges that no known region covers). [`conditions`] holds the problems that
+//! processes report about themselves, and [`change_detector`] turns changes in the cluster into
+//! events.
 
 pub mod change_detector;
 pub mod conditions;

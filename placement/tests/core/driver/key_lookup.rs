@@ -14,7 +14,8 @@ use quorate_wire::route::RouteTag;
 use super::TestMember;
 use crate::support::store_join_request;
 
-/// Returns the key encoding of a new connection to a cluster without route tags.
+/// Returns the key encoding of a new connection to a cluster without route tags (bits in a region
+/// id that record which key encoding placement guessed, for the store to check).
 fn new_connection() -> KeyEncoding {
     KeyEncoding::Guessed(EncodingHints::default())
 }

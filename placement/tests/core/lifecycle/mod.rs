@@ -1,4 +1,5 @@
-//! Scenario and property tests of the lifecycle state machine, against a model of a Raft group.
+//! Scenario and property tests of the membership change (lifecycle) state machine, against a model
+//! of a Raft group.
 
 mod aborted;
 mod catch_up;
@@ -18,7 +19,8 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
 
 use crate::support::{adds, moves};
 
-/// A model of a Raft group that executes orders and reports once per second.
+/// A model of a Raft group that, once per second, reports its status and executes placement's
+/// *order*: a configuration change or a leader transfer.
 pub struct World {
     pub group: Group,
     pub records: Vec<MemberRecord>,
@@ -231,7 +233,7 @@ impl World {
                         }
                         Role::Voter if demote.contains(&member.peer) => {
                             let is_leader = self.group.leader == Some(member.peer);
-                            assert!(!is_leader || has_one_voter, "a leader is demoted");
+                            assert!(!is_leader || has_one_voter, "the leader must not be demoted");
                             member.role = Role::DemotingVoter;
                         }
                         _ => {}
@@ -249,7 +251,7 @@ impl World {
             }
             ConfChange::RemoveLearner { peer } => {
                 let position = members.iter().position(|member| member.peer == peer).unwrap();
-                assert_eq!(members[position].role, Role::Learner, "only a learner is removed");
+                assert_eq!(members[position].role, Role::Learner, "the removed peer is a voter");
                 members.remove(position);
             }
         }

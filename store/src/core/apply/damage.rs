@@ -7,10 +7,11 @@ use super::{AppliedRegion, Applier, ApplyBatch};
 use crate::core::journal::RegionJournal;
 
 impl Applier {
-    /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined, or
-    /// if the step finds corruption. In that case the replica is quarantined in the same batch as
-    /// the step's partial writes. Even the only replica of a region is quarantined, because a store
-    /// that stopped instead would fail again on the same entry at every start.
+    /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined (out
+    /// of service until a snapshot replaces its data), or if the step finds corruption. In that
+    /// case the replica is quarantined in the same batch as the step's partial writes. Even the
+    /// only replica of a region is quarantined, because a store that stopped instead would fail
+    /// again on the same entry at every start.
     pub(super) fn if_intact<T, R>(
         &self,
         slot: &mut AppliedRegion,
@@ -31,7 +32,8 @@ impl Applier {
     }
 }
 
-/// Returns empty journals for quarantined regions, as placeholders until a snapshot arrives.
+/// Returns empty journals (records of operation ids and of changes to watched keys) for quarantined
+/// regions, as placeholders until a snapshot arrives.
 pub(super) fn empty_journals(ranges: &[KeyRange]) -> Vec<RegionJournal> {
     ranges.iter().map(|range| RegionJournal::new(range, None)).collect()
 }

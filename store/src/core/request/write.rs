@@ -81,8 +81,8 @@ impl WriteRequest {
         Ok((region.region.id, command))
     }
 
-    /// Checks that the cluster version allows the write and that placement's time is known. Plain
-    /// puts and deletes need neither.
+    /// Checks that the cluster version allows the write and that this store has an estimate of
+    /// placement's clock (`time_ms` is not 0). Plain puts and deletes need neither.
     fn check_supported(
         &self,
         version: u32,
@@ -96,8 +96,8 @@ impl WriteRequest {
             RawWrite::Subscribe(_, true) => TIMED_WATCH_SINCE,
             _ => RAW_EXTENSIONS_SINCE,
         };
-        // Writes continue while placement is down, but an idle region's clock is then too far
-        // behind to check the age of an operation id.
+        // Writes continue while placement is down, but the time of an idle region's last applied
+        // command (`region_ms`) is then too far behind to check the age of an operation id.
         let cannot_check_age =
             |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS;
         let refuses_id =

@@ -5,8 +5,9 @@
 //! Placement allocates the new ids ([`ids_request`]), and [`command`] builds the proposal. Nothing
 //! is cached: a failed split is planned again.
 //!
-//! The last region is split as soon as it has any keys: see `sentinel`. Placement decides on splits
-//! by load, for which `sampler` collects the keys of requests and `load` picks the split keys.
+//! The last region of the key space is kept empty, so it is split as soon as it has any keys: see
+//! `sentinel`. Placement decides on splits by load, for which `sampler` collects the keys of
+//! requests and `load` picks the split keys.
 
 mod load;
 mod plan;
@@ -131,7 +132,8 @@ pub fn check(
     }
     if plan.split_keys.is_empty() {
         stats.set_measured(plan.bytes, plan.keys);
-        // The scan has missed data that arrived meanwhile. In the sentinel, a single key matters.
+        // The scan has missed data that arrived meanwhile. The last region (the sentinel) must be
+        // split even for a single key.
         let is_replaced = local.region().is_none_or(|current| !Arc::ptr_eq(&current, &region));
         if is_replaced || (is_sentinel && stats.written_keys() != written_before) {
             stats.invalidate_measurement();

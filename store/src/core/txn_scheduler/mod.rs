@@ -7,13 +7,13 @@
 //! advance ─┬─► wait for latches or a lock ──► advance
 //!          ├─► fetch a timestamp ─┐
 //!          ├─► propose ◄──────────┘ ─┬─► respond
-//!          ├─► confirm the lease ────┴─► advance (next page, or the latch table was reopened)
+//!          ├─► confirm the lease ────┴─► advance (next page, or the latch table was replaced)
 //!          └─► resolve an abandoned transaction ──► advance
 //! ```
 //!
-//! A command's writes are valid only in the term and region version in which it held its latches
-//! (see `scheduler.rs`). So leadership need not be confirmed before proposing: a deposed leader's
-//! proposal is rejected at apply time.
+//! A command's writes are valid only in the term and region epoch version in which it held its
+//! latches (see `scheduler.rs`). So leadership need not be confirmed before proposing: a deposed
+//! leader's proposal is rejected at apply time.
 //!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
 //! second. If a wait lasts 50 ms, it is reported to placement's leader, which collects such waits
@@ -93,9 +93,9 @@ impl<W: Clone> TxnRuntime<W> {
     }
 
     /// Registers `waker` to be woken by the next change in the region. A read that a memory lock
-    /// blocks calls this and then checks again. Returns false if the region has no latch table: the
-    /// lock is then left over from a proposal with an unknown outcome, which
-    /// [`MaintenanceTask::Barrier`] resolves.
+    /// blocks calls this and then checks again. Returns false if the region has no latch table (the
+    /// latches of its current term and epoch version): the lock is then left over from a proposal
+    /// with an unknown outcome, which [`MaintenanceTask::Barrier`] resolves.
     pub fn watch(&self, region: RegionId, waker: W) -> bool {
         self.scheduler.lock().watch(region, waker)
     }

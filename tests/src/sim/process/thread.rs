@@ -38,7 +38,8 @@ pub(super) struct Thread {
 
 enum RunningJob {
     Started(DiskJob<SimToken>),
-    /// A log write that waits for its fsync. Holds `None` if a mutant reported the outcome early.
+    /// A log write that waits for its fsync. Holds `None` if an injected bug (`Mutant`) reported
+    /// the outcome early.
     Syncing(Option<JobOutcome>),
 }
 
@@ -62,7 +63,7 @@ impl Thread {
     }
 
     pub(super) fn worker(&self) -> &Worker<SimToken> {
-        self.worker.as_ref().expect("a worker is not accessed during its own step")
+        self.worker.as_ref().expect("a worker must not be accessed during its own step")
     }
 }
 
@@ -239,7 +240,7 @@ impl Process {
                 self.sync(index, cx)?;
                 outcome
             }
-            None => unreachable!("every event belongs to a running job"),
+            None => unreachable!("got a DiskJob event, but no job is running"),
         };
         self.running().threads[index].outcomes.extend(outcome);
         self.wake(index, cx);

@@ -75,7 +75,7 @@ impl StoreRole {
         }
         if self.agent.due() <= host.now {
             let node = host.node;
-            host.cx.checks.fail(|| format!("the agent of {node} is due again at once"));
+            host.cx.checks.fail(|| format!("the next agent tick of {node} is not in the future"));
         }
     }
 
@@ -249,7 +249,7 @@ impl StoreRole {
         self.step_agent(AgentEvent::Stop(host.now + DRAIN_TIMEOUT), host);
     }
 
-    /// Handles a response from placement, or pushed orders (call 0).
+    /// Handles a response from placement, or scheduling commands that it sent unrequested (call 0).
     pub(crate) fn on_placement_reply(&mut self, call: u64, reply: PdReply, host: &mut Host<'_>) {
         let purpose = self.placement_requests.remove(&call).map(|(purpose, _)| purpose);
         let event = match (purpose, reply) {
@@ -273,7 +273,7 @@ impl StoreRole {
                 let node = host.node;
                 match host.cx.checks.lifecycle.is_fenced(self.id) {
                     true => host.end(),
-                    false => host.cx.checks.fail(|| format!("{node} may not join: {refusal}")),
+                    false => host.cx.checks.fail(|| format!("{node} failed to join: {refusal}")),
                 }
                 return;
             }

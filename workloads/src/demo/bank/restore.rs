@@ -1,5 +1,5 @@
-//! Restore demo: the bank runs with a continuous backup, half of its accounts are deleted by
-//! mistake, and a restore to one second earlier must have every account and the right total.
+//! Restore demo: the bank workload runs with a continuous backup, half of its accounts are deleted
+//! by mistake, and a restore to one second earlier must have every account and the right total.
 
 use std::fs::{self, File};
 use std::io;
@@ -36,7 +36,7 @@ pub(in crate::demo) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let accounts = bank.accounts().to_vec();
     wait_for_transfers(&mut cluster, &bank, "the accounts are opened").await?;
     let expected = ACCOUNTS as u64 * workload::DEPOSIT;
-    cluster.screen.println(&format!("{ACCOUNTS} accounts hold {expected}; tellers transfer"));
+    cluster.screen.println(&format!("{ACCOUNTS} accounts hold {expected}; transfers are running"));
 
     fs::create_dir_all(cluster.dir().join("backups")).map_err(io_failure)?;
     let mut stream = Subprocess::show_and_start(&cluster, &STREAM)?;
@@ -58,7 +58,7 @@ pub(in crate::demo) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let after = cluster.placement.timestamp().await?;
     let remaining_accounts = balances(&cluster, "", after).await?;
     cluster.screen.println(&format!(
-        "a mistake: {} accounts hold {}",
+        "after the accidental deletion: {} accounts hold {}",
         remaining_accounts.len(),
         total(&remaining_accounts)
     ));
@@ -75,7 +75,7 @@ pub(in crate::demo) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     outcome.add_measurement(format!("{} accounts deleted", ACCOUNTS - remaining_accounts.len()));
     outcome.add_measurement(format!("{} restored as of 1 s earlier", restored.len()));
     outcome.add_measurement(format!("total {} of {expected}", total(&restored)));
-    outcome.check(remaining_accounts.len() < ACCOUNTS, "the mistake deleted nothing");
+    outcome.check(remaining_accounts.len() < ACCOUNTS, "delete-range deleted no account");
     outcome.check(total(&restored) == expected, "the restored total is wrong");
     outcome.check(
         restored == balances(&cluster, "", at).await?,

@@ -163,7 +163,7 @@ impl HotRegion {
         }
         match moved {
             0 => format!("{hot}; no move would even them out noticeably"),
-            moved => format!("{hot}; moves {moved} of them"),
+            moved => format!("{hot}; moving {moved} of them"),
         }
     }
 
