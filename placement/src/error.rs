@@ -28,8 +28,8 @@ pub enum PlacementError {
     OtherMember { folder: String, found: u64, configured: u64 },
     #[error(
         "this member was first started with members {first}, its group is now {present}, and \
-         members is set to {now}; editing members does not change a running group: remove it, and \
-         add new members with --join"
+         members is set to {now}; editing members does not change a running group: remove that \
+         setting, and add new members with --join"
     )]
     MembersChanged { first: String, present: String, now: String },
     #[error(

@@ -100,7 +100,8 @@ fn wait_for_checkpoint(cluster: &Cluster) -> (String, Timestamp) {
 /// Shortens the GC retention until the safe point reaches `target_ts`, and returns the safe point.
 async fn advance_safe_point(cluster: &Cluster, target_ts: u64) -> Timestamp {
     let placement = cluster.placement().await;
-    // The safe point has a minimum step, so it could otherwise stall just below a held timestamp.
+    // Wait first: the safe point advances by a minimum step, so it could otherwise stall just below
+    // a backup's service safe point.
     let due_ms = Timestamp::from_u64(target_ts).physical_ms + 1_500;
     eventually("one safe point update can reach the target", TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
@@ -153,7 +154,7 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
     assert_ne!(first["resumed_keys"], 0);
     assert_eq!(first["keys"], wanted[0].len() + wanted[1].len());
 
-    // A backup whose safe point hold has expired starts over, and stores only changed chunks.
+    // A backup whose service safe point has expired starts over, and stores only changed chunks.
     let before = chunks(&repository);
     client.delete_range("k/00100", "k/00110").await.unwrap();
     let (late, at) = start_and_kill_backup(&source);
@@ -359,7 +360,7 @@ async fn restore_ingests_on_all_replicas_or_falls_back_to_writes() {
 /// Starts moto, a mock S3 server, with the bucket `vault`, and returns it with its endpoint.
 fn s3_server() -> (BackgroundCommand, String) {
     let moto = std::env::var_os("QUORATE_MOTO")
-        .expect("QUORATE_MOTO names moto_server, as in scripts/test.sh");
+        .expect("set QUORATE_MOTO to the path of moto_server, as in scripts/test.sh");
     let (mut moto, port) = (Command::new(moto), free_port());
     moto.args(["-H", "127.0.0.1", "-p", &port.to_string()])
         .stdout(Stdio::null())

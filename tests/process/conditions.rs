@@ -35,8 +35,8 @@ pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
     })
 }
 
-/// Waits until metrics, events and status report a condition. Returns the output of
-/// `quorate status`.
+/// Waits until metrics, events and status report a condition (an ongoing machine fault, such as
+/// `disk-full`). Returns the output of `quorate status`.
 pub(crate) async fn await_condition(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
     let name = await_condition_state(cluster, node, kind, true).await;
     await_event(cluster, kind, &[&format!("{name} ")]).await;
@@ -153,7 +153,7 @@ mod on_linux {
         member.wait_ready(TIMEOUT);
         assert!(
             !member.data.join("FAILURE").exists(),
-            "the failure would be reported at every start"
+            "the FAILURE file remains, so the disk failure would be reported at every start"
         );
         await_event(cluster, "disk-failed", &["placement-1 restarted after", "Input/output error"])
             .await;

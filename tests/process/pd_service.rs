@@ -46,7 +46,8 @@ async fn followers_serve_client_startup_requests_and_forward_to_the_leader() {
     cluster.wait_healthy().await;
     let placement = cluster.placement().await;
     cluster.split(&placement, vec!["m".into()]).await;
-    // The two regions are reported separately, and a raw lookup does not wait for them.
+    // The two regions are reported separately, and a raw KV client's region lookup does not wait
+    // for the reports.
     for key in ["k", "x"] {
         eventually("placement knows both regions", RECOVERY_TIMEOUT, || async {
             let found = placement.get_region(key).await.map_err(|error| error.to_string())?;

@@ -37,7 +37,7 @@ impl KeyKind {
         match self {
             Self::Raw => key.clone(),
             // With the extra byte, the key is not a valid memcomparable encoding, so placement
-            // treats the lookup as raw and returns exact region boundaries.
+            // assumes a raw KV client and returns the region boundaries unchanged.
             Self::Transactional => {
                 memcomparable::encode(key).into_iter().chain([0]).take(MAX_KEY_BYTES).collect()
             }

@@ -3,8 +3,8 @@
 //! Raft rules this out, unless a majority has forgotten committed entries, as after the restore of
 //! an older copy of a disk. raft-rs would then reject every append, or acknowledge entries that the
 //! replica does not have. The leader's log wins: the replica drops that leader's appends and
-//! publishes the divergence, and the state machine quarantines the replica, which starts a
-//! [rebuild](super::rebuild).
+//! marks itself as diverged. The state machine then quarantines it (stops serving its data), which
+//! starts a [rebuild](super::rebuild).
 //!
 //! Only terms are compared. Logs that differ within one term are left to the consistency check.
 
@@ -54,7 +54,7 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// Ends a divergence, because a snapshot replaces the log.
+    /// Clears the diverged mark, because a snapshot replaces the log.
     pub(super) fn clear_divergence(&mut self) {
         self.diverged_in = None;
         self.view.set_diverged(false);

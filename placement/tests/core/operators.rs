@@ -49,10 +49,10 @@ fn an_order_is_sent_resent_and_completed() {
     assert!(operators.take_due_orders(StoreId(2), &tree, 9, ms(0)).is_empty());
     assert_eq!(operators.take_due_orders(StoreId(1), &tree, 9, ms(0)).len(), 1);
     assert!(operators.take_due_orders(StoreId(1), &tree, 9, ms(0)).is_empty());
-    // The stream broke.
+    // The store's heartbeat stream broke.
     operators.mark_for_resend(StoreId(1));
     assert_eq!(operators.take_due_orders(StoreId(1), &tree, 9, ms(0)).len(), 1);
-    // The order had no effect, so it is resent.
+    // The order (the operator's step, as sent to the store) had no effect, so it is resent.
     let later = ms(0) + RESEND_AFTER.as_millis() as u64;
     assert_eq!(operators.take_due_orders(StoreId(1), &tree, 9, later).len(), 1);
     let done = status_led_by(&region(1, "", "", 1), 2, 7);
@@ -188,7 +188,7 @@ fn the_address_of_a_live_store_cannot_be_reused() {
     assert_eq!(refused, Err(JoinRefusal::AddressInUse { store: StoreId(1), address }));
     // The same store, after a restart.
     assert_eq!(leader.may_use_address(&machine.state, &store_join_request(1), seconds(1)), Ok(()));
-    // The store is suspect by now.
+    // By now the store has missed enough heartbeats to be `Suspect`.
     let later = seconds(0) + SUSPECT_AFTER;
     assert_eq!(leader.may_use_address(&machine.state, &newcomer, later), Ok(()));
 }
@@ -266,7 +266,7 @@ fn regions_are_unreported_until_the_stores_report() {
     assert_eq!(
         counts(&leader, seconds(1)),
         (0, 1, (1, 3)),
-        "the unreported store may lead the other regions"
+        "a store that has not reported yet may lead the other region"
     );
     assert_eq!(state(&leader, seconds(1)), "healthy");
     // A partial report does not mark the store as reported.
@@ -274,7 +274,7 @@ fn regions_are_unreported_until_the_stores_report() {
     assert_eq!(counts(&leader, seconds(2)), (0, 1, (1, 3)));
     leader.handle_report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(2));
     leader.handle_report(&stores[&StoreId(3)], report(3, true, Vec::new()), seconds(2));
-    assert_eq!(counts(&leader, seconds(2)), (1, 0, (3, 3)), "the region is leaderless");
+    assert_eq!(counts(&leader, seconds(2)), (1, 0, (3, 3)), "expected one leaderless region");
 
     // A store that never reports is waited for only until it is suspect.
     let mut leader = Leader::new(Term(3), &machine.state, seconds(0));

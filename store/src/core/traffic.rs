@@ -1,7 +1,8 @@
-//! Per-region traffic since the last report, for the console's heat map.
+//! Per-region traffic since the last report to placement, for the console's heat map.
 //!
-//! A region's own report is sent only if its load is high enough to matter for balancing. These
-//! small counters are therefore sent with every periodic report, for each region that had traffic.
+//! A region's load is otherwise reported only if it is high enough to matter for balancing.
+//! These small counters are therefore sent with every periodic report, for each region that had
+//! traffic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

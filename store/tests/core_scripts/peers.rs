@@ -87,7 +87,7 @@ fn change_bumps_the_epoch_and_is_passed_to_raft() {
     let after = world.region(1);
     assert_eq!(after.epoch, Epoch { conf_ver: 2, version: 1 });
     assert_eq!(after.peers, peers(1, "1 2 3 4l"));
-    assert!(!before.is_unchanged(), "plans for the old epoch are invalidated");
+    assert!(!before.is_unchanged(), "an AdmittedRegion from before the change must be stale");
     world.restart();
     assert_eq!(world.region(1), after);
     assert_eq!(world.put(1, "a", "1"), ApplyResponse::Done);

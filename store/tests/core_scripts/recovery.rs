@@ -1,5 +1,5 @@
-//! Tests of unsafe recovery orders on logs with unapplied splits and merges, with a crash at each
-//! write.
+//! Tests of unsafe recovery (a `RecoveryOrder` lists the replicas to remove and create) on logs
+//! with unapplied splits and merges, with a crash at each write.
 
 use std::sync::Arc;
 

@@ -17,9 +17,9 @@ pub(super) struct TimelineNode(usize);
 /// The event at a node.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TimelineEvent {
-    /// The operation may be placed from here on.
+    /// The operation may be linearized from here on.
     Call(OpId),
-    /// The operation must have been placed by now.
+    /// The operation must have been linearized by now.
     Return(OpId),
 }
 

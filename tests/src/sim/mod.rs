@@ -1,11 +1,11 @@
 //! Deterministic simulation of a whole cluster in one thread, with virtual time and one seed.
 //!
-//! The production cores run here: Raft groups, workers and snapshot transfer from `consensus`; the
-//! region directory, applier and read path from `store`; the state machine, leader and timestamp
-//! oracle from `placement`. An event queue replaces threads and sockets, [`MemoryEngine`]s that
-//! lose unsynced writes replace disks, and links delay, drop, duplicate and reorder packets. All
-//! randomness derives from the seed, so a seed replays exactly; [`SeedOutcome::hash`] covers every
-//! event.
+//! The production cores (the logic without I/O) run here: Raft groups, workers and snapshot
+//! transfer from `consensus`; the region directory, applier and read path from `store`; the state
+//! machine, leader and timestamp oracle from `placement`. An event queue replaces threads and
+//! sockets, [`MemoryEngine`]s that lose unsynced writes replace disks, and links delay, drop,
+//! duplicate and reorder packets. All randomness derives from the seed, so a seed replays exactly;
+//! [`SeedOutcome::hash`] covers every event.
 //!
 //! Each run starts a cluster, applies load and faults, and heals. The cluster must then make
 //! progress, replicas must be equal, groups must become quiescent, and the history must be

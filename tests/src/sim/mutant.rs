@@ -1,7 +1,7 @@
 //! Mutants: deliberate bugs that the simulator must detect.
 //!
-//! Each is injected at the boundary between a core and the simulator, by altering an effect or a
-//! response. The cores contain no mutant code.
+//! Each is injected at the boundary between a core (production logic without I/O) and the
+//! simulator, by altering an effect or a response. The cores contain no mutant code.
 //!
 //! Some bugs of other systems cannot be reproduced, because the design excludes their cause
 //! (`docs/adr/0045`):
@@ -57,8 +57,8 @@ mutants! {
     LeaseBeforeApplied,
     /// The leader lease is longer than the time for which followers withhold their votes.
     LeaseOutlivesPromise,
-    /// A leader ignores the epochs that number the periods of store support, so support that was
-    /// withdrawn revives its lease.
+    /// A leader ignores the epochs of node-level leases (`StoreSupport`), so one that was
+    /// withdrawn revives its leader lease.
     SupportEpochIgnored,
     /// A leader serves lease reads after starting a leader transfer.
     LeaseThroughTransfer,
@@ -130,7 +130,8 @@ mutants! {
     EarlierTimestampReused,
     /// Reads do not wait for commits in flight (tikv #8589, #18117).
     ReadIgnoresMemoryLocks,
-    /// A follower serves a transactional read after ReadIndex, with no read barrier (tikv #14715).
+    /// A follower serves a transactional read after ReadIndex, without first making the leader
+    /// record the read timestamp and wait for commits in flight (tikv #14715).
     FollowerWithoutBarrier,
     /// An async commit is rolled back once its TTL expires (tidb #33641, client-rust #209).
     AsyncCommitRolledBack,
@@ -177,7 +178,7 @@ mutants! {
     ChecksumAfterBatch,
     /// A consistency check compares raw data only.
     ChecksumOfRawOnly,
-    /// Operation ids are ignored, so duplicates are applied.
+    /// Operation ids (the idempotency keys of writes) are ignored, so duplicates are applied.
     OperationIdIgnored,
     /// Operation ids are forgotten in a split or merge.
     OperationIdsLostInSplit,
@@ -187,7 +188,8 @@ mutants! {
     WatchMissesChangeAtSplit,
     /// A resumed watch repeats its last change.
     WatchRepeatsLastChange,
-    /// A commit uses the timestamp that its client offers, despite later reads (tikv #8468).
+    /// A commit uses the commit timestamp that its client proposes, despite later reads (tikv
+    /// #8468).
     ClientCommitTsAlwaysUsed,
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks,
@@ -202,9 +204,9 @@ mutants! {
     ClosedTimestampBeforeApplied,
     /// Leaders ignore that a follower's disk is full.
     FullFollowerDiskIgnored,
-    /// A damaged range is excised while its replicas keep serving.
+    /// A corrupt key range is dropped from the engine while its replicas keep serving.
     ExcisedWithoutQuarantine,
-    /// A restart ends a quarantine.
+    /// A replica that was quarantined for corrupt data serves again after a restart.
     QuarantineNotDurable,
     /// A change feed advances past a lock without pushing its transaction's `min_commit_ts`.
     FeedPassesLocks,

@@ -43,7 +43,7 @@ pub(crate) enum Language {
 pub(crate) enum Connection {
     /// Only this client uses it.
     Own,
-    /// Placement knows that it is shared and remembers nothing about it.
+    /// Placement knows that it is shared and keeps no hints about its key encoding.
     Relayed,
     /// Raw and transactional clients have both used it.
     Mixed,
@@ -259,7 +259,7 @@ impl ModelClient {
             let is_same = |it: &Region| it.id == id && it.region_epoch == route.region_epoch;
             cluster.refused += u64::from(current.iter().any(is_same));
             for region in current {
-                let region = self.decode(region).expect("a store uses the client's key encoding");
+                let region = self.decode(region).expect("a store used the wrong key encoding");
                 if self.language != Language::Rust {
                     self.insert(region);
                 }

@@ -34,7 +34,7 @@ impl ConsistencyService {
     ///
     /// # Errors
     /// `FAILED_PRECONDITION` if the cluster version is too low. `UNAVAILABLE` if the group is not
-    /// led here, or changed before the marker was applied.
+    /// led here, the marker does not commit, or the leader or members change before it is applied.
     pub async fn run_check(&self, group: RegionId) -> Result<CheckReport, Status> {
         let name = CheckHistory::group_name(group);
         let Some(members) = self.host.led_members(group) else {
@@ -60,11 +60,11 @@ impl ConsistencyService {
 
         let proposed = timeout(MARKER_TIMEOUT, self.host.propose_marker(group, id)).await;
         let proposed = proposed
-            .unwrap_or_else(|_| Err("timed out waiting for the marker entry to commit".to_owned()));
+            .unwrap_or_else(|_| Err("the check's log entry did not commit in time".to_owned()));
         proposed.map_err(|why| Status::unavailable(format!("cannot start the check: {why}")))?;
         // The verdict must use the membership at the checked index.
         if self.host.led_members(group).as_ref() != Some(&members) {
-            return Err(Status::unavailable(format!("{name} changed during the check")));
+            return Err(Status::unavailable(format!("{name} changed leader or members; retry")));
         }
 
         let checksums = join_all(sessions.iter_mut().map(receive)).await;

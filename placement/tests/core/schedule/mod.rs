@@ -36,7 +36,7 @@ fn a_fourth_store_joins_three_with_200_regions() {
     let mut model = Model::without_labels(3);
     model.fill(&even(200, 24 * MIB));
     model.run(3, STEP);
-    assert_eq!(model.started.len(), 0, "three balanced stores are left alone");
+    assert_eq!(model.started.len(), 0, "operators started in a balanced cluster");
     model.add_store(&[]);
     model.run(10, STEP);
     let (replicas, leaders, bytes) = model.skews();
@@ -58,7 +58,7 @@ fn a_fourth_store_joins_three_with_200_regions() {
         .filter(|operator| operator.candidate.goal.moves_replica().0.is_some())
         .map(|operator| operator.candidate.region)
         .collect();
-    assert_eq!(moved.len(), moves, "each region moves at most once");
+    assert_eq!(moved.len(), moves, "a region moved more than once");
     assert_eq!(model.actual_regions[&SENTINEL].region.epoch.conf_ver, 1);
 }
 
@@ -170,7 +170,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
     model.run(DOWN_AFTER.as_secs() / 60 + 30, Duration::from_millis(500));
     let counts = model.counts();
     assert_eq!(counts[&StoreId(2)].0, 120, "zone a has one store left: {counts:?}");
-    assert_eq!(isolation(&model), [3, 3, 3], "every region is still in three zones");
+    assert_eq!(isolation(&model), [3, 3, 3], "every region must stay in three zones");
     assert_converged(&model);
     // Leaders are spread over the five remaining stores.
     assert!(model.skews().1 <= 0.10, "{counts:?}");
@@ -192,8 +192,8 @@ fn a_second_store_in_a_zone_takes_replicas_without_reducing_isolation() {
     model.run(12, STEP);
     let counts = model.counts();
     let replicas: Vec<usize> = counts.values().map(|count| count.0).collect();
-    assert_eq!(replicas[..2], [90, 90], "zones a and b keep all their replicas: {counts:?}");
-    assert!(replicas[2].abs_diff(replicas[3]) <= 3, "zone c's stores are balanced: {counts:?}");
+    assert_eq!(replicas[..2], [90, 90], "zones a and b must keep their replicas: {counts:?}");
+    assert!(replicas[2].abs_diff(replicas[3]) <= 3, "zone c's stores are unbalanced: {counts:?}");
     model.run(6, STEP);
     assert_converged(&model);
     model.assert_no_thrash();
@@ -225,7 +225,8 @@ fn any_cluster() -> impl Strategy<Value = RandomCluster> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     /// In every round, the model asserts that each operator lowers the potential (the measure of
-    /// imbalance in `potential.rs`) and keeps isolation.
+    /// imbalance in `potential.rs`) and keeps replicas spread over as many failure domains as
+    /// before.
     #[test]
     fn any_cluster_converges(any in any_cluster()) {
         let names: Vec<String> = any.zones.iter().map(|zone| format!("z{zone}")).collect();
@@ -241,7 +242,7 @@ proptest! {
         model.run(6, STEP);
         let started_count = model.started.len();
         model.run(3, STEP);
-        prop_assert_eq!(model.started.len(), started_count, "scheduling has converged");
+        prop_assert_eq!(model.started.len(), started_count, "scheduling has not converged");
         if any.zones.iter().all(|zone| *zone == any.zones[0]) {
             let counts = model.counts();
             let replicas: Vec<usize> = counts.values().map(|count| count.0).collect();

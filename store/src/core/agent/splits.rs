@@ -1,8 +1,9 @@
 //! Splits regions that exceed a size threshold or that placement orders to be split.
 //!
-//! For each split, the agent finds the split keys, gets ids from placement and proposes the
-//! command. Each region runs one split at a time, and the store at most
-//! `AgentOptions::concurrent_splits`. Split keys are not cached: a failed split is planned again.
+//! For each split, the `Agent` (which drives the store's background work) finds the split keys,
+//! gets ids from placement and proposes the command. Each region runs one split at a time, and the
+//! store at most `AgentOptions::concurrent_splits`. Split keys are not cached: a failed split is
+//! planned again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -124,7 +125,7 @@ impl Splits {
 }
 
 impl Agent {
-    /// Changes the split settings, effective from the next step.
+    /// Changes the split settings, effective from the next call to `schedule_splits`.
     pub fn set_split_options(
         &mut self,
         bounds: SplitOptions,

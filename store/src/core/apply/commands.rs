@@ -35,7 +35,7 @@ impl<T> ApplyBatch<T> {
             "{region}: entry {} does not follow the applied index {applied}",
             entry.index
         );
-        assert!(entry.term >= slot.term, "{region}: {} comes after {}", entry.term, slot.term);
+        assert!(entry.term >= slot.term, "{region}: term fell: {} < {}", entry.term, slot.term);
         slot.index = entry.index;
         slot.term = entry.term;
         let mut tokens = entry.tokens.into_iter();
@@ -133,12 +133,13 @@ impl<T> ApplyBatch<T> {
         files: &IngestFiles,
         written: &mut RegionWrites,
     ) -> Result<(), RegionError> {
-        // Raise the version even if the files are rejected, so that they are cleaned up.
+        // Raise the epoch's version even if the SST files are rejected: `remove_stale_files` only
+        // deletes files that were staged for an earlier epoch.
         self.raise_version(slot, conf_ver)?;
         if slot.journal.feed.check_subscription(slot.time_ms, &mut self.batch) {
             return Err(RegionError::Busy(ingest::WATCHED_REGION_ERROR));
         }
-        assert!(!self.has_files, "files were staged at an unapplied epoch");
+        assert!(!self.has_files, "a second SST ingestion was applied in one write batch");
         self.has_files = true;
         ingest::mark(&mut self.batch, files);
         slot.journal.record_expiry(files.expires_ms);
@@ -148,8 +149,8 @@ impl<T> ApplyBatch<T> {
     }
 }
 
-/// Checks that all of a command's keys are in the region; otherwise none is written. The version
-/// check implies this, but a malformed command must not reach another region's data.
+/// Checks that all of a command's keys are in the region; otherwise none is written. The epoch
+/// version check implies this, but a malformed command must not reach another region's data.
 fn check_keys(region: &Arc<Region>, command: &Command) -> Result<(), RegionError> {
     if let Some(range) = &command.delete_range {
         let end = if range.end.is_empty() { &region.range.end } else { &range.end };

@@ -1,7 +1,7 @@
-//! Merge state in the directory: frozen sources, tombstones of merged regions, and local replicas
-//! that other stores report as merged.
+//! Merge state in the `RegionDirectory`: frozen sources (those that have applied `PrepareMerge`),
+//! tombstones of merged regions, and local replicas that other stores report as merged.
 //!
-//! Freezing raises a source's version above its target's, and committing the merge raises the
+//! Freezing raises a source's epoch version above its target's, and committing the merge raises the
 //! target's above the source's. Comparing the versions therefore shows whether a replica or a
 //! snapshot of the target is from before or after the merge.
 
@@ -63,7 +63,7 @@ impl RegionDirectory {
         self.index.read().tombstones.get(&region)?.merged.clone()
     }
 
-    /// Publishes that a region is frozen or has resumed, after that state is written.
+    /// Marks a region as frozen or as serving again, after that state is written to the engine.
     pub(in crate::core) fn set_merging(
         &self,
         local: &LocalRegion,
@@ -80,7 +80,8 @@ impl RegionDirectory {
         local.view().keep_awake(merging.is_some());
     }
 
-    /// Publishes a merge after it is written: `target` becomes `after`, and `source` a tombstone.
+    /// Records a merge in memory after it is written to the engine: `target` becomes `after`, and
+    /// `source` a tombstone.
     pub(in crate::core) fn merge(
         &self,
         target: &Arc<LocalRegion>,
@@ -137,7 +138,7 @@ impl RegionDirectory {
         (!reported_target_is_behind && !pending_target_is_behind).then_some(local)
     }
 
-    /// Replaces a replica with a tombstone. Its range must already be removed from the index.
+    /// Replaces a replica with a tombstone. Its range must already be removed from `index.ranges`.
     pub(super) fn add_tombstone(
         &self,
         index: &mut RegionIndex,
@@ -149,7 +150,7 @@ impl RegionDirectory {
         let older = index.tombstones.insert(id, Tombstone { peer, merged });
         // If the tombstone's peer id decreased, a late message could recreate a removed peer.
         let is_newer = older.as_ref().is_none_or(|older| older.peer <= peer);
-        assert!(is_newer, "{id}: {peer} is removed after {older:?}, which is newer");
+        assert!(is_newer, "{id}: the tombstone of {peer} replaces that of a newer peer: {older:?}");
         local.set(ReplicaState::Tombstone);
         self.shard(local.id()).write().remove(&local.id());
     }

@@ -137,7 +137,7 @@ impl TxnClient {
                 if error.primary_mismatch.is_some() && resolving_pessimistic_lock {
                     return Ok(TxnStatus::StalePessimisticLock);
                 }
-                self.fail(format!("the status of {} is not known: {error:?}", lock.lock_version));
+                self.fail(format!("CheckTxnStatus of {} failed: {error:?}", lock.lock_version));
                 return Err(Undetermined);
             }
             if status.action() == Action::MinCommitTsPushed {

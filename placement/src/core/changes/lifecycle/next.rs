@@ -131,7 +131,7 @@ fn plan_swap(ctx: &mut LifecycleStep<'_>) -> ConfStep {
         let Some(voter) = ctx.group.member_on(old).filter(|member| member.role == Role::Voter)
         else {
             // The voter to replace is gone. The learner is now promoted only if the group needs
-            // another voter; otherwise it becomes a standby learner.
+            // another voter; otherwise it stays a learner until one is needed (`StandbyLearner`).
             if ctx.group.member_on(record.node).is_some() {
                 ctx.records[at].intent = MemberIntent::Vote { replacing: None };
             }

@@ -147,7 +147,7 @@ impl SurvivingState {
             surveys.iter().flat_map(|it| &it.roles).max_by_key(|reported| reported.revision);
         if let Some(reported) = reported.filter(|reported| reported.revision > roles.revision()) {
             roles = AccessRules::try_from(reported.clone())
-                .map_err(|why| format!("the roles of a store cannot be read: {why}"))?;
+                .map_err(|why| format!("a store's access rules cannot be read: {why}"))?;
             StoredRecord::Roles(roles.clone()).put(&mut batch);
         }
         let route = |region| SavedRegion { region, leader: None, term: Term(0), bytes: 0, keys: 0 };
@@ -186,7 +186,8 @@ impl SurvivingState {
     }
 }
 
-/// Returns the records that remain valid: all but the old group's members and running changes.
+/// Returns the records that remain valid: all but the old group's members and candidates,
+/// operators, and membership changes in progress.
 fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
     use StoredRecord as R;
     let mut kept = Vec::new();

@@ -33,8 +33,8 @@ pub(crate) mod v5_encoding;
 /// The newest cluster version (the format of commands and records) that this binary supports. A
 /// running cluster keeps its older format until an administrator raises `cluster_version`.
 pub const CLUSTER_VERSION: u32 = quorate_proto::limits::KNOWN_VERSION;
-/// The cluster version from which operators, lifecycles, events, settings and store removal are
-/// replicated.
+/// The cluster version from which operators, member lifecycle records, events, settings and store
+/// removal are replicated.
 pub const PLANS_SINCE: u32 = 2;
 /// The cluster version that introduced region merges. Stores apply no merge command before it.
 pub const MERGES_SINCE: u32 = 4;
@@ -141,7 +141,8 @@ pub struct Plan {
     pub operators: Vec<Operator>,
     /// Ids of the operators that ended.
     pub ended: Vec<u64>,
-    /// All lifecycle records of each changed group. A record without a peer id is assigned one.
+    /// For each changed Raft group, the records of all members that are joining, leaving or
+    /// otherwise in transition. A record without a peer id is assigned one.
     pub lifecycles: Vec<(RegionId, Vec<MemberRecord>)>,
     /// New events.
     pub events: EventBatch,
