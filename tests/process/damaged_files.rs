@@ -21,7 +21,8 @@ const FILE_KINDS: [&str; 8] =
     [".sst", "MANIFEST", ".log", "CURRENT", ".sst", "SYNCED", "FORMAT", "OPTIONS"];
 const FAULTS: [&str; 4] = ["flipped bit", "truncation", "deletion", "older copy"];
 
-/// A cluster and what it has acknowledged. Only its first store and first member are ever damaged.
+/// A cluster and what it has acknowledged. Only its first store and first placement member are ever
+/// damaged.
 struct TrialCluster {
     cluster: Cluster,
     store: StoreId,

@@ -13,7 +13,7 @@ use crate::RECOVERY_TIMEOUT;
 async fn next(watcher: &mut Watcher) -> WatchEvent {
     tokio::time::timeout(RECOVERY_TIMEOUT, watcher.next())
         .await
-        .expect("a change")
+        .expect("timed out waiting for a watch event")
         .unwrap()
         .unwrap()
 }
@@ -34,7 +34,7 @@ async fn each_increment_applies_once_and_is_watched_once() {
         sum
     };
     let receive_event = async |watcher: &mut Watcher, watched: &mut [i64; 8]| {
-        let WatchEvent::Put { key, value } = next(watcher).await else { panic!("no put") };
+        let WatchEvent::Put { key, value } = next(watcher).await else { panic!("expected a put") };
         let sum = &mut watched[usize::from(key[1] - b'0')];
         *sum += 1;
         assert_eq!(value, sum.to_string(), "{key:?}");

@@ -122,7 +122,8 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     writer.await.unwrap();
     let last = written.before(Instant::now());
 
-    // The group becomes quiescent. The two remaining stores' liveness heartbeats keep it fresh.
+    // The group becomes quiescent. The two remaining stores' liveness heartbeats keep its follower
+    // within the staleness bound.
     eventually("all groups are quiescent", RECOVERY_TIMEOUT * 2, || async {
         let asleep = metric(&cluster, "quorate_store_regions_asleep");
         let all = metric(&cluster, "quorate_store_regions");
@@ -130,7 +131,7 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     })
     .await;
     let before = stale_read_count(&cluster);
-    eventually("a quiescent group is fresh", RECOVERY_TIMEOUT, || async {
+    eventually("a quiescent follower serves stale reads", RECOVERY_TIMEOUT, || async {
         let number = read_from_all(&client, &written, second).await?;
         assert!(number >= last, "read {number} after {last}");
         if stale_read_count(&cluster) > before {
@@ -164,7 +165,7 @@ async fn stale_reads_keep_their_bound_and_survive_quorum_loss() {
     let result = read(&client, &written, Duration::from_secs(60)).await;
     assert!(
         result.is_ok_and(|number| number >= last),
-        "the replica was fresh less than a minute ago"
+        "a read with a 60 s staleness bound failed or missed the last write"
     );
     let shown = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);
     assert!(shown.stdout.trim().parse::<u64>().unwrap() >= last, "{}", shown.stdout);

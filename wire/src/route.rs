@@ -30,7 +30,8 @@ const ROUNDED: u64 = 0b10;
 /// The form of region boundaries that placement chose for a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteTag {
-    /// The boundaries are rounded. The route is valid only for a client that decodes them.
+    /// The boundaries are rounded to valid memcomparable keys. The route is valid only for a client
+    /// that decodes them.
     Rounded {
         /// The number of the connection that made the lookup, up to [`MAX_CONNECTION`]; 0 if
         /// several clients share that connection.

@@ -79,7 +79,7 @@ fn selector(text: &str) -> Result<ProcessSelector, String> {
         (_, Ok(store), _) => (false, Some(store.0)),
         (_, _, Ok(MemberId::Placement(member))) => (true, Some(member)),
         _ => {
-            return Err("name a process first: s2, placement/1, stores or placement".to_owned());
+            return Err("expected a process: s2, placement/1, stores or placement".to_owned());
         }
     };
     Ok(ProcessSelector { placement, node })

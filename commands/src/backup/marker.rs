@@ -75,8 +75,8 @@ pub(super) async fn mark_encrypted(
     if read_key_id(root).await? != Some(key.id()) {
         return Err(root.error("is being created by another command: run this one again"));
     }
-    // The `backup create` of older releases skips manifests that it cannot read. It does fail if it
-    // cannot open or resume its checkpoint, `pending/CLUSTER`.
+    // In older releases, `backup create` skips unreadable manifests, including the marker. It does
+    // fail if it cannot open or resume its checkpoint, `pending/CLUSTER`.
     if root.local_dir().is_some_and(|dir| !dir.join("pending").is_dir()) {
         let text = "This file keeps older releases from writing to this encrypted repository.\n";
         root.put_new("pending", text).await.map(drop)
@@ -86,9 +86,9 @@ pub(super) async fn mark_encrypted(
     }
 }
 
-/// Returns a checkpoint that never expires and cannot be resumed. Placement rejects its future
-/// timestamp. If a placement version accepts the timestamp, resuming still fails, because the
-/// checkpoint's last key is too long to start a scan from.
+/// Returns a backup checkpoint that never expires and cannot be resumed. Placement rejects its
+/// future timestamp. If a placement version accepts the timestamp, resuming still fails, because
+/// the checkpoint's last key is too long to start a scan from.
 fn unresumable_checkpoint(cluster_id: u64) -> BackupManifest {
     let (format, at) = (BackupFormat::V1, Timestamp::from_u64(u64::MAX >> 1));
     let key = "encrypted-".repeat(2 << 10).into();

@@ -1,8 +1,8 @@
 //! Random membership changes under crashes, partitions and leadership transfers.
 //!
-//! Checks that both voter sets have an odd size in every applied configuration, that replicas with
-//! the same applied index are equal, and that each term has one leader. After all faults are
-//! healed, the group must make progress and all members must catch up.
+//! Checks that the incoming and outgoing voter sets have an odd size in every applied
+//! configuration, that replicas with the same applied index are equal, and that each term has one
+//! leader. After all faults are healed, the group must make progress and all members must catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -203,7 +203,7 @@ impl Chaos {
             }
             let state = format!("{applied:?}");
             let known = self.applied.entry(applied.index).or_insert_with(|| state.clone());
-            assert_eq!(*known, state, "n{} differs", host.node);
+            assert_eq!(*known, state, "n{} has a different state at the same index", host.node);
             for is_in_voter_set in [GroupMember::is_incoming, GroupMember::is_outgoing] {
                 let voters =
                     applied.members.iter().filter(|member| is_in_voter_set(member)).count();
@@ -243,14 +243,14 @@ impl Chaos {
             self.run(Step::Tick(30));
             self.cluster.output.drain(..before);
         }
-        let (leader, members) = self.leader().expect("a healed group has a leader");
+        let (leader, members) = self.leader().expect("no leader after all faults were healed");
         let applied = self.cluster.hosts[&leader].groups[&GROUP].applied.clone();
         for member in members {
             let node = member.node.0;
             let hosted = self.cluster.hosts[&node].groups.get(&GROUP);
             let hosted = hosted.unwrap_or_else(|| panic!("n{node} has no replica"));
             assert_eq!(hosted.peer, member.peer.0);
-            assert_eq!(hosted.applied.index, applied.index, "n{node} has caught up");
+            assert_eq!(hosted.applied.index, applied.index, "n{node} has not caught up");
         }
     }
 }

@@ -350,7 +350,7 @@ fn is_one_key(start: &[u8], end: &[u8]) -> bool {
     end.ends_with(&[0xff; 8]) && without_version(start) == without_version(end)
 }
 
-/// Returns the greatest key of a family in `[start, end)` that is visible in `tier`, if any.
+/// Returns the greatest key of a column family in `[start, end)` that is visible in `tier`, if any.
 pub(super) fn last_key(
     shared: &RocksShared,
     cf: Cf,

@@ -63,7 +63,7 @@ fn bootstrap_waits_for_the_initial_stores_and_happens_once() {
         .flat_map(|region| region.peers.iter().map(|peer| peer.id.0).chain([region.id.0]))
         .collect();
     ids.sort_unstable();
-    assert_eq!(ids, (4..=11).collect::<Vec<_>>(), "one allocator for stores, regions and peers");
+    assert_eq!(ids, (4..=11).collect::<Vec<_>>(), "region and peer ids must follow the store ids");
 
     machine.apply(Command::JoinStore(store_join_request(4)));
     assert_eq!(machine.apply(Command::Bootstrap), CommandOutcome::Bootstrapped(true));
@@ -109,7 +109,7 @@ fn joins_that_would_mix_up_stores_are_refused() {
     let before = machine.state.clone();
     let mut refused = |joining: StoreJoinRequest| match machine.apply(Command::JoinStore(joining)) {
         CommandOutcome::JoinRefused(refusal) => refusal,
-        other => panic!("joined: {other:?}"),
+        other => panic!("expected the join to be refused, got {other:?}"),
     };
     let copied = StoreJoinRequest { store: Some(StoreId(1)), data_id: 5, ..store_join_request(3) };
     let address = "127.0.0.1:20001".to_owned();
@@ -131,7 +131,7 @@ fn an_address_belongs_to_the_last_store_that_joined_with_it() {
     let replacement =
         StoreJoinRequest { address: store_join_request(1).address, ..store_join_request(3) };
     let CommandOutcome::Joined(newcomer) = machine.apply(Command::JoinStore(replacement)) else {
-        panic!("not joined")
+        panic!("the store failed to join")
     };
     assert_eq!(machine.state.stores()[&StoreId(1)].address, "");
     assert_eq!(machine.state.stores()[&newcomer].address, store_join_request(1).address);
@@ -157,7 +157,7 @@ fn ids_are_never_handed_out_twice_across_leaders() {
         let CommandOutcome::Ids { first, count } =
             machine.apply(Command::AllocateIds { count: 10 })
         else {
-            panic!("no ids")
+            panic!("id allocation failed")
         };
         let mut range = IdRange::new(first, count);
         // The leader steps down with most of its reserved ids unused.
@@ -172,7 +172,7 @@ fn ids_are_never_handed_out_twice_across_leaders() {
         let CommandOutcome::Joined(store) =
             machine.apply(Command::JoinStore(store_join_request(50 + first)))
         else {
-            panic!("not joined")
+            panic!("the store failed to join")
         };
         assert!(seen.insert(store.0), "the id of {store} was already allocated");
     }
@@ -209,7 +209,7 @@ fn saved_routes_follow_epoch_rules_and_round_trip() {
     assert_eq!(tree.find(b"a").unwrap().leader.unwrap().store, StoreId(1));
     assert_eq!(tree.find(b"x").unwrap().region.id, RegionId(500));
     assert_eq!(tree.find(b"x").unwrap().term, Term(7));
-    assert!(!tree.find(b"x").unwrap().leader_reported, "a saved route has no reporting leader");
+    assert!(!tree.find(b"x").unwrap().leader_reported, "a saved route must not count as reported");
     assert_same(&machine.reloaded(), &machine.state);
 }
 

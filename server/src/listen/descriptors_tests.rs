@@ -13,7 +13,7 @@ fn a_low_limit_is_rejected_with_a_connection_count_that_fits() {
     assert_eq!(check_limit(4_096, fits, 1_024), Ok(()));
     assert!(check_limit(4_096, fits + 1, 1_024).is_err());
     let message = check_limit(700, 4_096, 1_024).unwrap_err();
-    assert!(message.ends_with("LimitNOFILE of systemd)"), "no connection count fits: {message}");
+    assert!(message.ends_with("LimitNOFILE of systemd)"), "unexpected advice: {message}");
 }
 
 #[test]

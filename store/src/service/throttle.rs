@@ -1,4 +1,5 @@
-//! Pauses the stream of a background client according to its [`BackgroundQuota`].
+//! Pauses the request stream of a background client, such as a backup, according to its
+//! [`BackgroundQuota`].
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

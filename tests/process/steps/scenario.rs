@@ -17,13 +17,13 @@ use crate::{RECOVERY_TIMEOUT, all_prefixes, clients};
 /// Store flags. Snapshots are throttled so that one is observed in flight, and reports are frequent
 /// so that placement soon learns that a learner has caught up.
 const STORE_FLAGS: [&str; 2] = ["--snapshot-send-mib-per-sec=1", "--report-interval-ms=200"];
-/// Cluster settings under which a caught-up learner soon becomes ready.
+/// Cluster settings under which a caught-up learner soon becomes ready for promotion.
 const SETTINGS: [(&str, &str); 2] =
     [("lifecycle.stable_ms", "300"), ("lifecycle.catch_up_ms", "5000")];
 /// Timeout of one request while a configuration change is blocked.
 const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long to wait for a step while processes are paused to prolong it. A leader without a quorum
-/// steps down soon after this time.
+/// How long to wait for a step while stores are paused (SIGSTOP) to prolong it. A leader without a
+/// quorum steps down soon after this time.
 const BRIEF_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The workload's pause between operations. Two of these clusters share a machine.
 const PACE: Duration = Duration::from_millis(12);
@@ -106,7 +106,7 @@ impl KillScenario {
         .await;
     }
 
-    /// Returns the next outstanding victim for `step`, if any.
+    /// Returns the next leader that is still to be killed at `step`, if any.
     pub(super) fn next_victim(&self, step: Step) -> Option<Victim> {
         self.outstanding.iter().find(|(at, _)| *at == step).map(|(_, victim)| *victim)
     }
@@ -210,7 +210,7 @@ impl KillScenario {
     }
 
     fn index_of(&self, store: StoreId) -> usize {
-        self.stores.iter().position(|id| *id == store).expect("a store of this cluster")
+        self.stores.iter().position(|id| *id == store).expect("unknown store id")
     }
 
     /// Sends SIGSTOP to these stores.
@@ -222,7 +222,7 @@ impl KillScenario {
         stores.iter().for_each(|store| self.cluster.stores[self.index_of(*store)].resume());
     }
 
-    /// Holds a joining member in its current state, or releases it.
+    /// Pauses (*holds*) a joining member's progress towards promotion, or resumes it.
     pub(super) async fn hold(&self, change: Change, store: StoreId, held: bool) {
         use wire::change_member_request::Action;
         let action = if held { Action::Hold } else { Action::Release };

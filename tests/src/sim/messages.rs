@@ -55,9 +55,9 @@ pub(crate) enum SimEvent {
     Nemesis,
     /// A previously scheduled fault.
     Fault(Fault),
-    /// Advances the simulator's own replica moves.
+    /// Advances the replica moves that the simulator itself starts.
     Move,
-    /// Advances the simulator's own merges.
+    /// Advances the merges that the simulator itself starts.
     Merge,
     /// The next step of sending or receiving snapshots.
     Transfer { node: NodeId, run_number: u64, step: SnapshotStep },
@@ -66,7 +66,7 @@ pub(crate) enum SimEvent {
 }
 
 impl SimEvent {
-    /// Returns the random stream that orders this event among simultaneous ones.
+    /// Returns the random number stream that orders this event among simultaneous ones.
     pub(crate) fn stream_id(&self) -> StreamId {
         match self {
             SimEvent::Turn { node, .. }
@@ -237,7 +237,8 @@ pub(crate) enum PdReply {
     Done,
     /// This member is not the leader. Holds the leader, if known.
     NotLeader(Option<NodeId>),
-    /// Any other error. Membership checks receive all errors in this form.
+    /// Any other error. `JoinMember` requests that only check membership receive all errors in this
+    /// form.
     Refused(PlacementRefusal),
 }
 

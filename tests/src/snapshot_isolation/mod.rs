@@ -30,7 +30,7 @@ pub type Value = Option<Vec<u8>>;
 /// A transaction, as its client saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// The name used in explanations.
+    /// The name used in `Violation::explanation`.
     pub name: String,
     /// When its client began it, in a unit of real time that all transactions share.
     pub started_at: u64,

@@ -1,4 +1,4 @@
-//! The tasks of a load: writers, readers, and the final verification.
+//! The load generator's tasks: writers, readers, and the final verification.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use super::{KEYS, LoadError, LoadShared, LoadTally, PAUSE, WritePace, key};
 
 /// Deadline for one operation, including its retries.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// Keys read back at once.
+/// Number of keys per batch read in the final verification.
 const PAGE: usize = 256;
 
 /// Runs the writers and readers until the load is stopped, then verifies all keys.

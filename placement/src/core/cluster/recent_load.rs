@@ -78,7 +78,8 @@ impl RecentLoads {
         for (region, traffic) in &report.traffic {
             *store.counts.entry(*region).or_default() += *traffic;
         }
-        // A report without traffic may be an extra one between two regular reports.
+        // A report without traffic may have been sent between two periodic reports, so wait longer
+        // for the traffic counts before ending the window.
         let is_out_of_cycle = report.traffic.is_empty() && !store.counts.is_empty();
         let length = if is_out_of_cycle { window + TRAFFIC_DELAY } else { window };
         if now.since(store.start) >= length {

@@ -48,7 +48,8 @@ pub(super) struct DriverWork {
     pub(super) term: Option<Term>,
     /// The background proposals in flight, by number.
     pub(super) pending: BTreeMap<u64, PendingProposal>,
-    /// The last number assigned to a proposal or to a membership check request.
+    /// The last number assigned to a proposal or to a request that checks whether this process is
+    /// still a placement member.
     pub(super) last_number: u64,
     /// Whether the log is stalled: proposals are no longer being applied.
     pub(super) log_stalled: bool,
@@ -90,7 +91,8 @@ pub struct LeaderContext<'a> {
 }
 
 impl PlacementDriver {
-    /// Returns the leader context if this member has a session and its log is not stalled.
+    /// Returns the leader context if this member has a leader `Session` and its proposals are still
+    /// being applied.
     pub(super) fn leader_context<'a>(
         &'a mut self,
         state: &'a ClusterState,

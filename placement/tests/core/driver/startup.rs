@@ -1,5 +1,5 @@
-//! Tests of the startup decisions based on the data directory, configuration and address probe (who
-//! responds at the member's recorded address).
+//! Tests of the startup decisions based on the data directory, configuration and address probe
+//! (which process responds at the member's recorded address).
 
 use quorate_placement::core::driver::startup::{
     AddressCheck, AddressDecision, AddressProbe, DataDirState, StartPath, StartRefusal,

@@ -1,4 +1,4 @@
-//! Executes placement's orders to split a region by load.
+//! Executes placement's orders (operator steps) to split a region by load.
 //!
 //! The agent samples the region's requests for two periods. It then queues an ordinary split at the
 //! keys that [`plan_by_load`] picks, or refuses the order with the reason. Sampling ends without a

@@ -1,4 +1,5 @@
-//! The store's side of the heartbeat stream to placement: it sends reports and receives orders.
+//! The store's side of the heartbeat stream to placement: it sends reports and receives orders
+//! (operator steps to execute).
 //!
 //! Periodic reports carry what has changed ([`Reporter`]). A report is sent immediately if a region
 //! splits, changes membership, elects the local peer or is unknown to placement, or if an order is
@@ -136,7 +137,7 @@ impl Agent {
         reports.stream = ReportStream::Broken(now + pause);
     }
 
-    /// Takes the time and safe points from placement's message and executes its orders.
+    /// Records placement's clock time and safe points from its message, and executes its orders.
     pub(super) fn on_orders(&mut self, orders: StoreOrders, now: Instant) {
         if let ReportStream::Open { last_seen, .. } = &mut self.reports.stream {
             *last_seen = now;
@@ -189,7 +190,7 @@ impl Agent {
         }
     }
 
-    /// Sends the immediate report of regions, refusals and shutdown.
+    /// Reports urgent region changes, refused orders and a pending shutdown immediately.
     fn send_urgent_report(&mut self, now: Instant) {
         let reports = &mut self.reports;
         let mut regions = RegionReports::default();

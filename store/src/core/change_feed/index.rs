@@ -158,8 +158,8 @@ impl FeedIndex {
         if self.regions.len() < before {
             self.remove_entries_of_other_regions();
         }
-        // The client reads again from `delivered` if a route changes. Keep the commits from there
-        // on, unless they leave too little memory for unread ones.
+        // If a region's route changes, the client may rewind as far as `request.delivered`. Keep
+        // the commits from there on, unless they leave too little memory for unread ones.
         let delivered = request.delivered.as_ref().unwrap_or(from).min(from);
         let buffered: usize = self.commits.range(delivered..from).map(|(at, _)| size(at)).sum();
         let needed = if buffered > self.memory.free() / 2 { from } else { delivered };
@@ -288,8 +288,8 @@ impl FeedIndex {
     }
 
     /// Raises the `min_commit_ts` of a lock that has just been applied. A 2PC transaction gets its
-    /// commit timestamp after all of its prewrites, so a new lock commits above the last read,
-    /// however long ago its transaction started.
+    /// commit timestamp after all of its prewrites, so a new lock commits above the feed's last
+    /// read timestamp, however long ago its transaction started.
     fn with_tighter_bound(&self, id: RegionId, key: &Bytes, lock: PendingChange) -> PendingChange {
         let region = &self.regions[&id];
         let knows_all_locks = region.scan.is_none() && region.evicted_from.is_none();

@@ -203,7 +203,8 @@ pub enum MvccError {
         /// The transaction's commit timestamp.
         commit_ts: Tso,
     },
-    /// The timestamp is behind the safe point, so the versions it needs may have been collected.
+    /// The timestamp is behind the safe point, so the versions it needs may have been
+    /// garbage-collected.
     #[error(
         "timestamp {ts} is too old: versions up to {safe_point} are collected; begin a new \
          transaction, or keep versions for longer"

@@ -1,4 +1,5 @@
-//! `ScanLock` as a read, for responses that are too large to be built under the range's latch.
+//! Serves `ScanLock` on the read path, without latches. This is the fallback if the response is too
+//! large for the transaction scheduler to build while it holds a latch on the range.
 
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;

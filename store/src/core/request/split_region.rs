@@ -69,7 +69,7 @@ impl RequestedSplit {
             let limit = directory.size_limits().key;
             if length > limit {
                 return Err(invalid(format!(
-                    "a split key takes {length} bytes as a region boundary; the limit is {limit}"
+                    "a split key is {length} bytes as a region boundary; the limit is {limit}"
                 )));
             }
         }

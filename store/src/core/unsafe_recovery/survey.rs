@@ -94,7 +94,8 @@ pub(super) fn survey_replica(
         }
     }
     if quarantine::has_marker(reader, id)? {
-        // A quarantined replica's data is incomplete, so the plan must prefer any intact survivor.
+        // A quarantined (damaged or diverged) replica's data is incomplete, so the plan must prefer
+        // any intact survivor.
         (replica.last_term, replica.last_index) = (0, 0);
     }
     Ok(Some(replica))

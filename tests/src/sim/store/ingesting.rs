@@ -16,7 +16,8 @@ use crate::sim::messages::{ClientOp, StoreRequest};
 use crate::sim::process::role::Host;
 use crate::sim::random::StreamId;
 
-/// An ingestion that the leader wants all replicas to stage.
+/// An ingestion whose SST files all replicas must *stage* (write to disk) before the leader
+/// proposes it.
 pub(crate) struct SimIngestion {
     pub(crate) leader: NodeId,
     pub(crate) plan: IngestPlan,
@@ -65,7 +66,7 @@ impl StoreRole {
     ) {
         let &SimIngestion { caller, region, .. } = ingestion;
         let Some(files) = files else {
-            return self.fail(caller, RegionError::Busy("a replica takes no files").into(), host);
+            return self.fail(caller, RegionError::Busy("cannot stage SST files").into(), host);
         };
         host.cx.ingested += 1;
         let command = ingestion.plan.command(files, self.time_ms(host.now));
@@ -73,8 +74,8 @@ impl StoreRole {
         self.schedule_after(after, ServingJob::Ingest(caller, region, command), host);
     }
 
-    /// Sweeps staged files far more often than in production, to check that the sweep never removes
-    /// files that a Raft log still references.
+    /// Removes stale staged files far more often than in production, to check that this cleanup
+    /// never removes files that a Raft log still references.
     pub(super) fn sweep_files(&mut self, host: &mut Host<'_>) {
         if host.cx.settings.ingestion {
             // A disk that has failed stops the process at its next write.

@@ -73,7 +73,7 @@ pub(crate) struct World {
     /// The merges that the simulator is driving.
     pub(crate) planned_merges: Vec<PlannedMerge>,
     pub(crate) events: u64,
-    /// When leases are compared next.
+    /// When to check next that no process holds a lease on a region that has a newer leader.
     pub(crate) next_lease_check: u64,
     recovered: DisasterOutcome,
 }
@@ -124,7 +124,7 @@ impl World {
         world
     }
 
-    /// Returns the store role of a running process.
+    /// Returns the store state of a process, if it is a running store.
     fn store(&self, node: NodeId) -> Option<&StoreRole> {
         self.processes.get(&node)?.store()
     }
@@ -212,7 +212,8 @@ impl World {
             | SimEvent::Job { node, run_number, .. }
             | SimEvent::Transfer { node, run_number, .. }
             | SimEvent::Tick { node, run_number } => (*node, *run_number),
-            // Deliver to the current incarnation: the stream id already tells incarnations apart.
+            // Deliver to the current incarnation: the `SnapshotCall` already tells incarnations
+            // apart.
             SimEvent::StreamBroken { node, .. } => {
                 (*node, self.processes.get(node).map_or(0, |process| process.run_number))
             }

@@ -1,8 +1,8 @@
 //! The *mover*, with which the simulator moves replicas itself. Each poll inspects a region on its
-//! leader and orders one step.
+//! leader and sends that store one membership change step, as placement would.
 //!
 //! During the fault phase the steps are random, including invalid ones that stores must reject.
-//! After the faults are healed, the mover only repairs: it completes joint configurations and
+//! After the faults are healed, the mover only repairs: it exits joint configurations and
 //! replaces replicas on lost stores.
 
 use std::sync::Arc;
@@ -107,7 +107,7 @@ impl World {
         self.ask_placement(&PdRequest::Replica(request));
     }
 
-    /// Returns the remaining stores that have no replica of the region.
+    /// Returns the existing stores that have no replica of the region.
     pub(super) fn spare_stores(&self, region: &Region) -> Vec<StoreId> {
         let stores = self.store_nodes().into_iter().map(StoreId::from);
         stores.filter(|store| region.peer_on(*store).is_none()).collect()

@@ -82,7 +82,7 @@ impl OperatorGoal {
         }
     }
 
-    /// Returns whether this is a membership change, which the member lifecycle drives.
+    /// Returns whether this is a membership change, which the `lifecycle` state machine drives.
     pub const fn changes_members(&self) -> bool {
         matches!(self, OperatorGoal::Members(_) | OperatorGoal::LeaveJoint)
     }

@@ -59,7 +59,8 @@ impl OperatorController {
         &self.outcome_counts
     }
 
-    /// Returns the regions that schedulers must skip: those in an operator or in backoff.
+    /// Returns the regions that schedulers must skip: those that a running operator involves, and
+    /// those in backoff after a failed one.
     pub fn busy_regions(&self, now_ms: u64) -> BTreeSet<RegionId> {
         let backing_off = self.backoffs.iter().filter(|(_, until_ms)| now_ms < **until_ms);
         let regions = self.running.keys().chain(backing_off.map(|(region, _)| region)).copied();

@@ -1,9 +1,10 @@
 //! PD's requests for GC safe points and service safe points, for both older and newer clients.
 //!
 //! Older clients resolve all locks themselves and then set a single safe point; newer ones first
-//! raise the transaction safe point. Placement does all this by itself, so their requests only make
-//! it happen earlier, and a target that placement has already passed succeeds without a change.
-//! A safe point ahead of the clock is refused, as no transaction could start.
+//! raise the transaction safe point. Placement also advances both safe points automatically, so
+//! these requests only make that happen earlier, and a target that placement has already passed
+//! succeeds without a change. A safe point ahead of the clock is refused, as no transaction could
+//! start.
 
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
@@ -20,7 +21,7 @@ use crate::core::replicated::command::{Command, CommandOutcome, SAFE_POINTS_SINC
 
 /// The service name under which TiDB's GC worker reports its progress.
 const GC_WORKER: &str = "gc_worker";
-/// The largest keyspace id. Clients name the whole cluster with a larger one.
+/// The largest keyspace id. A larger one (PD's *null keyspace*) means the whole cluster.
 const MAX_KEYSPACE_ID: u32 = 0xff_ffff;
 
 impl LeaderContext<'_> {
@@ -63,7 +64,7 @@ fn safe_points_before_and_after(
         CommandOutcome::SafePoints { before, now } => Ok((*before, *now)),
         other => Err(PlacementRefusal::new(
             RefusalKind::Undetermined,
-            format!("{other:?} is not a safe point result"),
+            format!("unexpected result of a safe point change: {other:?}"),
         )),
     }
 }

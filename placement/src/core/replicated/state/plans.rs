@@ -1,4 +1,5 @@
-//! Applies changes of settings, and plans: batches of operator, lifecycle and event changes.
+//! Applies changes of settings, and `Plan`s: batches of updates to operators, to the states of
+//! joining and leaving members, and to the event log.
 
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;

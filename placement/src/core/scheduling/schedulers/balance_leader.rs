@@ -5,8 +5,9 @@
 //!
 //! Each move goes from a store with a higher expected count to one with a lower one, and only if
 //! they differ by more than the tolerance (at least one). Every move therefore lowers the sum of
-//! the squared counts, so the next round cannot undo it and scheduling converges. Expected counts
-//! include running transfers, so a repeated round does not repeat a move.
+//! the squared counts, so the next round cannot undo it and scheduling converges. A store's
+//! expected count is its number of leaders once running transfers finish, so a repeated round does
+//! not repeat a move.
 //!
 //! Hot regions are counted, but only the hot-region scheduler moves them. This scheduler restores
 //! the balance by moving other leaders.
