@@ -1,8 +1,8 @@
 //! Store liveness: node-level heartbeats that advance the closed timestamps of quiescent groups.
 //!
-//! A quiescent group sends no messages, so its leader's node covers it with every liveness
-//! heartbeat. The absence of messages does not prove that there is no other leader, so a heartbeat
-//! counts only once a quorum has confirmed it:
+//! A quiescent group sends no messages, so the liveness heartbeats of its leader's node replace its
+//! Raft heartbeats. The absence of messages does not prove that there is no other leader, so a
+//! heartbeat counts only once a quorum has confirmed it:
 //!
 //! 1. The leader's node reads placement's clock, then the digest of the quiescent groups that it
 //!    leads (see [`QuiescentGroups`]). It remembers the time and sends the digest with a heartbeat.
@@ -17,8 +17,9 @@
 //!
 //! After a group wakes up, its last `t` stays valid until a newer heartbeat replaces it.
 //!
-//! The protocol compares only placement's clock, and does not rely on the vote promise. The same
-//! heartbeats also carry leases, which do rely on it (see [`StoreSupport`]).
+//! The protocol compares only placement's clock, and does not rely on the vote promise (a follower
+//! grants no vote shortly after leader contact). The same heartbeats also carry leases, which do
+//! rely on it (see [`StoreSupport`]).
 //!
 //! Heartbeats go to nodes that share a group with this one, and to nodes whose heartbeats announce
 //! quiescent groups with a member here. The latter is needed by a node that was down when its first
@@ -111,7 +112,8 @@ impl StoreLiveness {
         let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
         let round = quiescent.begin_round();
         let digests: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
-        // A group that woke up meanwhile may be missing from the digests, so claim no time.
+        // A group that woke up meanwhile may be missing from the digests, so treat the time as
+        // unknown.
         let time_ms = if quiescent.is_undisturbed(round) { time_ms } else { 0 };
         if self.sent.len() == MAX_UNCONFIRMED {
             self.sent.pop_front();

@@ -213,7 +213,7 @@ impl TryFrom<metapb::Region> for Region {
         for peer in wire.peers {
             let peer = Peer::try_from(peer).map_err(|why| InvalidRegion::BadPeer(id, why))?;
             if peers.iter().any(|other: &Peer| other.store == peer.store || other.id == peer.id) {
-                return Err(InvalidRegion::BadPeer(id, "two peers on one store or with one id"));
+                return Err(InvalidRegion::BadPeer(id, "two peers have the same store or id"));
             }
             peers.push(peer);
         }

@@ -145,7 +145,7 @@ async fn check_mixed_message(stream: &mut BatchStream, context: &Context) {
     assert!(
         matches!(&batch_get, RawResponse::BatchGet(got)
             if keys_of(&got.pairs) == [key(5), key(3)] && got.pairs[0].value == value(5)),
-        "existing keys, in request order: {batch_get:?}"
+        "expected the existing keys in request order, got {batch_get:?}"
     );
     assert_eq!(batch_put, RawResponse::BatchPut(RawPutResponse::default()));
     assert_eq!(delete, RawResponse::Delete(RawDeleteResponse::default()));
@@ -207,7 +207,7 @@ async fn check_refusals(stream: &mut BatchStream, context: &Context) {
     };
     assert!(not_found(responses[1]), "{:?}", responses[1]);
     let RawResponse::Put(stale) = responses[2] else { panic!("{:?}", responses[2]) };
-    let error = stale.region_error.as_ref().expect("another epoch is refused");
+    let error = stale.region_error.as_ref().expect("a wrong epoch must cause a region error");
     assert!(error.epoch_not_match.is_some(), "{error:?}");
     let RawResponse::Put(empty) = responses[3] else { panic!("{:?}", responses[3]) };
     assert!(empty.region_error.is_none() && empty.error.contains("empty"), "{empty:?}");

@@ -35,7 +35,7 @@ pub enum FeedError {
     /// The feed has not advanced within the client's deadline. It keeps trying.
     #[error("the change feed is stalled: {reason}")]
     Stalled {
-        /// The last obstacle, such as a region without a leader or a long-lived lock.
+        /// The latest cause of the stall, such as a region without a leader or a long-lived lock.
         reason: String,
     },
     /// A request to the cluster failed.

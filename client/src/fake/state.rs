@@ -1,4 +1,5 @@
-//! The fake's state: pairs, a clock and recent changes.
+//! The state of `Fake`, the in-memory client for tests: key-value pairs, a clock and recent
+//! changes.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -147,7 +147,8 @@ impl LeaderClient {
                 PlacementFailure::Redirect(leader, last_error) => {
                     self.set_leader(&leader);
                     redirects += 1;
-                    // Back off after every third redirect, in case two members name each other.
+                    // Back off after every third redirect, in case two members redirect to each
+                    // other.
                     if redirects % 3 != 0 && Instant::now() < deadline {
                         continue;
                     }
@@ -198,7 +199,8 @@ impl LeaderClient {
     }
 
     /// Makes one call to the cached leader. Another cluster may have taken over its address, so an
-    /// error from a member of another cluster counts as a lost leader instead of a rejection.
+    /// error from a member of another cluster triggers leader discovery instead of failing the
+    /// call.
     async fn attempt<T, F, Fut>(
         &self,
         operation: &'static str,

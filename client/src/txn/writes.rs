@@ -142,7 +142,7 @@ mod tests {
                 "!" => assert!(writes.insert(key, value), "{step}"),
                 "?" => assert!(!writes.insert(key, value), "{step}"),
                 "&" => writes.lock(key),
-                other => panic!("no step {other}"),
+                other => panic!("unknown script action {other}"),
             }
         }
         writes
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(
             seen("b", "c"),
             vec![pair("c", "old"), pair("d", "old")],
-            "ignores writes outside the range"
+            "writes outside the range must be ignored"
         );
         assert_eq!(seen("z", ""), vec![pair("b", "old"), pair("c", "old"), pair("d", "old")]);
     }

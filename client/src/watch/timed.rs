@@ -24,8 +24,9 @@ use super::{
 };
 use crate::{Client, Error, IntoKeyRange, Result, Timestamp};
 
-/// A leader without a lease cannot confirm the end of its feed. After this many milliseconds
-/// without progress, a poll finds the end by subscribing again, which goes through the Raft log.
+/// A leader without a lease cannot confirm that its feed has the latest write. After this many
+/// milliseconds without progress, a poll finds the end by subscribing again, which goes through the
+/// Raft log.
 const CONFIRM_BY_LOG_MS: u64 = 10_000;
 /// The page size for a cursor with a backlog. A store reads about this much for each poll.
 const BACKLOG_PAGE_BYTES: usize = 2 << 20;
@@ -64,7 +65,8 @@ pub struct TimedWatcher {
 struct TimedPage {
     response: WatchResponse,
     times: Vec<ChangeTime>,
-    /// The time up to which the cursor's keys are complete after the whole response.
+    /// The time up to which all changes to the cursor's keys are delivered, including this
+    /// response.
     complete_until: Tso,
     /// Whether the response is known to reach the end of the feed.
     is_current: bool,
@@ -118,7 +120,7 @@ impl Client {
             .filter(|trailer| trailer.times.len() == response.changes.len())
             .ok_or_else(|| Error::Refused {
                 operation: "watch",
-                reason: "the store's response has no times: upgrade the store".to_owned(),
+                reason: "the store returned no change timestamps: upgrade the store".to_owned(),
             })?;
         let has_reached = |end: u64| response.next.iter().all(|next| next.revision >= end);
         let last_ms = times.last().map(|last| last.time_ms);

@@ -1,5 +1,6 @@
-//! Publishes the state of a group that is not fully healthy. A leader publishes its members'
-//! replication progress, and a follower the time since which its leader is unresponsive.
+//! Publishes the state of a group that is not fully healthy to other threads, in its `GroupView`. A
+//! leader publishes its members' replication progress, and a follower the time since which its
+//! leader is unresponsive.
 //!
 //! The state is updated once per tick. Quiescent groups do not tick, but their last published state
 //! stays valid. Nothing is published if no member lags.

@@ -6,17 +6,18 @@
 //! which a node receives another's liveness heartbeats.) The follower then neither votes nor
 //! campaigns, except in a leadership transfer, until one of these happens:
 //!
-//! * The epoch is withdrawn, or the process restarts and its initial vote promise ends.
+//! * The follower's node ends the epoch, or restarts and waits out the startup period in which it
+//!   grants no votes.
 //! * The follower accepts a leader of a later term, whose election proves that the old lease is
 //!   over.
-//! * The leader *releases* the follower, by a wake-up or a vote request that shows that the sender
+//! * The leader *releases* the follower, by a `WAKE` or a vote request that shows that the sender
 //!   no longer leads. The leader revokes its lease before it sends either.
 //!
 //! A higher term alone does not end a pledge. The leader holds a lease while it and the voters
 //! whose support epochs are still valid form a majority, whether or not the group is quiescent. The
 //! other conditions of `lease.rs` apply too. There is no such lease in a joint configuration: a
-//! leader elected under a neighbouring configuration needs a majority of the current voters, and
-//! the leader drops the lease when it applies a change, before it can propose the next.
+//! leader elected under the previous or next configuration needs a majority of the current voters,
+//! and the leader drops the lease when it applies a change, before it can propose the next.
 //!
 //! Liveness heartbeats reset a pledged follower's election timer, so the leader sends no Raft
 //! heartbeats on most ticks. An awake group still exchanges a Raft heartbeat within each election
@@ -41,7 +42,7 @@ use crate::time::Instant;
 
 /// A follower queries a silent leader by sending it a quiescence acknowledgement with this index,
 /// at which no log ends. That message is reused because, in every release, a receiver that is not
-/// the leader responds to it with a wake-up.
+/// the leader responds to it with `WAKE`.
 pub(super) const QUERY_INDEX: u64 = 0;
 /// A group renews its lease with its own messages once the lease from store support has less than
 /// `1 / MARGIN_DIVISOR` of its duration left. If liveness heartbeats arrive on time, at least half
@@ -60,7 +61,7 @@ pub(super) struct Pledge {
 #[derive(Debug, Default)]
 pub(super) struct Pledges {
     members: Vec<PledgedMember>,
-    /// Whether the current pledges have been published to readers, in the group's view.
+    /// Whether the current pledges have been published to readers, in the `GroupView`.
     is_published: bool,
 }
 
@@ -123,7 +124,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Counts the liveness heartbeats of the leader's node toward the election timer, and queries
+    /// Rewinds the election timer to the last liveness heartbeat of the leader's node, and queries
     /// a silent leader. Called before each tick of raft-rs. Returns true if the pledge is still
     /// valid.
     pub(super) fn tick_pledge(

@@ -46,7 +46,7 @@ impl DiskLatency for ConditionsService {
     }
 }
 
-/// Reports this member's conditions to the leader. Never returns.
+/// Reports this member's host problems to the leader. Never returns.
 pub(super) async fn report_loop(context: Arc<ServiceContext>, monitor: Arc<Monitor>) {
     monitor.report_loop(|report| send(&context, report, true)).await;
 }

@@ -119,7 +119,7 @@ impl Store {
         }
     }
 
-    /// Serves a request as the shell does, with placement's clock at `PRESENT_MS`.
+    /// Serves a request as the store's I/O layer does, with placement's clock at `PRESENT_MS`.
     fn serve(&mut self, cmd: RequestCmd) -> Result<(), RequestFailure> {
         let time = PlacementTime::default();
         time.on_request_sent(1, NOW);
@@ -143,7 +143,7 @@ impl Store {
                 read.check_time(Some(Tso(PRESENT))).map(|()| *read)?
             }
             FirstStep::Read(read) => read,
-            FirstStep::Wait(_, op) => panic!("not a first step: {op:?}"),
+            FirstStep::Wait(_, op) => panic!("unexpected first step: {op:?}"),
         };
         if let ReadStep::Execute(permit) = read.next(&self.reads, NOW) {
             read.execute(&self.reads, &permit, ReadMode::Blocking)?;
@@ -189,7 +189,7 @@ impl Store {
         found.locks.into_iter().map(|(_, lock)| lock).next()
     }
 
-    /// Asks for the status of a transaction as garbage collection does.
+    /// Resolves a transaction's lock with `CheckTxnStatus`, as garbage collection does.
     fn collect_lock(&mut self, start: Tso) {
         // Set `lock_ts` and `current_ts` of a `CheckTxnStatus`.
         let numbers = [(3, start.0), (5, u64::MAX)];
@@ -268,7 +268,7 @@ fn a_commit_after_a_jump_of_the_clock_is_accepted() {
     let unknown = store.finish(commit(&store), None);
     assert!(
         matches!(unknown, Err(RequestFailure::Region(_))),
-        "the error is retryable: {unknown:?}"
+        "expected a retryable region error, got {unknown:?}"
     );
     store.finish(commit(&store), Some(Tso(TOMORROW))).unwrap();
     assert_eq!(store.newest_commit(), Tso(TOMORROW));

@@ -177,7 +177,7 @@ fn a_transaction_that_lacks_a_lock_is_rolled_back_permanently() {
     let parts = [check_secondaries(&world, "k l")];
     assert_eq!(parts, [SecondaryLocks::RolledBack]);
 
-    assert!(world.prewrite_at(&late, 50).is_err(), "a prewrite after the rollback is rejected");
+    assert!(world.prewrite_at(&late, 50).is_err(), "a prewrite after the rollback must fail");
 }
 
 #[test]

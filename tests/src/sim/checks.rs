@@ -99,7 +99,7 @@ pub(crate) struct SnapshotContent {
 pub struct Transfers {
     /// Chunks that were staged.
     pub chunks: u64,
-    /// Transfers resumed after the chunks of an earlier attempt.
+    /// Transfers resumed from where an earlier attempt stopped.
     pub resumed: u64,
     /// Transfers resumed across a restart of the receiver.
     pub restored: u64,
@@ -147,7 +147,7 @@ impl Checks {
         for entry in &task.entries {
             let (group, index) = (task.group, entry.index);
             if before.is_some_and(|before: u64| before + 1 != index.0) {
-                self.fail(|| format!("{node} was handed entries of {group} with a gap at {index}"));
+                self.fail(|| format!("{node} skipped entries of {group} before applying {index}"));
             }
             before = Some(index.0);
             self.applied += 1;
@@ -171,7 +171,10 @@ impl Checks {
         let reader_applied = self.applied_index.get(&(group, node)).copied().unwrap_or_default();
         if reader_applied < ahead {
             self.fail(|| {
-                format!("{node} reads {group} at {reader_applied}, and {other} has applied {ahead}")
+                format!(
+                    "{node} served a lease read of {group} at applied index {reader_applied}, but \
+                     {other} has applied {ahead}"
+                )
             });
         }
     }
@@ -204,14 +207,14 @@ impl Checks {
             let Some(region) = state.region() else { continue };
             let start = &region.range.start;
             if end.as_ref().is_none_or(|end| start < end) {
-                self.fail(|| format!("{node} has two regions at {start:?}"));
+                self.fail(|| format!("{node} has overlapping regions at key {start:?}"));
             }
             end = (!region.range.end.is_empty()).then(|| region.range.end.clone());
             let final_version = self.merged_away.get(&region.id).copied();
             if final_version.is_some_and(|version| region.epoch.version >= version)
                 && matches!(&*state, ReplicaState::Serving(_))
             {
-                self.fail(|| format!("{} was merged, and serves on {node}", region.id));
+                self.fail(|| format!("{} was merged away but still serves on {node}", region.id));
             }
             match &*state {
                 ReplicaState::Merging(region, merging) => {
@@ -232,7 +235,7 @@ impl Checks {
             let epoch = region.epoch;
             let last = seen.insert(region.id, epoch).unwrap_or_default();
             if epoch.is_stale_against(last) {
-                self.fail(|| format!("{} regressed to {epoch:?} on {node}", region.id));
+                self.fail(|| format!("{}'s epoch regressed to {epoch:?} on {node}", region.id));
             }
             self.region(node, region);
         }
@@ -285,7 +288,7 @@ impl Checks {
             self.newest_regions.get(&group).filter(|region| region.peer(peer).is_some())
         {
             let epoch = region.epoch;
-            self.fail(|| format!("{node} destroyed {peer}, a replica of {group} at {epoch:?}"));
+            self.fail(|| format!("{node} destroyed {peer}, still a peer of {group} at {epoch:?}"));
         }
         self.destroyed.insert((group, peer));
         self.record_tombstone(node, group, peer);
@@ -300,7 +303,7 @@ impl Checks {
             Some(known) => {
                 let known = known.clone();
                 self.fail(|| {
-                    format!("{node} has {id} at {epoch:?} as {observed:?}, not {known:?}")
+                    format!("{id} at {epoch:?} differs on {node}: {observed:?}, not {known:?}")
                 });
             }
             None => {
@@ -339,7 +342,7 @@ impl Checks {
         for peer in &region.peers {
             let removed = self.removed.get(&(id, peer.id));
             if removed.is_some_and(|removed| *removed <= epoch.conf_ver) {
-                self.fail(|| format!("{} of {id} is used again at {epoch:?}", peer.id));
+                self.fail(|| format!("removed peer {} of {id} reappeared at {epoch:?}", peer.id));
             }
         }
     }

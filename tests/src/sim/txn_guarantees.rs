@@ -60,7 +60,7 @@ impl TxnGuarantees {
             (Expected::Refusal(start), ResponseCmd::Prewrite(response))
                 if response.errors.is_empty() =>
             {
-                return Err(format!("{start} is prewritten after its rollback"));
+                return Err(format!("transaction {start} was prewritten after its rollback"));
             }
             (Expected::Rollback(start, keys), ResponseCmd::BatchRollback(response))
                 if response.error.is_none() =>

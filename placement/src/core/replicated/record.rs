@@ -276,7 +276,7 @@ pub(crate) fn delete_ended(batch: &mut WriteBatch, number: u64) {
     batch.delete(Cf::Data, ended_key(number));
 }
 
-/// Removes the record that holds a group's member lifecycles.
+/// Removes the record that tracks a group's membership changes.
 pub(crate) fn delete_lifecycle(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(Cf::Data, lifecycle_key(region));
 }

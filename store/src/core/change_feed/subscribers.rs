@@ -1,4 +1,5 @@
-//! Passes a region's applied writes to the indexes of the feeds that read it.
+//! Passes a region's applied writes to the change feeds that read it. Each feed keeps an in-memory
+//! index of its unread commits and locks.
 
 use std::sync::{Arc, Weak};
 

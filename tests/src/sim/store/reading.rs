@@ -23,7 +23,8 @@ pub(crate) struct PendingRead {
     pub(super) has_read_index: bool,
     /// Whether the read has had to wait before. Only the first wait checks for a stalled disk.
     pub(super) has_waited: bool,
-    /// Whether the read has sent a read barrier to the leader, which only a follower does.
+    /// Whether the read has sent a read barrier to the leader, which only a follower does. The
+    /// barrier makes the leader record the read's timestamp and wait for commits in flight.
     pub(super) is_on_follower: bool,
     /// For a stale read: it must see all writes acknowledged before this virtual time.
     fresh_as_of: Option<u64>,
@@ -86,7 +87,7 @@ impl PendingRead {
                     pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(),
                 )
             }
-            request::RequestOutput::Wire(response) => panic!("a raw read returns {response:?}"),
+            request::RequestOutput::Wire(response) => panic!("unexpected raw output: {response:?}"),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Store removal, loss and addition, and the faults aimed at them.
 //!
 //! Active only if placement's schedulers run and its timeouts are short
-//! ([`SimSettings::cluster_settings`]). After healing, every removal must complete, and a removed
-//! store must be rejected if it restarts.
+//! ([`SimSettings::cluster_settings`]). Once fault injection ends, every removal must complete, and
+//! a removed store must be rejected if it restarts.
 //!
 //! [`SimSettings::cluster_settings`]: crate::sim::settings::SimSettings::cluster_settings
 
@@ -184,7 +184,8 @@ impl World {
         let listed: Vec<RegionId> = listed.map(|info| info.region.id).collect();
         let decision = listed.first().map(|region| self.last_decision(*region)).unwrap_or_default();
         format!(
-            "{store} has not left: it has {hosted:?}, placement lists {listed:?} there{decision}"
+            "removal of {store} is incomplete: it hosts regions {hosted:?}, and placement lists \
+             {listed:?} on it{decision}"
         )
     }
 
@@ -213,7 +214,7 @@ impl World {
         let (id, peers) = (region.id, &region.peers);
         (voters != wanted).then(|| {
             let decision = self.last_decision(id);
-            format!("{id} has {peers:?}, with {wanted} voters wanted{decision}")
+            format!("{id} has peers {peers:?}; expected {wanted} voters{decision}")
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The state of a Raft group as reported by its leader: the input of the lifecycle.
+//! The state of a Raft group as reported by its leader, from which membership changes are planned.
 
 use quorate_consensus::view::unapplied;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};

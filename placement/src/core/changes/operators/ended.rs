@@ -16,7 +16,7 @@ const MAX_KEYS: usize = 16;
 /// The outcome of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorOutcome {
-    /// A report showed that it completed.
+    /// A store's report showed that the operator completed.
     Done,
     /// Another change to the region superseded it.
     Superseded,
@@ -114,7 +114,8 @@ impl EndedOperator {
         Self { operator, outcome: end, at_ms }
     }
 
-    /// Returns the end of its region's backoff, in placement time; `None` if it did not fail.
+    /// Returns the end of the region's scheduling backoff, in placement time; `None` if the
+    /// operator did not fail or was a split by load.
     pub(super) fn backoff_until_ms(&self) -> Option<u64> {
         // A split by load has its own backoff, and must not delay repairs or moves of its region.
         let is_by_load = matches!(self.operator.goal, OperatorGoal::SplitByLoad { .. });

@@ -26,7 +26,8 @@ use crate::core::replicated::state::ClusterState;
 const MAX_SCANNED: usize = 16_384;
 /// Maximum number of ranges in one batch scan.
 const MAX_RANGES: usize = 1_024;
-/// How long the lookup of one region waits for a hole in the region tree to be filled.
+/// How long the lookup of one region waits for a hole (a key range with no known region) in the
+/// region tree to be filled.
 ///
 /// Every split leaves a hole until the leaders of both halves have reported. TiKV's Rust client
 /// tries a lookup ten times without a pause and then fails the user's request, so the pause has to
@@ -168,7 +169,7 @@ impl Lookup<Previous> {
     pub fn find_previous(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
         let before = |info: &&Arc<RegionStatus>| tree.left_neighbour(&info.region.range.start);
         let nearest = tree.left_neighbour(&self.request.0.region_key);
-        // Skip regions that can hold none of the caller's keys.
+        // Skip regions that can hold no key in the caller's key encoding.
         std::iter::successors(nearest, before).find_map(|info| self.visible(info))
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! Every leader on such a store moves to another store that has an up-to-date voter of its region.
 //! The goal is to finish quickly and to spread the leaders evenly, so each goes to the eligible
-//! store with the lowest expected leader count. Every move lowers the number of leaders on evicted
-//! stores, and no scheduler moves a leader onto one, so scheduling converges. The one exception is
-//! a leader that must leave a leaving or stopping store and has only slow stores to go to.
+//! store with the fewest leaders, counting pending transfers. Every move lowers the number of
+//! leaders on leaving, stopping or slow stores, and no scheduler moves a leader onto one, so
+//! scheduling converges. The one exception is a leader that must leave a leaving or stopping store
+//! and has only slow stores to go to.
 
 use quorate_proto::StoreId;
 use quorate_proto::text::plural;
