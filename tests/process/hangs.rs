@@ -35,7 +35,7 @@ async fn clients_fail_over_from_a_hung_store() {
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     let mut tikv = CachingClient::new(cluster.placement_addresses());
     let led = led_by(&cluster, cluster.store_ids()[0]).await;
-    let key = [*led.first().expect("every store leads something")];
+    let key = [*led.first().expect("the first store should lead a region")];
     tikv.put(&key, b"before", RECOVERY_TIMEOUT).await;
 
     cluster.stores[0].pause();
@@ -58,7 +58,8 @@ async fn clients_fail_over_from_a_hung_store() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_continue_while_every_disk_stalls() {
-    // Longer than a lease and an election timeout together, and well below the hang timeout.
+    // Longer than a lease and an election timeout together, and well below the timeout after which
+    // a disk counts as stalled.
     const STALL: Duration = Duration::from_millis(1_500);
     let mut cluster = Cluster::start(ClusterShape { placements: 1, ..Default::default() }).await;
     let home = cluster.home().to_owned();
@@ -94,7 +95,7 @@ async fn reads_continue_while_every_disk_stalls() {
 async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, load: &TestLoad) {
     let (id, all) = (cluster.store_ids()[1], all_prefixes());
     let key = eventually("the store leads a region", TIMEOUT, || async {
-        led_by(cluster, id).await.first().map(|letter| [*letter]).ok_or("nothing".to_owned())
+        led_by(cluster, id).await.first().map(|letter| [*letter]).ok_or("no region".to_owned())
     })
     .await;
     let route = cluster.client().await.locate(key.to_vec()).await.unwrap();
@@ -138,7 +139,7 @@ async fn clients_and_stores_fail_over_from_a_hung_placement_member() {
     let after =
         retried("another member issues timestamps", RECOVERY_TIMEOUT, || placement.timestamp())
             .await;
-    assert!(after > before, "{after:?} after {before:?}");
+    assert!(after > before, "{after:?} is not after {before:?}");
     // A split needs ids from placement, so this checks that stores report to the new leader.
     cluster.split(&placement, vec!["m".into()]).await;
     let put = cluster.quorate(&["kv", "put", "n", "written by a new client"]);
@@ -175,7 +176,7 @@ async fn clients_and_stores_fail_over_from_a_placement_leader_with_a_stalled_dis
     })
     .await;
     let after = eventually("transactions commit again", RECOVERY_TIMEOUT, commit).await;
-    assert!(after > before, "{after:?} after {before:?}");
+    assert!(after > before, "{after:?} is not after {before:?}");
     cluster.split(&placement, vec!["m".into()]).await;
     cluster.quorate(&["kv", "put", "n", "written by a new client"]).with_code(0);
     await_condition(&cluster, &cluster.placements[member], "disk-stalled").await;

@@ -111,7 +111,8 @@ impl Cursors {
         }
         let (start, _, next) = self.current_page.take()?;
         let before = self.all.remove(&start)?;
-        // Report the gap only after recording has resumed, so that a re-read misses nothing more.
+        // Emit `Missed` only after the cursor has subscribed, so that a caller that then re-reads
+        // the range misses no later change.
         let resubscribed = next.first().filter(|_| before.revision == 0);
         let range =
             resubscribed.map(|cursor| KeyRange::new(cursor.start.clone(), cursor.end.clone()));

@@ -55,7 +55,7 @@ fn assignment(text: &str) -> Result<(String, String), String> {
         Some((name, value)) if !name.trim().is_empty() => {
             Ok((name.trim().to_owned(), value.trim().to_owned()))
         }
-        Some(_) | None => Err("a setting is written as NAME=VALUE, such as replicas=5".to_owned()),
+        Some(_) | None => Err("expected NAME=VALUE, such as replicas=5".to_owned()),
     }
 }
 

@@ -90,7 +90,7 @@ pub enum Side {
 impl std::fmt::Display for Side {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Side::Current => "present",
+            Side::Current => "current",
             Side::Next => "next",
         })
     }
@@ -135,7 +135,8 @@ pub enum MembersRefusal {
     /// changes).
     #[error("the leader has not applied an entry of its term yet: try again")]
     NoEntryInTerm,
-    /// A leadership transfer is in progress, or the leader is quarantined.
+    /// A leadership transfer is in progress, or the leader is quarantined (its data must be
+    /// replaced by a snapshot).
     #[error("leadership is being transferred: retry on the new leader")]
     TransferringLeader,
     /// A configuration has no live quorum, so the change or later entries could not commit.

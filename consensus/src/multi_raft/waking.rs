@@ -1,6 +1,7 @@
 //! Wakes quiescent groups when their leader's node goes down, or when a member's node comes back.
 //! Also handles a *digest mismatch*: two nodes' hashes of the quiescent groups that they share
-//! differ (see [`crate::quiescence`]).
+//! differ (see [`crate::quiescence`]). Each follower then repeats its *quiescence acknowledgement*,
+//! which tells its leader that it is quiescent, and wakes if that is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

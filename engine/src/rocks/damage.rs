@@ -1,7 +1,7 @@
 //! Verifies SST files on which an error was reported (*suspects*), and finds their damaged ranges.
 //!
-//! The results are kept in memory only. The damage stays on disk until `excise` removes it, so
-//! after a restart reads still fail on it and report it again. See `docs/adr/0054`.
+//! The results are kept in memory only. The damage stays on disk until the `excise` module removes
+//! it, so after a restart reads still fail on it and report it again. See `docs/adr/0054`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,7 +23,8 @@ use super::{RocksShared, blob_damage};
 use crate::{Cf, Damage, EngineError, LogDamageHandler, RocksEngine};
 
 /// Number of times that RocksDB may fail on a file that passes verification before the engine is
-/// poisoned. The process must then restart, because only that makes RocksDB reopen the file.
+/// poisoned (fails all further writes). The process must then restart, because only that makes
+/// RocksDB reopen the file.
 const MAX_UNEXPLAINED: u32 = 5;
 /// RocksDB's write stall limits: the option name, its default, and a value that disables it.
 const STALL_LIMITS: [(&str, &str, &str); 4] = [
@@ -35,8 +36,8 @@ const STALL_LIMITS: [(&str, &str, &str); 4] = [
 /// Below this many files in level 0, the default limits do not slow writers down.
 const L0_SLOWDOWN_FILES: u64 = 20;
 
-/// Maximum number of requests to the owner of the Raft log to replace the keys of a damaged block.
-/// They are [`LOG_REPAIR_PAUSE`] apart.
+/// Maximum number of calls that ask the `LogDamageHandler` to delete or rewrite the keys of a
+/// damaged Raft log block. They are [`LOG_REPAIR_PAUSE`] apart.
 const LOG_REPAIR_ATTEMPTS: u32 = 50;
 const LOG_REPAIR_PAUSE: Duration = Duration::from_millis(100);
 
@@ -48,7 +49,7 @@ const MAX_REPAIRED: usize = 16;
 pub(super) struct DamageTracker {
     pub(super) suspects: Arc<SuspectQueue>,
     pub(super) scrub: Mutex<ScrubCursor>,
-    /// Held while files are examined or excised.
+    /// Held while files are verified or their damaged parts are removed.
     pub(super) findings: Mutex<DamageFindings>,
     pub(super) excised: ExcisedRanges,
     pub(super) lost: LostRanges,
@@ -63,7 +64,7 @@ pub(super) struct DamageTracker {
 /// The results of verifying suspect files.
 #[derive(Default)]
 pub(super) struct DamageFindings {
-    /// The damaged files of [`Cf::REGIONAL`], by file number.
+    /// The damaged files with region data ([`Cf::REGIONAL`]), by file number.
     pub(super) files: BTreeMap<u64, DamagedFile>,
     /// Consecutive verifications that found no damage, by file number (`None` if the error named
     /// no file).
@@ -175,7 +176,7 @@ pub(super) fn live_files(shared: &RocksShared) -> Result<BTreeMap<u64, LiveSst>,
     Ok(files.into_iter().filter_map(convert).collect())
 }
 
-/// Converts the error of a read, and reports the file if it is damaged.
+/// Converts the error of a read, and queues the file as a suspect if the error indicates damage.
 pub(super) fn read_failed(shared: &RocksShared, cf: Cf, error: &rocksdb::Error) -> EngineError {
     if !suspects::is_file_damage(error.as_ref()) {
         return EngineError::from_rocks("reading", error);
@@ -328,8 +329,8 @@ fn record(
     Ok(())
 }
 
-/// Asks the owner of the Raft log to replace the keys in damaged blocks, then drops the blocks.
-/// Returns true if they were dropped.
+/// Asks the `LogDamageHandler` to delete or rewrite the keys in damaged Raft log blocks, then drops
+/// the blocks. Returns true if they were dropped.
 fn drop_log_blocks(
     engine: &RocksEngine,
     file: &LiveSst,

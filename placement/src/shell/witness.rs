@@ -1,5 +1,6 @@
-//! The `Witness` gRPC service: every member records the stores' starts and fsyncs, and refuses an
-//! older copy of a store's data directory. The records are local, so the service needs no leader.
+//! The `Witness` gRPC service: every placement member records each store's process starts and
+//! latest fsync sequence number, and so can reject a store that runs on an older copy of its
+//! data directory. The records are local, so the service needs no leader.
 
 use std::sync::Arc;
 

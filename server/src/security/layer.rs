@@ -1,4 +1,5 @@
-//! The authorization layer for all gRPC services and pages. It runs before a request is decoded.
+//! The authorization layer for all gRPC services and HTTP status pages. It runs before a request is
+//! decoded.
 
 use std::future::{Ready, ready};
 use std::task::{Context, Poll};

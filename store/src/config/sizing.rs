@@ -57,7 +57,7 @@ impl StoreConfig {
 
         // Memtables that wait for a flush take up to twice `memtable_mib` on top of the active
         // ones. A write is in memory three times: as a request, as a log entry and in a write
-        // batch. Each worker has two queues.
+        // batch. Each Raft worker has two queues.
         let workers = (machine.cores / 4).max(1);
         let reserved = BASE_MIB
             + memtables * 3

@@ -1,7 +1,7 @@
 //! Periodically samples disk and engine usage on a blocking thread.
 //!
-//! Both queries access files. Reports are built on the network thread, which must not block, so
-//! they use the latest sample.
+//! Both queries access files. Heartbeats to placement are built on the network thread, which must
+//! not block, so they use the latest sample.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -30,7 +30,7 @@ struct Store {
     /// Number of log entries that the tasks have proposed.
     entries: usize,
     tasks: usize,
-    /// Old locks whose transactions the agent wants resolved.
+    /// Old locks whose transactions the store's background `Agent` has asked to resolve.
     old_locks: Vec<LockInfo>,
 }
 
@@ -92,7 +92,7 @@ impl Store {
         }
     }
 
-    /// Returns the resolved safe point that a region reports.
+    /// Returns the safe point below which a region reports that all locks are resolved.
     fn reported_safe_point(&mut self, region: u64) -> u64 {
         let effects = self.script.advance_ms(1_000);
         let all_reports = reports(&effects).into_iter().flat_map(|report| &report.regions);
@@ -143,17 +143,17 @@ fn old_versions_are_collected_once_every_region_has_resolved_its_locks() {
     assert_eq!(
         store.old_locks.pop().map(|lock| lock.lock_version),
         Some(12),
-        "the old lock is found"
+        "the old lock was not found"
     );
     assert_eq!(
         (store.reported_safe_point(1), store.versions()),
         (0, 3),
-        "an old lock blocks the report"
+        "an old lock must hold back the reported safe point"
     );
     assert_eq!(
         store.script.world.local(1).safe_point(),
         Tso(28),
-        "the safe point is raised anyway"
+        "the region's own safe point must advance despite the lock"
     );
 
     // Roll the old transaction back.
@@ -165,7 +165,7 @@ fn old_versions_are_collected_once_every_region_has_resolved_its_locks() {
     store.deliver_safe_points(28, 0);
     assert_eq!((store.old_locks.len(), store.reported_safe_point(1), store.versions()), (0, 28, 3));
     store.deliver_safe_points(28, 28);
-    assert_eq!(store.versions(), 2, "the versions at 25 and 35 are still readable");
+    assert_eq!(store.versions(), 2, "the versions at 25 and 35 must remain");
     let rollbacks = dump(&store.script.world.engine, Cf::Rollback).len();
     assert_eq!(rollbacks, 0);
 }
@@ -181,7 +181,7 @@ fn apparently_empty_region_advances_its_safe_point_through_the_log() {
     );
     let entries = store.entries;
     store.deliver_safe_points(28, 28);
-    assert_eq!(store.entries, entries, "a repeated safe point proposes no entry");
+    assert_eq!(store.entries, entries, "a repeated safe point must propose no entry");
 }
 
 #[test]
@@ -190,9 +190,9 @@ fn unchanged_data_is_not_scanned_again() {
     let at = |seconds: u64| Tso::of_ms(4_000_000_000_000 + 1_000 * seconds).0;
     store.write("a", 10, Some(15));
     store.deliver_safe_points(at(1), at(1));
-    assert_eq!(std::mem::take(&mut store.tasks), 4, "two regions resolve locks and collect");
+    assert_eq!(std::mem::take(&mut store.tasks), 4, "expected a lock scan and GC per region");
     store.deliver_safe_points(at(2), at(2));
-    assert_eq!(store.tasks, 2, "both tasks only resolve locks");
+    assert_eq!(store.tasks, 2, "expected only a lock scan per region");
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn the_next_lock_scan_starts_at_once_after_a_full_batch_unless_no_lock_was_resol
 
     store.deliver_safe_points(28, 0);
     store.deliver_safe_points(28, 0);
-    assert_eq!(store.old_locks.len(), LOCK_BATCH, "a batch in flight is not started twice");
+    assert_eq!(store.old_locks.len(), LOCK_BATCH, "a batch in flight must not start twice");
     assert_eq!(finish(&mut store, false), LOCK_BATCH);
     assert_eq!(finish(&mut store, false), 0, "without progress, the next scan is delayed");
     store.deliver_safe_points(28, 0);

@@ -116,9 +116,9 @@ fn split_in_half_is_balanced_and_needs_two_keys() {
 fn a_grown_region_is_size_checked_by_its_leader() {
     let mut world = filled(200);
     let local = world.local(1);
-    assert!(!needs_check(&local, &SMALL), "another replica leads");
+    assert!(!needs_check(&local, &SMALL), "only the leader checks the size");
     world.lead(1);
-    assert!(needs_check(&local, &SMALL), "never measured");
+    assert!(needs_check(&local, &SMALL), "an unmeasured region needs a check");
     let plan = check(&world.engine, &local, &SMALL).unwrap().unwrap();
     assert!(needs_check(&local, &SMALL), "the check stays due until the region is split");
     let mut first = child(2, "");
@@ -132,7 +132,7 @@ fn a_grown_region_is_size_checked_by_its_leader() {
             next.key = plan.split_keys[0].clone();
             world.split(id, vec![next]);
         }
-        assert!(!needs_check(&local, &SMALL), "measured and within bounds");
+        assert!(!needs_check(&local, &SMALL), "a region within the limits needs no check");
         assert!(local.stats().is_measured());
     }
     // A small write does not trigger a check. A check is due once the writes add up to an eighth of
@@ -190,7 +190,7 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     let options = SplitOptions::default();
     let assert_empty_sentinel = |world: &World| {
         assert!(check(&world.engine, &world.local(1), &options).unwrap().is_none());
-        assert!(!needs_check(&world.local(1), &options), "empty");
+        assert!(!needs_check(&world.local(1), &options), "an empty last region needs no check");
         assert!(world.region(1).is_sentinel());
     };
     assert_empty_sentinel(&world);

@@ -144,7 +144,7 @@ impl TestProcess {
         assert!(self.child.is_none(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.unwrap_or_else(|error| panic!("{}: {error}", self.log.display()));
-        let errors = log.try_clone().expect("a file can be opened twice");
+        let errors = log.try_clone().expect("cannot duplicate the log file handle");
         let mut command = program::isolated(std::process::Command::new(&self.program), &self.home);
         command.envs(self.environment.iter().cloned());
         command.args(&self.arguments).stdin(Stdio::null()).stdout(log).stderr(errors);

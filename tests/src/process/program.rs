@@ -22,13 +22,13 @@ pub fn program() -> PathBuf {
         assert!(path.is_file(), "QUORATE_PROGRAM names {}, which is not a file", path.display());
         return path;
     }
-    let test_binary = std::env::current_exe().expect("the path of the test binary");
+    let test_binary = std::env::current_exe().expect("cannot locate the test binary");
     // target/debug/deps/process-0123 → target/release/quorate
     let path = test_binary.ancestors().nth(3).map(|target| target.join("release/quorate"));
     path.filter(|path| path.is_file()).unwrap_or_else(|| {
         panic!(
             "the program is not built: run `cargo build --release -p quorate-cli` first, \
-             or name it with QUORATE_PROGRAM (looked beside {})",
+             or set QUORATE_PROGRAM to its path (searched the target directory of {})",
             test_binary.display()
         )
     })
@@ -140,7 +140,7 @@ pub fn finish_within(
     let stdout = drain(child.stdout.take().expect("stdout is piped"));
     let stderr = drain(child.stderr.take().expect("stderr is piped"));
     let code = wait(&mut child, &command_line, timeout);
-    let text = |reader: JoinHandle<String>| reader.join().expect("the pipe reader does not panic");
+    let text = |reader: JoinHandle<String>| reader.join().expect("the pipe reader panicked");
     CommandOutput { command_line, code, stdout: text(stdout), stderr: text(stderr) }
 }
 
@@ -148,7 +148,7 @@ pub fn finish_within(
 fn wait(child: &mut Child, command_line: &str, timeout: Duration) -> i32 {
     let deadline = Instant::now() + timeout;
     loop {
-        if let Some(status) = child.try_wait().expect("a child can be waited for") {
+        if let Some(status) = child.try_wait().expect("cannot poll the child process") {
             return status.code().unwrap_or(-1);
         }
         if Instant::now() >= deadline {

@@ -1,4 +1,4 @@
-//! Small histories that each show one rule, and the recorder.
+//! Tests the linearizability checker on small histories, one rule each, and the history recorder.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -113,7 +113,7 @@ fn each_of_more_than_64_unknown_writes_takes_effect_only_once() {
         history.push(read(again, 4_000, 4_001));
         assert!(
             check(&Register, &history).is_illegal(),
-            "overwritten value {again} was read again"
+            "the checker accepted a read of overwritten value {again}"
         );
     }
 }
@@ -199,7 +199,7 @@ fn a_batch_and_a_scan_are_checked_key_by_key() {
     };
 
     assert_eq!(judge(&["a", "b"], 30), KvVerdict::Linearizable);
-    assert_eq!(judge(&["b"], 15), KvVerdict::Linearizable, "half a batch, while it runs");
+    assert_eq!(judge(&["b"], 15), KvVerdict::Linearizable, "a running batch may be half visible");
     for (returned, wrong) in
         [(vec!["b"], "a"), (vec!["a", "b", "c"], "c"), (vec!["a", "b", "z"], "z")]
     {
@@ -264,10 +264,10 @@ fn threads_on_a_locked_register_are_linearizable() {
                 for i in 0..250 {
                     let value = client * 1_000 + i;
                     let write = recorder.invoke(client as u64, RegisterInput::Write(value));
-                    *register.lock().expect("no panic") = Some(value);
+                    *register.lock().expect("the mutex is poisoned") = Some(value);
                     write.ok(RegisterOutput::Written);
                     let read = recorder.invoke(client as u64, RegisterInput::Read);
-                    let value = *register.lock().expect("no panic");
+                    let value = *register.lock().expect("the mutex is poisoned");
                     read.ok(RegisterOutput::Value(value));
                 }
             });

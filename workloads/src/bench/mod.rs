@@ -87,7 +87,7 @@ pub struct BenchArgs {
     /// was due
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     rate: Option<u32>,
-    /// Write without operation ids, as TiKV's clients do
+    /// Write without the operation ids that deduplicate retries, as TiKV's clients do
     #[arg(long)]
     no_operation_ids: bool,
     /// Number of watchers, which use a separate set of connections. With transactions, each is a
@@ -167,7 +167,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     let distribution = args.distribution.unwrap_or(default_distribution);
     let to_duration = |seconds: f64, flag: &str| {
         if seconds > MAX_SECONDS {
-            return Err(CliFailure::error(format!("--{flag} is at most {MAX_SECONDS}, a year")));
+            return Err(CliFailure::error(format!("--{flag} exceeds {MAX_SECONDS} (one year)")));
         }
         Duration::try_from_secs_f64(seconds)
             .map_err(|error| CliFailure::error(format!("--{flag} {seconds}: {error}")))
@@ -235,7 +235,7 @@ fn check(args: &BenchArgs) -> Result<(), String> {
         return Err("--watchers needs --target quorate or --target transactions".to_owned());
     }
     if args.watchers > Some(keys) {
-        return Err(format!("each watcher needs a key of its own: raise --keys {keys}"));
+        return Err(format!("each watcher needs a key of its own: raise --keys (now {keys})"));
     }
     // A cached pair has about 100 bytes of overhead.
     let max_keys = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
@@ -305,7 +305,7 @@ fn check_result(report: &BenchReport) -> CliResult {
     }
     match &measured.first_error {
         None if measured.unsent > 0 => Err(CliFailure::error(format!(
-            "{} operations were due and never sent, so the latencies are too low: \
+            "{} operations were due and never sent, so the reported latencies are understated: \
              lower --rate, or raise --clients",
             measured.unsent
         ))),

@@ -39,7 +39,7 @@ struct OpenCheck {
     snapshot: Option<oneshot::Sender<SnapshotSource>>,
 }
 
-/// Closes a check when dropped, which also cancels its computation.
+/// Unregisters a check when dropped, which also cancels its computation.
 pub(super) struct CheckGuard(Arc<LocalChecks>, CheckId);
 
 impl Drop for CheckGuard {
@@ -106,7 +106,7 @@ impl LocalChecks {
     }
 }
 
-/// A state machine that takes a snapshot at the marker of each open check.
+/// A state machine that takes a snapshot at the marker of each running check.
 pub struct CheckedMachine<M> {
     machine: M,
     checks: Arc<LocalChecks>,

@@ -30,7 +30,7 @@ pub const STEP_PAUSE: Duration = Duration::from_millis(1);
 pub struct ClusterHealth {
     /// The counts for the status page.
     pub counts: StatusCounts,
-    /// The stores that are silent, have lost their data, or have unhealthy voters.
+    /// The stores that have stopped reporting, have lost their data, or have unhealthy voters.
     pub store_conditions: Vec<Condition>,
     /// The stores without which some region has no majority of caught-up voters.
     pub needed_stores: Vec<NeededStore>,
@@ -96,7 +96,8 @@ impl Leader {
         now: Instant,
     ) -> ClusterHealth {
         let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        // If some keys have no known region, their replicas are unknown: report no tolerance.
+        // If some keys have no known region, their replicas are unknown: report that no failure is
+        // tolerated.
         let spare_voters = scan.spare_voters.filter(|_| self.holes.condition().is_none());
         let contacts = stores.live.iter().filter_map(|store| self.stores.last(*store));
         ClusterHealth {

@@ -59,7 +59,7 @@ impl GrantedTimestamp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TimestampError {
     /// The ceiling has been reached. Raise it (see [`TimestampOracle::next_ceiling`]) and retry.
-    #[error("the timestamp ceiling is being raised; try again")]
+    #[error("reserved timestamps are used up until a higher limit is replicated; try again")]
     Ceiling,
     /// The requested count is out of range.
     #[error("the timestamp count must be 1 to {max}, not {0}", max = LOGICAL_PER_MS - 1)]
@@ -121,7 +121,7 @@ impl TimestampOracle {
             "a timestamp would be issued twice"
         );
         self.logical += count;
-        assert!(self.logical <= LOGICAL_PER_MS, "timestamps run into the next millisecond");
+        assert!(self.logical <= LOGICAL_PER_MS, "the logical counter overflowed");
         Ok(GrantedTimestamp { physical_ms: self.physical_ms, logical: self.logical - 1 })
     }
 
@@ -159,7 +159,7 @@ impl TimestampOracle {
             self.logical = 0;
         }
         // The next leader starts at the ceiling, so this one must not pass it.
-        assert!(self.physical_ms <= self.ceiling_ms, "the clock has passed its ceiling");
+        assert!(self.physical_ms <= self.ceiling_ms, "the physical time exceeds the ceiling");
         if now == at.wall_ms {
             self.anchor = (self.physical_ms, at.now);
         }

@@ -1,4 +1,4 @@
-//! Tests that schedulers, checkers and lifecycles together balance a cluster and then stop.
+//! Tests that schedulers, checkers and membership changes together balance a cluster and then stop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use quorate_proto::{RegionId, StoreId, Term};
 use super::Cluster;
 use super::stores::{remove, state};
 
-/// Returns each store's replica and leader counts, excluding the sentinel region.
+/// Returns each store's replica and leader counts, excluding the sentinel (the empty last region).
 fn counts(cluster: &Cluster) -> BTreeMap<u64, (usize, usize)> {
     let stores = cluster.machine.state.stores().values();
     let active_stores = stores.filter(|store| store.persisted_state == PersistedStoreState::Active);
@@ -69,7 +69,7 @@ fn a_fourth_store_gets_its_share_of_two_hundred_regions() {
     let transfers = cluster.executed.iter().filter(|step| step.contains("leader")).count();
     assert!(transfers <= 120, "{transfers} transfers, but the optimum is 50");
     let (last, _) = cluster.regions.last_key_value().unwrap();
-    assert_eq!(cluster.voters(*last), [1, 2, 3], "the sentinel region does not move");
+    assert_eq!(cluster.voters(*last), [1, 2, 3], "the sentinel region must not move");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn leaders(cluster: &Cluster) -> Vec<usize> {
     leaders
 }
 
-/// Advances time without any reports, and returns the stores that have orders waiting.
+/// Advances time without any reports, and returns the stores that have scheduling commands waiting.
 fn stores_with_orders(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
     cluster.now = cluster.now + Duration::from_millis(millis);
     cluster.leader.tick(&cluster.machine.state, cluster.now).into_iter().collect()
@@ -139,9 +139,9 @@ fn a_hundred_leaders_on_one_store_are_balanced_quickly_and_then_stop_moving() {
     let mut cluster = led_by(&[1; 100]);
     cluster.run_seconds(5);
     assert_eq!(leaders(&cluster), [33, 33, 34]);
-    assert_eq!(cluster.executed.len(), 66, "no region moved twice");
+    assert_eq!(cluster.executed.len(), 66, "no leader may move twice");
     let (_, sentinel) = cluster.regions.last_key_value().unwrap();
-    assert_eq!(sentinel.leader, StoreId(1), "the sentinel region keeps its leader");
+    assert_eq!(sentinel.leader, StoreId(1), "the sentinel region must keep its leader");
     assert_balanced_and_stable(&mut cluster);
 }
 
@@ -198,8 +198,8 @@ proptest! {
         let counts = leaders(&cluster);
         prop_assert!(counts[2] - counts[0] <= tolerated.max(1), "{counts:?}");
         let moves = cluster.executed.len();
-        prop_assert!(moves <= led.len(), "no region moved twice");
+        prop_assert!(moves <= led.len(), "no leader may move twice");
         cluster.run_seconds(30);
-        prop_assert_eq!(cluster.executed.len(), moves, "scheduling has converged");
+        prop_assert_eq!(cluster.executed.len(), moves, "scheduling did not converge");
     }
 }

@@ -3,7 +3,7 @@
 //! A read is admitted, executed and confirmed; only then may its response be sent. Network threads
 //! and the simulator share this code:
 //!
-//! 1. [`ReadPath::admit`] validates the request against the directory and checks the leader lease
+//! 1. [`ReadPath::admit`] validates the request against `RegionDirectory` and checks the lease
 //!    ([`ReadAdmission::Lease`]). Without a valid lease, as on a follower, the read needs a
 //!    ReadIndex ([`ReadAdmission::NeedsIndex`]): send `RaftEvent::Read`, wait for `Reply::ReadAt`
 //!    and continue with [`ReadPath::admit_at_index`].
@@ -14,7 +14,7 @@
 //!    discarded.
 //!
 //! A stale read ([`ReadPath::admit_stale`]) needs no round trip: the replica knows its closed
-//! timestamp and how old that is.
+//! timestamp (the time up to which it has applied all writes) and how old that is.
 //!
 //! A scan must start inside the region and stops at its end; the client continues in the next
 //! region. If clients get fewer rows than requested, they assume that the region has no more. So an
@@ -89,7 +89,7 @@ pub enum ReadAdmission {
 pub struct AdmittedRead {
     admitted: AdmittedRegion,
     guarantee: ReadGuarantee,
-    /// The time of the region's last applied command (its log time) before the read.
+    /// The region's replicated TTL clock (the time of its last applied command) before the read.
     applied_ms: u64,
     /// Placement's time when the read arrived, or 0 if unknown.
     time_ms: u64,
@@ -116,10 +116,10 @@ pub enum ReadError {
     Region(#[from] RegionError),
     /// A commit that the read may need to see is in flight. Wait for the region to change and
     /// retry.
-    #[error("a commit is being applied")]
+    #[error("the read must wait for an in-flight commit to be applied")]
     CommitPending,
-    /// A key has expired by placement's clock, but not yet by the region's log time.
-    #[error("a key is expiring")]
+    /// A key has expired by placement's clock, but not yet by the region's replicated TTL clock.
+    #[error("a key's TTL has passed, but its expiry is not replicated yet")]
     Expiring,
     /// An engine error. If it is fatal, stop the process.
     #[error(transparent)]
@@ -184,7 +184,7 @@ impl ReadPath {
     /// with [`ReadPath::admit_stale`].
     ///
     /// # Errors
-    /// Returns a region error if the client's route is stale.
+    /// Returns a region error if the client's region cache is stale.
     pub fn admit(&self, context: &Context, now: Instant) -> Result<ReadAdmission, RegionError> {
         let admitted = self.directory.admit(context)?;
         if let Some(lease) = admitted.local.view().lease(now) {
@@ -203,7 +203,7 @@ impl ReadPath {
     /// leadership changes.
     ///
     /// # Errors
-    /// Returns a region error if the client's route is stale.
+    /// Returns a region error if the client's region cache is stale.
     pub fn admit_at_index(&self, context: &Context) -> Result<AdmittedRead, RegionError> {
         Ok(AdmittedRead::new(self.directory.admit(context)?, ReadGuarantee::Index))
     }

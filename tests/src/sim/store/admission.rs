@@ -25,7 +25,7 @@ pub(super) struct PendingWrite {
     /// The check that the simulator applies to the response, such as that a prewrite must fail
     /// because a store has already confirmed its transaction's rollback.
     pub(super) expected: Expected,
-    /// The commit timestamp that the client offered.
+    /// The commit timestamp that the client proposed in its prewrite.
     pub(super) offered_commit_ts: Option<Tso>,
 }
 

@@ -1,5 +1,5 @@
-//! A store's part in a consistency check: proposes a marker entry, and checksums the region when
-//! the marker is applied.
+//! A store's part in a consistency check: proposes a no-op log entry (the *marker*), and checksums
+//! the region when the marker is applied.
 
 use std::ops::ControlFlow;
 
@@ -25,7 +25,8 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         let tick = command::tick(Stamp::of(region, self.time_ms(host.now)));
-        // The store's placement agent never uses call number 0, so it ignores the result.
+        // The store's background `Agent` gets the result, but ignores it because none of its own
+        // requests has id 0.
         host.propose(region.id, mark(tick, check.id), self.proposal_token(0), false);
     }
 
@@ -43,7 +44,8 @@ impl StoreRole {
             pending.as_slice(),
             tasks,
             |applier, tasks| {
-                // Detach the regions if possible, as a store with several Raft workers does.
+                // Move the regions to a separate `Applier` if possible, as a store with several
+                // Raft workers does.
                 if !Applier::can_detach(&tasks) {
                     return applier.apply(tasks, responses);
                 }

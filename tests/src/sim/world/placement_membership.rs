@@ -139,19 +139,19 @@ impl World {
         let members = self.placement_members();
         let lost_member = members.iter().find(|(node, _)| !self.processes.contains_key(node));
         if let Some((node, role)) = lost_member {
-            return Some(format!("placement has {node} as {role:?}, which is lost"));
+            return Some(format!("{node} is lost but still a placement member ({role:?})"));
         }
         let non_member = self.processes.keys().find(|node| {
             self.cx.is_member(**node) && members.iter().all(|(member, _)| member != *node)
         });
         if let Some(node) = non_member {
-            return Some(format!("{node} is still running outside placement's group"));
+            return Some(format!("{node} is still running but is not a placement member"));
         }
         let voters = members.iter().filter(|(_, role)| *role == Role::Voter).count();
         let settled = members.iter().all(|(_, role)| matches!(role, Role::Voter | Role::Learner));
         let has_converged =
             settled && voters >= TARGET_MEMBERS && voters == round_down_to_odd(members.len());
-        (!has_converged).then(|| format!("placement has the members {members:?}"))
+        (!has_converged).then(|| format!("placement membership has not converged: {members:?}"))
     }
 
     /// Returns the number of voters that joined placement after bootstrap.

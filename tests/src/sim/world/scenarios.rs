@@ -131,8 +131,8 @@ impl World {
         }
     }
 
-    /// Adds a learner and waits until it is hosted or, if `with_data`, initialized and quiescent
-    /// (if quiescence is enabled).
+    /// Adds a learner and waits until it is created on its store or, if `with_data`, initialized
+    /// and quiescent (if quiescence is enabled).
     fn join_as_a_learner(&mut self, id: RegionId, store: StoreId, with_data: bool) {
         let change = self.learner_on(store);
         self.order_change(id, change);
@@ -224,8 +224,8 @@ impl World {
         }
     }
 
-    /// A restarted placement member checks its membership, and its quorum depends on a member that
-    /// has not yet learned of its own promotion.
+    /// A restarted placement member must have the voters confirm that it is still a member, and
+    /// that quorum depends on a member that has not yet learned of its own promotion.
     fn miss_a_promotion(&mut self) {
         if self.members_with_role(Role::Learner).is_empty() {
             self.add_a_member(0);

@@ -39,7 +39,8 @@ struct SegmentClaim {
 
 type PeersByStoreRegion = BTreeMap<(StoreId, RegionId), PeerId>;
 
-/// The surviving replicas and placement's routes, indexed by region and by segment.
+/// The surviving replicas and placement's last known region descriptors (*routes*), indexed by
+/// region and by segment.
 #[derive(Default)]
 pub(super) struct Inventory<'a> {
     pub(super) replicas: Vec<Survivor<'a>>,
@@ -117,8 +118,8 @@ impl<'a> Inventory<'a> {
     fn find_live(&mut self) {
         let candidates = self.replicas.iter().filter(|replica| self.can_lead(replica));
         self.live = candidates.map(|replica| replica.region.id).collect();
-        // The source of a pending merge stays frozen until its target commits or refuses the merge,
-        // so it is live only if the target is.
+        // The source of a pending merge rejects all requests until its target commits or refuses
+        // the merge, so it is live only if the target is.
         loop {
             let is_stuck = |id: &RegionId| {
                 let target = self.newest(*id).survey.merge_target;

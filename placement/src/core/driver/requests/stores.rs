@@ -72,8 +72,9 @@ impl LeaderRequest for StoreJoinRequest {
     }
 }
 
-/// One report on a store's heartbeat stream. A stream starts with a full report and ends when the
-/// leader steps down. A store has one stream at a time; a newer one replaces the older.
+/// One report on a store's heartbeat stream. A stream starts with a full report (of all regions
+/// that the store leads) and ends when the leader steps down. A store has one stream at a time; a
+/// newer one replaces the older.
 #[derive(Debug)]
 pub struct Heartbeat {
     cluster_id: u64,
@@ -88,7 +89,7 @@ pub struct Heartbeat {
 pub struct ReportOutcome {
     /// The term of the leader that processed the heartbeat. The stream ends with that term.
     pub term: Term,
-    /// The orders for the store.
+    /// The scheduling commands and cluster updates for the store.
     pub orders: wire::StoreOrders,
     /// Number of regions that were rejected as stale.
     pub stale: usize,
@@ -123,7 +124,7 @@ impl Heartbeat {
         }
         if !report.full {
             let message = format!(
-                "{store} has not reported the regions it leads: a stream starts with all of them"
+                "{store} opened a heartbeat stream without a full report of the regions it leads"
             );
             let leader = Some(ctx.local.me.address.clone());
             return Err(PlacementRefusal {

@@ -1,5 +1,6 @@
 //! Encoding of the fields added in cluster version 5 (operator outcomes, and the replacement for a
-//! leaving store), and the minimum cluster version that a [`Plan`] requires.
+//! leaving store), and the minimum cluster version that a [`Plan`] (a replicated update of the
+//! scheduling state) requires.
 
 use quorate_proto::StoreId;
 use quorate_proto::limits::SLOW_STORES_SINCE;
@@ -21,7 +22,8 @@ impl Plan {
     }
 }
 
-/// Returns the minimum cluster version that can represent a group's lifecycle records.
+/// Returns the minimum cluster version that can represent the records of a Raft group's joining and
+/// leaving members.
 pub(crate) fn lifecycle_min_version(records: &[MemberRecord]) -> u32 {
     match records.iter().any(|record| record.was_ready_ms.is_some()) {
         true => OUTCOMES_SINCE,

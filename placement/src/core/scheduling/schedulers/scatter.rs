@@ -38,7 +38,7 @@ pub const DEADLINE: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub struct Scatter {
     regions: BTreeMap<RegionId, ScatterRequest>,
-    /// Outcomes that are not in the decision history yet.
+    /// Outcomes that are not yet in the history of scheduling decisions.
     outcomes: Vec<(RegionId, String)>,
 }
 
