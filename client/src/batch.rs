@@ -1,7 +1,7 @@
 //! Operations on many keys, in any number of regions.
 //!
-//! A batch is split into [`parts`](crate::parts). Each part is atomic, but **the batch is not**:
-//! other clients may see some parts before others.
+//! A batch is split into [`parts`](crate::parts), each one request to one region. Each part is
+//! atomic, but **the batch is not**: other clients may see some parts before others.
 
 use std::{collections::HashMap, time::Duration};
 

@@ -14,9 +14,10 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 pub struct ClientOptions {
     /// Total time allowed for one operation, including retries. Default: 10 s.
     pub deadline: Duration,
-    /// Timeout of one read or write attempt, after which the request is retried on a fresh route.
-    /// For a write or a transactional request it grows with each MiB and each earlier timeout. No
-    /// attempt times out while a large message is in transit on its connection. Default: 2 s.
+    /// Timeout of one read or write attempt, after which the request is retried with refreshed
+    /// routing information. For a write or a transactional request it grows with each MiB and each
+    /// earlier timeout. No attempt times out while a large message is in transit on its connection.
+    /// Default: 2 s.
     pub read_attempt: Duration,
     /// Connections to each store (1 to 64), each with one batched stream. One is best on a shared
     /// machine; more help only if one stream saturates a CPU core. Default: 1.
@@ -28,7 +29,7 @@ pub struct ClientOptions {
     pub max_queued: usize,
     /// Maximum requests per stream message. Default: 256.
     pub batch_requests: usize,
-    /// Maximum concurrent parts of one batch operation. Default: 16.
+    /// Maximum concurrent requests of one batch operation. Default: 16.
     pub batch_concurrency: usize,
     /// Maximum pairs per scan request, up to 10,240. Default: 1,024.
     pub scan_page: u32,

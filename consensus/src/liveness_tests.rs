@@ -1,4 +1,5 @@
-//! Tests liveness heartbeats between three nodes, and the times that a quorum confirms.
+//! Tests liveness heartbeats between three nodes, and the closed timestamps that quiescent groups
+//! derive from the heartbeats that a quorum confirms.
 
 use std::sync::Arc;
 
@@ -220,9 +221,9 @@ fn a_node_without_groups_responds_to_announced_quiescent_groups() {
     world.liveness[1].on_heartbeat(NODES[0], &sent[0].1, at(1), &world.quiescent[1]);
     let mut recipients = |now| -> Vec<NodeId> {
         let heartbeats = world.liveness[1].heartbeats(&[], 0, at(now), &world.quiescent[1]);
-        assert!(heartbeats.iter().all(|(_, beat)| beat.sleepers == 0), "no response is requested");
+        assert!(heartbeats.iter().all(|(_, beat)| beat.sleepers == 0), "expected an empty digest");
         heartbeats.into_iter().map(|(node, _)| node).collect()
     };
     assert_eq!(recipients(1_000), [NODES[0]]);
-    assert_eq!(recipients(3_000), [], "the announcement has expired");
+    assert_eq!(recipients(3_000), [], "responses must stop once the sender's heartbeats stop");
 }

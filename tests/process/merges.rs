@@ -86,7 +86,7 @@ async fn emptied_regions_are_merged_automatically() {
         cluster.quorate(&["settings", "set", set]).with_code(0);
     }
     cluster.quorate(&["settings", "set", "merge.enabled=on"]).with_code(0);
-    // Restarted processes measure their regions again, while merges begin.
+    // Restarted processes recompute their region sizes, while merges begin.
     for number in 0..cluster.stores.len() {
         load.wait_for_progress(&all, 10, RECOVERY_TIMEOUT).await;
         cluster.stores[number].kill();

@@ -1,5 +1,5 @@
 //! kill -9 of the placement leader and of the region leader at every step of a membership change,
-//! under a checked workload.
+//! under a workload whose results are verified.
 //!
 //! Each step is prolonged so that the kill hits it reliably: snapshots are throttled, learners are
 //! held back from promotion, and a joint configuration is kept in force by pausing the voters
@@ -40,7 +40,8 @@ async fn join_and_promotion_survive_a_leader_kill_at_every_step() {
     let steps = [Step::Added, Step::Syncing, Step::Pairing, Step::Joint, Step::Left];
     let mut scenario = KillScenario::begin(2, &steps).await;
     let (mut grown, mut rules) = (Vec::new(), Vec::new());
-    // Skip the first region: it starts before its prefix, so no rule would cover exactly its range.
+    // Skip the first region: it starts before its prefix, so no placement rule would cover exactly
+    // its range.
     for letter in (b'b'..).take(MAX_GROWTHS) {
         let (from, to) = (char::from(letter), char::from(letter + 1));
         rules.push(format!("5 voters from \"{from}\" to \"{to}\""));
@@ -52,20 +53,21 @@ async fn join_and_promotion_survive_a_leader_kill_at_every_step() {
     scenario.end(&grown).await;
 }
 
-/// Grows a region from three voters to five, performing the outstanding kills.
+/// Grows a region from three voters to five, killing leaders at the steps not yet covered.
 async fn grow(scenario: &mut KillScenario, letter: u8, rules: String) -> RegionId {
     let region = region_of(&scenario.placement, letter).await.id;
     let change = Change { region, wanted: ChangeGoal::Growth };
     fill(&scenario.cluster, letter).await;
     scenario.set(&[("placement.rules", &rules), ADDITIONS]).await;
     scenario.kill_at_step(change, Step::Added).await;
-    // Block the second learner, so that the first one enters the pairing state.
+    // Block the second learner, so that the first one catches up and waits for it
+    // (`Step::Pairing`).
     scenario.set(&[NO_ADDITIONS]).await;
     scenario.kill_at_step(change, Step::Syncing).await;
     scenario.kill_at_step(change, Step::Pairing).await;
     scenario.set(&[ADDITIONS]).await;
 
-    // Until the second learner is released, the first one has no partner.
+    // Learners are promoted in pairs, so holding back the second also delays the first.
     let first = scenario.fetch_progress(change).await.stores_with_role(Role::Learner)[0];
     let second = eventually("a second learner is added", CHANGE_TIMEOUT, || async {
         let progress = ChangeProgress::fetch(&scenario.placement, region).await?;
@@ -99,7 +101,7 @@ async fn move_survives_a_leader_kill_at_every_step() {
     scenario.end(&moved).await;
 }
 
-/// Moves a replica to the fourth store, performing the outstanding kills.
+/// Moves a replica to the fourth store, killing leaders at the steps not yet covered.
 async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
     let region = region_of(&scenario.placement, letter).await;
     let to = scenario.stores[3];
@@ -133,8 +135,8 @@ async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
     region.id
 }
 
-/// Releases the held learner and kills a leader during the joint configuration, or right after the
-/// region has left it.
+/// Allows the learner `held` to be promoted, and kills a leader during the joint configuration, or
+/// right after the region has left it.
 ///
 /// With the new voters and one old voter paused, the old majority can enter the joint configuration
 /// but the new majority cannot leave it. After the region has left the joint configuration,

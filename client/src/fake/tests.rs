@@ -1,4 +1,5 @@
-//! Tests of the fake's own features. `tests/process/sdk.rs` checks that it matches a cluster.
+//! Tests of the features specific to `Fake`, the in-memory client. `tests/process/sdk.rs` checks
+//! that it behaves like a real cluster.
 
 use futures::{StreamExt, TryStreamExt};
 

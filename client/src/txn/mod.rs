@@ -127,10 +127,10 @@ impl Client {
 
     /// Runs `body` in a transaction and commits it. After a conflict or another retryable error
     /// ([`TxnError::is_retryable`]), it runs `body` again in a new transaction, for up to three
-    /// deadlines ([`ClientOptions::deadline`](crate::ClientOptions::deadline)). `body` should
-    /// therefore have no side effects outside its transaction. The commit takes effect at some
-    /// point during this call: if `body` only writes, the commit timestamp may be one that was
-    /// reserved before `body` ran, which saves a round trip to placement.
+    /// times the operation deadline ([`ClientOptions::deadline`](crate::ClientOptions::deadline)).
+    /// `body` should therefore have no side effects outside its transaction. The commit takes
+    /// effect at some point during this call: if `body` only writes, the commit timestamp may be
+    /// one that was reserved before `body` ran, which saves a round trip to placement.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -300,9 +300,9 @@ impl Transaction {
     /// Commits all writes atomically and durably. Returns the commit timestamp, or the start
     /// timestamp if there were no writes.
     ///
-    /// If responses are lost, it tries to determine the outcome for up to three more deadlines
-    /// ([`ClientOptions::deadline`](crate::ClientOptions::deadline)) before it reports the outcome
-    /// as unknown.
+    /// If responses are lost, it tries to determine the outcome for up to three times the operation
+    /// deadline ([`ClientOptions::deadline`](crate::ClientOptions::deadline)) before it reports the
+    /// outcome as unknown.
     ///
     /// # Errors
     /// After [`TxnError::Conflict`], [`TxnError::Blocked`], [`TxnError::RolledBack`],

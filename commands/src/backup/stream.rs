@@ -2,8 +2,8 @@
 //! whenever the log lacks a *base*: a full backup over which the log can be replayed.
 //!
 //! Each file of the log (a *segment*) holds changes and the positions from which the change feed
-//! and the raw watch resume, so the last segment is the stream's only checkpoint. A *window* is a
-//! period that can be restored, and a *gap* (lost changes) ends it.
+//! (transactional keys) and the watch (raw keys) resume, so the last segment is the stream's only
+//! checkpoint. A *window* is a period that can be restored, and a *gap* (lost changes) ends it.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -295,8 +295,8 @@ impl StreamJob<'_> {
         Ok(logs.timelines.remove(&self.client.cluster_id()).unwrap_or_default())
     }
 
-    /// Holds GC at the feed's position, but at most `--gc-hold` before `now`. The changes up to
-    /// that position must already be in the repository.
+    /// Sets the service GC safe point to the feed's position, but at most `--gc-hold` before `now`.
+    /// The changes up to that position must already be in the repository.
     async fn renew_hold(&self, feed_position: Tso, now: Tso) -> CliResult {
         let oldest_ms = now.physical_ms().saturating_sub(self.args.gc_hold.as_millis() as u64);
         self.hold_gc(feed_position.max(Tso::of_ms(oldest_ms)), self.args.gc_hold).await

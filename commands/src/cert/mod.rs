@@ -126,7 +126,7 @@ pub fn run(args: &CertArgs) -> CliResult {
     };
     let expires_ms = certs.expiry(name)?;
     if expires_ms < certs.info(name)?.expires_ms {
-        output::note("its authority expires first: replace that with `quorate cert ca --rotate`");
+        output::note("the issuing authority expires first; run `quorate cert ca --rotate`");
     }
     let until = output::utc_time(expires_ms);
     output::emit(&format!(

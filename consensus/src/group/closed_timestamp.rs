@@ -11,9 +11,10 @@ use std::time::Duration;
 use super::{GroupContext, RaftGroup};
 use crate::time::Instant;
 
-/// Maximum number of claims waiting for their index. A lagging replica keeps the oldest ones.
+/// Maximum number of claims waiting for their index to be applied. A lagging replica keeps the
+/// oldest ones.
 const MAX_PENDING_CLAIMS: usize = 16;
-/// An awake leader renews its lease and its claim at least this often, even without reads.
+/// A non-quiescent leader renews its lease and its claim at least this often, even without reads.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Claims closer together than this are coalesced.
 const MIN_CLAIM_GAP_MS: u64 = 50;
@@ -101,7 +102,8 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Renews the lease of an awake leader whose closed timestamp is old. Called once per tick.
+    /// Renews the lease of a non-quiescent leader whose closed timestamp is old. Called once per
+    /// tick.
     pub(super) fn renew_closed_timestamp(&mut self, context: &GroupContext<'_>) {
         let stale = context.now.since(self.view.closed_timestamp().received_at) >= RENEW_INTERVAL;
         if stale && context.time_ms > 0 && self.is_leader() && !self.quiescence.is_quiescent() {

@@ -1,4 +1,5 @@
-//! The receiver's bookkeeping: admission, staged progress, and expiry of abandoned transfers.
+//! Tracks incoming snapshots: admission, the chunks *staged* (written to a temporary file) so far,
+//! and expiry of abandoned transfers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

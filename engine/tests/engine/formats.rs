@@ -13,7 +13,7 @@ fn other_formats_are_refused() {
     let format = dir.path().join("FORMAT");
     assert_eq!(fs::read_to_string(&format).unwrap(), "3\n");
     fs::write(&format, "4\n").unwrap();
-    let error = open(dir.path()).err().expect("a newer format");
+    let error = open(dir.path()).err().expect("a newer format must be refused");
     assert!(matches!(error, EngineError::NewerFormat { found: 4, supported: 3, .. }), "{error}");
     fs::write(&format, "?").unwrap();
     assert!(matches!(open(dir.path()).err(), Some(EngineError::Corrupt { .. })));
@@ -23,7 +23,7 @@ fn other_formats_are_refused() {
     open(dir.path()).unwrap();
 }
 
-/// Format 1 had three families. Upgrading it keeps all data.
+/// Format 1 had three column families. Upgrading it keeps all data.
 #[test]
 fn a_format_1_directory_gains_the_new_families() {
     let dir = tempfile::tempdir().unwrap();

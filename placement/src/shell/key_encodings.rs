@@ -2,9 +2,11 @@
 //! connection belongs to a raw client.
 //!
 //! The state of a connection is one integer, `flags` in its [`Caller`]: three flag bits, with the
-//! connection number above them. A connection gets a number when it first receives a route with
-//! boundaries rounded to the memcomparable form. None of this is replicated, and losing it costs a
-//! client one retry. [`key_lookup`](crate::core::driver::requests::key_lookup) makes the decisions.
+//! connection number above them. A connection gets a number when it first receives a region whose
+//! boundaries are rounded to valid memcomparable keys. The number is sent in the *route tag* (the
+//! high bits of the region id), so that a store can report the connection. None of this is
+//! replicated, and losing it costs a client one retry.
+//! [`key_lookup`](crate::core::driver::requests::key_lookup) makes the decisions.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -73,7 +75,7 @@ pub(super) fn key_encoding<'k, R>(
 }
 
 /// Records that the connection has requested a timestamp or a keyspace. Raw API V1 clients do
-/// neither.
+/// neither, so the connection has a client that decodes region boundaries as memcomparable keys.
 pub(super) fn mark_as_decoding_client(caller: &Caller) {
     caller.flags.fetch_or(DECODES, Relaxed);
 }

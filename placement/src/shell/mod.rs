@@ -1,4 +1,4 @@
-//! The production shell: runs one placement member as a process.
+//! The I/O layer (*shell*) around placement's core logic: runs one placement member as a process.
 //!
 //! One port serves clients, stores and the other members; a second one serves the status pages.
 //!

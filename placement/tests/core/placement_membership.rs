@@ -1,5 +1,5 @@
-//! Scenarios of the placement group's own membership changes: growth in pairs despite leader
-//! crashes, replacement of a dead member, and refusal of changes that would lose the quorum.
+//! Scenarios of the placement group's own membership changes: adding voters two at a time despite
+//! leader crashes, replacement of a dead member, and refusal of changes that would lose the quorum.
 
 #[path = "placement_membership_admin.rs"]
 mod admin;
@@ -200,7 +200,7 @@ impl Group {
             self.tick();
         }
         panic!(
-            "timed out waiting until {what}; done: {:?}, waits: {}",
+            "timed out waiting until {what}; executed steps: {:?}, wait reason: {}",
             self.executed,
             self.leader.placement_wait_reason()
         );
@@ -244,7 +244,7 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
     let mut group = Group::bootstrapped(1);
     let second = group.request_join(2);
     assert_eq!(group.request_join(2), second, "the same data directory has the same id");
-    group.run_until("a lone learner waits for a partner", |group| {
+    group.run_until("the learner waits for a second learner", |group| {
         group.state_of(second) == Some("Pairing")
     });
     group.run_until("the learner is on standby", |group| {
@@ -283,7 +283,7 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
         "placement-{two} is now a standby learner: no second learner became ready in time"
     ));
     assert_event(format!("placement-{two}+placement-{three} promoted, voters 3"));
-    // A sixth member stays on standby: the group has at most five voters.
+    // A sixth member stays a standby learner: the group has at most five voters.
     let sixth = group.request_join(6);
     group.run_until("the learner is on standby", |group| {
         group.state_of(sixth) == Some("StandbyLearner")
@@ -314,7 +314,7 @@ fn growth_continues_after_a_leader_crash_at_any_tick() {
         }
         group.run_until("the group has five voters", |group| group.voters().len() == 5);
         let adds = group.executed.iter().filter(|what| what.starts_with("add ")).count();
-        assert_eq!(adds, 4, "no member is added twice: {:?}", group.executed);
+        assert_eq!(adds, 4, "each member must be added once: {:?}", group.executed);
     }
 }
 
@@ -328,7 +328,7 @@ fn growth_completes_despite_a_leader_crash_after_every_step() {
     group.tick();
     while group.voters().len() < 5 {
         let done = group.executed.len();
-        assert!(steps_at_last_crash < 3_000, "done: {:?}", group.executed);
+        assert!(steps_at_last_crash < 3_000, "too many steps: {:?}", group.executed);
         if done > steps_at_last_crash {
             steps_at_last_crash = done;
             group.crash();
@@ -346,7 +346,7 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
     let message = group.change(two, MemberAction::Change(removes(two.0)), false).unwrap_err();
     assert!(
         message.contains("a voter is removed only in exchange for another one"),
-        "the rule is named: {message}"
+        "unexpected refusal: {message}"
     );
     let unknown_member = group.replace(two, 9).unwrap_err();
     assert_eq!(

@@ -4,7 +4,7 @@
 //! the checks that are deterministic. Three are made only here, because only the leader can make
 //! them:
 //!
-//! - every source replica is caught up before the source is frozen;
+//! - every source replica is caught up before `PrepareMerge` *freezes* (stops) the source;
 //! - every target replica has data before the merge commits (otherwise it could receive a pre-merge
 //!   snapshot on a store that no longer has the source);
 //! - the target can no longer commit the merge before the source resumes.
@@ -73,7 +73,7 @@ pub(super) fn merged_region(target: &Region, source: &Region) -> Result<Region, 
     let (left, right) = ordered(target, source);
     let range = KeyRange::new(left.range.start.clone(), right.range.end.clone());
     let version = target.epoch.version.max(source.epoch.version).checked_add(1);
-    let version = version.ok_or("its version is too large")?;
+    let version = version.ok_or("the epoch version is too large to increment")?;
     let epoch = Epoch { version, ..target.epoch };
     Ok(Region { id: target.id, range, epoch, peers: target.peers.clone() })
 }
@@ -99,7 +99,7 @@ fn check_pair(target: &Region, source: &Region) -> Result<(), &'static str> {
         return Err("source and target are not adjacent");
     }
     if starts_at_initial_sentinel(target) || starts_at_initial_sentinel(source) {
-        return Err("one of them starts at the initial sentinel boundary and is never merged");
+        return Err("source or target starts at the permanent boundary of the initial last region");
     }
     if is_joint(&members(target)) || is_joint(&members(source)) {
         return Err("source or target has a membership change in progress");
@@ -111,7 +111,8 @@ fn check_pair(target: &Region, source: &Region) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Returns the `PrepareMerge` command, which freezes the source. Propose it with `suspends_lease`.
+/// Returns the `PrepareMerge` command, which freezes the source. Propose it with `suspends_lease`,
+/// which blocks lease reads until it is applied.
 ///
 /// # Errors
 /// Returns the failed precondition; nothing must be proposed.
@@ -229,7 +230,7 @@ pub fn rollback(
     let target = Region::try_from(step.target.clone().unwrap_or_default());
     let target = target.map_err(|error| rule(&error.to_string()))?;
     if target.id != merging.target {
-        return Err(rule("the rollback proof must be the epoch of the merge's target"));
+        return Err(rule("the rollback step names a region other than the merge's target"));
     }
     check_rollback_proof(&region, &merging, target.epoch).map_err(rule)?;
     Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen_index, target.epoch)?)

@@ -33,7 +33,7 @@ impl Stream {
     fn assert_exits(mut self, code: i32, message: &str) {
         let status = until("the stream exits", TIMEOUT, || self.process.exit_status());
         assert_eq!(status.code(), Some(code));
-        assert!(fs::read_to_string(&self.log).unwrap().contains(message), "no {message:?}");
+        assert!(fs::read_to_string(&self.log).unwrap().contains(message), "missing {message:?}");
     }
 
     fn wait_for(&self, message: &str) {
@@ -142,7 +142,7 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
     source.stores[leader.unwrap()].start();
     drop(second);
 
-    // The next stream fetches all these changes late.
+    // No stream is running now, so the next one must catch up on these changes.
     source.split(client.placement(), vec!["k/00200".into()]).await;
     client.put("large", vec![7; 4 << 20]).await.unwrap();
     churn(&client, 3).await;
@@ -228,7 +228,7 @@ async fn each_kind_of_gap_is_an_error_until_a_new_window_is_started() {
     drop(stream);
     let killed = now(&client).await;
     let held = advance_safe_point(&cluster, *windows[2].start()).await;
-    assert!(held.as_u64() < killed, "GC has passed a killed stream");
+    assert!(held.as_u64() < killed, "a killed stream must still hold back the GC safe point");
     // Remove the killed stream's service safe point, as its expiry would.
     let last = segments(&repository).pop().unwrap();
     let service = format!("backup stream {}", last.to_str().unwrap().rsplit('-').nth(1).unwrap());

@@ -26,7 +26,7 @@ impl UpCluster {
     pub fn new() -> UpCluster {
         let _permit = ClusterPermit::take();
         let home = tempfile::Builder::new().prefix("quorate up ").tempdir();
-        let home = home.unwrap_or_else(|error| panic!("a temp directory: {error}"));
+        let home = home.unwrap_or_else(|error| panic!("cannot create a temp directory: {error}"));
         let data = home.path().join("my data");
         UpCluster { home, data, _permit }
     }

@@ -178,7 +178,7 @@ impl DemoCluster {
         Ok(self.placement.scan_regions(Bytes::new(), Bytes::new(), 100_000).await?)
     }
 
-    /// Starts the checked load on `ranges` key ranges.
+    /// Starts a workload that verifies every response, on `ranges` key ranges.
     ///
     /// # Errors
     /// The load cannot be started.
@@ -299,7 +299,7 @@ impl DemoCluster {
             if spread.is_even() {
                 return Ok(());
             }
-            self.check_deadline(&format!("stores have their share ({})", spread.summary()))?;
+            self.check_deadline(&format!("the stores are balanced ({})", spread.summary()))?;
             self.pause().await;
         }
     }

@@ -1,8 +1,10 @@
-//! Serves the long polls of watchers on one region's feed of raw key changes.
+//! Serves the long polls of watchers on one region's feed of raw key changes. A *revision* is a
+//! change's sequence number in the feed.
 //!
 //! Polls are served together in rounds: the feed is read once for all watchers at a similar
 //! position, and each finds its keys by binary search. There are no per-watcher queues. A slow
-//! watcher costs at most one pending request, and catches up from the journal when it returns.
+//! watcher costs at most one pending request, and catches up from the changes stored in
+//! `Cf::Journal` when it polls again.
 //!
 //! The feed contains only committed changes, so no lease is needed. Still, only leaders serve it,
 //! because a partitioned replica would keep its watchers waiting. A *timed* poll asks for each
@@ -179,7 +181,8 @@ impl FeedPoll {
                 FeedPage::new(self.cursor.clone(), record)
             }
         };
-        // If the region has changed, missing records may have moved and are not a gap.
+        // If the region has changed, missing records may have moved to another region, so they do
+        // not prove that changes were lost.
         if !admitted.is_unchanged() {
             return Err(reads.region_changed_error(&admitted).into());
         }
@@ -204,7 +207,7 @@ impl FeedPoll {
     fn take(&mut self, page: &FeedPage) -> Option<WatchResponse> {
         let keys = KeyRange::new(self.cursor.start.clone(), self.cursor.end.clone());
         let (mut update, mut bytes) = (WatchResponse::default(), 0);
-        // Changes that were recorded without times are a gap for a timed watch: they lack TTLs.
+        // A timed watch treats changes recorded without times as missed, because they lack TTLs.
         let lacks_times =
             self.is_timed && page.record.times.is_empty() && self.cursor.revision < page.end();
         if lacks_times || !page.has(&self.cursor) {

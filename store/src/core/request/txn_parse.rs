@@ -187,8 +187,8 @@ fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFai
     op.check().map_err(CommandError::from)?;
     let mut context = region_context(context);
     // The timestamp determines the result, so a stale read is treated as a replica read. Unlike a
-    // raw read, it needs a read barrier on the leader, because only the leader knows about commits
-    // in flight.
+    // raw read, it must first ask the leader to record its timestamp and wait for commits in
+    // flight, which only the leader knows about.
     let follower = match context.replica_read || context.stale_read {
         true => FollowerRead::Allowed,
         false => FollowerRead::Forbidden,

@@ -1,4 +1,5 @@
-//! Mutants of a store's background work: altered reports, orders and proposals.
+//! Mutants (deliberate bugs) in a store's background work: altered reports to placement, orders
+//! (scheduling commands) from it, and Raft proposals.
 
 use quorate_consensus::multi_raft::{GroupMember, is_joint};
 use quorate_proto::wire::placement::order::Step;
@@ -18,7 +19,8 @@ pub(super) fn mutate_report(report: &mut StoreReport, cx: &SimContext) {
         let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
         merging.for_each(|merging| merging.everywhere = true);
     }
-    // `hosted` also reveals stale replicas. Clear it, or it would mask these mutants.
+    // `hosted`, a sample of the store's non-leader replicas, also lets placement find stale ones.
+    // Clear it, or it would mask these mutants.
     let masked_by_hosted = [
         Mutant::FollowerReplicasNotReported,
         Mutant::MergeNotNotifiedOnProbe,
@@ -118,7 +120,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         if let Ok(command) = command {
-            // The agent never uses call number 0, so it ignores the result.
+            // The store's `Agent` never uses call number 0, so it ignores the result.
             host.propose(group, command, self.proposal_token(0), suspends_lease);
         }
     }

@@ -1,7 +1,7 @@
 //! Checks that no process holds a lease on a region that has a newer leader.
 //!
-//! A history reveals such a lease only if a read and a write happen to fall in that window, so the
-//! leases are compared directly, each on its process's clock.
+//! A history of client operations reveals such a lease only if a read and a write happen to run
+//! before it expires, so the leases are compared directly, each on its process's clock.
 
 use std::collections::BTreeMap;
 

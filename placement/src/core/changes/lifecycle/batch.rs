@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::MemberRecord;
 use super::group::{Group, MemberStatus};
 
-/// Returns how many of `candidates` ready learners may join `voters` voters in one joint change:
-/// the largest number that makes the total odd and does not exceed `target`.
+/// Returns how many of `candidates` ready learners may join `voters` voters in one joint consensus
+/// change: the largest number that makes the total odd and does not exceed `target`.
 ///
 /// This applies only to adding voters; replacing a voter always promotes exactly one learner.
 pub fn safe_batch(voters: usize, candidates: usize, target: usize) -> usize {

@@ -48,7 +48,8 @@ fn parse_op(mutation: &kvrpcpb::Mutation) -> Result<Op, MvccError> {
     parse_enum("op", mutation.op)
 }
 
-/// Returns a read's timestamp, isolation level and known lock outcomes.
+/// Returns a read's timestamp, isolation level and the transactions whose locks the client has
+/// already resolved or knows to be committed.
 pub fn read_at(context: &TxnContext, version: u64) -> ReadAt {
     let timestamps = |numbers: &[u64]| numbers.iter().copied().map(Tso).collect();
     ReadAt {
@@ -205,7 +206,7 @@ fn parse_start_ts(version: u64) -> Result<Tso, MvccError> {
 pub fn parse_lock_ttl(ttl_ms: u64) -> Result<u64, MvccError> {
     if ttl_ms > MAX_LOCK_TTL_MS {
         let reason =
-            "a lock's TTL is at most 400 days: send a short one and extend it by heartbeats";
+            "the lock's TTL exceeds 400 days: send a short one and extend it by heartbeats";
         return Err(MvccError::Invalid(reason));
     }
     Ok(ttl_ms)
