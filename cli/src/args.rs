@@ -57,8 +57,8 @@ enum ClientCommand {
     /// List, pause and resume schedulers and checkers
     #[command(subcommand)]
     Scheduler(admin::SchedulerCommand),
-    /// Manage Raft membership changes of a region's replica (r7/s4) or a placement member
-    /// (placement/4)
+    /// Manage Raft membership changes of a region's replica (r7/s4: region 7 on store 4) or a
+    /// placement member (placement/4)
     #[command(subcommand)]
     Member(admin::MemberCommand),
     /// Plan and apply unsafe recovery after the permanent loss of a majority

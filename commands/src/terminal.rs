@@ -17,7 +17,8 @@ pub(crate) const INTERRUPT: &[SignalKind] = &[SignalKind::interrupt()];
 pub(crate) const TERMINATE: &[SignalKind] =
     &[SignalKind::terminate(), SignalKind::hangup(), SignalKind::quit()];
 
-/// Whether the alternate screen is shown. Static, because a panic aborts and drops nothing.
+/// Whether the alternate screen is shown. Static, because a panic aborts without running
+/// destructors.
 static ALTERNATE: AtomicBool = AtomicBool::new(false);
 
 /// Returns a future that resolves at one of these signals. The handlers are installed immediately,

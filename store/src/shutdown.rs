@@ -41,8 +41,9 @@ pub(crate) async fn drain_store(
     }
 }
 
-/// Asks the driver to transfer all leaders away within `time`. Returns the number of leaders left,
-/// or `None` if the driver has not responded shortly after that time.
+/// Asks the driver (the store's task that talks to placement) to transfer all leaders away within
+/// `time`. Returns the number of leaders left, or `None` if the driver has not responded shortly
+/// after that time.
 async fn drain_leaders(driver: &mpsc::Sender<DrainRequest>, time: Duration) -> Option<usize> {
     let (reply, response) = oneshot::channel();
     let request = async {

@@ -26,7 +26,8 @@ fn await_output(cluster: &Cluster, line: &str, code: i32, message: &str) -> Comm
     })
 }
 
-/// Makes a plan and runs the printed apply command. Replans if a survivor changed in between.
+/// Makes a plan and runs the printed apply command. Replans if a surviving replica changed in
+/// between.
 fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
     until("a plan is carried out", TIMEOUT, || {
         let plan = await_output(
@@ -137,10 +138,11 @@ async fn recovery_from_one_of_three_stores_fences_the_others() {
     );
     run_cli(&cluster, &format!("store remove {} --cancel", ids[1])).assert_fails(1, &["has left"]);
 
-    // The survivor rejects the fenced store on its own, and later placement does too.
+    // The survivor rejects the fenced (declared lost) store while placement is down, and later
+    // placement does too.
     cluster.placements[0].kill();
     fenced.start();
-    until("the survivor refuses", TIMEOUT, || {
+    until("the surviving store rejects the fenced store", TIMEOUT, || {
         let log = fenced.log_text();
         log.contains(&format!("n{} was removed from this cluster", ids[1].0))
             .then_some(())

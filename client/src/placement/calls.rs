@@ -1,5 +1,5 @@
-//! Calls that stores and administrators make to placement. They are idempotent, so they can be
-//! retried.
+//! Calls that stores and administrators make to placement. Those that are retried are safe to
+//! repeat.
 
 use futures::Stream;
 use quorate_proto::{
@@ -28,10 +28,10 @@ impl PlacementClient {
         self.core.call("join", self.deadline(), call).await
     }
 
-    /// Opens a store's heartbeat stream, which sends reports and receives orders. Makes **one
-    /// attempt** at the current leader, because a stream cannot be replayed. If the call or the
-    /// stream fails, back off and call again with a new stream; the leader is rediscovered
-    /// automatically.
+    /// Opens a store's heartbeat stream, which sends reports and receives placement's scheduling
+    /// commands (`StoreOrders`). Makes **one attempt** at the current leader, because a stream
+    /// cannot be replayed. If the call or the stream fails, back off and call again with a new
+    /// stream; the leader is rediscovered automatically.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -43,8 +43,8 @@ impl PlacementClient {
         self.core.call_once("heartbeat", call).await
     }
 
-    /// Reports the health conditions of a store's machine. Not retried, because reports are
-    /// periodic.
+    /// Reports a process's ongoing problems, such as a full or stalled disk. Not retried, because
+    /// reports are periodic.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -55,7 +55,8 @@ impl PlacementClient {
         self.core.call_once("report_conditions", call).await.map(drop)
     }
 
-    /// Reports the results of a store's disk probe. Not retried, because reports are periodic.
+    /// Reports the disk latency that a store has measured. Not retried, because reports are
+    /// periodic.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -67,7 +68,8 @@ impl PlacementClient {
     }
 
     /// Reports that a client's connection to placement belongs to a raw API V1 client, which needs
-    /// exact region boundaries instead of memcomparable ones. Called by stores, and not retried.
+    /// unencoded region boundaries instead of memcomparable ones. Called by stores, and not
+    /// retried.
     ///
     /// # Errors
     /// As [`Self::join`].

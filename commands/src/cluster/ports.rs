@@ -7,9 +7,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 pub(crate) const PLACEMENT_PORT: u16 = 2379;
 /// First port tried for stores.
 pub(crate) const STORE_PORT: u16 = 20160;
-/// Distance between the ports of two processes of a role.
+/// Distance between the ports of two stores, or of two placement members.
 const STEP: u16 = 10;
-/// Consecutive ports that one process needs: service, then status.
+/// Consecutive ports that one process needs: gRPC, then HTTP status.
 const PORTS_PER_PROCESS: u16 = 2;
 /// Distance between the base ports of two search attempts. The search stays below the ephemeral
 /// port range (32768 and up on Linux).
@@ -130,7 +130,7 @@ mod tests {
         let ports = choose(21_000, 3).unwrap();
         let taken = TcpListener::bind(("127.0.0.1", ports[1])).unwrap();
         let moved = choose(ports[0], 3).unwrap();
-        assert!(moved[0] > ports[2], "{moved:?} starts above {ports:?}");
+        assert!(moved[0] > ports[2], "{moved:?} should start above {ports:?}");
         let holder = fixed(ports[0], 3).unwrap_err().unwrap();
         assert_eq!(holder.port, ports[1]);
         if cfg!(target_os = "linux") {

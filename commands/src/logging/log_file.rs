@@ -51,7 +51,7 @@ impl io::Write for &LogFile {
 
 /// Installs a SIGHUP handler that reopens `file`, if there is one, and never exits the process.
 ///
-/// The handler has its own thread, so that it also works while the process opens its data.
+/// The handler has its own thread, so that it also works while the process opens its database.
 pub(super) fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {
     let (report, installed) = mpsc::channel();
     let listen = move || {
@@ -69,6 +69,6 @@ pub(super) fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {
     let thread = std::thread::Builder::new().name("sighup".to_owned()).spawn(listen)?;
     match installed.recv() {
         Ok(()) => Ok(()),
-        Err(_) => thread.join().unwrap_or_else(|_| Err(io::Error::other("its thread panicked"))),
+        Err(_) => thread.join().unwrap_or_else(|_| Err(io::Error::other("signal thread panicked"))),
     }
 }

@@ -1,4 +1,5 @@
-//! Passes a Raft worker between its threads (the leader/followers pattern).
+//! Passes a Raft worker between its threads (the Leader/Followers thread pool pattern, unrelated to
+//! Raft's roles).
 //!
 //! The thread that holds the worker processes its input. It puts the worker back into the slot
 //! before each disk job, and takes it again afterwards. On a fast disk one thread thus does
@@ -12,7 +13,8 @@ use parking_lot::{Condvar, Mutex};
 /// How often standby threads check the slot. They are not woken for a job that is expected to be
 /// fast, so this bounds the delay if it turns out to be slow.
 const STANDBY_POLL: Duration = Duration::from_millis(50);
-/// A job counts as slow if it takes longer than this. A handover is then worth its wake-ups.
+/// A job counts as slow if it takes longer than this. Handing the worker to a standby thread is
+/// then worth the cost of waking that thread.
 const SLOW_JOB: Duration = Duration::from_micros(1_500);
 /// Consecutive slow jobs after which the next one is expected to be slow. Single slow jobs are
 /// common on a busy CPU.

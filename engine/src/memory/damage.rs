@@ -9,8 +9,8 @@ use crate::{Cf, Damage, Direction, EngineError, MemoryEngine, ScrubStep};
 impl MemoryEngine {
     /// Damages `[start, end)` of a column family; an empty `end` is unbounded. Reads that touch the
     /// range fail, across crashes and overwrites, until it is passed to `Engine::excise`, which
-    /// drops its keys. Outside [`Cf::REGIONAL`], reads and the scrub return
-    /// [`EngineError::Corrupt`].
+    /// drops its keys. In a column family without region data (not in [`Cf::REGIONAL`]), reads and
+    /// the scrub return [`EngineError::Corrupt`].
     pub fn corrupt(&self, cf: Cf, start: &[u8], end: &[u8]) {
         let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         let damage = Damage { cf, start, end, reason: "simulated damage".to_owned() };

@@ -28,13 +28,13 @@ use crate::core::replicated::settings::CHECK_INTERVAL;
 
 /// Maximum number of concurrent scheduled checks in the cluster.
 const CONCURRENT: usize = 2;
-/// How often the schedule advances.
+/// How often the schedule is polled for checks that are due.
 const TICK: Duration = Duration::from_secs(1);
 /// Number of attempts to start a check, one tick apart. After that, the region is skipped until the
 /// next check interval.
 const ATTEMPTS: usize = 3;
-/// Meta key that holds the reason why this member diverged. While it is set, the member refuses to
-/// start.
+/// Meta key that holds the reason why this member's state was found to differ from the majority's.
+/// While it is set, the member refuses to start.
 const DIVERGED: &[u8] = b"diverged";
 
 /// The consistency checks of one member.

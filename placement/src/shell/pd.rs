@@ -200,7 +200,8 @@ impl Pd for PdService {
             caller.security().record_denial(&caller, &denial);
             Status::permission_denied(denial.to_string())
         })?;
-        // Forward only after authorizing: the leader sees this member's role, not the caller's.
+        // Forward only after authorizing: the leader sees this member's permissions, not the
+        // caller's.
         if let Some(upstream) = request.extensions().get::<Arc<Upstream>>() {
             let mut leader = PdClient::new(upstream.channel.clone());
             return leader.update_service_gc_safe_point(request.into_inner()).await;
@@ -240,7 +241,7 @@ fn report_protocol_version<'a>(
     }
 }
 
-/// Attaches the connection's key encoding to a request.
+/// Attaches the encoding (plain or memcomparable) in which the client expects region boundaries.
 fn lookup<R: ByKey>(context: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
     let encoding = key_encoding(context, &request, [request.get_ref().key()]);
     request.map(|request| Lookup { request, encoding })
@@ -290,8 +291,9 @@ async fn serve_tso(
         };
         let Some(batch) = batch else { return Ok(()) };
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-        // A request for timestamps shows that the client is not a raw API V1 client. Opening the
-        // stream does not, because raw clients open it too and then send nothing.
+        // A request for timestamps shows that the client is not a raw API V1 client, so it decodes
+        // memcomparable region boundaries. Opening the stream does not show that, because raw
+        // clients open it too and then send nothing.
         mark_as_decoding_client(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
         let timestamp_count = counts.iter().sum();

@@ -1,5 +1,5 @@
-//! Unsafe recovery: the leader's service, and offline access to data directories to rebuild a
-//! group.
+//! Unsafe recovery: the placement leader's gRPC service, and offline access to data directories to
+//! rebuild placement's Raft group.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -97,8 +97,8 @@ impl MemberDataDir {
         Ok(self.engine.write_synced(batch)?)
     }
 
-    /// Bootstraps the new group atomically. Its new directory id makes former members reject the
-    /// group.
+    /// Bootstraps the new group atomically. A group is identified by its initial members' data
+    /// directory ids, so the new id makes former members reject it.
     ///
     /// # Errors
     /// Fails if the write fails.
@@ -116,8 +116,9 @@ pub(super) fn check_not_superseded(engine: &dyn Engine, path: &Path) -> Result<(
     match engine.get(Cf::Meta, SUPERSEDED)? {
         None => Ok(()),
         Some(_) => Err(PlacementError::Left(format!(
-            "placement was rebuilt from the data directory {}, whose group is retired: use the directory that \
-             `quorate recover placement` wrote, or join with an empty one",
+            "placement was rebuilt from the data directory {}, so its old Raft group must not run \
+             again: use the directory that `quorate recover placement` wrote, or join with an \
+             empty one",
             path.display()
         ))),
     }

@@ -1,4 +1,4 @@
-//! Tests of the history behind the console's charts.
+//! Tests of `PerformanceHistory`, the time series behind the web console's charts.
 
 use quorate_placement::core::cluster::performance::{
     INTERVAL_MS, MAX_POINTS, Percentiles, PerformanceHistory, PerformancePoint, RETENTION_MS,
@@ -36,7 +36,7 @@ fn history<const STORES: usize>(
     history
 }
 
-/// Returns the round and the write rate of each point of the cluster.
+/// Returns the round and the write rate of each cluster-wide data point.
 fn rates(history: &PerformanceHistory) -> Vec<(u64, f32)> {
     history.points(None).map(|point| (point.at_ms / INTERVAL_MS, point.writes)).collect()
 }

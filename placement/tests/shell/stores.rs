@@ -1,4 +1,4 @@
-//! Tests of stores that join, report and receive orders.
+//! Tests of stores that join, send heartbeats and receive scheduling commands.
 
 use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement as wire;

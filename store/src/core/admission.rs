@@ -2,17 +2,19 @@
 //! compaction capacity (`docs/adr/0064-admission-control.md`).
 //!
 //! The leader keeps token buckets for each store under [pressure](quorate_consensus::pressure),
-//! including itself. Their rate falls exponentially as the pressure rises. The engine's flush and
+//! including itself. Pressure is flush and compaction debt, in percent of the level at which writes
+//! stall. The buckets' rate falls exponentially as the pressure rises. The engine's flush and
 //! compaction debt is the integral of the excess write rate, so the rate settles at what the engine
 //! sustains, without an estimate of its capacity.
 //!
-//! * A write reserves its bytes on all such stores of its region, and is delayed until the earlier
-//!   reservations are paid for. There is no queue here: the caller holds the write meanwhile.
+//! * A write reserves its bytes on all such stores of its region, and is delayed until the refill
+//!   covers the earlier reservations. There is no queue here: the caller holds the write meanwhile.
 //! * The delay is bounded. A write that would have to wait longer is rejected, unless no other
 //!   write is waiting. Writes of any size therefore make progress at any pressure.
 //! * Small and large writes have separate buckets, so neither waits for the other.
-//! * An overloaded follower is ignored if the other voters form a quorum. It then falls behind.
-//! * Reads, commits, rollbacks, pessimistic locks and the store's own commands are never throttled.
+//! * A follower that stalls despite throttling is ignored if the other voters form a quorum. It
+//!   then falls behind.
+//! * Reads, commits, rollbacks, pessimistic locks and internal commands are never throttled.
 //!   They are small, and most of them release resources.
 
 #[cfg(test)]
@@ -122,7 +124,7 @@ impl WriteAdmission {
 impl Limiter {
     const IDLE: Self = Self { bucket: TokenBucket::FULL, waiting_until: Instant(0) };
 
-    /// Returns the time until the earlier reservations are paid for.
+    /// Returns the time until the bucket's refill covers the earlier reservations.
     fn backlog(&self, rate: Rate, now: Instant) -> Duration {
         Duration::from_secs_f64((-self.bucket.tokens(rate, now)).max(0.0) / rate.per_second)
     }
@@ -147,7 +149,7 @@ fn pacing_stores(
     now: Instant,
 ) -> Vec<(StoreId, Pressure)> {
     let load = |peer: &Peer| match peer.store == leader {
-        // The leader must apply every write, so it is never left behind.
+        // The leader must apply every write, so its pressure is never ignored.
         true => WriteLoad::Paced(pressures.last(leader.into())),
         false => pressures.load(peer.store.into(), now),
     };

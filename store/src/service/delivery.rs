@@ -1,5 +1,5 @@
 //! The response body of every client call: tonic's messages, with *streamed responses* (large
-//! responses that are read while they are sent) between them.
+//! responses that are read from the engine while they are sent) between them.
 //!
 //! The body passes data to the transport in chunks, so that a client's progress is visible, and
 //! ties each response's memory reservation to its encoded bytes, so that the reservation is
@@ -30,10 +30,12 @@ use super::streamed::start_encoding;
 use crate::core::request::ResponseSize;
 use crate::outbox::{CHUNK_BYTES, Outbox, StreamReservation, StreamedResponse};
 
-/// Frames of small responses after which a waiting streamed response gets its turn.
+/// Maximum number of consecutive frames of small responses before a queued streamed response
+/// starts.
 const FRAMES_PER_TURN: usize = 16;
 
-/// Gives every call of a gRPC service an [`Outbox`], and the body that drains it.
+/// Gives every call of a gRPC service an [`Outbox`] (its queued streamed responses and memory
+/// reservations), and the body that drains it.
 #[derive(Clone)]
 pub(crate) struct Delivery<S>(pub(crate) S);
 
@@ -186,7 +188,8 @@ impl DeliveryBody {
     }
 
     /// Returns `data` as bytes that keep `held` alive. They may outlive this body in the transport,
-    /// so they also keep the outbox, through which a stalled client is found.
+    /// so they also keep the outbox alive, which is needed to detect a client that has stopped
+    /// reading.
     fn with_guard(&self, data: Bytes, held: impl Send + 'static) -> Bytes {
         Bytes::from_owner(BytesInFlight { data, _held: (held, Arc::clone(&self.outbox)) })
     }

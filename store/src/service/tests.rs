@@ -152,7 +152,7 @@ async fn every_raft_refusal_maps_to_a_region_error() {
             RaftRefusal::Undetermined => {
                 assert!(put.stale_command.is_some() && put.message.contains("outcome unknown"));
                 assert!(put.undetermined_result.is_some() && get.undetermined_result.is_none());
-                assert!(get.stale_command.is_none(), "a read changes nothing");
+                assert!(get.stale_command.is_none(), "a read cannot have an unknown outcome");
             }
         }
     }

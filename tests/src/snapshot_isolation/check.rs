@@ -8,7 +8,8 @@ use super::{Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, sh
 struct Commit<'a> {
     /// The index of the writing transaction.
     writer: usize,
-    /// The start of the conflict window; see [`Step::Write`].
+    /// The timestamp after which another commit to the key conflicts with this one; see
+    /// [`Step::Write`].
     since: u64,
     value: &'a Value,
 }
@@ -64,7 +65,7 @@ fn commits_by_key<'a>(
         }
         if writes && commit_ts <= transaction.start_ts {
             let Transaction { name, start_ts, .. } = transaction;
-            let explanation = format!("{name} began at {start_ts} and committed at {commit_ts}");
+            let explanation = format!("{name} has commit_ts {commit_ts} <= start_ts {start_ts}");
             violations.push(Violation { kind: ViolationKind::CommittedTooEarly, explanation });
         }
     }
@@ -180,7 +181,8 @@ fn check_real_time(transactions: &[Transaction], violations: &mut Vec<Violation>
         let Transaction { name, start_ts, .. } = transaction;
         if let Some((commit_ts, other)) = highest.filter(|(commit_ts, _)| commit_ts > start_ts) {
             let explanation = format!(
-                "{name} began after {other} had committed at {commit_ts}, and reads at {start_ts}"
+                "{name} began after {other} had committed at {commit_ts}, but reads at the older \
+                 timestamp {start_ts}"
             );
             violations.push(Violation { kind: ViolationKind::OutOfRealTime, explanation });
         }

@@ -65,7 +65,10 @@ fn resolve_one(
         }
         (Outcome::Unknown, Some(None)) => transaction.outcome = Outcome::Aborted,
         (Outcome::Unknown, None) => {
-            return violation(ViolationKind::Undecidable, format!("{name} put no value"));
+            return violation(
+                ViolationKind::Undecidable,
+                format!("cannot infer whether {name} committed, because it put no value"),
+            );
         }
         (Outcome::Committed(reported), Some(found)) if found != Some(reported) => {
             let found = found.map_or("its writes are missing".to_owned(), |ts| {

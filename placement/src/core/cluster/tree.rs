@@ -3,8 +3,9 @@
 //! Reports come from many stores and may be late, duplicated or reordered. The invariants are:
 //! * Regions are disjoint. The tree may have holes where an entry turned out to be stale.
 //! * A region never goes back to an older epoch, nor, within an epoch, to an older term's leader.
-//! * A region never replaces an overlapping one with the same or a higher version. The version of
-//!   the region that holds a key strictly increases, so the higher version is the newer one.
+//! * A region never replaces an overlapping one with the same or a higher epoch version. The
+//!   version of the region that holds a key strictly increases, so the higher version is the newer
+//!   one.
 //!
 //! All lookups take logarithmic time. The tree is copy-on-write: a clone takes constant time, and
 //! only a change while the clone exists copies it.
@@ -29,7 +30,8 @@ use thiserror::Error;
 pub use super::tree_index::StoreRegions;
 use super::tree_index::{TreeIndex, Update};
 
-/// Maximum number of former regions whose last configuration is kept. The oldest is evicted.
+/// Maximum number of former regions whose last configuration is kept. The one with the lowest id is
+/// evicted.
 pub const MAX_FORMER: usize = 16_384;
 
 /// A region as last seen by the placement leader. It is persisted asynchronously.
@@ -79,7 +81,7 @@ pub struct ReplicaProgress {
     pub applied: Option<LogIndex>,
     /// The bytes sent and the total bytes of a snapshot in flight to it.
     pub snapshot_progress: Option<(u64, u64)>,
-    /// A counter that changes whenever the queue in which its snapshot waits advances.
+    /// While its snapshot is queued behind others, a counter that changes as that queue advances.
     pub queue_progress: u64,
     /// Time since the last contact with it or its process.
     pub silent_for: Duration,
@@ -126,7 +128,7 @@ pub struct RegionStatus {
 }
 
 impl RegionStatus {
-    /// Creates the status from a route that a previous leader saved.
+    /// Creates the status from a region that a previous placement leader saved.
     pub fn from_saved(saved: SavedRegion) -> Self {
         let SavedRegion { region, leader, term, bytes, keys } = saved;
         let stats = RegionStats { bytes, keys, ..RegionStats::default() };
@@ -352,7 +354,7 @@ impl RegionTree {
     pub fn former(&self, id: RegionId) -> Option<&Arc<RegionStatus>> {
         self.former.get(&id)
     }
-    /// Evicts the oldest former region if there are too many, and returns its id.
+    /// Evicts the former region with the lowest id if there are too many, and returns its id.
     pub fn evict_oldest_former(&mut self) -> Option<RegionId> {
         let surplus = self.former.len() > MAX_FORMER;
         surplus.then(|| Arc::make_mut(&mut self.former).pop_first()).flatten().map(|(id, _)| id)

@@ -1,4 +1,5 @@
-//! Executes operators in the model cluster, with delays: add a learner, copy, swap, remove.
+//! Executes operators in the model cluster, with delays: add a learner, copy the data to it,
+//! promote it while demoting the old voter, and remove the old replica.
 
 use std::time::Duration;
 

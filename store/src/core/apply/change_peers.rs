@@ -38,7 +38,7 @@ impl<T> ApplyBatch<T> {
             old.role != Role::Learner
                 && after.peer(old.id).is_some_and(|it| it.role != Role::Learner)
         };
-        assert!(slot.region.peers.iter().any(stays_voter), "{} changes all its voters", after.id);
+        assert!(slot.region.peers.iter().any(stays_voter), "{} would keep no old voter", after.id);
         self.must_sync |= is_joint(&members(&slot.region));
         // Store the new peers even if they exclude this replica: that marks it as removed.
         slot.set_region(Arc::clone(&after));
@@ -60,7 +60,8 @@ fn region_after(region: &Region, change: ChangePeers) -> Result<Region, RegionEr
     Ok(after)
 }
 
-/// Publishes the change after its batch is written. Returns false if the local replica was removed.
+/// Publishes the new peers to the in-memory `RegionDirectory` and to Raft after their batch is
+/// written. Returns false if the local replica was removed.
 pub(super) fn publish(
     slot: &AppliedRegion,
     directory: &RegionDirectory,

@@ -1,7 +1,7 @@
-//! A simulated placement member: the production driver and state machine, with their effects
-//! executed in virtual time.
+//! A simulated placement member: the production `PlacementDriver` and state machine, with their
+//! effects executed in virtual time.
 //!
-//! Placement's [`Mutant`]s are injected here.
+//! Placement's [`Mutant`]s (deliberate bugs that the checks must detect) are injected here.
 
 mod applied;
 mod mutants;
@@ -51,7 +51,7 @@ pub(crate) struct MemberRole {
     applied: AppliedStatus,
     pub(crate) view: Arc<GroupView>,
     pub(crate) driver: PlacementDriver,
-    /// The waiter for each outstanding token.
+    /// The waiter for each outstanding proposal or ReadIndex request, by token.
     waiting: BTreeMap<u64, PlacementWaiter>,
     /// Requests that resume after a delay or on the next state change.
     pending: BTreeMap<u64, PendingCall>,
@@ -61,7 +61,7 @@ pub(crate) struct MemberRole {
     wall_offset: u64,
     /// The Raft group, held back until this member's membership is confirmed.
     deferred_group: Option<Box<NewGroup>>,
-    /// For a mutant: stores that have ever reported being empty.
+    /// Stores that have ever reported being empty. Used by a mutant that removes stores too early.
     ever_reported_empty: BTreeSet<StoreId>,
 }
 

@@ -96,7 +96,8 @@ impl SimRole {
         }
     }
 
-    /// Returns the published view of a local Raft group.
+    /// Returns the state (such as leader and lease) that a local Raft group shares with request
+    /// handlers.
     pub(crate) fn view(&self, group: RegionId) -> Option<Arc<GroupView>> {
         match self {
             SimRole::Store(store) => Some(Arc::clone(store.directory.get(group)?.view())),
@@ -119,7 +120,7 @@ impl SimRole {
     }
 }
 
-/// For a mutant: silently deletes a random raw key.
+/// Silently deletes a random raw key, for the injected bug `Mutant::AppliedWithoutData`.
 pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut SimContext) {
     use quorate_engine::{Cf, Direction, Engine, Reader, WriteBatch};
     let mut keys = Vec::new();

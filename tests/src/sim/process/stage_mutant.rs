@@ -1,9 +1,9 @@
-//! The staged snapshot file of the `CheckpointBeforeChunkSync` mutant.
+//! The staged snapshot file for the injected bug `Mutant::CheckpointBeforeChunkSync`.
 
 use bytes::Bytes;
 use quorate_engine::{Cf, EngineError, Stage, StagedFile};
 
-/// A stage that writes its checkpoint before the chunks that it covers.
+/// A snapshot file writer that persists its resume point before the chunks that it covers.
 pub(super) struct EarlyCheckpointStage {
     stage: Box<dyn Stage>,
     unwritten: Vec<(Cf, Bytes, Bytes)>,

@@ -1,4 +1,5 @@
-//! Final checks: the healed cluster must converge and become quiescent.
+//! Final checks: once all faults have ended, the cluster must converge and its regions must become
+//! quiescent (send no Raft messages).
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,13 +116,17 @@ impl World {
                 hosts.entry(local.id()).or_default().insert(store.id, local.peer());
             }
             if store.directory.version() != KNOWN_VERSION {
-                return Some(format!("{} has version {}", process.id, store.directory.version()));
+                return Some(format!(
+                    "{} is still at cluster version {}",
+                    process.id,
+                    store.directory.version()
+                ));
             }
             if store.is_damaged(&process.disk) {
                 return Some(format!("{} has damaged data", process.id));
             }
             if store.has_blocked_reads() {
-                return Some(format!("a read on {} waits for a commit", process.id));
+                return Some(format!("a read on {} still waits for a transaction", process.id));
             }
             if let Some(why) = stray_data(process, store) {
                 return Some(why);
@@ -162,7 +167,7 @@ impl World {
         let wanted: BTreeMap<StoreId, PeerId> =
             region.peers.iter().map(|peer| (peer.store, peer.id)).collect();
         if wanted != *hosts {
-            return Some(format!("{id} has {wanted:?}, but is on {hosts:?}"));
+            return Some(format!("{id} has the peers {wanted:?}, but is hosted on {hosts:?}"));
         }
         if region.peers.iter().any(|peer| !matches!(peer.role, Role::Voter | Role::Learner)) {
             return Some(format!("{id} is in a joint configuration"));
@@ -180,11 +185,11 @@ impl World {
             if replica.is_sentinel()
                 && count_in(&process.disk, Cf::user_data_ranges(&replica.range.start, b"")) > 0
             {
-                return Some(format!("{id} is the last region, and has keys on {store}"));
+                return Some(format!("last region {id} must be empty, but has keys on {store}"));
             }
             match region_hash(&process.disk, &replica) {
                 Ok(hash) if *first.get_or_insert(hash) == hash => {}
-                Ok(_) => return Some(format!("{id} differs on {store}")),
+                Ok(_) => return Some(format!("{id} differs on {store} from its first replica")),
                 Err(error) => return Some(format!("{store}: {error}")),
             }
         }
@@ -219,8 +224,8 @@ fn stray_data(process: &Process, store: &StoreRole) -> Option<String> {
         stray = group.filter(|it| is_entry && tombstones.contains(it) && !hosted.contains(it));
         if stray.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
-    assert!(scanned.is_ok(), "the disk of a running process can be read");
-    stray.map(|group| format!("{node} has raft records of r{group}, which it has removed"))
+    assert!(scanned.is_ok(), "cannot scan the disk of a running process");
+    stray.map(|group| format!("{node} still has Raft log entries of its removed r{group} replica"))
 }
 
 fn count_keys(disk: &MemoryEngine, range: &KeyRange) -> u64 {
@@ -234,7 +239,7 @@ fn count_in(disk: &MemoryEngine, parts: Vec<(Cf, KeyRange)>) -> u64 {
             count += 1;
             ControlFlow::Continue(())
         });
-        assert!(scanned.is_ok(), "the disk of a running process can be read");
+        assert!(scanned.is_ok(), "cannot scan the disk of a running process");
     }
     count
 }

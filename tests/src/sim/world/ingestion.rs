@@ -1,4 +1,5 @@
-//! Stages ingested files on all replicas of a region, without simulated delay.
+//! Writes the files of a pending bulk ingestion to the disks of all replicas of a region, without
+//! simulated delay.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ impl World {
             writer.add(ingestion.records.clone()).ok()?;
             writer.finish().ok().map(Some)
         });
-        let leader = self.processes.get_mut(&ingestion.leader).expect("the leader has just run");
+        let leader = self.processes.get_mut(&ingestion.leader).expect("the leader should exist");
         leader
             .with_store(&mut self.cx, |store, host| {
                 store.on_files_staged(&ingestion, files.flatten(), host)

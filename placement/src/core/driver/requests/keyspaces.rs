@@ -107,7 +107,8 @@ fn truncate_name(name: &str) -> String {
     name.chars().take(MAX_NAME_BYTES + 1).collect()
 }
 
-/// Describes a keyspace as PD does. An empty `config` means cluster-wide garbage collection.
+/// Describes a keyspace as PD does. PD's `config` field is omitted, which clients take to mean
+/// cluster-wide garbage collection.
 fn meta(entry: &KeyspaceEntry) -> KeyspaceMeta {
     let state = match entry.state() {
         State::Enabled => KeyspaceState::Enabled,

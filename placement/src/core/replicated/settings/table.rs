@@ -7,7 +7,7 @@ use super::{
 
 use crate::core::replicated::command::CLUSTER_VERSION;
 
-const _: () = assert!(CLUSTER_VERSION == 12, "the default below names the newest version");
+const _: () = assert!(CLUSTER_VERSION == 12, "update the default of cluster_version below");
 
 const fn setting(
     name: &'static str,
