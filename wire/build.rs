@@ -1,5 +1,5 @@
-//! Generates the types that differ from `quorate_proto::wire`, and refers to that crate for the
-//! rest.
+//! Generates the protobuf types that have server-only parts, and reuses `quorate_proto::wire` for
+//! the rest.
 
 #[path = "../proto/codegen.rs"]
 mod codegen;

@@ -102,7 +102,7 @@ pub async fn run(command: Txn) -> CliResult {
             let client = options.connection.client().await?;
             let locks = client.txn_locks(start, end, limit).await?;
             if locks.is_empty() {
-                output::note("no transaction holds a key");
+                output::note("no locks found");
             }
             let waits = waits(&client, &locks).await?;
             output::emit(

@@ -1,11 +1,11 @@
-//! Tests the thresholds at which conditions start and end.
+//! Tests the thresholds at which host fault conditions, such as a full disk, start and end.
 
 use super::*;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Feeds the next sample and returns the kinds of the resulting incidents.
+/// Feeds the next sample and returns the kinds of the resulting incidents (one-time reports).
 fn observe_after(detector: &mut FaultDetector, gap: Duration, sample: MachineSample) -> String {
     detector.observe(MachineSample { now: detector.last().now + gap, ..sample });
     let kinds: Vec<String> = detector.incidents().into_iter().map(|it| it.kind).collect();

@@ -62,7 +62,7 @@ impl StoreConnection {
             let message = stream.message().await.unwrap().unwrap();
             assert_eq!(message.request_ids.len(), message.responses.len());
             for (id, response) in message.request_ids.into_iter().zip(message.responses) {
-                assert!(responses.insert(id, response.cmd.unwrap()).is_none(), "{id} came twice");
+                assert!(responses.insert(id, response.cmd.unwrap()).is_none(), "duplicate id {id}");
             }
         }
         responses.into_values().collect()
@@ -178,7 +178,7 @@ async fn every_kind_of_large_read_is_served_whole() {
         ResponseCmd::RawGet(one),
     ] = &store.batch(raw).await[..]
     else {
-        panic!("responses of other kinds");
+        panic!("unexpected response types");
     };
     assert!(reverse.kvs.iter().eq(rows[1..].iter().rev()), "{:?}", reverse.region_error);
     assert!(scans.kvs == rows, "{:?}", scans.region_error);
@@ -205,7 +205,7 @@ async fn every_kind_of_large_read_is_served_whole() {
         ResponseCmd::RawGet(refused),
     ] = &store.batch(transactional).await[..]
     else {
-        panic!("responses of other kinds");
+        panic!("unexpected response types");
     };
     assert_eq!(scanned.pairs.len(), ROWS + locked.len(), "{:?}", scanned.region_error);
     assert!(scanned.pairs[..ROWS] == rows);

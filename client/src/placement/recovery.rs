@@ -120,7 +120,9 @@ impl RecoveryLink {
         match tokio::time::timeout(self.options.deadline, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                Err("not a store, or a store of an older version; an older store is not lost: restart it with this version".to_owned())
+                Err("the server is not a store, or is too old to support recovery; restart an old \
+                     store with this version instead of treating it as lost"
+                    .to_owned())
             }
             Ok(Err(status)) => Err(status_message(&status)),
             Err(_) => Err("no response in time".to_owned()),

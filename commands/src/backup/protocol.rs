@@ -273,7 +273,7 @@ pub(super) async fn delete_backups(
     backups: &[StoredBackup],
 ) -> CliResult {
     for StoredBackup { file, name, .. } in backups {
-        // A newer backup of the same cluster may have replaced the checkpoint.
+        // A newer backup of the same cluster may have replaced the manifest in `pending/`.
         let is_replaced = file.dir == "pending"
             && (file.parse(files, BackupManifest::decode).await?)
                 .is_none_or(|current| current.is_ok_and(|current| current.name() != *name));

@@ -51,7 +51,7 @@ pub enum Attachment {
 }
 
 impl Launch<'_> {
-    /// Starts a member.
+    /// Starts a store or a placement member.
     ///
     /// # Errors
     /// The process cannot be started, or exits immediately.

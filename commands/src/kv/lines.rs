@@ -1,4 +1,4 @@
-//! Parses the lines of an import file: KEY TAB VALUE in the key syntax, or JSON objects.
+//! Parses the lines of an import file: KEY TAB VALUE with `\xNN` escapes, or JSON objects.
 //!
 //! Lines that would be misread are rejected: those with signs of another encoding, and records that
 //! have run together because their line endings are missing.
@@ -72,10 +72,10 @@ pub enum BadLine {
     #[error(r#"{0}: write one {{"key": "…", "value": "…"}} per line"#)]
     Json(String),
     /// The encoding is unknown.
-    #[error("the encoding is neither empty nor base64")]
+    #[error("the `encoding` field is neither empty nor base64")]
     Encoding,
     /// The record is marked as base64 but cannot be decoded.
-    #[error("key or value is not base64: the encoding applies to both")]
+    #[error("key or value is not base64: the `encoding` field applies to both")]
     Base64,
 }
 
@@ -98,7 +98,7 @@ pub(crate) enum LineWarning {
     #[error("this looks like a header but is taken as a record: a header must be the first line")]
     Header,
     /// The header of a TSV file could also be a record.
-    #[error("the header above is skipped: if it is a record, use --format tsv --no-header")]
+    #[error("skipped the first row as a header: to import it, use --format tsv --no-header")]
     SkippedHeader,
 }
 

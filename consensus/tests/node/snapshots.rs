@@ -95,7 +95,7 @@ async fn a_transfer_resumes_after_a_cut_connection() {
         cluster.proxy(lagging).cut_after(BYTES / 2);
         let leader = cluster.leader(1).await;
         await_caught_up(&cluster, lagging, 1).await;
-        assert_eq!(cluster.proxy(lagging).fault_counts().0, 1, "the connection was cut");
+        assert_eq!(cluster.proxy(lagging).fault_counts().0, 1, "expected one cut connection");
         let counters = cluster.node(leader).counters();
         assert!(counters.snapshots_broken.get() >= 1);
         assert!(counters.snapshots_resumed.get() >= 1);
@@ -120,7 +120,7 @@ async fn a_transfer_resumes_after_a_receiver_restart() {
             cluster.stop_node(lagging).await;
         }
         cluster.start_node(lagging).await;
-        let found = receiving(&cluster, lagging).expect("the staged chunks are resumed");
+        let found = receiving(&cluster, lagging).expect("the staged chunks should survive");
         assert!(found.bytes >= BYTES / 4, "{found:?}");
         let leader = cluster.leader(1).await;
         await_caught_up(&cluster, lagging, 1).await;
@@ -129,7 +129,7 @@ async fn a_transfer_resumes_after_a_receiver_restart() {
         let (chunks, all) = (counters.snapshot_chunks_sent.get(), BYTES / (256 * 1024));
         // After a kill, the data since the last checkpoint is resent: up to 1 MiB, plus the chunks
         // in flight.
-        assert!(chunks < all + before, "{chunks} chunks were sent of {all}, {before} before");
+        assert!(chunks < all + before, "{chunks} chunks were sent of {all}, {before} pre-restart");
         let after = cluster.node(lagging).counters().snapshot_chunks_received.get();
         assert!(after < all, "{after} chunks of {all} after the restart");
         cluster.stop().await;
@@ -147,7 +147,7 @@ async fn a_restarted_sender_starts_a_new_transfer() {
     await_caught_up(&cluster, 3, 1).await;
     // The new transfer has another id, and the old one's file is removed.
     let after = cluster.node(3).counters().snapshot_chunks_received.get() - before;
-    assert!(after >= BYTES / (256 * 1024), "{after} chunks after {before}");
+    assert!(after >= BYTES / (256 * 1024), "{after} chunks after the restart, {before} before");
     assert!(old.iter().all(|(name, _)| cluster.engine(3).resume_stage(name).unwrap().is_none()));
     cluster.stop().await;
 }
@@ -158,11 +158,11 @@ async fn a_chunk_damaged_in_transit_is_resent() {
     cluster.route_through_proxy(1).await;
     cluster.proxy(1).flip_after(BYTES / 3);
     await_caught_up(&cluster, 1, 1).await;
-    assert_eq!(cluster.proxy(1).fault_counts().1, 1, "a byte was flipped");
+    assert_eq!(cluster.proxy(1).fault_counts().1, 1, "expected one flipped byte");
     let leader = cluster.leader(1).await;
     assert!(
         cluster.node(leader).counters().snapshots_broken.get() >= 1,
-        "the corruption was detected"
+        "the corruption was not detected"
     );
     cluster.stop().await;
 }
@@ -204,7 +204,7 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
     let counters = cluster.node(2).counters();
     // The sender counts a delivery slightly after the receiver has it.
     eventually("all snapshots are delivered", || counters.snapshots_sent.get() == 3).await;
-    assert!(counters.snapshots_postponed.get() >= 1, "the second transfer was postponed");
+    assert!(counters.snapshots_postponed.get() >= 1, "no transfer was postponed");
     // Allow for the 100 ms burst, and for the last chunk, whose duration is not awaited.
     let bytes = counters.snapshot_bytes_sent.get();
     let min = Duration::from_secs_f64(bytes as f64 / f64::from(8 << 20));

@@ -6,8 +6,8 @@
 //!
 //! | Loss | Detected by |
 //! |---|---|
-//! | the end of the WAL, or all of `db/` | the sync number in `SYNCED` (`synced`) |
-//! | a flush, or a part of the WAL before its end | the sync chain (`chain`) |
+//! | the end of the WAL, or all of `db/` | the last WAL sync's number in `SYNCED` (`synced`) |
+//! | a flush, or a part of the WAL before its end | the sync chain of marker keys (`chain`) |
 //! | a closed WAL file, or its end | RocksDB, which tracks their sizes in the MANIFEST |
 //! | the end of the MANIFEST, with its ingests | the MANIFEST's checksum (`manifest`) |
 //! | an SST file of the Raft log or of metadata, or its end | its size in the MANIFEST |

@@ -1,6 +1,6 @@
 //! Damage checks for every RocksDB read. A read that hits a damaged file queues it for
-//! verification. A read also fails if its keys are in a lost range (module `lost`), or were deleted
-//! by `excise` after the read or its snapshot began.
+//! verification. A read also fails if its keys are *lost* (recorded as unreadable, but not deleted
+//! yet), or were *excised* (deleted to remove damage) after the read or its snapshot began.
 
 use rocksdb::{DBPinnableSlice, ReadOptions};
 

@@ -56,7 +56,7 @@ fn a_joined_member_moves_once_its_old_address_is_silent() {
     assert_eq!(
         decide(&group, &move_request(second)),
         Err(still_running),
-        "the member or a copy runs at the old address"
+        "the move should be refused while the old address responds"
     );
     group.dead.insert(second, group.now);
     group.now = group.now + Duration::from_secs(6);
@@ -69,13 +69,13 @@ fn a_joined_member_moves_once_its_old_address_is_silent() {
         assert_eq!(response, CommandOutcome::MemberJoined(second));
         assert_eq!(address(&group, second), ELSEWHERE);
     }
-    assert_eq!(group.machine.state.counters(), before, "a move changes no id or Raft membership");
+    assert_eq!(group.machine.state.counters(), before, "the move changed ids or membership");
     assert_eq!(group.machine.reloaded().members(), group.machine.state.members());
     assert_eq!(group.machine.reloaded().candidates(), group.machine.state.candidates());
     assert_eq!(
         decide(&group, &move_request(second)),
         Ok(Some(second)),
-        "the new address is registered"
+        "the new address should be registered"
     );
     // The next membership change keeps the new address.
     group.dead.clear();

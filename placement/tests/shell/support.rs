@@ -1,4 +1,4 @@
-//! Members, clients and stores for the tests.
+//! Placement members, clients and stores for the tests.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -194,7 +194,7 @@ pub fn join_request(number: u64) -> wire::JoinRequest {
     }
 }
 
-/// A store without data that executes orders.
+/// A store without data that executes the operator steps (orders) in heartbeat responses.
 pub struct FakeStore {
     pub joined: wire::JoinResponse,
     /// The regions that this store leads, each with its term.
@@ -235,13 +235,13 @@ impl FakeStore {
         let response = store.next().await.unwrap();
         assert_eq!(response.sequence, 1);
         assert!(response.time_ms > 0);
-        assert!(!response.stores.is_empty(), "the first response lists the stores");
+        assert!(!response.stores.is_empty(), "the first response lists no stores");
         store
     }
 
     pub async fn next(&mut self) -> Result<wire::StoreOrders, Status> {
         let next = tokio::time::timeout(TIMEOUT, self.orders.message()).await.unwrap();
-        next.map(|orders| orders.expect("the stream stays open"))
+        next.map(|orders| orders.expect("the heartbeat stream should stay open"))
     }
 
     pub async fn report(&mut self, ids: &[u64]) {

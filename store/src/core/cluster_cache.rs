@@ -69,7 +69,7 @@ impl ClusterCache {
         };
         let members = match engine.get(Cf::Meta, PLACEMENT)? {
             Some(bytes) => pdpb::GetMembersResponse::decode(bytes).unwrap_or_else(|error| {
-                tracing::warn!(%error, "the list of placement members cannot be read");
+                tracing::warn!(%error, "cached placement member list is unreadable");
                 pdpb::GetMembersResponse::default()
             }),
             None => pdpb::GetMembersResponse::default(),
@@ -105,8 +105,8 @@ impl ClusterCache {
         self.save_stores(response.stores.clone()).map(Ok)
     }
 
-    /// Extracts the metadata from `orders` that must be [persisted](Self::persist) before the agent
-    /// sees them, because an order may name a new store. Returns `None` if nothing has changed.
+    /// Extracts the metadata that must be [persisted](Self::persist) before the store acts on the
+    /// heartbeat response `orders`, which may name a new store. Returns `None` if nothing changed.
     /// `members` are placement's members, if known, and `wall_ms` is the local wall clock.
     pub fn pending_update(
         &self,
@@ -252,7 +252,7 @@ impl ClusterCache {
             .map(|(node, _)| *node)
     }
 
-    /// Adds the cached metadata to a recovery survey.
+    /// Adds the cached metadata to the store's report for unsafe recovery.
     pub fn fill_survey(&self, survey: &mut StoreSurvey) {
         survey.stores = self.stores.read().values().cloned().collect();
         (survey.placement, survey.cluster_version) = (self.placement(), self.version());

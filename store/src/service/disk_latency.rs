@@ -55,11 +55,11 @@ mod tests {
     fn slow_reads_move_to_the_blocking_pool() {
         let (memory, disk_read) = (Duration::from_micros(6), Duration::from_millis(8));
         let disk = DiskLatency::default();
-        assert_eq!(reads_until(&disk, false, disk_read), 2, "two slow reads are enough");
+        assert_eq!(reads_until(&disk, false, disk_read), 2, "two slow reads should suffice");
         assert!((30..300).contains(&reads_until(&disk, true, memory)));
-        assert_eq!(reads_until(&disk, false, memory), 10_000, "fast reads stay inline");
+        assert_eq!(reads_until(&disk, false, memory), 10_000, "fast reads should stay inline");
         assert_eq!(reads_until(&disk, false, Duration::from_secs(3_600)), 1);
-        assert!(reads_until(&disk, true, memory) < 2_000, "even a long stall is forgotten");
+        assert!(reads_until(&disk, true, memory) < 2_000, "should recover from a long stall");
         // A single slow read takes longer than 99 fast ones together, so it dominates the average.
         for _ in 0..10 {
             disk.record(disk_read, 1);

@@ -18,7 +18,8 @@ use crate::budget::ResponseQuota;
 use crate::core::read::{FeedPoll, FeedPolls};
 use crate::core::request::RequestFailure;
 
-/// A pending poll's token, its connection's response quota, and its permit.
+/// A pending poll's completion handle, its connection's response quota, and its permit from the
+/// limit on pending polls.
 type Poller = (RequestToken, ResponseQuota, OwnedSemaphorePermit);
 type QueuedPoll = (Box<FeedPoll>, Poller);
 
@@ -52,7 +53,7 @@ impl RequestHandler {
         quota: Option<&ResponseQuota>,
     ) {
         let Ok(permit) = Arc::clone(&self.watchers.permits).try_acquire_owned() else {
-            let reason = "too many watchers: they may use half of this store's `limits.requests`";
+            let reason = "too many watchers: the limit is half of this store's `limits.requests`";
             return token.complete(WaitOutcome::Refused(RaftRefusal::Busy { reason }));
         };
         let quota = quota.cloned().unwrap_or_else(|| self.budget.quota(None));

@@ -1,18 +1,19 @@
-//! Lints on a single source file: it has a module doc and, if it is part of a core, does no IO.
+//! Lints on a single source file: it has a module doc and, if it is part of a *core* (deterministic
+//! logic), does no IO.
 
 /// Names banned in cores, each with the reason.
 const BANNED_IN_CORES: [(&str, &str); 11] = [
-    ("tokio", "a core never waits"),
-    ("tonic::", "a core never sends"),
-    ("quorate_server", "a core has no threads or sockets"),
-    ("std::thread", "a core has no threads"),
-    ("std::fs", "a core has no files"),
-    ("std::net", "a core has no sockets"),
-    ("Instant::now", "time is an argument"),
-    ("SystemTime", "time is an argument"),
-    ("thread_rng", "randomness is an argument"),
-    ("rand::rng", "randomness is an argument"),
-    ("from_os_rng", "randomness is an argument"),
+    ("tokio", "deterministic code must not use an async runtime"),
+    ("tonic::", "deterministic code must not make RPCs"),
+    ("quorate_server", "deterministic code must not use threads or sockets"),
+    ("std::thread", "deterministic code must not use threads"),
+    ("std::fs", "deterministic code must not use files"),
+    ("std::net", "deterministic code must not use sockets"),
+    ("Instant::now", "pass the time as an argument"),
+    ("SystemTime", "pass the time as an argument"),
+    ("thread_rng", "pass the random generator as an argument"),
+    ("rand::rng", "pass the random generator as an argument"),
+    ("from_os_rng", "pass the random generator as an argument"),
 ];
 
 /// The parts of `consensus` and `engine` that may do IO (threads, sockets and disks).
@@ -81,7 +82,7 @@ mod tests {
         assert!(check_purity(core, "// as in tokio\nlet a = 1;\n").is_ok());
         assert_eq!(
             check_purity(core, "\nlet now = std::time::Instant::now();\n"),
-            Err("line 2 uses Instant::now: time is an argument".to_owned())
+            Err("line 2 uses Instant::now: pass the time as an argument".to_owned())
         );
         assert!(check_purity(core, "use tokio::sync::mpsc;\n").is_err());
         assert!(check_purity("placement/src/shell/mod.rs", "use tokio::sync::mpsc;\n").is_ok());

@@ -34,11 +34,11 @@ use crate::load::{LoadError, LoadTally};
 pub enum Demo {
     /// Load records and watch regions split
     Split(DemoArgs),
-    /// Kill every store in turn; measure the write gap and check that no write is lost
+    /// Kill every store in turn; measure how long writes stall and check that no write is lost
     Failover(failover::FailoverArgs),
     /// Add a fourth store; check that replicas and leaders rebalance and then stay put
     Rebalance(rebalance::RebalanceArgs),
-    /// Promote learners in pairs from 3 to 5 voters; a learner without a partner becomes a standby
+    /// Promote learners in pairs from 3 to 5 voters; an unpaired learner stays a learner
     Join(DemoArgs),
     /// Remove a store under load; check that an impossible removal is refused
     Decommission(DemoArgs),

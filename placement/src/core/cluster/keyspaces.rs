@@ -99,7 +99,7 @@ impl KeyspaceRegistry {
             )),
             Some(other) => Err(format!("the keyspace {name} exists already, with id {}", other.id)),
             None if self.by_name.len() >= MAX_KEYSPACES => {
-                Err(format!("a cluster has at most {MAX_KEYSPACES} keyspaces; remove some"))
+                Err(format!("limit reached: at most {MAX_KEYSPACES} keyspaces; remove some"))
             }
             None => Ok(()),
         }

@@ -39,7 +39,7 @@ fn a_leader_initializes_the_cluster_and_serves_requests() {
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(Some(Term(6)))))
     );
     let first = node.request(Timestamps(vec![1, 5])).unwrap();
-    // The timestamp ceiling is kept ahead of the clock, even beyond its initial headroom.
+    // The persisted TSO upper bound is kept ahead of the clock, even beyond its initial headroom.
     node.advance(4 * CEILING_AHEAD_MS);
     let later = node.request(Timestamps(vec![1])).unwrap();
     assert!(first[0] < first[1] && first[1] < later[0]);
@@ -55,7 +55,7 @@ fn a_leader_initializes_the_cluster_and_serves_requests() {
     let region = joined.initial_regions[0].clone();
     let request = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };
     let (one, other) = (node.request(request.clone()).unwrap(), node.request(request).unwrap());
-    assert!(one.ids[1].peer_ids[0] < other.ids[0].region_id, "no id is allocated twice");
+    assert!(one.ids[1].peer_ids[0] < other.ids[0].region_id, "the allocated ids overlap");
 }
 
 #[test]
@@ -91,12 +91,12 @@ fn a_read_under_an_expired_lease_is_repeated() {
     let step = |node: &mut TestMember, call: &mut LeaderCall<_>| {
         call.step(&mut node.driver, &node.state, node.clock)
     };
-    assert!(matches!(step(&mut node, &mut call), CallStep::Again), "the lease is taken");
-    assert!(matches!(step(&mut node, &mut call), CallStep::Again), "the response is ready");
+    assert!(matches!(step(&mut node, &mut call), CallStep::Again), "should take the lease");
+    assert!(matches!(step(&mut node, &mut call), CallStep::Again), "should evaluate the read");
     node.view.revoke();
     assert!(
         matches!(step(&mut node, &mut call), CallStep::Again),
-        "the revoked lease holds back the response"
+        "the revoked lease should hold back the response"
     );
     assert!(matches!(step(&mut node, &mut call), CallStep::ReadIndex));
     call.raft_result(RaftOutcome::ReadAt);
@@ -123,7 +123,7 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
             .iter()
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(None)))
     );
-    assert_eq!(members(&node).leader, None, "a stalled leader names no leader");
+    assert_eq!(members(&node).leader, None, "a stalled leader should report no leader");
     let refusal = node.request(Timestamps(vec![1])).unwrap_err();
     assert_eq!((refusal.kind, refusal.leader.as_ref()), (RefusalKind::Unavailable, None));
     assert!(refusal.message.contains("is stalled"), "{refusal}");
@@ -140,7 +140,7 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
     node.request(Timestamps(vec![1])).unwrap();
     assert!(
         node.request(Heartbeat::new(report(false), 4).unwrap()).is_err(),
-        "the stall closed the heartbeat streams"
+        "the stall should close the heartbeat streams"
     );
 }
 

@@ -134,7 +134,7 @@ fn a_member_of_another_cluster_is_ignored() {
         let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
         let mut ask_foreign = |node: &mut TestMember| {
             let (number, target) = next_request(node);
-            assert_eq!(target, "m2:1", "the previous response ended the round");
+            assert_eq!(target, "m2:1", "each round should ask member 2 first");
             let (cluster_id, member_id, address) = (10, 1, "m1:1".to_owned());
             let ours =
                 JoinPlacementRequest { cluster_id, member_id, address, ..Default::default() };

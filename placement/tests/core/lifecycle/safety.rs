@@ -1,4 +1,4 @@
-//! Property test of the lifecycle's invariants: both halves of a joint configuration keep an odd
+//! Property test of Raft membership changes: both halves of a joint configuration keep an odd
 //! number of voters, every step has a live majority, joint configurations are completed, and
 //! healthy learners stay.
 
@@ -65,7 +65,7 @@ fn has_live_majority<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> boo
     alive * 2 > all
 }
 
-/// Checks the safety of the pending order before it is executed.
+/// Checks the safety of the pending configuration change before it is executed.
 fn check(world: &World) {
     let ConfStep::Change(change) = &world.next else { return };
     let before: &Group = &world.group;
@@ -90,7 +90,7 @@ fn check(world: &World) {
                 let member = before.peer(*peer).unwrap();
                 assert!(
                     member.silent_ms <= world.limits.contact_ms,
-                    "a silent learner is promoted"
+                    "an unresponsive learner is promoted"
                 );
             }
         }
@@ -181,7 +181,7 @@ proptest! {
                     advance(&mut world, seconds);
                     world.executes_orders = true;
                 }
-                // A placement failover: the records survive, but the progress measurements do not.
+                // A placement failover: member records survive, but catch-up progress does not.
                 Event::PlacementFailover => {
                     let now_ms = world.now_ms;
                     for record in &mut world.records {
@@ -210,7 +210,7 @@ proptest! {
         prop_assert!(!world.group.is_joint());
         prop_assert!(
             !matches!(world.next, ConfStep::Change(_) | ConfStep::TransferLeader { .. }),
-            "still busy: {:?} {:?}", world.next, world.records
+            "a change is still pending: {:?} {:?}", world.next, world.records
         );
     }
 }

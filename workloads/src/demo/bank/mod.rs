@@ -26,7 +26,7 @@ const ACCOUNTS: usize = 240;
 const REGIONS: usize = 12;
 /// Undisturbed time before the first kill.
 const WARM_UP: Duration = Duration::from_secs(5);
-/// Transfers that every teller must complete to show that the bank has recovered.
+/// Transfers that every teller (a client that moves money) must complete to show recovery.
 const MIN_TRANSFERS: u64 = 5;
 
 /// Runs the demo.
@@ -94,7 +94,7 @@ async fn split(
     let keys: Vec<Bytes> = numbers.map(|number| memcomparable::encode(at(number)).into()).collect();
     let count = keys.len();
     cluster.placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await?;
-    cluster.screen.println(&format!("{count} regions split, between accounts"));
+    cluster.screen.println(&format!("{count} regions split at account keys"));
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use crate::core::scheduling::split::{self, SplitRefusal};
 
 pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
     match id {
-        0 => Err(PlacementRefusal::new(RefusalKind::InvalidArgument, "name a region")),
+        0 => Err(PlacementRefusal::new(RefusalKind::InvalidArgument, "id is 0: name a region")),
         id => Ok(RegionId(id)),
     }
 }
@@ -146,7 +146,7 @@ impl LeaderRequest for TransferRegionLeader {
         }
         if ctx.leader.operators().of(region).is_none() {
             let message = format!(
-                "{region} changed meanwhile, and {to} does not lead it; check it and try again"
+                "{region} changed before {to} became its leader; check the region and try again"
             );
             return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
         }

@@ -193,7 +193,7 @@ fn check_pair(
     Ok(OperatorCandidate { region, epoch, goal, proposer: NAME, reason })
 }
 
-/// Checks that the merged region would be far from a split by load.
+/// Checks that the merged region would stay well below the threshold for a split by load.
 fn check_recent_load(
     MergeContext { view, load_split, .. }: MergeContext<'_>,
     source: &RegionStatus,
@@ -233,7 +233,7 @@ fn find_colocating_move(
     let (source_stores, target_stores) = (rules::stores(source), rules::stores(target));
     if ages.moves(source) >= source_stores.len() {
         return Err(format!(
-            "{target_id} is on other stores, and moving replicas there did not help"
+            "{target_id} is on other stores, and the limit on replica moves for a merge is reached"
         ));
     }
     let has_voter_on = |info: &RegionStatus, store: &StoreId| {
