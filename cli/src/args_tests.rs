@@ -69,7 +69,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
             }
             let mut found = names::check_commands(&path, &text, &program);
             if is_product_file && extension != "sh" && !path.ends_with("tests.rs") {
-                // Also accept the flags documented in the help of any script that this text names.
+                // Also accept the flags documented in the help of any script that this file names.
                 let helps = scripts.iter().filter(|(script, _)| text.contains(script.as_str()));
                 let lines = helps.flat_map(|(_, script)| script.lines());
                 let flags = lines.filter_map(|line| line.strip_prefix("#   --")?.split(' ').next());
@@ -85,7 +85,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
             problems.extend(found.into_iter().map(|why| format!("{path}: {why}")));
         }
     }
-    assert!(checked > 100, "only {checked} texts found");
+    assert!(checked > 100, "only {checked} files were checked");
     assert!(problems.is_empty(), "\n  {}\n", problems.join("\n  "));
 }
 

@@ -39,7 +39,7 @@ pub fn lower_priority() {
     unsafe {
         let nice = libc::getpriority(libc::PRIO_PROCESS, 0).max(NICENESS);
         if libc::setpriority(libc::PRIO_PROCESS, 0, nice) != 0 {
-            tracing::debug!("a background thread runs at normal priority");
+            tracing::debug!("could not lower the priority of a background thread");
         }
         let attributes = libc::sched_attr {
             size: size_of::<libc::sched_attr>() as u32,

@@ -1,4 +1,4 @@
-//! The SDK: its fake behaves like a real cluster, and its examples run.
+//! The SDK: its in-memory `Fake` client behaves like a real cluster, and its examples run.
 
 use std::process::Command;
 use std::time::Duration;

@@ -26,7 +26,7 @@ impl TikvClient {
             // No header, since the client does not know the cluster id yet.
             let request = GetMembersRequest { header: None };
             let response: GetMembersResponse = wire.pd("GetMembers", request).await.unwrap();
-            let header = response.header.expect("every response has a header");
+            let header = response.header.expect("every response should have a header");
             assert_eq!(header.error, None);
             assert_eq!(response.members.len(), 3);
             assert!(
@@ -36,7 +36,7 @@ impl TikvClient {
             leader = leader.or(response.leader);
         }
         assert!(ids[0] != 0 && ids.iter().all(|id| *id == ids[0]), "{ids:?}");
-        let url = &leader.expect("some member knows the leader").client_urls[0];
+        let url = &leader.expect("some member should know the leader").client_urls[0];
         let pd = TikvConnection::connect(url).await.unwrap();
         TikvClient { pd, header: Some(RequestHeader { cluster_id: ids[0] }) }
     }
@@ -55,7 +55,7 @@ impl TikvClient {
         assert_eq!(found_by_id.region.as_ref(), Some(&region));
         let request = GetStoreRequest { header: self.header.clone(), store_id: leader.store_id };
         let store: GetStoreResponse = self.pd.pd("GetStore", request).await.unwrap();
-        let store = store.store.expect("TiKV's clients unwrap this field");
+        let store = store.store.expect("`store` should be set: TiKV's clients unwrap it");
         assert_eq!((store.id, store.state), (leader.store_id, 0));
         let context = Context {
             region_id: region.id,
@@ -105,7 +105,7 @@ async fn a_tikv_client_starts_reads_and_writes() {
     assert!(client.get(b"two").await.not_found);
     client.put(b"empty", b"").await;
     let empty = client.get(b"empty").await;
-    assert!(!empty.not_found && empty.value.is_empty(), "an empty value is a value");
+    assert!(!empty.not_found && empty.value.is_empty(), "an empty value should be found");
 
     for number in 0..10 {
         client.put(format!("scan{number}").as_bytes(), b"v").await;
@@ -158,13 +158,13 @@ async fn check_routing_errors(cluster: &mut Cluster, client: &mut TikvClient) {
     let other = ids.iter().position(|id| id.0 != led_by).unwrap();
     let mut follower = TikvConnection::connect(&cluster.stores[other].address).await.unwrap();
     let response: RawGetResponse = follower.kv("RawGet", get(&old)).await.unwrap();
-    let error = response.region_error.expect("the peer named is on another store");
+    let error = response.region_error.expect("a request for another store's peer should fail");
     assert!(error.store_not_match.is_some() || error.not_leader.is_some(), "{error:?}");
 
     cluster.split_and_spread_leaders().await;
     let response: RawGetResponse = leader.kv("RawGet", get(&old)).await.unwrap();
-    let error = response.region_error.expect("the region has split");
-    let current = error.epoch_not_match.expect("the epoch is old").current_regions;
+    let error = response.region_error.expect("a request with the pre-split epoch should fail");
+    let current = error.epoch_not_match.expect("should be EpochNotMatch").current_regions;
     assert!(current.iter().any(|region| region.id == old.region_id), "{current:?}");
 
     let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
@@ -185,7 +185,7 @@ async fn check_routing_errors(cluster: &mut Cluster, client: &mut TikvClient) {
     let header = Some(RequestHeader { cluster_id: client.header.as_ref().unwrap().cluster_id + 1 });
     let request = GetRegionRequest { header, region_key: b"one".to_vec() };
     let response: GetRegionResponse = client.pd.pd("GetRegion", request).await.unwrap();
-    let error = response.header.unwrap().error.expect("another cluster's id is refused");
+    let error = response.header.unwrap().error.expect("another cluster's id should be refused");
     assert!(error.message.contains("cluster"), "{error:?}");
     assert!(response.region.is_none());
 }

@@ -21,7 +21,7 @@ const NOTE_EVERY: Duration = Duration::from_secs(10);
 /// The pause after a retryable error. It is short because it also delays the healthy regions.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// The reason why a log cannot be continued.
+/// The reason why the change log cannot be continued.
 #[derive(Debug)]
 pub(super) enum StreamError {
     /// Changes are lost for good. Carries the cause.
@@ -45,7 +45,7 @@ impl From<FeedError> for StreamError {
     fn from(error: FeedError) -> Self {
         match error {
             FeedError::TooOld { .. } => {
-                Self::Gap("GC has removed versions that the log lacks".to_owned())
+                Self::Gap("GC has removed versions that the change log lacks".to_owned())
             }
             FeedError::HistoryGap { range, .. } => Self::Gap(format!(
                 "the transactional keys {} were destroyed, ingested or recovered outside a \
@@ -124,7 +124,7 @@ impl ChangeCapture {
     }
 
     /// Waits for changes or progress. Cancel-safe. After an error no further segment may be taken,
-    /// because its positions could be beyond a gap.
+    /// because its positions could skip lost changes.
     pub(super) async fn receive(&mut self) -> Result<(), StreamError> {
         tokio::select! {
             event = self.feed.next(), if self.feed_error.is_none() => match event {

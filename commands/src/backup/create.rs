@@ -178,7 +178,8 @@ impl<'a> BackupJob<'a> {
                 if is_complete || self.repair {
                     self.hold_safe_point(&earlier, Duration::ZERO).await?;
                 } else if earlier.snapshot_ts().as_u64() < not_before.0 {
-                    // That backup may still be running, so its hold must stay.
+                    // That backup may still be running, so it must keep holding back the GC safe
+                    // point.
                     output::note(&format!(
                         "not resuming backup {name}: it is older than the change log"
                     ));
@@ -192,7 +193,7 @@ impl<'a> BackupJob<'a> {
                     return Ok(earlier.resumed(now));
                 } else {
                     output::note(&format!(
-                        "starting over: the safe point has passed backup {name}"
+                        "starting over: the safe point has passed the timestamp of backup {name}"
                     ));
                 }
             }
@@ -268,8 +269,8 @@ impl<'a> BackupJob<'a> {
         Err(with_resume_hint(self.repository.error("keeps losing the chunks of this backup")))
     }
 
-    /// Reads the ranges that the manifest `initial` does not cover yet. Waits if the uploads fall
-    /// behind.
+    /// Reads the key ranges that the manifest `initial` does not cover yet. Waits if the uploads
+    /// fall behind.
     async fn read(
         &self,
         initial: &BackupManifest,
@@ -352,7 +353,7 @@ impl<'a> BackupJob<'a> {
             tokio::time::sleep(RENEW_HOLD_EVERY).await;
             if self.hold_safe_point(manifest, HOLD_TTL).await == Ok(false) {
                 return CliFailure::error(
-                    "the safe point has passed this backup: run the command again",
+                    "the safe point has passed this backup's timestamp: run the command again",
                 );
             }
         }

@@ -63,8 +63,8 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
         let state = if backup.is_published() { "complete" } else { "unfinished" };
         let name = json!(backup.name);
         table.push(match backup.summary {
-            // One backup can have a manifest in each of `backups/`, `pending/` and `claims/` at
-            // once.
+            // One backup can have a manifest in each of `backups/` (complete), `pending/`
+            // (checkpoint) and `claims/` (being published) at once.
             Ok(summary) if !listed.insert((backup.name.clone(), summary.cluster_id)) => continue,
             // 64-bit numbers are strings, because JSON parsers would round them.
             Ok(summary) => vec![

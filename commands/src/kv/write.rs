@@ -40,7 +40,7 @@ macro_rules! send {
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = text.parse().map(Duration::from_secs).ok().or_else(|| crate::duration::parse(text));
     let ttl = ttl.filter(|ttl| !ttl.is_zero() && ttl.subsec_nanos() == 0);
-    ttl.ok_or_else(|| "write whole seconds above 0, such as 90, 90s, 15m, 1h30m or 7d".to_owned())
+    ttl.ok_or_else(|| "use whole seconds above 0, such as 90, 90s, 15m, 1h30m or 7d".to_owned())
 }
 
 pub(super) async fn put(

@@ -7,7 +7,8 @@ use quorate_proto::wire::placement::Condition;
 
 use super::ConsistencyVerdict;
 
-/// The condition and event kind for replicas that differ while no checksum has a majority.
+/// The `kind` of the status condition and of the event for replicas that differ while no checksum
+/// has a majority.
 pub const UNRESOLVED: &str = "replicas-differ";
 /// Maximum number of regions that the condition names.
 const MAX_NAMED_REGIONS: usize = 5;
@@ -48,12 +49,12 @@ impl CheckHistory {
         self.unresolved.remove(&group);
     }
 
-    /// Returns the number of unresolved groups.
+    /// Returns the number of groups whose replicas differ while no checksum has a majority.
     pub fn unresolved_count(&self) -> usize {
         self.unresolved.len()
     }
 
-    /// Returns the condition that `status` shows while any group is unresolved.
+    /// Returns the condition that `quorate status` shows while any group is unresolved.
     pub fn condition(&self) -> Option<Condition> {
         let names =
             self.unresolved.iter().take(MAX_NAMED_REGIONS).map(|group| Self::group_name(*group));

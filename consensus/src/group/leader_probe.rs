@@ -1,11 +1,11 @@
 //! Leader probes, which a learner sends after losing contact with its leader to learn the cause.
 //!
 //! A learner cannot campaign, so without probes no other peer would notice that it has lost
-//! contact. Its leader may have become quiescent without it, or removed it, or the group may have
-//! been merged into another. A quiescent leader that is probed by a member wakes up, and the whole
-//! group later becomes quiescent again. A node whose group was merged reports that (see
-//! [`UnknownPeer`](crate::multi_raft::UnknownPeer)). A group that has removed the learner does not
-//! respond; placement then removes the replica.
+//! contact. Its leader may have become quiescent (hibernated) without it, or removed it, or the
+//! group may have been merged into another. A quiescent leader that is probed by a member wakes up,
+//! and the whole group later becomes quiescent again. A node whose group was merged reports that
+//! (see [`UnknownPeer`](crate::multi_raft::UnknownPeer)). A group that has removed the learner does
+//! not respond; placement then removes the replica.
 //!
 //! A quiescent follower sends no probes, because the liveness heartbeats of its leader's node count
 //! as leader contact. If those heartbeats disagree with the local set of quiescent groups (see

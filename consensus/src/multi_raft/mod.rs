@@ -48,8 +48,9 @@ use waking::{ResyncQueue, WakeReason};
 
 /// Ticks between checks of which nodes still share a group with this worker.
 const PRUNE_INTERVAL_TICKS: u64 = 100;
-/// With more awake groups than this, a commit index waits for the next append or periodic
-/// heartbeat. A heartbeat for each write would double the number of messages (`docs/adr/0004`).
+/// With more awake groups than this, a new commit index is sent only with the next append or
+/// periodic heartbeat. A heartbeat for each write would double the number of messages
+/// (`docs/adr/0004`).
 const MANY_AWAKE_GROUPS: usize = 128;
 
 /// The groups of one raft worker.
@@ -69,8 +70,8 @@ pub struct MultiRaft<T> {
     parked: Parked,
     /// The peers of each group whose stored state is queued for deletion, in order.
     deleting: BTreeMap<RegionId, Vec<PeerId>>,
-    /// Groups to create once the state of their previous peer is settled: it is deleted, or the
-    /// write with this number is durable.
+    /// Groups to create once no deletion of their previous peer's state is queued and the write
+    /// with this number is durable.
     to_create: Vec<(NewGroup, u64)>,
     /// Effects produced by `step`, which the next `collect` returns.
     pending: Effects<T>,
@@ -149,7 +150,7 @@ impl<T> MultiRaft<T> {
     }
 
     /// Sets a lower bound on placement's clock for the following calls, in milliseconds since the
-    /// Unix epoch. Closed timestamps do not advance without it.
+    /// Unix epoch. Closed timestamps (which allow stale reads) do not advance without it.
     pub fn set_placement_time(&mut self, time_ms: u64) {
         self.shared.time_ms = time_ms;
     }
@@ -298,7 +299,7 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Returns true if the group has committed entries on their way through the state machine.
+    /// Returns true if the group has committed entries that are still being applied.
     pub(crate) fn is_applying(&self, group: RegionId) -> bool {
         self.groups.get(&group).is_some_and(RaftGroup::is_applying)
     }

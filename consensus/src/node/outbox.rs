@@ -1,4 +1,4 @@
-//! The queue of outgoing messages for one node and plane.
+//! The queue of outgoing messages for one node and one of its connections (`Plane`).
 //!
 //! An outbox is bounded. If it is full, the newest messages are dropped and counted, and the node
 //! is reported unreachable so that Raft resends them. A link failure drops all queued messages.

@@ -49,7 +49,7 @@ impl<T> DiskQueue<T> {
     }
 
     pub(super) fn push_write(&mut self, persist: PersistTask, truncated: Vec<u64>) {
-        assert_eq!(persist.number, self.last_write + 1, "writes are queued in order");
+        assert_eq!(persist.number, self.last_write + 1, "a write was queued out of order");
         self.last_write = persist.number;
         if self.machine_busy_since.is_some() {
             self.bytes_during_machine_job += persist.batch.bytes();
@@ -94,7 +94,7 @@ impl<T> DiskQueue<T> {
         self.machine_jobs.push_back(MachineJob { job, after_write, has_waiting_clients: false });
     }
 
-    /// Cancels the queued removal of a staged file.
+    /// Cancels the queued removal of a received snapshot's staged file.
     pub(super) fn keep_staged(&mut self, id: &str) {
         self.machine_jobs.retain(|queued| !matches!(&queued.job, DiskJob::Discard(it) if it == id));
     }

@@ -200,7 +200,7 @@ fn damage_to_an_overwritten_blob_is_harmless() {
     let (_dir, engine, file) = one_file(Cf::Data);
     delete_half(&engine, Cf::Data);
     engine.reclaim_space(&|| 1 << 40);
-    // The old reference remains below the new one, so garbage collection fails on it.
+    // An older SST file still refers to the damaged blob, so garbage collection fails to read it.
     put(&engine, Cf::Data, 151..152, 2);
     flip_value(&file, 151);
     scrub(&engine).unwrap();

@@ -1,4 +1,5 @@
-//! A staged file is compressed if its first entries are compressible, and is complete either way.
+//! An SST file staged for ingestion is compressed if its first entries are compressible, and is
+//! complete either way.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -42,7 +43,7 @@ fn compression_depends_on_the_first_entries_of_a_staged_sst_file() {
         assert!(stored_bytes(count, 0) < plain / 4, "{count} values should be compressed");
         assert!(
             stored_bytes(count, count.min(100)) > plain,
-            "{count} values that start with noise should not be compressed"
+            "{count} values that start with random bytes should not be compressed"
         );
     }
 }

@@ -5,8 +5,8 @@
 //! is asked for its identity.
 //!
 //! An initial member must keep its address, because all members are started with the same list.
-//! The only member of a group may move: it persists its new address. A joined member registers a
-//! new address with its group; see [`super::start`].
+//! The only member of a group may move: it persists its new address. A member that joined later
+//! registers a new address with its group; see [`super::start`].
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;

@@ -26,13 +26,13 @@ use super::keys;
 /// and serve the replica.
 const MARKER_SINCE: u32 = 11;
 
-/// Maximum number of findings queued for reporting. Further ones are only logged.
+/// Maximum number of [`DamageFinding`]s queued for reporting. Further ones are only logged.
 const MAX_FINDINGS: usize = 64;
 
 /// The result of [`Applier::contain`]: the quarantined replicas and the ranges left to excise.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Containment {
-    /// The replicas that are quarantined. Their groups must be woken.
+    /// The replicas that are quarantined. Their Raft groups must be woken to request a snapshot.
     pub quarantined: Vec<RegionId>,
     /// The ranges to excise. Call [`Applier::finish_excision`] after each.
     pub to_excise: Vec<Damage>,

@@ -32,7 +32,8 @@ crate::on_both!(
     admitted_snapshot_survives_the_removal_of_a_link_in_a_chain_of_merges,
 );
 
-/// Returns a store on which `r1` has been merged into `r2`, and the frozen `r1`.
+/// Returns a store on which `r1` has been merged into `r2`, and `r1` as of its prepare-merge
+/// command.
 fn sender<D: Disk>() -> (World<D>, Region) {
     let mut world = receiver::<D>();
     let (frozen_source, frozen) = prepare(&mut world, 1, 2);
@@ -105,7 +106,7 @@ fn snapshot_lists_the_regions_merged_into_it<D: Disk>() {
     let tombstone = world.directory().merged_into(RegionId(1)).unwrap();
     assert!(
         tombstone.region.epoch.version >= frozen_source.epoch.version,
-        "the tombstone's version is at least the source's last version"
+        "the tombstone's version should be at least the source's last version"
     );
     world = world.restarted();
     assert_eq!(world.directory().merged_into(RegionId(1)).unwrap(), tombstone);
@@ -196,7 +197,7 @@ fn snapshot_replaces_a_chain_of_merged_regions<D: Disk>() {
         let install = receive(&sender, 3, &world.engine);
         if notify {
             assert_eq!(world.applier.on_merge_notification(notification(&first, 2)), None);
-            assert!(admit(&world, &install, false).is_err(), "r2 may still be needed");
+            assert!(admit(&world, &install, false).is_err(), "r2 should block the snapshot");
             assert_eq!(world.applier.on_merge_notification(notification(&second, 3)), None);
         }
         assert_eq!(admit(&world, &install, !notify), Ok(()));
@@ -207,7 +208,8 @@ fn snapshot_replaces_a_chain_of_merged_regions<D: Disk>() {
     }
 }
 
-/// Creates an uninitialized replica of `r9` if there is none, and announces its snapshot.
+/// Creates an uninitialized replica of `r9` if there is none, and checks whether its snapshot is
+/// admitted.
 fn admit_child(world: &World<impl Disk>) -> Result<(), RegionConflict> {
     let (child, peer) = (region(9, "", "b"), peer(9, 1).id);
     let admission = world.directory().admit_peer(&child, peer);
@@ -227,7 +229,7 @@ fn snapshot_of_a_grown_region_reserves_its_range<D: Disk>() {
     let overlap = Err(RegionConflict::Overlap { region: RegionId(9), other: RegionId(2) });
     assert_eq!(admit_child(&world), overlap);
     world.directory().admit_snapshot(sender.region(2), &[], PeerId(21)).unwrap();
-    assert_eq!(admit_child(&world), overlap, "a later snapshot does not cancel the first");
+    assert_eq!(admit_child(&world), overlap, "a later snapshot released the reserved range");
 
     world.applier.install(grown).unwrap();
     let shrunk = receive(&sender, 2, &world.engine);

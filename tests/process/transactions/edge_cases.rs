@@ -33,7 +33,7 @@ async fn the_largest_pair_and_many_keys_are_committed_and_destroyed() {
     let now = tikv.current_timestamp().await.unwrap();
     let mut snapshot = tikv.snapshot(now.clone(), options.clone());
     let rows = snapshot.scan("m".to_owned().."n".to_owned(), u32::MAX).await.unwrap();
-    assert_eq!(rows.count(), 20_000, "a scan accepts any limit");
+    assert_eq!(rows.count(), 20_000, "a scan should accept any limit");
     let later = Timestamp { physical: now.physical + 3_600_000, ..now };
     let refused = tikv.snapshot(later, options).get(account(1)).await.unwrap_err();
     assert!(format!("{refused:?}").contains("lies in the future"), "{refused:?}");

@@ -73,6 +73,6 @@ mod tests {
             }
             offset += u32::from(width);
         }
-        assert_eq!(given.len(), 206 - 60, "one range crossed the upper limit");
+        assert_eq!(given.len(), 206 - 60, "only the range across the limit should be skipped");
     }
 }

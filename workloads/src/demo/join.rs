@@ -1,5 +1,7 @@
 //! Join demo: two stores join, and their learners are promoted in pairs, from three voters to five.
-//! Then one store joins alone. Its learners find no partner and become standby learners.
+//! Then one store joins alone. Its learners are not promoted, because the number of voters must
+//! stay odd. They become *standby learners*, which keep replicating until they are needed as
+//! voters.
 
 use std::collections::BTreeSet;
 
@@ -94,7 +96,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     outcome.check(observer.even_voter_sets.is_empty(), observer.even_voter_sets.join("; "));
     let regions = cluster.regions().await?;
     let grown = data_regions(&regions).all(|info| info.region.voters() == (5, 5));
-    outcome.check(grown, "a lone learner was promoted, or a voter lost");
+    outcome.check(grown, "an unpaired learner was promoted, or a voter was removed");
     outcome.check_load(&tally, Faults::None);
     outcome.check_records(cluster.verify().await);
     Ok(outcome)
@@ -148,7 +150,7 @@ impl JoinObserver {
         }
     }
 
-    /// Returns the id of the sentinel region, which holds no records.
+    /// Returns the id of the sentinel: the last region, which is kept empty.
     async fn sentinel(&self, cluster: &DemoCluster) -> CliResult<u64> {
         let regions = cluster.regions().await?;
         Ok(regions.last().map_or(0, |info| info.region.id.get()))

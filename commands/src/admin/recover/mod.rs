@@ -1,7 +1,7 @@
 //! `quorate recover`: unsafe recovery after the loss of a quorum.
 //!
-//! Placement's core computes the plan. This module *surveys* the stores (asks each for the state of
-//! its replicas), prints the plan, and sends each store its part of the plan.
+//! `quorate_placement::core` computes the plan. This module *surveys* the stores (asks each for the
+//! state of its replicas), prints the plan, and sends each store its part of the plan.
 
 mod file;
 mod placement;
@@ -142,7 +142,7 @@ fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
         return Ok(());
     }
     if empty.is_empty() {
-        return Err(CliFailure::error("no region of this plan is empty: omit --accept-empty"));
+        return Err(CliFailure::error("this plan creates no empty region: omit --accept-empty"));
     }
     let keys: Vec<String> = show::lost_ranges(plan).map(|range| range.keys().to_string()).collect();
     Err(CliFailure::error(format!(
@@ -182,7 +182,8 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
         while placement.get_region(region.start_key.clone()).await?.region.epoch.version < version {
             if Instant::now() >= deadline {
                 return Err(CliFailure::unavailable(format!(
-                    "the plan was applied, but r{} has not reported yet: see `quorate status`",
+                    "the plan was applied, but r{} has not reported to placement yet: see \
+                     `quorate status`",
                     region.id
                 )));
             }

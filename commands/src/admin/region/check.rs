@@ -200,7 +200,7 @@ fn row(report: &CheckReport) -> Vec<Value> {
             }
         }
         ConsistencyVerdict::Unresolved => {
-            notes.push("no majority, nothing is rebuilt".to_owned());
+            notes.push("no checksum has a majority, so nothing is rebuilt".to_owned());
             notes.extend(checksums().map(|(name, sum)| {
                 let all = sum.raw ^ sum.transactional ^ sum.journal ^ sum.metadata;
                 format!("{name} has checksum {all:016x} over {} entries", sum.entries)

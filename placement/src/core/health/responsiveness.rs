@@ -1,8 +1,8 @@
 //! Detects stores that have stopped responding, replicas that keep lagging, and regions that do
 //! not commit.
 //!
-//! This is the fast failure detector behind the status, the metrics and `quorate may-stop`: it
-//! reacts within three seconds, as clients do. Scheduling uses the slow one in
+//! This is the fast failure detector used by `quorate status`, the metrics and `quorate may-stop`:
+//! it reacts within three seconds, as clients do. Scheduling uses the slow one in
 //! [`stores`](crate::core::cluster::stores), so that a restart moves no data.
 //!
 //! It uses three signals: the end of a store's report stream (a killed process), missing reports (a
@@ -56,7 +56,7 @@ struct LastReport {
 }
 
 impl FailureDetector {
-    /// Creates the detector for a leader that begins at `now`.
+    /// Creates the detector for a placement leader whose term begins at `now`.
     pub fn new(now: Instant) -> Self {
         Self {
             tick: (now, Duration::ZERO),
@@ -66,7 +66,7 @@ impl FailureDetector {
         }
     }
 
-    /// Records that the leader is running. Call it many times a second.
+    /// Records that the placement leader is running. Call it many times a second.
     pub fn tick(&mut self, now: Instant) {
         self.tick = (now, self.running_time(now));
     }
@@ -117,7 +117,7 @@ impl FailureDetector {
         self.uncommitted.remove(&region);
     }
 
-    /// Returns the time since a store's last report, or since this leader began.
+    /// Returns the time since a store's last report, or since this placement leader took over.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
         let at = self.stores.get(&store).map_or(Duration::ZERO, |last| last.at);
         self.running_time(now).saturating_sub(at)

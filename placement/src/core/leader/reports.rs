@@ -44,7 +44,8 @@ impl Leader {
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
         // From `ROLES_AND_RESTORE_SINCE` on, older binaries cannot join, so there is no need to
-        // wait for an unreported store. Waiting would leave a new store without a version.
+        // wait for a store that has not reported. Waiting would leave a new store without a
+        // version.
         let rejects_older = version >= ROLES_AND_RESTORE_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {
@@ -143,8 +144,8 @@ impl Leader {
         }
     }
 
-    /// Records a process's host conditions. Returns the sequence number of this term's last event,
-    /// including any that the report caused.
+    /// Records a process's host faults, such as a stalled disk. Returns the sequence number of this
+    /// term's last event, including any that the report caused.
     pub fn report_conditions(
         &mut self,
         process: &str,

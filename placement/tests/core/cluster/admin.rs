@@ -152,7 +152,7 @@ fn settings_are_checked_before_they_are_changed() {
     assert_eq!(cluster.machine.reloaded().settings().limits().pairing_ms, 5_000);
     cluster.set("lifecycle.pairing_ms", "120000");
     cluster.set("schedule.paused", "");
-    assert!(cluster.machine.state.settings().overrides().is_empty(), "a default is not kept");
+    assert!(cluster.machine.state.settings().overrides().is_empty(), "a default was stored");
 }
 
 #[test]
@@ -163,10 +163,10 @@ fn a_forced_removal_names_the_second_removed_voter_in_preview_and_reason() {
         leader.voters_leaving_with(state, FIRST, &change, force, now)
     };
     let also_removed = partners(&cluster.leader, removes(2), true).unwrap();
-    let [partner] = also_removed[..] else { panic!("{also_removed:?} are the partners") };
+    let [partner] = also_removed[..] else { panic!("expected one voter: {also_removed:?}") };
     let partner = StoreId::from(partner);
     assert_ne!(partner, StoreId(2));
-    assert_eq!(cluster.leader.operators().iter().count(), 0, "no operator has started");
+    assert_eq!(cluster.leader.operators().iter().count(), 0, "the preview started an operator");
     assert!(partners(&cluster.leader, removes(2), false).is_err());
     assert_eq!(partners(&cluster.leader, demotes([2]), true).unwrap(), also_removed);
     cluster.leader.change_replica(state, FIRST, removes(2), true, now).unwrap();

@@ -42,7 +42,7 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.stores.get_mut(&2).unwrap().dead = true;
     cluster.run_seconds(30);
     assert_eq!(state(&cluster, 2), StoreState::Suspect);
-    assert_eq!(cluster.voters(FIRST), [1, 2, 3], "the store may return");
+    assert_eq!(cluster.voters(FIRST), [1, 2, 3], "a suspect store should keep its replicas");
     cluster.run_seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
@@ -70,8 +70,9 @@ fn removal_moves_leaders_first_and_rejoining_is_refused() {
     let leaders = cluster.executed.iter().filter(|step| step.contains("leader")).count();
     let before_first_add =
         cluster.executed[..first_add].iter().filter(|step| step.contains("leader")).count();
-    // The third transfer is the sentinel's: its leader is not evicted, but moves with its replica.
-    assert_eq!((leaders, before_first_add), (3, 2), "leaders go first: {:?}", cluster.executed);
+    // The third transfer is that of the sentinel (the empty last region): its leader is not
+    // evicted, but moves with its replica.
+    assert_eq!((leaders, before_first_add), (3, 2), "executed steps: {:?}", cluster.executed);
     assert_eq!(state(&cluster, 1), StoreState::Left);
     assert_eq!(cluster.stores[&1].destroyed.len(), 7);
     assert!(cluster.events().iter().any(|event| event == "s1 has left"));

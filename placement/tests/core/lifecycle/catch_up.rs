@@ -25,11 +25,11 @@ fn a_stalled_standby_is_reported_once() {
     assert_eq!(
         (world.state(4), stale_events(&world)),
         (MemberState::StandbyLearner, 1),
-        "recorded once"
+        "the stall should be reported only once"
     );
     world.replication_rates.remove(&4);
     world.run_seconds(5);
-    assert!(!world.record(4).stale, "the learner makes progress again");
+    assert!(!world.record(4).stale, "progress should clear `stale`");
     world.replication_rates.insert(4, 0);
     world.run_seconds(stall + 2);
     assert_eq!(stale_events(&world), 2);
@@ -65,7 +65,7 @@ fn a_burst_after_a_long_idle_period_is_no_stall() {
     world.writes = 100;
     world.replication_rates.remove(&4);
     world.run_seconds(4);
-    assert_eq!(world.state(4), MemberState::Ready { ready_ms }, "`ready_ms` is not reset");
+    assert_eq!(world.state(4), MemberState::Ready { ready_ms }, "`ready_ms` should not be reset");
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn an_advancing_snapshot_queue_counts_as_progress() {
     assert_eq!(
         (world.state(4), stale_events(&world)),
         (MemberState::StandbyLearner, 1),
-        "the queue has stopped"
+        "a stopped snapshot queue should count as a stall"
     );
 }
 
@@ -111,7 +111,7 @@ fn failover_does_not_restart_the_promotion_window() {
     world.with_learner(4, MemberIntent::Vote { replacing: None }, MemberState::Syncing);
     world.run_seconds(5);
     let MemberState::Ready { ready_ms } = world.state(4) else { panic!("{:?}", world.state(4)) };
-    // The learner lags briefly. Meanwhile a new placement leader takes over its record.
+    // The learner lags briefly. Meanwhile a new placement leader takes over its lifecycle record.
     world.writes = 5_000;
     world.replication_rates.insert(4, 0);
     world.run_seconds(3);
@@ -145,7 +145,7 @@ fn a_learner_that_has_the_log_is_ready_once_it_has_applied_it() {
     // The learner keeps replicating but stops applying.
     world.apply_rates.insert(4, 0);
     world.run_seconds(MAX_LAG / world.writes);
-    assert!(matches!(world.state(4), MemberState::Ready { .. }), "not far behind yet");
+    assert!(matches!(world.state(4), MemberState::Ready { .. }), "should still be ready");
     world.run_seconds(2);
     assert_eq!(world.state(4), MemberState::Syncing);
     let why = "has the log but is 1100 entries behind in applying";

@@ -1,5 +1,5 @@
 //! The public `ChangeFeed` service. It runs the SDK's feed with the store's own credentials, so it
-//! checks the caller's role before every event.
+//! checks the caller's permissions before every event.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use crate::config::StoreLimitsConfig;
 use crate::placement::PlacementHandle;
 use crate::service::tikv::permissions;
 
-/// The buffer of each stream. Commits are cut into parts of this size, which fit gRPC's default
-/// message limit of 4 MiB unless a single change is larger.
+/// The buffer size of each stream. Commits are cut into parts of this size, which fit gRPC's
+/// default message limit of 4 MiB unless a single change is larger.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Serves change feeds to clients without the SDK.

@@ -294,7 +294,8 @@ impl Process {
                 let (node, group, to) = (self.id, request.group, request.to);
                 cx.checks.fail(|| {
                     format!(
-                        "{node} has truncated {group} past {index}, whose snapshot is in flight to {to}"
+                        "{node} has truncated the log of {group} past {index}, but a snapshot at \
+                         that index is in flight to {to}"
                     )
                 });
                 Ok(())

@@ -1,4 +1,5 @@
-//! The leader's part in unsafe recovery: providing routes and ids, fencing stores, and events.
+//! The placement leader's part in unsafe recovery: providing routes and ids, fencing stores, and
+//! events.
 
 use quorate_proto::StoreId;
 use quorate_proto::wire::recovery as wire;
@@ -20,7 +21,10 @@ const RECOVERY_DONE_EVENT: &str = "recovery-done";
 impl LeaderContext<'_> {
     fn check_lost(&self, lost: &[u64]) -> Result<(), PlacementRefusal> {
         if self.state.cluster().is_some_and(|cluster| cluster.version < PLANS_SINCE) {
-            let message = format!("first run `quorate settings set cluster_version={PLANS_SINCE}`");
+            let message = format!(
+                "recovery needs a newer cluster version: first run \
+                 `quorate settings set cluster_version={PLANS_SINCE}`"
+            );
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         for id in lost.iter().copied().map(StoreId) {

@@ -45,8 +45,8 @@ pub struct TxnTask {
     /// The lock holder's start timestamp and the start of the wait; `waiter` is the queue entry.
     blocked_by: Option<(Tso, Instant)>,
     waiter: Option<LockWaiter>,
-    /// Whether the request has already tried to resolve an abandoned transaction. It tries only
-    /// once.
+    /// Whether the request has already tried to resolve an async commit whose primary lock has
+    /// expired. It tries only once.
     has_tried_resolving: bool,
     /// The newest timestamp that the request would store: see [`future_ts`].
     max_stored_ts: Tso,
@@ -61,11 +61,13 @@ enum TxnPhase {
     Start,
     /// The request waits for its latches or holds them.
     Latching(TxnAdmission, LatchHandle),
-    /// The request is opening its region's latch table.
+    /// The request has proposed an empty command as a barrier. The region grants no latches until
+    /// it is applied, so that no earlier proposal is still in flight.
     Opening(LatchHandle),
-    /// The request waits for a timestamp.
+    /// An async commit or 1PC prewrite waits for a timestamp to derive its commit timestamp from.
     AwaitingTimestamp(TxnAdmission, LatchHandle, MemoryLockId, PendingPrewrite),
-    /// The request waits for the timestamp with which it closes the region's history gaps.
+    /// The request waits for a timestamp to record as the end time of the region's `HistoryGap`s
+    /// (key ranges changed outside MVCC).
     ClosingGaps(TxnAdmission, LatchHandle),
     /// The response is ready, provided that the lease still holds.
     Confirming(TxnAdmission, LatchHandle, Lease, ResponseCmd),
@@ -75,7 +77,7 @@ enum TxnPhase {
     Finished,
 }
 
-/// The region and term under which a request was admitted.
+/// The region and term against which a request passed its epoch and leader checks.
 #[derive(Debug, Clone)]
 struct TxnAdmission {
     admitted: AdmittedRegion,
@@ -103,7 +105,7 @@ impl TxnAdmission {
     }
 
     fn empty_command(&self, time_ms: u64) -> Bytes {
-        self.command(time_ms, &WriteBatch::new()).expect("an empty command is small")
+        self.command(time_ms, &WriteBatch::new()).expect("an empty command should fit the limit")
     }
 }
 
@@ -170,7 +172,7 @@ impl TxnTask {
         matches!(self.cmd, TxnCommand::Prewrite(_))
     }
 
-    /// Returns true for a range deletion, which opens a history gap.
+    /// Returns true for a range deletion, which bypasses MVCC, so change feeds cannot report it.
     pub fn is_range_deletion(&self) -> bool {
         matches!(self.cmd, TxnCommand::DeleteRange(_))
     }
@@ -241,8 +243,8 @@ impl TxnTask {
         }
     }
 
-    /// Admits the request and acquires its latches. Returns the next step as `Err` if it holds
-    /// none.
+    /// Checks the request's region, leader and keys, and acquires its latches. Returns the next
+    /// step as `Err` if it holds none.
     fn acquire_latches<W: Clone>(
         &mut self,
         runtime: &TxnRuntime<W>,
@@ -339,7 +341,7 @@ impl TxnTask {
             }
             Ok(Evaluation::NeedsTimestamp(pending_prewrite)) => {
                 let added = runtime.scheduler.lock().add_memory_lock(handle, &pending_prewrite);
-                // Start over if the latch table has just been closed.
+                // Start over if the region's latches were just discarded by a term or epoch change.
                 let Some((memory_lock, client_commit_ts)) = added else {
                     runtime.scheduler.lock().release(handle, false, to_wake);
                     return TxnStep::Continue;
@@ -385,7 +387,8 @@ impl TxnTask {
                 (admission.command(time_ms, &writes), response)
             }
             Ok(Evaluation::Delete(mut range, response)) => {
-                // The region's end was rounded up and may lie outside the region.
+                // The region's end was rounded up to a valid memcomparable key and may lie outside
+                // the region.
                 let region_range = &admission.admitted.region.range;
                 if !region_range.contains(&range.end) {
                     range.end = region_range.end.clone();
@@ -522,7 +525,7 @@ impl TxnTask {
         if let PrewriteOutcome::Async(commit_ts) | PrewriteOutcome::Committed(commit_ts) =
             effect.output
         {
-            assert!(commit_ts >= timestamp, "commit_ts is below reads that missed the commit");
+            assert!(commit_ts >= timestamp, "commit_ts may be below an earlier read's timestamp");
             runtime.scheduler.lock().set_commit_ts(handle, memory_lock, commit_ts);
         }
         let (writes, response) = prewrite_result(effect);
