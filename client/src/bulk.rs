@@ -1,6 +1,7 @@
 //! Bulk export and import, on which backup and restore are built.
 //!
-//! Keys are in their stored form, so API V2 keys need no special handling.
+//! Keys are read and written as stored, with any API V2 prefix and encoding, so API V2 keys need no
+//! special handling.
 
 use bytes::{Buf as _, Bytes};
 use quorate_proto::{

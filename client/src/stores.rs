@@ -85,8 +85,8 @@ impl StoreDirectory {
         }
     }
 
-    /// Creates a separate directory whose lanes ask a store under foreground load to limit them to
-    /// `percent` of its CPU time.
+    /// Creates a separate `StoreDirectory` whose lanes ask a store under foreground load to limit
+    /// them to `percent` of its CPU time.
     pub(crate) fn in_background(&self, percent: u8, routers: Arc<Routers>) -> Self {
         let (options, placement) = (self.options.clone(), self.placement.clone());
         let plain = Self::new(options, placement, routers, self.runtime.clone());
@@ -161,7 +161,8 @@ impl StoreDirectory {
         self.channels.lock().remove(&store);
     }
 
-    /// Records that `store` responded to a request for a stream, and clears its backoff.
+    /// Records that `store` responded to an attempt to open a `BatchCommands` stream, and clears
+    /// its backoff.
     pub(crate) fn record_success(&self, store: StoreId) {
         if self.backoffs.lock().remove(&store).is_some() {
             self.routers.store_up(store);

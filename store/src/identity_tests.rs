@@ -31,7 +31,7 @@ fn identity_is_generated_and_assigned_once() {
     let dir = Path::new("data/s1");
     let mut fresh = open(&engine).unwrap();
     assert_eq!((fresh.cluster_id, fresh.store), (0, StoreId(0)));
-    assert_eq!(memory.unsynced(), 0, "a join can be retried if its response is lost");
+    assert_eq!(memory.unsynced(), 0, "the identity must be synced so that a join can be retried");
     assert_eq!(open(&engine).unwrap(), fresh, "the data id is persisted");
 
     fresh.confirm(&response(7, 1), &memory, dir).unwrap();

@@ -94,7 +94,7 @@ fn check_order(mut issued: Vec<IssuedTimestamp>) {
         {
             latest = latest.max(Some(timestamp));
         }
-        assert!(Some(entry.timestamp) > latest, "{:?} after {latest:?}", entry.timestamp);
+        assert!(Some(entry.timestamp) > latest, "{:?} is not above {latest:?}", entry.timestamp);
     }
 }
 
@@ -121,7 +121,7 @@ async fn timestamps_and_routes_survive_leader_kills() {
             let info = fresh.get_region(Bytes::copy_from_slice(&[letter])).await.unwrap();
             assert!(info.region.range.contains(&[letter]));
             let region_leader =
-                info.leader.unwrap_or_else(|| panic!("{} has no route", info.region.id));
+                info.leader.unwrap_or_else(|| panic!("{} has no known leader", info.region.id));
             assert_eq!(info.region.peers.len(), 3);
             // Leaders may move meanwhile, but only to a known store.
             assert!(before.values().any(|store| *store == region_leader.store));
@@ -138,7 +138,7 @@ async fn timestamps_and_routes_survive_leader_kills() {
         }
         println!("routes {:?} after kill -9 of placement-{}", killed.elapsed(), leader + 1);
         let next = fresh.timestamp().await.unwrap();
-        assert!(next > last, "{next:?} after {last:?}");
+        assert!(next > last, "{next:?} is not above the earlier timestamp {last:?}");
         let client = cluster.client().await;
         client.put(format!("a/{leader}"), "through the new leader").await.unwrap();
         cluster.placements[leader].start();

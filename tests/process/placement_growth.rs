@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::{RECOVERY_TIMEOUT, retried};
 
-/// Timeout for a new member to catch up, be paired and be promoted. It normally takes seconds.
+/// Timeout for a new member to catch up and be promoted to voter together with a second learner. It
+/// normally takes seconds.
 pub(crate) const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns the name and state of each placement member, as listed by the CLI.
@@ -24,7 +25,7 @@ pub(crate) fn members(
     }
     let rows: Value = serde_json::from_str(&output.stdout).map_err(|error| error.to_string())?;
     let text = |row: &Value, key: &str| row[key].as_str().unwrap_or_default().to_owned();
-    let rows = rows.as_array().ok_or_else(|| format!("no list: {}", output.stdout))?;
+    let rows = rows.as_array().ok_or_else(|| format!("not a JSON array: {}", output.stdout))?;
     Ok(rows.iter().map(|row| (text(row, "member"), text(row, "state"))).collect())
 }
 

@@ -91,7 +91,7 @@ async fn lock_waiters_are_listed(cluster: &Cluster, client: &TransactionClient) 
     let waiter = cluster.client().await.begin().await.unwrap();
     let name = waiter.start().as_u64().to_string();
     let lock_task = tokio::spawn(async move { waiter.get_for_update(account(5)).await });
-    eventually("the wait is seen", RECOVERY_TIMEOUT, || async {
+    eventually("`txn locks` lists the waiter", RECOVERY_TIMEOUT, || async {
         let locks = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
         let is_seen = |line: &str| line.starts_with("account05\t") && line.ends_with(&name);
         if locks.lines().any(is_seen) { Ok(()) } else { Err(locks) }

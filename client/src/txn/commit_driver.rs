@@ -45,7 +45,8 @@ pub(super) struct CommitDriver {
     pub(super) locked_keys: BTreeSet<Bytes>,
     /// The transaction's writes, sorted by key. Never empty.
     pub(super) mutations: Vec<Mutation>,
-    /// A reserved timestamp to propose for 1PC instead of fetching a new one.
+    /// A prefetched timestamp to propose as the 1PC commit timestamp, instead of fetching a new
+    /// one.
     pub(super) proposed_commit_ts: Option<Tso>,
 }
 

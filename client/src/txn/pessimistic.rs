@@ -6,8 +6,8 @@
 //! start timestamp forward. A transaction that waits for its first lock therefore sees the previous
 //! holder's write instead of failing.
 //!
-//! Heartbeats keep the locks alive. [`TxnShared::keep_alive`] sends them until the commit takes
-//! over.
+//! Heartbeats keep the locks alive. [`TxnShared::keep_alive`] sends them until the commit starts
+//! sending its own.
 
 use std::{
     collections::BTreeSet,
@@ -47,7 +47,7 @@ pub(super) struct TxnStart {
     pub(super) start: Tso,
     /// The start by the local clock, or slightly earlier. Lock TTLs are measured from it.
     pub(super) instant: Instant,
-    /// True once the transaction has read something, after which its start cannot move.
+    /// True once the transaction has read something, after which its start timestamp cannot change.
     pub(super) is_fixed: bool,
 }
 
@@ -126,8 +126,8 @@ impl TxnShared {
         })
     }
 
-    /// Moves the start to a new timestamp. Returns false if the transaction has already read
-    /// something.
+    /// Replaces the start timestamp with a fresh one. Returns false if the transaction has already
+    /// read something.
     async fn advance_start(&self) -> TxnResult<bool> {
         let at = Instant::now();
         let start = Tso(self.client.placement().timestamp().await?.as_u64());

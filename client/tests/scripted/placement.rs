@@ -1,4 +1,4 @@
-//! A mock placement member that serves the shared state.
+//! A mock placement member that responds from the mock cluster's shared state.
 
 use std::pin::Pin;
 
@@ -184,7 +184,7 @@ impl Pd for Member {
         &self,
         _: Request<pdpb::BatchScanRegionsRequest>,
     ) -> RpcResult<pdpb::BatchScanRegionsResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 
     async fn get_store(
@@ -222,42 +222,42 @@ impl Pd for Member {
         &self,
         _: Request<pdpb::UpdateGcSafePointRequest>,
     ) -> RpcResult<pdpb::UpdateGcSafePointResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 
     async fn get_gc_state(
         &self,
         _: Request<pdpb::GetGcStateRequest>,
     ) -> RpcResult<pdpb::GetGcStateResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 
     async fn update_service_gc_safe_point(
         &self,
         _: Request<pdpb::UpdateServiceGcSafePointRequest>,
     ) -> RpcResult<pdpb::UpdateServiceGcSafePointResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 
     async fn advance_txn_safe_point(
         &self,
         _: Request<pdpb::AdvanceTxnSafePointRequest>,
     ) -> RpcResult<pdpb::AdvanceTxnSafePointResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 
     async fn advance_gc_safe_point(
         &self,
         _: Request<pdpb::AdvanceGcSafePointRequest>,
     ) -> RpcResult<pdpb::AdvanceGcSafePointResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 
     async fn get_min_ts(
         &self,
         _: Request<pdpb::GetMinTsRequest>,
     ) -> RpcResult<pdpb::GetMinTsResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 }
 
@@ -278,7 +278,7 @@ impl Placement for Member {
         &self,
         _: Request<wire::JoinPlacementRequest>,
     ) -> RpcResult<wire::JoinPlacementResponse> {
-        Err(Status::unimplemented("not in this script"))
+        Err(Status::unimplemented("not supported by the mock placement"))
     }
 
     type HeartbeatStream = ResponseStream<wire::StoreOrders>;

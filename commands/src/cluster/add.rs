@@ -82,7 +82,8 @@ impl LocalCluster {
     }
 }
 
-/// Describes how many regions will move to a new store, not counting the sentinel region.
+/// Describes how many regions will move to a new store, not counting the sentinel (the empty last
+/// region).
 pub fn describe_rebalance(status: &StatusResponse) -> String {
     let stores = status.stores.iter().filter(|entry| entry.state == store_state::UP).count() as u64;
     let regions = status.regions.saturating_sub(1);

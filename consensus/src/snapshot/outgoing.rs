@@ -56,7 +56,7 @@ pub struct OutgoingSnapshot {
 
 impl OutgoingSnapshot {
     /// Creates a transfer whose id consists of the group, the receiver, the index, the process's
-    /// incarnation and the sequence number `number`.
+    /// incarnation (which changes on restart) and the sequence number `number`.
     pub(super) fn new(
         request: &SnapshotRequest,
         incarnation: u64,
@@ -107,7 +107,7 @@ impl OutgoingSnapshot {
         match self.chunk_index.at(next) {
             Some(mark) => Ok((next, mark.bytes)),
             None => Err(DeliveryOutcome::Refused(format!(
-                "the receiver asked to resume at chunk {next}, which was never reached"
+                "the receiver asked to resume at chunk {next}, which the sender has not read yet"
             ))),
         }
     }

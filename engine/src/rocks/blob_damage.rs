@@ -2,9 +2,9 @@
 //!
 //! RocksDB's errors name neither the key nor, usually, the file. So this module reads each key that
 //! may be affected, and records those that fail as lost (module `lost`). Damage to a value that was
-//! overwritten or deleted loses no data. Excising a lost range deletes its references, so no blob
-//! file is ever patched; garbage collection removes the damaged one. A damaged value that is still
-//! cached is written again instead.
+//! overwritten or deleted loses no data. Deleting a lost range (`Engine::excise`) drops its blob
+//! references, so no blob file is ever patched; garbage collection removes the damaged one. A
+//! damaged value that is still cached is written again instead.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -56,7 +56,7 @@ pub(super) fn examine(engine: &RocksEngine, suspects: BlobSuspects) -> Result<()
     Ok(())
 }
 
-/// Queues the blob files that are missing or have the wrong size.
+/// Queues for verification the blob files that are missing or have the wrong size.
 pub(super) fn check_sizes(shared: &RocksShared) -> Result<(), EngineError> {
     for file in blob::list_all(shared)? {
         if !file.path.metadata().is_ok_and(|found| found.len() == file.size()) {
@@ -66,9 +66,9 @@ pub(super) fn check_sizes(shared: &RocksShared) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Examines the files on which garbage collection has failed. Collection also fails on damaged
+/// Examines the files on which blob garbage collection (GC) has failed. GC also fails on damaged
 /// values that were overwritten or deleted but are still referenced, so this function compacts
-/// those references away. The caller must have disabled collection.
+/// those references away. The caller must have disabled blob GC.
 pub(super) fn unblock_collection(
     engine: &RocksEngine,
     files: &[LiveBlob],
@@ -105,7 +105,7 @@ fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineErr
         let (referrers, live) = (blob::list(shared, file.cf)?.referrers, live_files(shared)?);
         let mut is_complete = true;
         for number in referrers.into_iter().filter(|number| searched.insert(*number)) {
-            // Damage to the SST file itself is left to the scrub and to reads.
+            // Damage to the SST file itself is detected by the background scrub or by reads.
             is_complete &= live
                 .get(&number)
                 .is_some_and(|sst| find_references(sst, file.number, &offsets, &mut keys).is_ok());
@@ -117,7 +117,7 @@ fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineErr
     rewrite_readable(engine, file, &keys)?;
     if !record_unreadable(engine, file.cf, &keys, &format!("{path}: {error}"))? && !keys.is_empty()
     {
-        warn!(%path, %error, "a blob file is damaged, but no further key is unreadable");
+        warn!(%path, %error, "a blob file is damaged, but no newly unreadable key was found");
     }
     Ok(keys)
 }

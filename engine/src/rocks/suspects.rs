@@ -21,7 +21,7 @@ pub(super) type SuspectFiles = BTreeMap<Option<u64>, String>;
 pub(super) struct BlobSuspects {
     /// File numbers.
     pub(super) files: BTreeSet<u64>,
-    /// The family, start and end of reads that failed on a blob.
+    /// The column family, start key and end key of reads that failed on a blob.
     pub(super) reads: BTreeSet<(Cf, Vec<u8>, Vec<u8>)>,
 }
 

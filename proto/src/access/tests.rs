@@ -1,5 +1,5 @@
-//! Tests of permission checks against a model, the rules' invariant, and the completeness of the
-//! RPC table.
+//! Tests of permission checks against a model, that non-empty rules always have an administrator,
+//! and that every RPC has an access requirement.
 
 #![allow(clippy::unwrap_used)]
 
@@ -36,7 +36,7 @@ fn every_call_of_the_proto_files_is_classified() {
             }
         }
     }
-    assert!(calls.len() > 70, "only {calls:?}");
+    assert!(calls.len() > 70, "too few RPCs found in the proto files: {calls:?}");
     calls.retain(|call| rpc_requirement(call).is_none());
     assert!(calls.is_empty(), "add {calls:?} to proto/src/access/table.rs");
     assert_eq!(

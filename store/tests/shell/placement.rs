@@ -70,7 +70,7 @@ impl FakePlacement {
         Self { address, state, orders, server }
     }
 
-    /// Sends an order on all open heartbeat streams.
+    /// Sends an order (an operator step for the store to execute) on all open heartbeat streams.
     pub(crate) fn send_order(&self, order: Order) {
         self.orders.send(order).expect("a store is connected");
     }

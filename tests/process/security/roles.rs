@@ -150,7 +150,8 @@ async fn the_console_hides_unreadable_keys(
     let denied = get(as_shop, "locks?prefix=bank/");
     assert!(denied.contains("403 Forbidden") && denied.contains("lacks the role read"), "{denied}");
     holder.rollback().unwrap();
-    // The member samples the store over TLS, even while no console page is open.
+    // The placement member collects the store's metrics over TLS, even while no console page is
+    // open.
     await_text("cpu_cores", || get(as_monitor, "charts"));
 }
 
@@ -158,7 +159,7 @@ fn the_cli_is_confined_to_its_prefix(
     home: &std::path::Path,
     run: impl Fn(&str) -> crate::CommandOutput,
 ) {
-    // A scan of this many keys tries to hold the safe point, which this role may not do.
+    // A scan of this many keys tries to hold back the GC safe point, which this role may not do.
     let records: String = (0..1_200).map(|n| format!("shop/cli/{n:04}\tv\n")).collect();
     std::fs::write(home.join("shop.tsv"), &records).unwrap();
     run("kv import shop.tsv --txn --verify").with_code(0);
@@ -180,7 +181,7 @@ fn the_cli_is_confined_to_its_prefix(
 async fn only_an_administrator_splits(as_admin: &Dialer, as_shop: &Dialer, store: &str) {
     use quorate_wire::kvrpcpb::SplitRegionRequest;
     use quorate_wire::tikvpb::tikv_client::TikvClient;
-    // The administrator passes the role check and fails on the missing route.
+    // The administrator passes the role check and fails because the request names no region.
     for (dialer, is_denied) in [(as_shop, true), (as_admin, false)] {
         let request = SplitRegionRequest { split_key: "shop/m".into(), ..Default::default() };
         let mut store = TikvClient::new(dialer.dial(store).await.unwrap());

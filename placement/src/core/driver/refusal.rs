@@ -18,7 +18,8 @@ pub enum RefusalKind {
     Unavailable,
     /// The outcome is unknown. Check the state before retrying.
     Undetermined,
-    /// The requester's state was superseded, and it must start over.
+    /// A newer heartbeat stream, a store restart or a region change made the request obsolete. The
+    /// caller must start over.
     Superseded,
     /// The request is invalid. Retrying does not help.
     InvalidArgument,
@@ -26,7 +27,7 @@ pub enum RefusalKind {
     NotFound,
     /// The id or address is already in use.
     AlreadyExists,
-    /// A rule forbids the request in the current state.
+    /// The request is not allowed in the current state.
     FailedPrecondition,
     /// A limit was reached.
     ResourceExhausted,
@@ -151,7 +152,8 @@ impl From<MemberRefusal> for PlacementRefusal {
             MemberRefusal::NotInitialized | MemberRefusal::StillRunning { .. } => {
                 RefusalKind::Unavailable
             }
-            // Try another member: a foreign process may have taken over this member's address.
+            // Try another member: a process of another cluster may have taken over this member's
+            // address.
             MemberRefusal::WrongCluster { .. } => RefusalKind::Unavailable,
             MemberRefusal::OldVersion | MemberRefusal::Moved { .. } => {
                 RefusalKind::FailedPrecondition

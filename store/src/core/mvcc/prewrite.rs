@@ -171,9 +171,9 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
     let (mut prior_min_commit_ts, mut repeated, mut all_async) = (Tso::ZERO, false, true);
     for mutation in &request.mutations {
         let checked = check(view, &request, mutation);
-        // A retry gets the original response even if it is behind the safe point. Otherwise its
-        // client would roll back locks that other clients are committing. Any other result may
-        // depend on a record that GC has removed.
+        // A retry gets the original response even if its `start_ts` is at or below the GC safe
+        // point. Otherwise its client would roll back locks that other clients are committing. Any
+        // other result may depend on a record that GC has removed.
         if !matches!(
             checked,
             Ok(KeyCheckResult::Repeated(_) | KeyCheckResult::Committed(_))

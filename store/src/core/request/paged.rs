@@ -27,9 +27,9 @@ pub const MAX_STREAMED_BYTES: usize = (2 << 30) - (64 << 10);
 /// A read with the snapshot that it is served from.
 pub struct PagedRead {
     snapshot: RegionSnapshot,
-    /// The read, with keys in their stored form.
+    /// The read, with API V2 raw keys in their stored (memcomparable) form.
     op: ReadOp,
-    /// The client expects the keys of API V2.
+    /// True if the response's keys must be decoded from that form for an API V2 client.
     decodes_keys: bool,
 }
 
@@ -40,8 +40,9 @@ pub enum Measurement {
     Size(ResponseSize),
     /// The read has failed; this is its response.
     Failed(RequestResult),
-    /// A key's TTL has passed, but not yet by the time in the region's log. Propose this command to
-    /// advance that time, as for [`ReadStep::Tick`](super::ReadStep::Tick).
+    /// A key's TTL has passed, but not yet by the region's clock, which only Raft log entries
+    /// advance. Propose this command to advance the clock, as for
+    /// [`ReadStep::Tick`](super::ReadStep::Tick).
     Tick(RegionId, Bytes),
 }
 
@@ -92,8 +93,8 @@ impl ReadRequest {
         true
     }
 
-    /// Takes a snapshot in place of [`Self::execute`]. [`Self::on_executed`] can follow at once, so
-    /// the lease need not last for the whole read.
+    /// Takes a snapshot in place of [`Self::execute`]. [`Self::on_executed`] can check the leader
+    /// lease immediately afterwards, so the lease need not last for the whole read.
     ///
     /// # Errors
     /// [`ReadError::CommitPending`].
@@ -220,7 +221,7 @@ impl ResponsePage {
             ResponseCmd::RawBatchGet(it) => (14, it.pairs.len(), it.encoded_len()),
             ResponseCmd::RawScan(it) => (19, it.kvs.len(), it.encoded_len()),
             ResponseCmd::RawBatchScan(it) => (21, it.kvs.len(), it.encoded_len()),
-            other => panic!("{other:?} is not a page"),
+            other => panic!("{other:?} is not a response type that supports paging"),
         };
         Self { response, field, rows, bytes }
     }

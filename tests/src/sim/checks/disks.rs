@@ -28,7 +28,7 @@ pub(super) struct Acknowledged {
     logs: BTreeMap<(NodeId, RegionId), (u64, u64)>,
     /// The newest replica of a region that was removed from a store.
     removed: BTreeMap<(NodeId, RegionId), PeerId>,
-    /// The index at which each region was last frozen for a merge.
+    /// The index at which each region was last frozen (stopped accepting writes) for a merge.
     frozen: BTreeMap<RegionId, LogIndex>,
     /// Regions merged since the disks were last inspected.
     merged: Vec<Arc<Region>>,
@@ -73,8 +73,8 @@ impl Checks {
         self.acknowledged.merged.push(Arc::clone(region));
     }
 
-    /// Checks that every replica of a merged region has the log up to the freeze, since no leader
-    /// may remain to send it.
+    /// Checks that every replica of a merged region has the log up to the entry that froze it for
+    /// the merge, since no leader may remain to send it.
     pub(crate) fn check_logs_of_merged_regions<'a>(
         &mut self,
         disk_of: impl Fn(NodeId) -> Option<&'a MemoryEngine>,
@@ -87,7 +87,7 @@ impl Checks {
             };
             let mut nodes = region.peers.iter().map(|peer| NodeId::from(peer.store));
             if let Some(node) = nodes.find(|node| disk_of(*node).is_some_and(lacks_log)) {
-                self.fail(|| format!("{id} is merged, and {node} lacks its log up to {frozen}"));
+                self.fail(|| format!("{id} was merged, but {node} lacks its log up to {frozen}"));
             }
         }
     }
@@ -114,7 +114,7 @@ impl Checks {
         let lost_tombstone =
             removed.find(|((_, group), _)| states.iter().all(|(id, _)| id != group));
         let lost_tombstone = lost_tombstone
-            .map(|((_, group), peer)| format!("{node} forgot that {peer} of {group} was removed"));
+            .map(|((_, group), peer)| format!("{node} lost the tombstone of {peer} of {group}"));
         if let Some(message) = forgotten.or(lost_tombstone) {
             self.fail(|| message);
         }

@@ -1,7 +1,7 @@
 //! Invariants of adding and removing stores and placement members.
 //!
 //! * A removed store has no replica that votes or serves, and no region lists it.
-//! * Both halves of every configuration, of a region or of placement, have an odd number of voters
+//! * The incoming and outgoing voter sets of every region and of placement each have an odd size
 //!   and a majority that is not permanently lost.
 //! * Removed processes, and only those, are notified and exit.
 
@@ -19,7 +19,8 @@ use super::members::members;
 /// The lifecycle state of stores and placement members.
 #[derive(Debug, Default)]
 pub(crate) struct Lifecycle {
-    /// Whether the run loses majorities on purpose and fences stores that regions still list.
+    /// Whether the run loses majorities on purpose and fences (bars from rejoining) stores that
+    /// regions still list.
     pub(crate) is_disaster: bool,
     /// The newest entry of placement's log that any member has applied.
     placement_applied: u64,
@@ -115,7 +116,7 @@ impl Checks {
                 let listed = self.newest_regions.values().find(|it| it.peer_on(store).is_some());
                 if let Some(region) = listed.filter(|_| !self.lifecycle.is_disaster).cloned() {
                     let (id, peers) = (region.id, &region.peers);
-                    self.fail(|| format!("{store} has left, and {id} has {peers:?}"));
+                    self.fail(|| format!("{store} was removed, but {id} lists it: {peers:?}"));
                 }
             }
         }
@@ -135,11 +136,11 @@ impl Checks {
         for local in directory.all() {
             let id = local.id();
             if local.view().lease(now).is_some() {
-                self.fail(|| format!("{store} has left, and serves {id} under a lease"));
+                self.fail(|| format!("{store} was removed, but still serves {id} under a lease"));
             }
             if self.lifecycle.empty.contains(&store) {
                 let peer = local.peer();
-                self.fail(|| format!("{store} has left as an empty store, and has {peer} of {id}"));
+                self.fail(|| format!("{store} was removed as empty, but has {peer} of {id}"));
             }
         }
     }
@@ -153,7 +154,7 @@ impl Checks {
         let left = region.peers.iter().find(|peer| self.lifecycle.left.contains(&peer.store));
         if let Some(peer) = left {
             let peer = *peer;
-            self.fail(|| format!("{id} at {epoch:?} has {peer:?}, on a store that has left"));
+            self.fail(|| format!("{id} at {epoch:?} has {peer:?}, on a removed store"));
         }
         self.check_quorum(&format!("{id} at {epoch:?}"), &members(region));
     }

@@ -14,13 +14,14 @@ use raft::eraftpb::MessageType;
 use super::Checks;
 use crate::sim::event_queue::MS;
 
-/// The incarnation and local time of the last response to a leader, by process and group.
+/// The incarnation (the process's run number) and local time of the last response to a leader, by
+/// process and group.
 #[derive(Debug, Default)]
 pub(super) struct LeaderResponses(BTreeMap<(NodeId, u64), (u64, Instant)>);
 
 impl Checks {
-    /// Checks an outgoing message. Only promises from earlier incarnations are checked: within one,
-    /// the promise counts from the leader's message, whose arrival time is not known here.
+    /// Checks an outgoing message. Only promises made before a restart are checked: without a
+    /// restart, the promise counts from the leader's message, whose arrival time is not known here.
     pub(crate) fn check_vote_promise(
         &mut self,
         (node, run_number): (NodeId, u64),
@@ -40,7 +41,7 @@ impl Checks {
         {
             let after = now.since(at);
             self.fail(|| {
-                format!("{node} would vote in r{group}, {after:?} after responding to a leader")
+                format!("{node} granted a pre-vote in r{group}, {after:?} after acking a leader")
             });
         }
     }

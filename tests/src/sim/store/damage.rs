@@ -18,9 +18,9 @@ impl StoreRole {
         !disk.damage().is_empty() || !rebuilding_regions(&self.directory).is_empty()
     }
 
-    /// Quarantines a replica that a consistency check has found to differ.
+    /// Quarantines a replica that a consistency check has found to differ from the majority.
     pub(crate) fn rebuild(&mut self, group: RegionId, host: &mut Host<'_>) {
-        self.applier.quarantine(group).expect("a healed disk accepts writes");
+        self.applier.quarantine(group).expect("writes succeed once disk faults have stopped");
         host.raft_events.push(RaftEvent::Wake { group });
     }
 

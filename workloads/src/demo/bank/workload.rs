@@ -315,7 +315,7 @@ async fn final_check(shared: &Shared, client: &Client) -> CliResult<Report> {
         report.lost += committed.saturating_sub(counted);
         if counted > committed + maybe_committed {
             let message =
-                format!("teller {teller} made {committed} transfers, and {counted} are counted");
+                format!("teller {teller} made {committed} transfers, but its counter is {counted}");
             shared.violations.lock().push(message);
         }
     }

@@ -10,7 +10,7 @@ use crate::core::cluster::tree::RegionStatus;
 /// A running operator, with its current step and delivery state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunningOperator {
-    /// The replicated part.
+    /// The part that is replicated through placement's Raft log.
     pub operator: Operator,
     /// A description of what the operator waits for; empty if it waits for a store to execute its
     /// current step.

@@ -49,7 +49,7 @@ pub struct SettingDefinition {
 
 /// The setting for the number of voters per region.
 pub const REPLICAS: &str = "replicas";
-/// The setting for the format of commands and records in use.
+/// The setting for the format version of Raft commands and stored records.
 pub const CLUSTER_VERSION_NAME: &str = "cluster_version";
 
 /// The setting for the placement rules, in their text syntax.
@@ -219,7 +219,7 @@ impl ClusterSettings {
         names.map(str::to_owned).collect()
     }
 
-    /// Returns the lifecycle's timeouts and thresholds.
+    /// Returns the timeouts and thresholds for adding, promoting and removing Raft group members.
     pub fn limits(&self) -> LifecycleLimits {
         LifecycleLimits {
             join_ms: self.number("lifecycle.join_ms"),

@@ -1,8 +1,8 @@
 //! Tracks how long regions have been unchanged, and which boundaries come from manual splits.
 //!
-//! This state is local to the leader. A new leader counts from a region's first report, so it
-//! merges nothing until it has observed the region for the minimum age. Memory is bounded by the
-//! number of regions and by [`MAX_MANUAL_SPLITS`].
+//! This state is local to the placement leader. A new leader counts a region's age from its first
+//! report, so it merges nothing until it has observed the region for the minimum age. Memory is
+//! bounded by the number of regions and by [`MAX_MANUAL_SPLITS`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub const MAX_MANUAL_SPLITS: usize = 4_096;
 /// The ages of regions, and the recent manual splits.
 #[derive(Debug, Default)]
 pub struct RegionAges {
-    /// Each region's last seen version and term, and when they were first seen.
+    /// Each region's last seen epoch version and Raft term, and when they were first seen.
     since: BTreeMap<RegionId, (u64, Term, u64)>,
     /// Each region's version, and how many of its replicas were moved to the stores of a merge
     /// target at that version.
