@@ -56,7 +56,7 @@ fn main() {
     };
     let runtime = match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return eprintln!("no runtime: {error}"),
+        Err(error) => return eprintln!("cannot start the Tokio runtime: {error}"),
     };
     let options = ClientOptions::default();
     let client = match runtime.block_on(Client::connect(&[address], options)) {

@@ -1,5 +1,5 @@
-//! A store with a fake Raft node, for tests of the shell. Proposals are applied immediately, or
-//! held until the test releases them.
+//! A store with a fake Raft node, for tests of the service layer. Proposals are applied
+//! immediately, or held until the test releases them.
 
 #![allow(clippy::unwrap_used)]
 

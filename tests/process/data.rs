@@ -312,5 +312,5 @@ fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
         }
     }
     assert!(in_sources >= 5, "only {in_sources} pages found in sources");
-    assert!(checked >= 5 && problems.is_empty(), "{checked} found; not there: {problems:#?}");
+    assert!(checked >= 5 && problems.is_empty(), "{checked} metrics; unknown: {problems:#?}");
 }

@@ -210,8 +210,7 @@ async fn start(shape: ClusterShape) -> (Cluster, Vec<StuckDisk>) {
     cluster.wait_healthy().await;
     let client = cluster.client().await;
     client.put("first", "").await.unwrap();
-    // The first write makes the store split off the sentinel, which changes the epoch.
-    eventually("the sentinel is split off", TIMEOUT, || async {
+    eventually("placement knows the first region's leader", TIMEOUT, || async {
         let info = client.placement().get_region("a").await.unwrap();
         let is_stable = !info.region.range.end.is_empty() && info.leader.is_some();
         is_stable.then_some(()).ok_or_else(|| format!("{info:?}"))

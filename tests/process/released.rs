@@ -1,6 +1,6 @@
 //! Data written by earlier releases opens without loss. Each archive in `tests/released` is the
-//! `quorate up` directory of the commit in its name; `docs/operations.md` gives its format. An
-//! archive whose name ends in `-backup` holds only a backup.
+//! `quorate up` directory of the commit in its name. An archive whose name ends in `-backup` holds
+//! only a backup.
 
 use std::path::Path;
 use std::process::Command;

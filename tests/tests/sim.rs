@@ -1,10 +1,10 @@
 //! Seed sweeps of the deterministic simulator.
 //!
 //! `QUORATE_SEEDS=1000` sets the number of seeds (default 50) and `QUORATE_FIRST=5000` the first
-//! one. A failing seed prints the command that replays it. To pin a seed that found a bug, replay
-//! it with `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
+//! one. A failing seed prints the command that replays it. To pin a seed (save it as a regression
+//! test), replay it with `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
 //!
-//! The mutation score counts the seeds that detect each mutant:
+//! The mutation score counts the seeds that detect each mutant (deliberately injected bug):
 //! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score
 //! --nocapture` (`QUORATE_SEEDS` sets the number of seeds per mutant, by default 100).
 #![allow(clippy::unwrap_used)]
@@ -111,7 +111,8 @@ fn unsafe_recovery_restores_a_lost_majority() {
     let [ranges, holes, merging, crashes] =
         counts.fold([0; 4], |sum, counts| std::array::from_fn(|at| sum[at] + counts[at]));
     println!(
-        "{ranges} ranges, {holes} holes, {merging} merging, {crashes} crashes; {lossless} without loss"
+        "{ranges} ranges lost their majority, {holes} lost all replicas, {merging} survivors were \
+         merging, {crashes} stores crashed during recovery; {lossless} recoveries without loss"
     );
     assert!(
         recoveries.len() < 30 || (lossless > 0 && holes > 0 && crashes > 0),
@@ -222,7 +223,7 @@ fn seeds_violate_no_invariant() {
         ("targeted faults", sum(|outcome| outcome.targeted_faults), count / 3),
         ("transactions", sum(|outcome| outcome.transactions), count * 10),
         (
-            "commits at an offered timestamp",
+            "commits at a client-proposed timestamp",
             sum(|outcome| outcome.client_commit_ts_used),
             count / 10,
         ),
@@ -236,7 +237,7 @@ fn seeds_violate_no_invariant() {
         ("resumed after a restart", sum(|outcome| outcome.transfers.restored), count / 50),
         ("damaged chunks", sum(|outcome| outcome.transfers.damaged), count / 20),
         ("stopped snapshots", sum(|outcome| outcome.transfers.stopped), count / 20),
-        ("removals", sum(|outcome| outcome.removals), count / 20),
+        ("store removals", sum(|outcome| outcome.removals), count / 20),
         ("placement voters added", sum(|outcome| outcome.joined_voters), count / 5),
         ("processes lost", sum(|outcome| outcome.lost_processes), count / 20),
     ] {

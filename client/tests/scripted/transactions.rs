@@ -41,7 +41,7 @@ async fn all(client: &Client) -> String {
 async fn wait_until_unlocked(cluster: &MockCluster) {
     let until = Instant::now() + Duration::from_secs(5);
     while !cluster.state().mvcc.locked_keys().is_empty() {
-        assert!(Instant::now() < until, "{:?} are left", cluster.state().mvcc.locked_keys());
+        assert!(Instant::now() < until, "still locked: {:?}", cluster.state().mvcc.locked_keys());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

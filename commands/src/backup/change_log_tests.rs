@@ -1,5 +1,5 @@
-//! Runs streams, full backups, prunes and restores on the in-memory repository of the protocol
-//! tests, and compares every restore with the history of a model cluster.
+//! Runs log backups (*streams*), full backups, prunes and restores on the in-memory repository of
+//! the protocol tests, and compares every restore with the history of a model cluster.
 
 use std::time::Duration;
 
@@ -196,7 +196,7 @@ impl LogModel {
             let plan = logs.plan(&self.files, at, None);
             self.require(
                 plan.is_ok() == windows.iter().any(|it| it.contains(&at)),
-                "plans and windows disagree",
+                "restore planning disagrees with the listed restorable periods",
             );
             if let Ok(plan) = plan {
                 self.restore(&plan).await?;
@@ -294,7 +294,7 @@ fn simulate(seed: u64, mutant: Option<LogMutant>) -> Result<usize, String> {
 }
 
 #[test]
-fn every_window_restores_exactly_despite_crashes_forks_gaps_and_prunes() {
+fn restores_are_exact_despite_crashes_concurrent_streams_gaps_and_prunes() {
     let run = |seed| simulate(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     let restores: usize = (0..LOG_SEEDS).map(run).sum();
     assert!(restores as u64 > 3 * LOG_SEEDS, "only {restores} restores");

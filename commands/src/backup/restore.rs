@@ -95,7 +95,7 @@ struct ReplayCheckpoint {
     /// The value of `--at`, by which a repeated command with a relative time is recognized.
     argument: String,
     at: u64,
-    /// The timestamp (`sealed`) that identifies the last replayed log segment, or 0.
+    /// The `sealed_ts` that identifies the last replayed log segment, or 0.
     replayed: u64,
 }
 
@@ -159,7 +159,8 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let max_prefix = MAX_KEY_BYTES.saturating_sub(longest);
     if prefix.len() > max_prefix {
         return Err(CliFailure::error(format!(
-            "the backup's longest key leaves {max_prefix} bytes for a prefix: shorten it"
+            "the backup's longest key leaves {max_prefix} bytes for a prefix: use a shorter \
+             --into-prefix"
         )));
     }
     // Prefixed keys no longer belong to a keyspace.

@@ -38,7 +38,7 @@ impl<T> RaftGroup<T> {
         // Update the closed timestamp that the following appends and heartbeats carry.
         self.make_claim(context);
         self.begin_reads(context);
-        // A single-voter group confirms a round immediately.
+        // A single-voter group confirms a ReadIndex round immediately.
         self.confirm_reads();
         let mut sync = false;
         if self.raw_node.has_ready() {

@@ -27,8 +27,8 @@ use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 use crate::worker::{DiskJob, Environment, JobOutcome, TurnStep, Worker, WorkerMsg};
 
-/// The threads of one worker: one for log writes, one for state machine calls, and one for its
-/// turns.
+/// Number of threads per worker, so that a log write, a state machine call and a turn can run
+/// concurrently. Any thread can run any of them.
 pub(super) const THREADS: usize = 3;
 /// How often a worker with a hung job checks whether it has finished.
 const HUNG_POLL: Duration = Duration::from_millis(20);

@@ -1,4 +1,4 @@
-//! The number of the last sync, kept beside the database in the file `SYNCED`.
+//! A counter of WAL syncs, kept beside the database in the file `SYNCED`.
 //!
 //! RocksDB treats a damaged record in the live WAL as the torn tail of a crash, and silently
 //! recovers only what precedes it. To distinguish damage from a torn tail, each sync has a number,

@@ -54,7 +54,7 @@ pub(crate) struct StartState {
 }
 
 impl StartState {
-    /// Returns the driver's description of this member.
+    /// Builds the [`LocalMember`] for this member.
     pub(crate) fn local(&self, config: &PlacementConfig) -> LocalMember {
         // The join response may list members that are not in the local state yet.
         let initial_members =
@@ -64,7 +64,7 @@ impl StartState {
     }
 }
 
-/// Returns the driver's description of an initial member.
+/// Builds the [`LocalMember`] for an initial member.
 pub(super) fn local(
     config: &PlacementConfig,
     me: &PlacementMember,

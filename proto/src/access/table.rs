@@ -62,7 +62,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         // The store itself requires `admin` and reports a denial in the response body, because
         // clients retry after a gRPC error status.
         ("tikvpb.Tikv", "SplitRegion") => Authenticated,
-        // The store also checks the range of each feed.
+        // The store also checks the key range of each change feed.
         ("quorate.change_feed.ChangeFeed", "Watch") => Reader,
         ("quorate.change_feed.FeedSource", "Read" | "Wait") => Reader,
         ("grpc.health.v1.Health", "Check" | "Watch") => Connected,

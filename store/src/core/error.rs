@@ -82,14 +82,19 @@ pub enum RegionError {
     /// The term of the request is outdated.
     #[error("stale command: the request's term is outdated; retry")]
     StaleCommand,
-    /// The operation id is outside the deduplication window, so a retry could be applied twice.
-    #[error("the operation id is too old, or its client's clock is wrong")]
+    /// The operation id is outside the deduplication window, or its client has already acknowledged
+    /// the response. Its record may be gone, so a retry could be applied twice.
+    #[error("the operation id is too old or already acknowledged, or its client's clock is wrong")]
     OperationIdOutOfWindow {
         /// The region's clock: the time of its last applied command, in milliseconds.
         time_ms: u64,
     },
-    /// The cluster may contain older stores, or this store does not know placement's time yet.
-    #[error("operation ids are not supported yet: send the write without one")]
+    /// The write cannot be deduplicated by its operation id: the cluster version is too low or
+    /// unknown, or this store needs placement's time to check the id's age.
+    #[error(
+        "cannot check the operation id, because cluster_version is too low or this store is \
+         waiting for placement: send the write without an id"
+    )]
     NoOperationIds,
     /// A resource limit was reached (backpressure).
     #[error("{0}; try again later")]

@@ -65,7 +65,7 @@ fn damage_found_during_snapshot_install_is_excised_and_reported() {
     world.engine.corrupt(Cf::Data, b"g", b"n");
     rebuild(&mut world);
     assert_eq!((serves(&world, 1), serves(&world, 9)), (true, false));
-    let [finding] = &world.applier.take_findings()[..] else { panic!("one finding") };
+    let [finding] = &world.applier.take_findings()[..] else { panic!("expected one finding") };
     assert_eq!(finding.regions, [RegionId(9)]);
 }
 

@@ -206,7 +206,7 @@ fn a_retried_range_delete_skips_the_range_already_deleted() {
 }
 
 #[test]
-fn key_expires_only_once_the_log_time_has_passed_its_ttl() {
+fn key_expires_only_once_an_applied_command_has_reached_its_expiry_time() {
     let get = |world: &World, time_ms| {
         let request = |context| {
             RequestCmd::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() })
@@ -232,6 +232,7 @@ fn key_expires_only_once_the_log_time_has_passed_its_ttl() {
     ));
     assert!(matches!(get(&world, 0), ReadStep::Respond(Err(_))), "expiry needs placement's time");
     let renewal = propose(&world, 1, NOW + 4_999, swap("mine", "mine"));
+    // The read first proposes a tick: a no-op command that advances the region's replicated clock.
     let ReadStep::Tick(_, tick) = get(&world, NOW + 5_000) else { panic!("expected a tick") };
     world.apply(1, tick);
     // The key stays expired, regardless of the clock of a later reader or writer.
@@ -270,7 +271,7 @@ fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
     polls.run_round(&world.read_path(), Instant(0), |(), result| {
         polled = Some(to_wire(RequestKind::Watch, result))
     });
-    let Some(ResponseCmd::Watch(result)) = polled else { panic!("the poll is waiting") };
+    let Some(ResponseCmd::Watch(result)) = polled else { panic!("the poll got no response") };
     *result
 }
 
@@ -299,7 +300,7 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
     write(&mut world, 1, 0, put("by a leader without placement's time".into(), 0));
     write(&mut world, 1, NOW + 2, put("stays".into(), 0));
     let untimed = poll_with(&world, 1, TIMED_WATCH_TAG | 0x400);
-    assert_eq!(untimed.next, [Cursor::default()], "a change recorded without times is a gap");
+    assert_eq!(untimed.next, [Cursor::default()], "a change without times counts as missed");
     assert_eq!(poll(&world, 1).changes[0].revision, 1);
     let times = vec![(NOW + 1, NOW + 5_001), (0, 0), (NOW + 2, 0)];
     assert_eq!(timed(&world, 1_000), (times.clone(), false));
@@ -310,7 +311,7 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
 }
 
 #[test]
-fn feed_is_bounded_and_reports_gaps() {
+fn watch_history_is_bounded_and_missed_changes_are_reported() {
     // The response to a watcher whose revision the region cannot resume from.
     let gap_response = WatchResponse { next: vec![Cursor::default()], ..Default::default() };
     let mut world = world();

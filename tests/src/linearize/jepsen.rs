@@ -119,7 +119,7 @@ impl Log {
             {
                 return Err("ends an operation with other values than it began with".to_owned());
             }
-            (":ok", _) if timed_out => return Err("an answer cannot be a timeout".to_owned()),
+            (":ok", _) if timed_out => return Err("an :ok event cannot be a timeout".to_owned()),
             (":ok", RegisterInput::Write(_)) => RegisterOutput::Written,
             (":ok", RegisterInput::Cas { .. }) => RegisterOutput::Swapped(true),
             (":fail", RegisterInput::Cas { .. }) if !timed_out => RegisterOutput::Swapped(false),

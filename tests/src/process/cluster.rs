@@ -139,7 +139,7 @@ impl Cluster {
     pub async fn client(&self) -> Client {
         let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
         let client = Client::connect(&self.placement_addresses(), options).await;
-        client.unwrap_or_else(|error| panic!("no client: {error}"))
+        client.unwrap_or_else(|error| panic!("cannot connect a client: {error}"))
     }
 
     /// Connects a new placement client.
@@ -149,7 +149,7 @@ impl Cluster {
     pub async fn placement(&self) -> PlacementClient {
         let options = PlacementOptions { deadline: DEADLINE, ..PlacementOptions::default() };
         let client = PlacementClient::connect(&self.placement_addresses(), options).await;
-        client.unwrap_or_else(|error| panic!("no placement client: {error}"))
+        client.unwrap_or_else(|error| panic!("cannot connect to placement: {error}"))
     }
 
     /// Runs a CLI command against this cluster and waits for it to exit.
@@ -220,7 +220,7 @@ impl Cluster {
     pub async fn split(&self, placement: &PlacementClient, keys: Vec<Bytes>) {
         let count = keys.len();
         let response = placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await;
-        response.unwrap_or_else(|error| panic!("the split at {count} keys: {error}"));
+        response.unwrap_or_else(|error| panic!("the split at {count} keys failed: {error}"));
     }
 
     /// Creates one region per prefix in [`key_prefixes`] and spreads the leaders round-robin over
@@ -294,7 +294,7 @@ impl Cluster {
     pub async fn covering_regions(&self) -> Vec<RegionInfo> {
         let placement = self.placement().await;
         let regions = placement.scan_regions(Bytes::new(), Bytes::new(), 100_000).await;
-        let regions = regions.unwrap_or_else(|error| panic!("no regions: {error}"));
+        let regions = regions.unwrap_or_else(|error| panic!("cannot scan the regions: {error}"));
         let mut end = Bytes::new();
         for (number, info) in regions.iter().enumerate() {
             let range = &info.region.range;

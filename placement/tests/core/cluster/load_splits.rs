@@ -227,7 +227,7 @@ fn a_hot_spot_that_keeps_moving_leaves_few_regions() {
 }
 
 #[test]
-fn a_request_preempts_a_split_that_survives_a_failover() {
+fn a_pending_load_split_survives_a_failover_and_a_manual_transfer_preempts_it() {
     let mut cluster = cluster(1);
     let store = cluster.stores.get_mut(&1).unwrap();
     (store.held_merge_orders, store.delays_all_orders) = (Some(Vec::new()), true);

@@ -39,7 +39,8 @@ pub(super) enum ProposalPurpose {
     Order(u64),
     /// A split into this many parts.
     Split(usize),
-    /// Key expiry, journal trimming or renewal of a raw watch's subscription.
+    /// Key expiry, trimming of deduplication records and watch history, or renewal of a raw watch's
+    /// subscription.
     Housekeeping,
 }
 
@@ -77,7 +78,7 @@ impl Agent {
         let (region, result) = match step {
             Some(step) => (step_target(&step).0, self.execute(operator, step, now)),
             None => {
-                let unknown = "order type is not supported by this store's version";
+                let unknown = "operator step type is not supported by this store's version";
                 (RegionId(0), Err(refused(unknown)))
             }
         };
@@ -179,7 +180,7 @@ impl Agent {
         let local =
             self.directory.get(id).filter(|local| local.peer() == peer).ok_or_else(not_hosted)?;
         if !peers::epoch_proves_removal(&local, epoch) {
-            let newer = "has a configuration at least as new as the order's";
+            let newer = "has a configuration at least as new as the removal request's";
             return Err(refused(format!("{peer} of {id} {newer}")));
         }
         self.effects.push(AgentEffect::Destroy(id, peer));

@@ -1,5 +1,5 @@
-//! A region's apply state. Its changes become visible in the region directory only once their batch
-//! is written.
+//! A region's apply state. Readers see its changes in the in-memory `RegionDirectory` only once
+//! their batch is written, except for the safe point and `history_gaps`, which they see earlier.
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use crate::core::snapshot::replicated_state;
 /// The apply state of an initialized region.
 pub(in crate::core) struct AppliedRegion {
     pub(in crate::core) local: Arc<LocalRegion>,
-    /// The region's metadata, including changes that the directory does not show yet.
+    /// The region's metadata, including changes that `RegionDirectory` does not show yet.
     pub(in crate::core) region: Arc<Region>,
-    /// The merge that the region is frozen for, if any. The directory may not show it yet.
+    /// The prepared merge with this region as its source. `RegionDirectory` may not show it yet.
     pub(in crate::core) merging: Option<PendingMerge>,
     /// Regions merged into this one, directly or transitively, oldest first.
     pub(in crate::core) merged_regions: Vec<RegionId>,
@@ -117,7 +117,8 @@ impl AppliedRegion {
         );
         self.region = after;
     }
-    /// Publishes the clock, journal, statistics and MVCC records once the batch is in the engine.
+    /// Publishes the region's clock, its `RegionJournal` state, its write statistics and the
+    /// records for change feeds, once the batch is in the engine.
     pub(super) fn on_written(&mut self) {
         self.local.stats().record_write(std::mem::take(&mut self.uncounted));
         self.local.raw().publish(self.time_ms, &mut self.journal);

@@ -3,8 +3,8 @@
 //! 1. [`ChangeFeeds::admit`] checks each region's route and lease. Like any transactional read, it
 //!    records its timestamp and then checks the memory locks.
 //! 2. The caller runs [`FeedRead::take_tasks`], of which there are normally none.
-//! 3. [`ChangeFeeds::execute`] reads the index and the engine, and then checks that no region has
-//!    changed its term or epoch.
+//! 3. [`ChangeFeeds::execute`] reads the feed's in-memory index of unread commits and locks
+//!    (`FeedIndex`) and the engine, and then checks that no region has changed its term or epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ pub struct FeedRead {
     end_ts: Tso,
     feed: Arc<CachedFeed>,
     regions: BTreeMap<RegionId, ReadRegion>,
-    /// Tasks that wait for earlier proposals (*barriers*) or that close history gaps.
+    /// Tasks that wait for earlier proposals (*barriers*) or that set the end timestamp of *history
+    /// gaps*: key ranges that were changed outside MVCC, for example by a range deletion.
     tasks: Vec<TxnTask>,
     renewals: Vec<RegionId>,
 }
@@ -92,7 +93,7 @@ impl FeedRead {
             let reason = format!("the leader or epoch of {} is changing", RegionId(*id));
             return Some(ReadResult::Retry(Retry { reason, region_ids }));
         }
-        // Read the gaps first, because a gap is dropped after the safe point has passed it.
+        // Read the history gaps first, because one is dropped once the safe point has passed it.
         let regions = || self.regions.values();
         let gap = regions()
             .filter_map(|it| gaps::newest(&it.admitted.local.history_gaps(), &it.range))
@@ -143,8 +144,8 @@ impl ChangeFeeds {
             let range = clip_to_region(watched.clone(), &admitted.region.range);
             let in_flight = transactions.first_commit_in_flight(id, leadership, &range, to_ts);
             end_ts = end_ts.min(in_flight.unwrap_or(Tso::MAX));
-            // A proposal with an unknown outcome closes the region's latch table. A memory lock
-            // that remains without a table belongs to such a proposal.
+            // After a proposal with an unknown outcome, the scheduler discards the region's table
+            // of latches. A memory lock that remains without a table belongs to such a proposal.
             let needs_barrier =
                 lease.is_none() || (in_flight.is_some() && !transactions.has_latch_table(id));
             let barrier =
@@ -163,7 +164,7 @@ impl ChangeFeeds {
     fn check(&self, request: &ReadRequest, from: &Position) -> Result<(), ReadResult> {
         let invalid = |reason: String| Err(ReadResult::Invalid(reason));
         match self.directory.version() {
-            0 => return Err(retry("this store is waiting for placement")),
+            0 => return Err(retry("this store has not received the cluster version yet")),
             CHANGE_FEED_SINCE.. => {}
             _ => {
                 return invalid(format!(
@@ -222,7 +223,7 @@ impl ChangeFeeds {
     }
 }
 
-/// Starts the scans that the read needs. Returns false if the index would be too large.
+/// Starts the scans that the read needs. Returns false if the `FeedIndex` would be too large.
 fn prepare_index(FeedRead { request, from, feed, regions, .. }: &FeedRead) -> bool {
     let leaderships = regions.iter().map(|(id, region)| (*id, region.leadership)).collect();
     let mut index = feed.index.lock();
@@ -233,7 +234,7 @@ fn prepare_index(FeedRead { request, from, feed, regions, .. }: &FeedRead) -> bo
         .iter()
         .filter(|(id, it)| index.scan_if_needed((**id, it.leadership), &it.range, from))
         .collect();
-    // The applier locks the subscribers first and the index second.
+    // Avoid a deadlock: the applier locks the region's list of feeds before the `FeedIndex`.
     drop(index);
     scanned.iter().for_each(|(_, region)| region.admitted.local.feeds().add(feed));
     true

@@ -72,7 +72,8 @@ fn user_key(encoded: &[u8]) -> Result<Bytes, EngineError> {
     Ok(key.into_boxed_slice().into())
 }
 
-/// Returns the position of a write record, unless it is below `min_ts` or changes no value.
+/// Returns a write record's commit timestamp and user key, unless it is below `min_ts` or changes
+/// no value.
 fn commit_position(
     stored: &[u8],
     value: &[u8],

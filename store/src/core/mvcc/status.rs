@@ -172,7 +172,7 @@ pub enum SecondaryLocks {
 /// decides: the transaction is rolled back there unless it has committed.
 ///
 /// # Errors
-/// The engine failed.
+/// The engine failed, or the locks exceed [`MAX_READ_BYTES`] ([`MvccError::Invalid`]).
 pub fn check_secondary_locks(
     view: &MvccReader<'_>,
     start_ts: Tso,

@@ -86,7 +86,8 @@ fn status(
             .is_some_and(|other| other.client == id.client && other.sequence == id.sequence)
     };
     let (region, what) = (permit.region(), "a region's applied index");
-    // The engine is ahead of the directory while a split, merge or snapshot is being applied.
+    // While a split, merge or snapshot is being applied, the region's state in the engine is newer
+    // than in the in-memory `RegionDirectory`, which admitted this read.
     let stored = reader.get(Cf::Meta, &keys::region_state(region))?.unwrap_or_default();
     let stored =
         RegionState::decode(stored).map_err(|error| keys::corrupt("a region's state", &error))?;

@@ -132,13 +132,15 @@ pub(super) enum Evaluation {
     Delete(KeyRange, ResponseCmd),
     /// Raise the region's safe point, then respond.
     RaiseSafePoint(Tso, ResponseCmd),
-    /// Fetch a timestamp, close the region's history gaps with it, then respond.
+    /// Fetch a timestamp, record it as the end of the region's changes outside MVCC (`HistoryGap`s,
+    /// such as range deletions) that have no end yet, then respond.
     CloseHistoryGaps,
     /// A 1PC or async-commit prewrite needs a timestamp.
     NeedsTimestamp(PendingPrewrite),
     /// Another transaction holds a lock that the command needs.
     Locked(WaitFor),
-    /// Wait for a possible prewrite of this user key.
+    /// A status check found no record of the transaction on this primary key. Wait before rolling
+    /// it back, because its prewrite may still be in flight.
     AwaitsPrewrite(Bytes),
     /// The response would exceed this many bytes.
     TooLarge(usize),

@@ -1,6 +1,6 @@
 //! The `Environment` of a Raft worker: the simulated disk, network and services of its process.
 //!
-//! Mutants are injected here by altering effects and responses.
+//! Mutants (deliberate bugs) are injected here by altering effects and responses.
 
 use std::ops::DerefMut;
 

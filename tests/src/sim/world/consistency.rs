@@ -1,5 +1,6 @@
 //! Consistency checks. They run back to back during the fault phase and must find no difference.
-//! After healing, one replica is made to diverge, and exactly that one must be found and rebuilt.
+//! After all faults are healed, one replica is made to diverge, and exactly that one must be found
+//! and rebuilt.
 //!
 //! The no-op command that marks a check's log index goes through the simulated Raft log. Checksums
 //! are collected directly, without a network.
@@ -103,7 +104,9 @@ impl World {
             Some(ConsistencyVerdict::Divergent { minority, .. }) if minority == [victim.id] => {
                 self.cx.consistency.divergences_found += 1;
             }
-            other => self.cx.checks.fail(|| format!("{} diverged; found {other:?}", victim.id)),
+            other => self.cx.checks.fail(|| {
+                format!("the check did not report only {} as divergent: {other:?}", victim.id)
+            }),
         }
         let process = self.processes.get_mut(&node).expect("the divergent replica's store exists");
         process.with_store(&mut self.cx, |store, host| store.rebuild(region.id, host));
@@ -113,7 +116,9 @@ impl World {
         self.cx.consistency.injected = None;
         let outcome = self.check_until_complete(region.id);
         if outcome != Some(ConsistencyVerdict::Consistent) {
-            self.cx.checks.fail(|| format!("{} is repaired; found {outcome:?}", region.id));
+            self.cx.checks.fail(|| {
+                format!("{} failed its consistency check after the rebuild: {outcome:?}", region.id)
+            });
         }
     }
 

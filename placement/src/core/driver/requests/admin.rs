@@ -22,7 +22,7 @@ const MAX_REASONS: usize = 8;
 
 impl LeaderContext<'_> {
     /// Returns the cluster status. A member is `healthy` if it responds to Raft messages and, if it
-    /// lags, is making progress. The shell additionally probes each member's process.
+    /// lags, is making progress. The gRPC service additionally probes each member's process.
     pub(super) fn status(&mut self, health: &ClusterHealth) -> wire::StatusResponse {
         let counts = health.counts;
         let collection = Some(self.gc_status());
@@ -197,7 +197,7 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
         if changes.is_empty() {
             return Err(PlacementRefusal::new(
                 RefusalKind::InvalidArgument,
-                "name a setting and its value",
+                "the request lists no settings: name a setting and its value",
             ));
         }
         ctx.state.check_settings(&changes)?;
@@ -216,7 +216,7 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
     }
 }
 
-/// Lists the retained events. The shell streams later events as they are applied.
+/// Lists the retained events. The gRPC service streams later events as they are applied.
 impl LeaderRequest for wire::EventsRequest {
     type Response = Vec<crate::core::cluster::events::ClusterEvent>;
 

@@ -1,6 +1,6 @@
 //! The preconditions of every merge, whether a user or the checker requests it.
 //!
-//! [`check_pair`] checks the two regions as reported, and runs again before the source is frozen.
+//! [`check_pair`] checks the two regions as reported, and runs again before `PrepareMerge`.
 //! [`check`] adds the placement rules and the state of the stores. Size, age and load are left to
 //! the merge checker: a user may override those, but none of the checks here.
 
