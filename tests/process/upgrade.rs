@@ -49,14 +49,21 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
         if machine == 1 {
             let store = format!("{} runs an older program", cluster.store_ids()[2]);
-            until("an upgraded leader names the processes that run the older binary", TIMEOUT, || {
-                cluster.quorate(&["placement", "transfer-leader", "1"]);
-                let output = cluster.quorate(&raise);
-                assert_ne!(output.code, 0, "cluster_version was raised while older binaries run");
-                let named =
-                    [&store, "placement-3 runs an older"].map(|it| output.stderr.contains(it));
-                if named == [true; 2] { Ok(()) } else { Err(output.stderr) }
-            });
+            until(
+                "an upgraded leader names the processes that run the older binary",
+                TIMEOUT,
+                || {
+                    cluster.quorate(&["placement", "transfer-leader", "1"]);
+                    let output = cluster.quorate(&raise);
+                    assert_ne!(
+                        output.code, 0,
+                        "cluster_version was raised while older binaries run"
+                    );
+                    let named =
+                        [&store, "placement-3 runs an older"].map(|it| output.stderr.contains(it));
+                    if named == [true; 2] { Ok(()) } else { Err(output.stderr) }
+                },
+            );
             let config_output = cluster.quorate(&["config", "get", "stores"]);
             assert!(config_output.stdout.contains("log.level"), "{config_output:?}");
             assert_eq!(

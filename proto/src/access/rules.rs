@@ -60,7 +60,9 @@ impl TryFrom<RoleBinding> for RoleGrant {
         let role = [Read, Write, Monitor, Admin].into_iter().find(|known| known.name() == role);
         let role = role.ok_or("unknown role; the roles are read, write, monitor and admin")?;
         if !(1..=MAX_BYTES).contains(&name.len()) || name.contains(char::is_control) {
-            return Err(format!("a name must be 1 to {MAX_BYTES} bytes with no control characters"));
+            return Err(format!(
+                "a name must be 1 to {MAX_BYTES} bytes with no control characters"
+            ));
         }
         if prefix.len() > MAX_BYTES {
             return Err(format!("a prefix must be at most {MAX_BYTES} bytes"));

@@ -219,10 +219,10 @@ impl Scanner {
         let (stop, full_scans) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&full_scans));
         let work = move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .map_err(|error| CliFailure::error(format!("cannot start scan runtime: {error}")))?;
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(
+                    |error| CliFailure::error(format!("cannot start scan runtime: {error}")),
+                )?;
             runtime.block_on(scan(placement, read_options, &stopped, &count))
         };
         let thread = std::thread::Builder::new()

@@ -133,12 +133,10 @@ impl KvShell<'_> {
         let matches = self.grammar.try_get_matches_from_mut(words);
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
-            Ok(ShellCommand::Kv(command)) if command.reads_stdin() => {
-                Err(CliFailure::error(
-                    "stdin holds the shell's commands, so data cannot be read from it; pass a file \
+            Ok(ShellCommand::Kv(command)) if command.reads_stdin() => Err(CliFailure::error(
+                "stdin holds the shell's commands, so data cannot be read from it; pass a file \
                      path instead of `-`",
-                ))
-            }
+            )),
             Ok(ShellCommand::Kv(command)) => super::execute(*command, self.cluster).await,
             Err(error) if error.use_stderr() => {
                 Err(CliFailure::error(error.to_string().trim_start_matches("error: ").trim_end()))

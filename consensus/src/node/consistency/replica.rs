@@ -30,8 +30,7 @@ impl ConsistencyService {
     /// Joins the check that the leader's first message announces. The marker may be proposed once
     /// this returns.
     pub(super) async fn join(&self, mut steps: StepStream) -> Result<ChecksumStream, Status> {
-        let invalid =
-            || Status::invalid_argument("consistency check got no valid `Begin` message");
+        let invalid = || Status::invalid_argument("consistency check got no valid `Begin` message");
         let Ok(Some(Step::Begin(begin))) = timeout(CALL_TIMEOUT, next(&mut steps)).await else {
             return Err(invalid());
         };

@@ -195,7 +195,10 @@ impl CatchUpProgress {
         }
         let caught_up_ms = self.caught_up_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
         if self.caught_up_since_ms.is_none() || caught_up_ms < limits.stable_ms {
-            return Err(format!("caught up for {caught_up_ms} of {} ms required", limits.stable_ms));
+            return Err(format!(
+                "caught up for {caught_up_ms} of {} ms required",
+                limits.stable_ms
+            ));
         }
         Ok(())
     }
