@@ -117,7 +117,7 @@ impl ScanOutput {
 
 /// Formats a value as a table cell, truncating a long one.
 pub(super) fn truncated_cell(value: &[u8]) -> Value {
-    let shown = key::display(&value[..value.len().min(4 * MAX_VALUE_CHARS)]);
+    let shown = key::display(&value[..value.len().min(4 * (MAX_VALUE_CHARS + 1))]);
     match shown.char_indices().nth(MAX_VALUE_CHARS) {
         Some((end, _)) => {
             json!(format!("{}… ({})", &shown[..end], output::bytes(value.len() as u64)))
@@ -133,6 +133,16 @@ mod tests {
 
     use super::*;
     use crate::kv::range::next_page_size;
+
+    #[test]
+    fn a_cell_is_truncated_whatever_the_width_of_its_characters() {
+        for character in ["a", "é", "語", "😀"] {
+            let longest = character.repeat(MAX_VALUE_CHARS);
+            let shown = |text: &str| output::cell_text(&truncated_cell(text.as_bytes()));
+            assert_eq!(shown(&longest), longest);
+            assert!(shown(&longest.repeat(2)).starts_with(&format!("{longest}… (")), "{character}");
+        }
+    }
 
     fn page(keys: &[&str]) -> Vec<KvPair> {
         keys.iter().map(|key| (Bytes::from((*key).to_owned()), Bytes::from("v\t"))).collect()
