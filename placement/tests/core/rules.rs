@@ -71,6 +71,8 @@ fn invalid_rule_sets_are_refused() {
         parse_error("3 voters from \"a\" to \"c\"; 3 voters from \"b\" to \"d\""),
         BadRules::Crossing(..)
     ));
+    let first_range_only = parse_error("2 voters from \"\" to \"c\"").to_string();
+    assert!(first_range_only.starts_with("the first region would have 2"), "{first_range_only}");
     let many = "3 voters\n".repeat(65);
     assert_eq!(parse_error(&many), BadRules::TooMany(65));
     assert!(matches!(RuleSet::of_replicas(4), Err(BadRules::Voters(_, 4))));

@@ -233,7 +233,7 @@ fn check_counts(start: &[u8], rules: &[Rule]) -> Result<(), BadRules> {
         counts.fold(0, u32::saturating_add)
     };
     let place = || match start {
-        [] => "every region".to_owned(),
+        [] => "the first region".to_owned(),
         start => format!("the region that begins at {}", key::display(start)),
     };
     let voters: u32 = total(RuleRole::Voters);
