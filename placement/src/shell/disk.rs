@@ -155,7 +155,7 @@ pub(crate) fn require_version(
     batch: &mut WriteBatch,
     version: u32,
 ) -> Result<(), EngineError> {
-    let stored = engine.get(Cf::Meta, IDENTITY)?.and_then(|it| wire::Identity::decode(it).ok());
+    let stored = stored_identity(engine)?;
     if let Some(stored) =
         stored.filter(|stored| version >= ROLES_AND_RESTORE_SINCE && version > stored.format)
     {
@@ -174,7 +174,7 @@ pub(crate) fn init_joining(
     joined: &JoinedMember,
 ) -> Result<(), PlacementError> {
     check_empty(engine, dir)?;
-    let mut batch = joined_batch(NodeId(0), joined, &[]);
+    let mut batch = joined_batch(JOINED_MEMBER_FORMAT, NodeId(0), joined, &[]);
     batch.delete(Cf::Meta, DATA_DIR_IDS);
     Ok(engine.write_synced(batch)?)
 }
@@ -189,7 +189,7 @@ pub(crate) fn save_joined(
     joined: &JoinedMember,
     members: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    let mut batch = joined_batch(member, joined, members);
+    let mut batch = joined_batch(JOINED_MEMBER_FORMAT, member, joined, members);
     AppliedStatus::empty().put(&mut batch);
     Ok(engine.write_synced(batch)?)
 }
@@ -204,12 +204,22 @@ pub(crate) fn save_address(
     joined: &JoinedMember,
     members: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    Ok(engine.write_synced(joined_batch(member, joined, members))?)
+    let format = stored_identity(engine)?.map_or(JOINED_MEMBER_FORMAT, |stored| stored.format);
+    Ok(engine.write_synced(joined_batch(format, member, joined, members))?)
 }
 
-fn joined_batch(member: NodeId, joined: &JoinedMember, members: &[PlacementMember]) -> WriteBatch {
+fn stored_identity(engine: &dyn Engine) -> Result<Option<wire::Identity>, EngineError> {
+    Ok(engine.get(Cf::Meta, IDENTITY)?.and_then(|it| wire::Identity::decode(it).ok()))
+}
+
+fn joined_batch(
+    format: u32,
+    member: NodeId,
+    joined: &JoinedMember,
+    members: &[PlacementMember],
+) -> WriteBatch {
     let identity = wire::Identity {
-        format: JOINED_MEMBER_FORMAT,
+        format,
         member_id: member.0,
         initial_members: members.iter().map(Into::into).collect(),
         data_id: joined.data_id,

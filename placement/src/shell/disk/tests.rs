@@ -1,7 +1,7 @@
 //! Tests of the identity stored in a data directory.
 #![allow(clippy::unwrap_used)]
 
-use quorate_engine::MemoryEngine;
+use quorate_engine::{MemoryEngine, Reader as _};
 use quorate_proto::Role;
 
 use super::*;
@@ -42,4 +42,22 @@ fn joining_member_persists_its_identity_before_the_request() {
     let reloaded = read_identity(engine.as_ref(), dir).unwrap().unwrap();
     assert_eq!((reloaded.member, reloaded.joined.unwrap().data_id), (NodeId(7), 8));
     assert_eq!(reloaded.initial_members, group());
+}
+
+#[test]
+fn a_new_address_keeps_the_directory_format() {
+    let engine = MemoryEngine::new();
+    let member_at = |address: &str| JoinedMember {
+        data_id: 8,
+        fingerprint: 1,
+        name: String::new(),
+        address: address.to_owned(),
+    };
+    save_joined(&engine, NodeId(7), &member_at("old:1"), &group()).unwrap();
+    let mut batch = WriteBatch::new();
+    require_version(&engine, &mut batch, KNOWN_VERSION).unwrap();
+    engine.write_synced(batch).unwrap();
+    save_address(&engine, NodeId(7), &member_at("new:1"), &group()).unwrap();
+    let stored = wire::Identity::decode(engine.get(Cf::Meta, IDENTITY).unwrap().unwrap()).unwrap();
+    assert_eq!((stored.format, stored.address.as_str()), (KNOWN_VERSION, "new:1"));
 }
