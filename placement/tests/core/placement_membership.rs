@@ -324,11 +324,12 @@ fn growth_completes_despite_a_leader_crash_after_every_step() {
     for number in 2..=5 {
         group.request_join(number);
     }
-    let mut steps_at_last_crash = 0;
+    let (mut steps_at_last_crash, mut ticks) = (0, 0);
     group.tick();
     while group.voters().len() < 5 {
         let done = group.executed.len();
-        assert!(steps_at_last_crash < 3_000, "too many steps: {:?}", group.executed);
+        ticks += 1;
+        assert!(ticks < 3_000, "the growth has stalled after {:?}", group.executed);
         if done > steps_at_last_crash {
             steps_at_last_crash = done;
             group.crash();

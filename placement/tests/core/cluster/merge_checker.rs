@@ -2,14 +2,15 @@
 
 use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use quorate_proto::{RegionId, StoreId};
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
 
 use super::{Cluster, FIRST, ModelRegion};
 
 const MIB: u64 = 1024 * 1024;
 const MINUTE: u64 = 60;
 
-/// Returns a cluster with regions of these sizes, no paused scheduler, and a short
-/// `merge.min_age_ms`.
+/// Returns a cluster with regions of these sizes, no paused scheduler, and a short merge age.
 fn cluster(stores: u64, sizes: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(stores, sizes.len() as u64);
     cluster.set("merge.min_age_ms", "60000");
@@ -34,7 +35,7 @@ fn merge_finding(cluster: &Cluster, region: RegionId) -> Option<String> {
     cluster.leader.describe_merge_check(&cluster.machine.state, region, cluster.now)
 }
 
-/// Asserts that no operator step is executed for `minutes`, and that no operator is running.
+/// Asserts that no step is executed for `minutes`, and that no operator is running.
 fn assert_stable(cluster: &mut Cluster, minutes: u64) {
     let before = cluster.executed.len();
     cluster.run_seconds(minutes * MINUTE);
@@ -69,17 +70,12 @@ fn a_low_split_threshold_limits_merges() {
 #[test]
 fn random_clusters_finish_merging_and_end_up_balanced() {
     for seed in 1..=4_u64 {
-        let mut draw = seed;
+        let mut rng = SmallRng::seed_from_u64(seed);
         let sizes: Vec<u64> = (0..48)
-            .map(|_| {
-                draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(seed);
-                // A quarter of the sizes are 0. The rest are below 16 MiB: `draw >> 40` has 24
-                // bits.
-                match (draw >> 33) % 4 {
-                    0 | 1 => (draw >> 40) % (20 * MIB),
-                    2 => (draw >> 40) % (90 * MIB),
-                    _ => 0,
-                }
+            .map(|_| match rng.random_range(0..4) {
+                0 | 1 => rng.random_range(0..20 * MIB),
+                2 => rng.random_range(0..90 * MIB),
+                _ => 0,
             })
             .collect();
         let stores = 3 + seed % 3;
