@@ -45,6 +45,11 @@ impl Holes {
         }
     }
 
+    /// Returns true if `key` has had no known region for at least [`REPORT_HOLE_AFTER`].
+    pub fn is_lasting(&self, key: &[u8]) -> bool {
+        self.open.iter().any(|(keys, age)| *age >= REPORT_HOLE_AFTER && keys.contains(key))
+    }
+
     /// Returns the status condition for the lasting holes, as of the last scan.
     pub fn condition(&self) -> Option<Condition> {
         let mut reportable = self.open.iter().filter(|(_, age)| *age >= REPORT_HOLE_AFTER);

@@ -229,6 +229,10 @@ impl Leader {
     pub fn tree(&self) -> &RegionTree {
         &self.tree
     }
+    /// Returns the key ranges that no known region covers.
+    pub fn holes(&self) -> &Holes {
+        &self.holes
+    }
     /// Returns the store liveness tracker.
     pub fn stores(&self) -> &StoreContacts {
         &self.stores

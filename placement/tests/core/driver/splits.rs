@@ -5,6 +5,7 @@ use quorate_placement::core::driver::requests::regions::SplitRegions;
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::{LeaderRequest, RefusalKind};
+use quorate_placement::core::health::holes::REPORT_HOLE_AFTER;
 use quorate_proto::wire::{metapb, placement as wire};
 use quorate_wire::pdpb;
 
@@ -105,9 +106,14 @@ fn a_lookup_waits_only_if_it_needs_the_unreported_half_of_a_split() {
 fn a_lookup_stops_waiting_for_a_region_that_is_never_reported() {
     let mut node = with_boundaries(&[]);
     report_half(&mut node, HALVES[0]);
-    let started_at = node.clock.now;
-    assert_eq!(node.request(plain(get_region(b"z"))).unwrap().region, None);
-    assert_eq!(node.clock.now.since(started_at).as_millis(), 400);
+    let wait_ms = |node: &mut TestMember| {
+        let started_at = node.clock.now;
+        assert_eq!(node.request(plain(get_region(b"z"))).unwrap().region, None);
+        node.clock.now.since(started_at).as_millis()
+    };
+    assert_eq!(wait_ms(&mut node), 400);
+    node.advance(2 * REPORT_HOLE_AFTER.as_millis() as u64);
+    assert_eq!(wait_ms(&mut node), 0);
 }
 
 #[test]

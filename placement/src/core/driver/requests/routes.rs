@@ -110,17 +110,17 @@ impl LeaderContext<'_> {
         })
     }
 
-    /// Responds to the lookup of one region. If none was found and `hits_hole` returns true, first
+    /// Responds to the lookup of one region. If none was found and `expects_report` returns true, first
     /// waits for a store to report the region.
     fn respond_with_region(
         &self,
         request_header: Option<&pdpb::RequestHeader>,
         found: Option<&Arc<RegionStatus>>,
-        hits_hole: impl FnOnce(&RegionTree) -> bool,
+        expects_report: impl FnOnce(&RegionTree) -> bool,
     ) -> Result<RequestStep<pdpb::GetRegionResponse>, PlacementRefusal> {
         let error_header = self.check_region_request(request_header);
         let is_missing = found.is_none() && error_header.is_none();
-        if is_missing && self.waited < HOLE_TIMEOUT && hits_hole(self.leader.tree()) {
+        if is_missing && self.waited < HOLE_TIMEOUT && expects_report(self.leader.tree()) {
             return Ok(RequestStep::Wait(HOLE_TIMEOUT - self.waited));
         }
         let found = found.filter(|_| error_header.is_none()).map(Arc::as_ref);
@@ -136,8 +136,11 @@ impl LeaderRequest for Lookup<pdpb::GetRegionRequest> {
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find(ctx.leader.tree());
-        // Every key belongs to a region, so only a hole explains a miss.
-        ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |_| true)
+        // A lasting hole is not due to a split. Waiting for it would only stall the Rust client,
+        // which sends no other request to placement during a lookup.
+        ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |_| {
+            !ctx.leader.holes().is_lasting(self.request.key())
+        })
     }
 }
 
