@@ -90,11 +90,14 @@ impl Drop for TimedRead {
 /// Sorts peers by cost and breaks ties by round robin. One read in `ROUND_ROBIN_INTERVAL` ignores
 /// the cost.
 fn rank(mut costs: Vec<(Peer, u64)>, round_robin: usize) -> Vec<Peer> {
+    let is_probe = round_robin % ROUND_ROBIN_INTERVAL == ROUND_ROBIN_INTERVAL - 1;
+    // Count probes separately, or with an even number of peers they would skip some for ever.
+    let rotation = if is_probe { round_robin / ROUND_ROBIN_INTERVAL } else { round_robin };
     if !costs.is_empty() {
-        let first = round_robin % costs.len();
+        let first = rotation % costs.len();
         costs.rotate_left(first);
     }
-    if round_robin % ROUND_ROBIN_INTERVAL != ROUND_ROBIN_INTERVAL - 1 {
+    if !is_probe {
         costs.sort_by_key(|(_, cost)| *cost);
     }
     costs.into_iter().map(|(peer, _)| peer).collect()
@@ -128,10 +131,15 @@ mod tests {
 
     #[test]
     fn slower_replicas_are_probed_periodically() {
-        let costs = [(1, 1), (2, 1_000_000)];
-        let first_choices: Vec<u64> =
-            (0..64).map(|round_robin| stores(&costs, round_robin)[0]).collect();
-        assert_eq!(first_choices.iter().filter(|store| **store == 2).count(), 4);
+        for replicas in 2..=6 {
+            for slow in 1..=replicas {
+                let costs: Vec<_> =
+                    (1..=replicas).map(|store| (store, u64::from(store == slow))).collect();
+                let reads = 0..ROUND_ROBIN_INTERVAL * costs.len();
+                let probes = reads.filter(|read| stores(&costs, *read)[0] == slow).count();
+                assert_eq!(probes, 1, "replica {slow} of {replicas}");
+            }
+        }
     }
 
     #[test]
