@@ -120,7 +120,7 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
     let client = options.connection.client().await?;
     let next_key = [key.as_ref(), &[0]].concat();
     let Some(lock) = client.txn_locks(key, next_key, 1).await?.pop() else {
-        let message = format!("no transaction holds {text}; `quorate txn locks` lists the locks");
+        let message = format!("no transaction holds a lock on {text}; see `quorate txn locks`");
         return Err(CliFailure::error(message));
     };
     let start = lock.start.as_u64();

@@ -99,7 +99,7 @@ fn an_added_store_is_recorded_and_a_rolling_restart_covers_it() {
     // With one store down, a restart could lose a quorum.
     kill_9(&[after[1]]);
     let refused = cluster.run(&["rolling-restart", "--only", "stores", "--wait", "4"]);
-    refused.assert_fails(2, &["stopped before store-1: store-1 is not running", "could cost"]);
+    refused.assert_fails(2, &["before restarting store-1: store-1 is not running", "could cost"]);
     let left = cluster.pids().into_iter().filter(|pid| is_alive(*pid)).count();
     assert_eq!(left, 4, "no other process was stopped");
 

@@ -92,7 +92,7 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
     for (request, expected) in [
         ("'api/overview', { method: 'POST' }", "405"),
         ("'api/heat?period=ever'", "`24h`"),
-        ("'api/regions?order=luck'", "400 order by key"),
+        ("'api/regions?order=luck'", "400 unknown order: use key"),
         ("'api/regions?key=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),
         ("'api/charts?store=r1'", "400 a store is written as"),
         ("'api/locks?prefix=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),

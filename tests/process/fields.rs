@@ -81,13 +81,6 @@ async fn request_fields_are_honoured_or_rejected() {
     let before = now(&client).await;
     commit(&client, &["a"], "new").await;
     let after = now(&client).await;
-    // The first write makes the store split off the sentinel (the empty last region), which changes
-    // the epoch.
-    eventually("the sentinel is split off", RECOVERY_TIMEOUT, || async {
-        let region = client.placement().get_region("a").await.unwrap().region;
-        if region.range.end.is_empty() { Err(format!("{region:?}")) } else { Ok(()) }
-    })
-    .await;
     client.put("a", "raw").await.unwrap();
     let mut replica = eventually("the region has a leader", RECOVERY_TIMEOUT, || async {
         client.placement().get_region("a").await.unwrap().leader.ok_or("no leader is known")?;

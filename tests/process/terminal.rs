@@ -34,7 +34,8 @@ fn a_script_ends_at_its_first_failure(cluster: &Cluster) {
     );
     let output = sh(cluster, "$Q kv shell --keep-going < script");
     assert_eq!(output.stdout, "b c\nb c\n");
-    output.assert_fails(1, &["line 6: stdin holds", "line 7: a quote is not closed"]);
+    output
+        .assert_fails(1, &["line 6: cannot read data from stdin", "line 7: a quote is not closed"]);
     let output = sh(cluster, r"yes 'get a\x00' | { $Q kv shell; echo ended $? >&2; } | head -1");
     assert_eq!((&*output.stdout, output.stderr.contains("quorate")), ("b c\n", false));
     assert!(output.stderr.contains("ended 1"), "{}", output.stderr);

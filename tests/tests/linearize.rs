@@ -134,7 +134,7 @@ fn names_the_operations_of_a_violation() {
         let returned_earlier = |op: &KeyOperation| op.ret < history[bad].ret;
         let earlier = (0..history.len()).filter(|&i| returned_earlier(&history[i]));
         assert!(earlier.into_iter().all(|i| why.prefix.contains(&i)), "seed {seed}: {why:?}");
-        assert!(why.explanation.starts_with("cannot be placed: "), "{}", why.explanation);
+        assert!(why.explanation.starts_with("cannot be linearized: "), "{}", why.explanation);
     }
 }
 

@@ -122,7 +122,8 @@ impl ChangeLogs {
         let why = match (plans.next(), plans.next(), base) {
             (Some(plan), None, _) => return Ok(plan),
             (Some(one), Some(other), _) => format!(
-                "is in windows of several clusters: also name a backup, such as {} or {}",
+                "is covered by the change logs of several clusters: also name a backup, \
+                 such as {} or {}",
                 one.base.name, other.base.name
             ),
             (None, ..) if self.timelines.is_empty() => {

@@ -266,7 +266,10 @@ impl<'a> BackupJob<'a> {
                 }
             }
         }
-        Err(with_resume_hint(self.repository.error("keeps losing the chunks of this backup")))
+        Err(with_resume_hint(
+            self.repository
+                .error("still lacks chunks of this backup after retries (is a prune running?)"),
+        ))
     }
 
     /// Reads the key ranges that the manifest `initial` does not cover yet. Waits if the uploads

@@ -204,7 +204,7 @@ impl LocalCluster {
                 ProcessRole::Store => ports::STORE_PORT,
             });
         let port = ports::choose_additional(base, &taken).ok_or_else(|| {
-            CliFailure::error(format!("no free port found from {base} up; stop what uses them"))
+            CliFailure::error(format!("no free port found from {base} up; stop unneeded servers"))
         })?;
         let member = ProcessDescription::on_port(role, number, port);
         let name = member.name();

@@ -138,8 +138,8 @@ async fn wait_until_safe(local: &LocalCluster, next: &str, deadline: Instant) ->
             return Err(CliFailure::new(
                 Code::Degraded,
                 format!(
-                    "stopped before {next}: {why}; stopping one more process could cost a quorum. \
-                     Fix that (see `quorate status`), then run this again"
+                    "aborted before restarting {next}: {why}; stopping one more process \
+                     could cost a quorum. Fix that (see `quorate status`), then run this again"
                 ),
             ));
         }

@@ -221,12 +221,10 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
         let chosen = match requested {
             Some(port) => ports::fixed(port, count).map_err(|holder| {
                 let why = holder.map_or_else(
-                    || format!("not enough ports above {port} for {count} processes"),
-                    |holder| holder.to_string(),
+                    || format!("{count} processes need ports above 65535: use a port below {port}"),
+                    |holder| format!("{holder}: stop it"),
                 );
-                CliFailure::error(format!(
-                    "{why}: stop it, or omit --{role}-port to use free ports"
-                ))
+                CliFailure::error(format!("{why}, or omit --{role}-port to use free ports"))
             })?,
             None => ports::choose(base, count).ok_or_else(|| {
                 CliFailure::error(format!(

@@ -31,7 +31,10 @@ pub enum BadLine {
     )]
     Utf16,
     /// Several records in one line.
-    #[error("a carriage return between two TABs: end lines with \\n, or write it as \\x0d")]
+    #[error(
+        "records are separated by carriage returns: end lines with \\n, or write a carriage \
+         return in a key or value as \\x0d"
+    )]
     CarriageReturn,
     /// The key has a bad escape.
     #[error("key: {0}")]

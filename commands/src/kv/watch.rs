@@ -83,7 +83,7 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
     if outcome != Err(CliFailure::quiet(Code::Done)) {
         // Prefer the newest revision: it advances even without events, and stays valid the longest.
         let revision = if printer.writing { printer.printed } else { printer.watch.revision() };
-        output::note(&format!("to resume, replace the keys with --revision {revision}"));
+        output::note(&format!("to resume, replace the key arguments with --revision {revision}"));
     }
     outcome?;
     if printer.missed { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }

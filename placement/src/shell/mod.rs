@@ -150,7 +150,7 @@ async fn run_member(
     let Sockets { grpc_listener: serving, status_listener: status_socket, .. } = sockets;
     let incoming =
         Incoming::new(serving, ListenerLimits::for_grpc(config.limits.connections), &security)
-            .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
+            .map_err(|error| PlacementError::System { what: "set up the gRPC listener", error })?;
     let bootstrap_service =
         BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
     check_initial_stores(&config, &start.state)?;

@@ -122,7 +122,7 @@ pub(crate) async fn serve_until<T>(
                 &sockets.security,
             )
         })
-        .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
+        .map_err(|error| PlacementError::System { what: "set up the gRPC listener", error })?;
     let health = ProcessHealth::serving(&SERVICES).await;
     let server = serve(config, context, routes(context, bootstrap_service, &health), incoming);
     let member_pages = MemberPages {

@@ -27,8 +27,8 @@ pub(super) fn explain<M: Model>(
             .expect("the model rejected an operation that the search had linearized");
     }
 
-    let mut text = format!("cannot be placed: {}\n", line(model, &ops[stuck]));
-    list(&mut text, model, ops, "the longest order before it", prefix);
+    let mut text = format!("cannot be linearized: {}\n", line(model, &ops[stuck]));
+    list(&mut text, model, ops, "longest linearizable prefix", prefix);
     // Writing to a string cannot fail.
     let _ = writeln!(text, "leaves the state: {}", model.describe_state(&state));
 

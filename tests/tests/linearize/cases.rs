@@ -149,8 +149,8 @@ fn violation_explanation_is_readable() {
     let Verdict::Illegal(why) = check(&Register, &history) else { panic!("accepted") };
     assert_eq!(why.stuck, 4);
     let expected = "\
-cannot be placed: [6..7] client 1: Read -> Value(Some(1))
-the longest order before it (3):
+cannot be linearized: [6..7] client 1: Read -> Value(Some(1))
+longest linearizable prefix (3):
   [0..1] client 0: Write(1) -> Written
   [2..3] client 0: Write(2) -> Written
   [5..99] client 0: Write(4) -> Written

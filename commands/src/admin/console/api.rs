@@ -168,7 +168,7 @@ struct RegionsQuery {
 async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> ApiResult {
     let order = Order::from_str_name(&query.order.as_deref().unwrap_or("key").to_uppercase())
         .ok_or_else(|| {
-            bad_request("order by key, size, read_keys, written_keys or written_bytes")
+            bad_request("unknown order: use key, size, read_keys, written_keys or written_bytes")
         })?;
     let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
     let range = match query.key.as_deref().map(parse_bound).transpose()? {

@@ -134,8 +134,8 @@ impl KvShell<'_> {
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
             Ok(ShellCommand::Kv(command)) if command.reads_stdin() => Err(CliFailure::error(
-                "stdin holds the shell's commands, so data cannot be read from it; pass a file \
-                     path instead of `-`",
+                "cannot read data from stdin, which the shell uses for commands; pass a file \
+                 path instead of `-`",
             )),
             Ok(ShellCommand::Kv(command)) => super::execute(*command, self.cluster).await,
             Err(error) if error.use_stderr() => {

@@ -24,8 +24,8 @@ pub enum UnsafeChange {
     #[error("only {alive} of the {voters} resulting voters are alive: the quorum would be lost")]
     NewQuorum { alive: usize, voters: usize },
     #[error(
-        "the group would survive {after} more failures, down from {before} now: replace the \
-         dead voters first"
+        "the change would reduce the number of tolerated failures from {before} to {after}: \
+         replace the dead voters first"
     )]
     LessTolerant { before: usize, after: usize },
 }

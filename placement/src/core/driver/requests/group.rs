@@ -185,7 +185,7 @@ impl LeaderRequest for TransferPlacementLeader {
         }
         let next = self.candidates(ctx)?.into_iter().find(|id| !self.tried.contains(id));
         let Some(next) = next else {
-            let message = "no other member took over in time; are they up?";
+            let message = "the leader transfer timed out; check that the other members are up";
             return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, message));
         };
         self.tried.push(next);

@@ -151,7 +151,10 @@ impl LeaderRequest for TransferRegionLeader {
             return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
         }
         if ctx.waited >= TRANSFER_TIMEOUT + POLL_INTERVAL {
-            let message = format!("{to} was not reported as the leader of {region} in time");
+            let message = format!(
+                "timed out waiting for {to} to become the leader of {region}; the transfer may \
+                 still complete: check `quorate region list`"
+            );
             return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, message));
         }
         Ok(RequestStep::Wait(POLL_INTERVAL))

@@ -102,7 +102,7 @@ impl LeaderContext<'_> {
         self.check_header(request_header).or_else(|| {
             let missing = self.state.missing_stores();
             let message = format!(
-                "the cluster has no regions yet: it waits for {}",
+                "the cluster has no regions yet: start {} to bootstrap it",
                 plural(missing, "more store")
             );
             let awaits_bootstrap = self.state.initial_regions().is_none();
