@@ -75,9 +75,14 @@ impl RegionError {
             Self::DataIsNotReady => "the replica is too stale for the read".to_owned(),
             Self::WrongStore => "the address now belongs to another store".to_owned(),
             Self::OperationIdOutOfWindow(_) => {
-                "the operation id is too old, or the client's clock is wrong".to_owned()
+                "the operation id is too old or already acknowledged, or the client's clock is \
+                 wrong"
+                    .to_owned()
             }
-            Self::NoOperationIds => "the cluster does not support operation ids yet".to_owned(),
+            Self::NoOperationIds => "the store cannot check the operation id, because \
+                 cluster_version is too low or the store has not received the current time from \
+                 placement"
+                .to_owned(),
             Self::Busy(_, why) => format!("the store is busy: {why}"),
             Self::StaleCommand => "the command was dropped after it was proposed".to_owned(),
             Self::NoQuorum { reason: why, .. }

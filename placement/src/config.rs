@@ -161,7 +161,10 @@ pub const HELP: &[(&str, &str)] = &[
     ("replicas", "voters per region in a new cluster: 1, 3 or 5"),
     ("shutdown_secs", "graceful shutdown timeout in seconds"),
     ("request_timeout_ms", "milliseconds after which a pending request times out"),
-    ("save_interval_ms", "milliseconds between saves of changed routes for the next leader"),
+    (
+        "save_interval_ms",
+        "milliseconds between saves of changed region metadata for the next placement leader",
+    ),
     ("limits.connections", "maximum number of connections to the listen address"),
     ("limits.streams_per_connection", "maximum number of concurrent streams per connection"),
     ("engine.block_cache_mib", "block cache size in MiB (data, index and filter blocks)"),

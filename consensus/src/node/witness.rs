@@ -152,8 +152,9 @@ impl Witness {
         }
         if !point.is_empty() {
             let point = RunPoint::decode(point);
-            let point =
-                point.ok_or_else(|| Status::invalid_argument("invalid run and sync numbers"))?;
+            let point = point.ok_or_else(|| {
+                Status::invalid_argument("invalid process start and WAL sync numbers")
+            })?;
             stores.observe(store, point, clock::now());
         }
         // The connection of a store must not count against the limit on client connections.
@@ -293,6 +294,6 @@ fn load_history(engine: &dyn Engine) -> Result<RunHistory, EngineError> {
     let stored = engine.get(Cf::Meta, HISTORY)?.unwrap_or_default();
     RunHistory::decode(&stored).ok_or_else(|| EngineError::Corrupt {
         what: "data directory".to_owned(),
-        reason: "its list of runs is invalid".to_owned(),
+        reason: "its history of process starts is invalid".to_owned(),
     })
 }

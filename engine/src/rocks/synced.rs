@@ -47,7 +47,7 @@ impl SyncedFile {
         let bytes = unsafe { MmapMut::map_mut(&file)? };
         let number = decode(&bytes);
         if number.is_none() && !is_new {
-            warn!(path = %path.display(), "damaged sync number, cannot check for lost writes");
+            warn!(path = %path.display(), "the WAL sync counter file is damaged; cannot check for lost writes");
         }
         Ok((Self { bytes }, number.unwrap_or(0)))
     }

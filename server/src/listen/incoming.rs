@@ -113,7 +113,7 @@ impl Incoming {
                     connections,
                     refused,
                     lacks_descriptors,
-                    "rejected a connection: limit reached"
+                    "rejected a connection: limit reached (limits.connections or open files)"
                 );
             }
             return None;

@@ -39,7 +39,11 @@ pub const HELP: &[(&str, &str)] = &[
         "limits.stale_read_ms",
         "maximum staleness in milliseconds of a stale read that sets no bound itself",
     ),
-    ("limits.inline_scan_pairs", "a scan for more pairs runs outside the network thread"),
+    (
+        "limits.inline_scan_pairs",
+        "maximum number of key-value pairs that a scan may request and \
+         still run on the network thread",
+    ),
     ("limits.concurrent_scans", "maximum number of concurrent scans outside the network thread"),
     (
         "limits.concurrent_disk_reads",
@@ -55,7 +59,8 @@ pub const HELP: &[(&str, &str)] = &[
     ("engine.open_files", "maximum number of open SST and blob files"),
     (
         "engine.reserve_mib",
-        "disk space to keep free in MiB, capped at a quarter of the disk; below it, writes are rejected",
+        "disk space to keep free in MiB, capped at a quarter of the disk; with less free space, \
+         writes that store a value are rejected",
     ),
     ("raft.tick_ms", "length of a Raft tick, in milliseconds"),
     ("raft.heartbeat_ticks", "ticks between heartbeats of a group that is not quiescent"),
@@ -76,7 +81,7 @@ pub const HELP: &[(&str, &str)] = &[
     ("raft.max_inflight", "maximum number of in-flight append messages per follower"),
     ("raft.max_uncommitted_bytes", "maximum bytes of uncommitted proposals per group"),
     ("raft.max_pending", "maximum number of pending requests per group"),
-    ("raft.entry_bytes", "small commands share a log entry of up to this many bytes"),
+    ("raft.entry_bytes", "maximum bytes of small commands batched into one log entry"),
     ("raft.truncate_entries", "entries replicated to all members that trigger log truncation"),
     ("raft.truncate_bytes", "bytes replicated to all members that trigger log truncation"),
     ("raft.max_log_entries", "maximum number of log entries retained for a lagging member"),

@@ -99,7 +99,7 @@ fn check_pair(target: &Region, source: &Region) -> Result<(), &'static str> {
         return Err("source and target are not adjacent");
     }
     if starts_at_initial_sentinel(target) || starts_at_initial_sentinel(source) {
-        return Err("source or target starts at the permanent boundary of the initial last region");
+        return Err("source or target starts at a permanent region boundary, created at bootstrap");
     }
     if is_joint(&members(target)) || is_joint(&members(source)) {
         return Err("source or target has a membership change in progress");
@@ -196,11 +196,11 @@ pub fn commit(
     let expected = PendingMerge { target: id, target_epoch: region.epoch, frozen_index: frozen };
     let local_source = directory.get(requested.id).and_then(|source| source.merging());
     let Some((source, merging)) = local_source else {
-        let reason = "the source is not frozen on this store";
+        let reason = "the source has no pending PrepareMerge on this store";
         return Err(MergeError::NotReady { region: id, reason });
     };
     if merging != expected || *source != requested {
-        return Err(rule("the source is frozen for another target or at another log index"));
+        return Err(rule("the source's PrepareMerge has another target or log index"));
     }
     merged_region(&region, &source).map_err(rule)?;
     if target.view().lowest_match().0 < INITIAL_INDEX {
@@ -221,11 +221,12 @@ pub fn rollback(
 ) -> Result<Bytes, MergeError> {
     let id = source.id();
     let rule = |reason: &str| MergeError::Rule { region: id, reason: reason.to_owned() };
-    let (region, merging) = source.merging().ok_or_else(|| rule("it is not frozen"))?;
+    let (region, merging) =
+        source.merging().ok_or_else(|| rule("it has no pending PrepareMerge"))?;
     check_leader(source)?;
     check_epoch(&region, step.epoch)?;
     if merging.frozen_index.0 != step.frozen_index {
-        return Err(rule("it is frozen at another log index"));
+        return Err(rule("its pending PrepareMerge is at another log index"));
     }
     let target = Region::try_from(step.target.clone().unwrap_or_default());
     let target = target.map_err(|error| rule(&error.to_string()))?;

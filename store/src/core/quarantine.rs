@@ -85,7 +85,7 @@ pub fn repair<G: DerefMut<Target = Applier>>(
             match result {
                 Ok(()) => outcome.has_excised = true,
                 Err(error) if error.is_fatal() => return Err(error),
-                Err(error) => tracing::warn!(%error, "could not excise damage; will retry"),
+                Err(error) => tracing::warn!(%error, "could not remove damaged data; will retry"),
             }
         }
     }

@@ -49,6 +49,7 @@ impl ConditionReporter {
     async fn send(&self, report: ConditionReport) -> bool {
         let report = ConditionReport { cluster_id: self.cluster_id, ..report };
         let sent = self.placement.client().await.report_conditions(report).await;
-        sent.inspect_err(|error| tracing::debug!(%error, "failed to report conditions")).is_ok()
+        sent.inspect_err(|error| tracing::debug!(%error, "failed to report health conditions"))
+            .is_ok()
     }
 }

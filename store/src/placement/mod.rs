@@ -210,7 +210,7 @@ impl ClusterServices for PlacementHandle {
         Box::pin(async move {
             let report = RawClientReport { connection };
             if let Err(error) = self.client().await.report_raw_client(report).await {
-                tracing::debug!(%error, "failed to report a raw client");
+                tracing::debug!(%error, "failed to tell placement that a client uses the raw API");
             }
         })
     }

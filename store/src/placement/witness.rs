@@ -139,7 +139,7 @@ async fn report_to(
                 return witness.stop_if_rejected(member.name(), &status).await;
             }
             Err(status) => {
-                tracing::debug!(member = member.address, %status, "failed to report progress to a placement member")
+                tracing::debug!(member = member.address, %status, "failed to report the last WAL sync to a placement member")
             }
         }
         sleep(INTERVAL).await;

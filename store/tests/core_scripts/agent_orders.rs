@@ -117,7 +117,7 @@ fn any_order_without_an_epoch_is_refused() {
         Step::RollbackMerge(RollbackMergeStep { region_id, epoch, frozen_index: 9, target }),
         Step::RefuseMerge(RefuseMergeStep { region_id, epoch }),
     ] {
-        assert_eq!(script.order_result(step), "refused: the order names no epoch of r1");
+        assert_eq!(script.order_result(step), "refused: the operator step lacks the epoch of r1");
     }
 }
 

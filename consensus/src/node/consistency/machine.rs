@@ -91,7 +91,7 @@ impl LocalChecks {
         for outcome in ConsistencyVerdict::NAMES {
             family.sample(&[("verdict", outcome)], history.verdict_count(outcome));
         }
-        let help = "Local replicas of groups whose replicas differ without a majority.";
+        let help = "Local Raft groups in which no majority of replicas has the same checksum.";
         page.gauge("quorate_consistency_unresolved", help, history.unresolved_count());
     }
 

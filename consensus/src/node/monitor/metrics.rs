@@ -11,9 +11,9 @@ quorate_server::metrics! {
     /// The progress of the background scrub.
     pub(super) struct ScrubMetrics {
         bytes: Counter = "quorate_scrub_bytes_total",
-            "Bytes of SST files verified.";
+            "Bytes of SST and blob files verified by scrubs.";
         passes: Counter = "quorate_scrub_passes_total",
-            "Complete scrubs of all SST files.";
+            "Complete scrubs of all SST and blob files.";
     }
 }
 
@@ -40,7 +40,7 @@ impl Monitor {
             ("quorate_disk_available_bytes", "Free space on the data disk.", space.available),
             (
                 "quorate_disk_reserve_bytes",
-                "Free space below which the disk is full.",
+                "Free space below which the disk counts as full.",
                 detector.reserved_bytes(),
             ),
             ("process_open_fds", "File descriptors in use.", descriptors.open),

@@ -99,7 +99,8 @@ impl Agent {
         now: Instant,
     ) -> Result<&'static str, OrderError> {
         let (id, epoch) = step_target(&step);
-        let epoch = epoch.ok_or_else(|| refused(format!("the order names no epoch of {id}")))?;
+        let epoch =
+            epoch.ok_or_else(|| refused(format!("the operator step lacks the epoch of {id}")))?;
         let epoch = Epoch::from(epoch);
         if let Step::DestroyPeer(step) = &step {
             return self.destroy(step, epoch);

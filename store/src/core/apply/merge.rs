@@ -75,7 +75,7 @@ impl<T> ApplyBatch<T> {
         };
         if starts_at_initial_sentinel(&slot.region) {
             return Err(bad_merge(
-                "it starts at the initial sentinel boundary and is never merged",
+                "its start key is a permanent region boundary, created at bootstrap",
             ));
         }
         if is_joint(&members(&slot.region)) {

@@ -207,7 +207,7 @@ pub enum MvccError {
     /// garbage-collected.
     #[error(
         "timestamp {ts} is too old: versions up to {safe_point} are collected; begin a new \
-         transaction, or keep versions for longer"
+         transaction, or raise gc.retention_ms"
     )]
     TooOld {
         /// The read timestamp, or the transaction's start timestamp.

@@ -29,7 +29,10 @@ impl AdmittedRead {
         if expires_ms <= self.applied_ms {
             Ok(None)
         } else if expires_ms != NEVER && self.time_ms == 0 {
-            Err(RegionError::Busy("this store is waiting for placement's time").into())
+            Err(RegionError::Busy(
+                "this store has not received the current time from placement yet",
+            )
+            .into())
         } else if expires_ms > self.time_ms {
             Ok(Some((value, expires_ms)))
         } else if let ReadGuarantee::Fresh(_) = self.guarantee {

@@ -174,7 +174,7 @@ impl ReadRequest {
         match self.timestamp().filter(|at| *at > fresh) {
             None => Ok(()),
             Some(at) => Err(RequestFailure::Invalid(format!(
-                "timestamp {at} lies in the future: ask placement for one"
+                "timestamp {at} lies in the future: use a timestamp allocated by placement"
             ))),
         }
     }

@@ -103,9 +103,10 @@ impl WriteRequest {
         let refuses_id =
             self.operation.as_ref().is_some_and(|id| is_version_too_low || cannot_check_age(id));
         match self.change.required_feature().or(has_user_chosen_id.then_some("a named operation")) {
-            Some(_) if time_ms == 0 => {
-                Err(RegionError::Busy("this store is waiting for placement's time").into())
-            }
+            Some(_) if time_ms == 0 => Err(RegionError::Busy(
+                "this store has not received the current time from placement yet",
+            )
+            .into()),
             Some(_) if version == 0 => {
                 Err(RegionError::Busy("this store has not received the cluster version yet").into())
             }

@@ -47,7 +47,7 @@ pub enum RecoveryOrderError {
     #[error("{0} has changed since the plan was made")]
     Changed(RegionId),
     /// The order is malformed and had no effect.
-    #[error("invalid recovery order: {0}")]
+    #[error("invalid unsafe recovery request: {0}")]
     Invalid(String),
     /// The engine failed: stop the process.
     #[error(transparent)]

@@ -125,7 +125,8 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
     timeout(
         "slow_store.recovery_ms",
         "30000",
-        "milliseconds of fast fsyncs after which a slow store may lead again; doubles with each relapse",
+        "milliseconds of fast fsyncs after which a slow store may lead again; doubles each time \
+         the store becomes slow again",
     ),
     setting(
         RULES,
@@ -167,8 +168,8 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         super::SPLIT_LOAD,
         "1000",
         SettingKind::Number(0, 1_000_000_000),
-        "minimum load of a region that is split by load, in keys written per second; 8 keys read \
-         or 1 KiB written also count as one; 0: never split by load",
+        "minimum load of a region that is split by load, in keys written per second; every 8 keys \
+         read and every 1 KiB written add as much load as one key written; 0: never split by load",
     ),
     setting(
         super::SPLIT_AFTER,

@@ -66,7 +66,7 @@ impl TxnTask {
             None => RegionError::Busy("could not get a timestamp from placement").into(),
             Some(fresh) if self.is_ahead_of(fresh.physical_ms()) => {
                 RequestFailure::Invalid(format!(
-                    "timestamp {} lies in the future: ask placement for one",
+                    "timestamp {} lies in the future: use a timestamp allocated by placement",
                     self.max_stored_ts
                 ))
             }

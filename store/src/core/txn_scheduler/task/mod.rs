@@ -255,7 +255,11 @@ impl TxnTask {
     ) -> Result<(TxnAdmission, LatchHandle), TxnStep> {
         let refuse = |error: RegionError| TxnStep::Respond(Err(error.into()));
         match runtime.directory.version() {
-            0 => return Err(refuse(RegionError::Busy("this store is waiting for placement"))),
+            0 => {
+                return Err(refuse(RegionError::Busy(
+                    "this store has not received the cluster version yet",
+                )));
+            }
             // Older stores would treat MVCC writes as raw data.
             version if version < TRANSACTIONS_SINCE => {
                 return Err(TxnStep::Respond(Err(RequestFailure::Invalid(format!(
