@@ -72,7 +72,8 @@ impl Reader for RocksSnapshot {
         keys: &[&[u8]],
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
         let options = self.nonblocking_options();
-        keys.iter().map(|key| get(self.view(), cf, key, &options)).collect()
+        let mut bytes = 0;
+        keys.iter().map(|key| get_bounded(self.view(), cf, key, &options, &mut bytes)).collect()
     }
 
     fn scan(

@@ -400,6 +400,8 @@ fn a_nonblocking_read_does_no_disk_io() {
     assert_eq!(nonblocking("e"), Err(EngineError::TooLarge));
     let both: [&[u8]; 2] = [b"a", b"d"];
     assert_eq!(engine.multi_get_nonblocking(Cf::Data, &both).err(), Some(EngineError::TooLarge));
+    let from_snapshot = engine.snapshot().multi_get_nonblocking(Cf::Data, &both);
+    assert_eq!(from_snapshot.err(), Some(EngineError::TooLarge));
     let all = &mut |_: &[u8], _: &[u8]| std::ops::ControlFlow::Continue(());
     let scanned = engine.scan_nonblocking(Cf::Data, b"d", b"e", Direction::Forward, all);
     assert_eq!(scanned, Err(EngineError::TooLarge));
