@@ -6,7 +6,7 @@ use super::{Cf, Direction, EngineError, Reader, Visit};
 
 /// Makes every read non-blocking, so that code that takes a [`Reader`] can run on a
 /// latency-sensitive thread. A read fails with [`EngineError::Incomplete`] if it needs disk IO or
-/// would skip too many tombstones.
+/// would skip too many tombstones, and with [`EngineError::TooLarge`] if it would copy too much.
 #[derive(Clone, Copy)]
 pub struct NonBlocking<'a>(pub &'a dyn Reader);
 

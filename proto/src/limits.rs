@@ -56,24 +56,27 @@ pub const MAX_VALUE_BYTES: usize = 8 * 1024 * 1024;
 pub const MAX_ENTRY_BYTES: usize = MAX_VALUE_BYTES + 64 * 1024;
 /// Maximum pairs or keys in one batch request.
 pub const MAX_BATCH_ITEMS: usize = 10_240;
-/// Maximum pairs that one scan request returns. TiKV's clients enforce the same limit.
+/// Maximum pairs that the SDK asks for in one scan request, as in the raw scans of TiKV's clients.
+/// Stores accept larger limits.
 pub const MAX_SCAN_LIMIT: u32 = 10_240;
 /// The pseudo column family that makes a raw scan append each value's expiry: eight big-endian
 /// bytes of milliseconds by placement's clock, or all ones for no expiry. Older stores reject an
 /// unknown column family, whereas they would silently ignore a new field.
 pub const EXPIRY_CF: &str = "default+expiry";
-/// The upper 32 bits of `WatchRequest.limit_bytes` in a timed watch: `TIME` in ASCII.
+/// The tag in the upper 32 bits of `WatchRequest.limit_bytes` that asks for each change's time and
+/// expiry (a *timed watch*). It spells `TIME` in ASCII.
 pub const TIMED_WATCH_TAG: u64 = 0x5449_4d45 << 32;
 /// The gRPC metadata key that limits a `BatchCommands` stream to a percentage of a store's CPU
 /// while the store has other load. Older stores ignore it.
 pub const BACKGROUND_PERCENT: &str = "quorate-background-percent";
-/// Maximum bytes of keys and values that one read returns. `TiKV` has no such limit, and its
-/// clients have a configurable maximum response size.
+/// Maximum bytes of keys and values that one read returns, unless its response is streamed. `TiKV`
+/// has no such limit, and its clients have a configurable maximum response size.
 pub const MAX_READ_BYTES: usize = MAX_FRAME_BYTES - 64 * 1024;
 /// Maximum size of a response whose size the server can choose, such as a page of results. It stays
 /// below 4 MiB, which all `TiKV` clients accept by default.
 pub const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024 - 64 * 1024;
-/// Maximum size in bytes of a message that a server sends to another server or to a client.
+/// Maximum size in bytes of an ordinary message that a server sends to another server or to a
+/// client. Streamed read responses, change feed pages and recovery messages may be larger.
 pub const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
 /// The size in bytes at which a page of a change feed ends.
 pub const MAX_FEED_PAGE_BYTES: usize = 1 << 20;

@@ -158,7 +158,8 @@ fn metric(node: &TestProcess, name: &str) -> Option<f64> {
     Some(samples.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum())
 }
 
-/// Returns the total duration in nanoseconds and the number of Raft log fsyncs on `nodes`.
+/// Returns the nanoseconds that `nodes` spent on Raft log writes, fsynced or not, and the number of
+/// their Raft log fsyncs.
 fn syncs(nodes: &[TestProcess]) -> (f64, f64) {
     let sum = |name: &str| nodes.iter().filter_map(|node| metric(node, name)).sum::<f64>();
     (sum("quorate_raft_log_nanoseconds_total"), sum("quorate_raft_log_syncs_total"))

@@ -159,7 +159,7 @@ async fn check_unused(client: &Client, id: u32, grants: &[RoleBinding]) -> CliRe
     match found {
         None => Ok(()),
         Some(found) => Err(CliFailure::error(format!(
-            "{found} is in the key range of id {id}; choose another --id, or adopt the \
+            "{found} is in the key range of keyspace id {id}; choose another --id, or adopt the \
              existing keys with --id {id} --adopt"
         ))),
     }

@@ -170,8 +170,9 @@ impl LocalCluster {
         let member = self.member(name)?;
         if self.cluster.would_bootstrap_again(&self.dir, member) {
             return Err(CliFailure::error(format!(
-                "{name} has lost its data, and its placement group continues without it: restore \
-                 {}, or replace it with `quorate member replace placement/{}`",
+                "{name} has lost its data, and its placement group continues without it: if its \
+                 directory was moved, put it back at {}; otherwise join a new member and run \
+                 `quorate member replace placement/{} --with ID`",
                 ClusterDescription::data_dir_of(&self.dir, member).display(),
                 member.number
             )));

@@ -26,7 +26,7 @@ pub(crate) const REBUILD: u32 = 104;
 /// Why an envelope from the network was dropped.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum EnvelopeError {
-    #[error("message kind {0} is unknown or local only")]
+    #[error("Raft message type {0} is unknown or must not be sent over the network")]
     Kind(u32),
     #[error("unknown entry kind {0}")]
     EntryKind(u32),

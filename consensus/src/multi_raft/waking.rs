@@ -85,7 +85,8 @@ impl<T> MultiRaft<T> {
     }
 
     /// Compares the quiescence digest in each node's heartbeats with the local one. On a lasting
-    /// mismatch, the local followers of that node repeat their quiescence acknowledgements.
+    /// mismatch, the local followers whose leader is on that node repeat their quiescence
+    /// acknowledgements.
     pub(super) fn compare_quiescent_groups(&mut self, now: Instant) {
         let mut mismatched = self.shared.quiescent.mismatched_nodes(now);
         mismatched.retain(|node| {

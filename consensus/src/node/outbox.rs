@@ -21,8 +21,8 @@ const CAPACITY_BYTES: usize = 64 * 1024 * 1024;
 const CAPACITY_WHILE_DOWN: usize = 4_096;
 /// Target size of a frame in bytes.
 const FRAME_BYTES: usize = MAX_FRAME_BYTES / 4;
-/// Maximum frame size that a receiver accepts. Only a frame's last message can take it beyond
-/// [`FRAME_BYTES`], and the groups keep each message far smaller.
+/// Maximum frame size that a receiver accepts. A frame exceeds [`FRAME_BYTES`] by at most one
+/// message, and Raft groups limit the size of their messages so that the sum stays below this.
 pub(super) const MAX_ACCEPTED_FRAME_BYTES: usize = MAX_FRAME_BYTES * 2;
 
 #[derive(Default)]

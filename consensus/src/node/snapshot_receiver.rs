@@ -170,7 +170,8 @@ impl SnapshotReceiver {
                             state.stop(id);
                         }
                         drop(state);
-                        // The files of running transfers are removed once they have stopped.
+                        // Remove the files of all superseded transfers. If one is still running,
+                        // `finish_rpc` removes whatever it writes before it stops.
                         superseded.iter().for_each(|id| remove(&*self.engine, id));
                         return Ok((from, stopped));
                     }

@@ -45,7 +45,7 @@ const HISTORY_METADATA_KEY: &str = "quorate-runs-bin";
 const SYNC_NUMBER_NODE_ID: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Refuses a data directory that a peer has found to be stale, unless the operator has accepted it.
+/// Refuses a data directory that a peer has found to be stale, unless it contains `ACCEPT_STALE`.
 ///
 /// # Errors
 /// The directory is stale, or the engine failed.
@@ -153,7 +153,7 @@ impl Witness {
         if !point.is_empty() {
             let point = RunPoint::decode(point);
             let point = point.ok_or_else(|| {
-                Status::invalid_argument("invalid process start and WAL sync numbers")
+                Status::invalid_argument("cannot decode the field `point` of ObserveRequest")
             })?;
             stores.observe(store, point, clock::now());
         }
@@ -260,7 +260,7 @@ fn check(seen: &Observations, node: NodeId, history: &[u8]) -> Result<RunHistory
             "another process with the id {node} was running a moment ago"
         ))),
         Verdict::OlderCopy(RunPoint { generation, sync_number: synced, .. }) => {
-            Err(Status::data_loss(format!("sync {synced} of run {generation}")))
+            Err(Status::data_loss(format!("WAL fsync #{synced} (process start #{generation})")))
         }
     }
 }

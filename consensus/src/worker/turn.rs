@@ -35,9 +35,9 @@ pub enum TurnStep<T> {
 ///    [`MultiRaft::on_persisted`](crate::multi_raft::MultiRaft::on_persisted).
 /// 2. Entries that clients are waiting for are applied first. All entries to apply are already
 ///    committed and durable locally, so none has to wait for the write.
-/// 3. Snapshots are installed and replicas deleted after the entries, and after the write, which
-///    may include Raft state of those replicas. Files of discarded snapshots are removed last,
-///    because an installation may need them.
+/// 3. Snapshots are installed and replicas deleted after the entries are applied, and after the log
+///    write, which may include Raft state of those replicas. Files of discarded snapshots are
+///    removed last, because an installation may need them.
 pub(super) fn queue_effects<T>(
     effects: Effects<T>,
     steps: &mut VecDeque<TurnStep<T>>,

@@ -34,8 +34,8 @@ impl StallThresholds {
         };
         let [memtables, compact_files, stall_files] =
             [memtables, compact_files, stall_files].map(|count| u64::try_from(count).unwrap_or(0));
-        // RocksDB delays writes one memtable below its maximum. One more is kept in reserve for the
-        // writes that are admitted before all Raft leaders have learned of the backlog.
+        // RocksDB delays writes one memtable below its maximum. Set our threshold one lower still,
+        // to leave room for writes admitted before all Raft leaders have learned of the backlog.
         let stall_memtables = memtables.saturating_sub(2);
         let backlog = |normal, stall| Backlog { current: 0, normal, stall_threshold: stall };
         // RocksDB itself adds compaction threads a quarter of the way to a stall.

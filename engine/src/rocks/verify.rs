@@ -9,7 +9,7 @@
 //! | the end of the WAL, or all of `db/` | the last WAL sync's number in `SYNCED` (`synced`) |
 //! | a flush, or a part of the WAL before its end | the sync chain of marker keys (`chain`) |
 //! | a closed WAL file, or its end | RocksDB, which tracks their sizes in the MANIFEST |
-//! | the end of the MANIFEST, with its ingests | the MANIFEST's checksum (`manifest`) |
+//! | the end of the MANIFEST, which may list SST ingests | the MANIFEST's checksum (`manifest`) |
 //! | an SST file of the Raft log or of metadata, or its end | its size in the MANIFEST |
 //!
 //! A lost SST or blob file of region data is not fatal (module `damage`).

@@ -98,7 +98,7 @@ impl MemberDataDir {
     }
 
     /// Bootstraps the new group atomically. A group is identified by its initial members' data
-    /// directory ids, so the new id makes former members reject it.
+    /// directory ids. This directory has a new id, so former members reject the new group.
     ///
     /// # Errors
     /// Fails if the write fails.

@@ -3,8 +3,8 @@
 //! A quiescent (hibernated) replica relies on liveness heartbeats from its leader's process. If it
 //! misses both its removal and the order to destroy it, those heartbeats continue as long as the
 //! two processes share any other group, and the replica would never be removed. So the store
-//! reports all its replicas, a few per report, and placement orders the removal of those that a
-//! newer configuration excludes.
+//! reports all replicas that it does not lead, a few per report, and placement orders the removal
+//! of those that a newer configuration excludes.
 //!
 //! If placement does not know a region, the region's followers report its metadata. There are two
 //! cases. If the region lost its leader right after a split, placement adds it. If the region no

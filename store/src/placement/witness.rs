@@ -1,6 +1,6 @@
-//! Reports this store's progress (its starts and its latest fsync) to the placement members, so
-//! that they can refuse an older copy of its data directory even if no other store that saw the
-//! lost writes is running.
+//! Reports this store's progress (its process starts and the number of its latest fsync) to the
+//! placement members. They can then refuse an older copy of its data directory, even if no store
+//! that saw the writes missing from that copy is running.
 //!
 //! Every member is called directly and keeps its own records. A member that is down, or runs a
 //! release without this service, cannot check the directory, and the store proceeds without it.
@@ -40,7 +40,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// start.
 ///
 /// # Errors
-/// Fails if the directory is an older copy, or if the engine fails.
+/// Fails if the directory is an older copy, if another running process has the same store id, or if
+/// the engine fails.
 pub(crate) async fn check_directory(
     placement: &PlacementHandle,
     joiner: &Joiner,

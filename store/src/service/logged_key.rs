@@ -3,7 +3,7 @@
 use quorate_proto::key;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
-/// Longer keys are truncated.
+/// Maximum number of key bytes that are logged. Longer keys are truncated.
 const MAX_BYTES: usize = 47;
 
 /// A prefix of a request's first key. It is a copy, because a reference would keep the whole

@@ -55,8 +55,11 @@ pub(super) fn outcome(response: &RequestResult) -> RequestOutcome {
 
 impl Budget {
     /// Reserves memory for a response until the transport has sent it, or replaces the response by
-    /// a busy error if it does not fit. Batched streams need this only for responses that are
-    /// produced on other threads, because the transport polls them for one message at a time.
+    /// a busy error if it does not fit.
+    ///
+    /// A `BatchCommands` stream needs this only for responses that other threads produce. The
+    /// stream produces its own responses only when the transport polls it for the next message, so
+    /// those cannot accumulate.
     pub(super) fn charge(&self, response: &mut RequestResult, quota: &ResponseQuota) {
         let bytes = memory_size(response);
         if bytes < MIN_CHARGED_BYTES {
@@ -108,7 +111,7 @@ fn retained_field(response: &mut ResponseCmd) -> Option<&mut Bytes> {
     pairs.first_mut().map(|pair| &mut pair.key)
 }
 
-/// Some bytes of a response, which own the reservation for the whole response.
+/// One field of a response, with the memory reservation for the whole response.
 struct HeldBytes {
     data: Bytes,
     reservation: Option<MemoryPermit>,

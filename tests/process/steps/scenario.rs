@@ -130,7 +130,7 @@ impl KillScenario {
         .await
     }
 
-    /// Waits for a step. Returns `None` if the region is already past it.
+    /// Waits until the membership change reaches `step`. Returns `None` if it is already past it.
     pub(super) async fn await_step(&self, change: Change, step: Step) -> Option<ChangeProgress> {
         eventually(&format!("{} reaches {step:?}", change.region), CHANGE_TIMEOUT, || async {
             let current = ChangeProgress::fetch(&self.placement, change.region).await?;

@@ -11,9 +11,10 @@
 //! tried last, and most pruning rules concern them. Each rule preserves the result:
 //! - A node is pruned if an earlier node had the same state, the same known operations and a subset
 //!   of its unknown ones, because any completion of this node also completes that one. (Proof: the
-//!   search tries all candidates of each visited node. If an order exists, some visited node is
-//!   closest to its end. The next node on that path is either visited or pruned in favour of an
-//!   equally close visited node. Both are closer, a contradiction.)
+//!   search tries all candidates of each visited node. Suppose that it fails although a valid order
+//!   exists, and take the visited node that needs the fewest further operations to complete one.
+//!   Its successor in that order is either visited, or pruned in favour of a visited node with the
+//!   same completion. Either way a visited node needs one operation fewer, a contradiction.)
 //! - Among unknown operations with equal input, only the earliest is a candidate. If a later one is
 //!   minimal, so is the earliest, and the two are interchangeable.
 //! - An unknown operation is not placed if it leaves the state unchanged, and is not followed by a

@@ -20,7 +20,7 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 use crate::terminal::{self, TerminalGuard};
 
-/// Runs the command.
+/// Runs the shell: interactively on a terminal, and otherwise as a script read from stdin.
 ///
 /// # Errors
 /// The cluster does not respond, or a command of a script fails.
@@ -103,7 +103,7 @@ impl KvShell<'_> {
             }
             match self.execute(line.trim_start_matches('\u{feff}')).await {
                 Ok(ControlFlow::Continue(())) => {}
-                // Stdout is closed. Later writes of the script are skipped, so this is a failure.
+                // Stdout is closed. The rest of the script is skipped, so this is a failure.
                 Err(CliFailure { code: Code::Done, .. }) => {
                     return Err(CliFailure::quiet(Code::Error));
                 }

@@ -98,7 +98,8 @@ impl Monitor {
         page.gauge("quorate_store_write_pressure_percent", help, own.percent());
         let help = "Highest write pressure among the stores that share a region with this one.";
         page.gauge("quorate_store_peer_write_pressure_percent", help, highest.percent());
-        let help = "Other stores whose writes have stalled for so long that they no longer throttle this one.";
+        let help = "Other stores whose writes have stalled for so long that this store no longer \
+                    throttles writes for them.";
         page.gauge("quorate_store_peers_overloaded", help, overloaded);
         self.write_stalls.write(page);
     }

@@ -43,7 +43,8 @@ impl Severity {
 /// An event that has no sequence number yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingEvent {
-    /// When the event occurred, in placement time (the leader's failover-safe clock).
+    /// When the event occurred, in placement time: milliseconds that never go backwards, even
+    /// across placement leaders.
     pub at_ms: u64,
     /// The event's severity.
     pub severity: Severity,
@@ -160,7 +161,8 @@ impl EventLog {
         later.skip(skip).cloned().collect()
     }
 
-    /// Returns how many events the leader of `term` has replicated, judging by the last event.
+    /// Returns how many events the leader of `term` has replicated, or 0 if the last event is from
+    /// another term.
     pub fn replicated_in(&self, term: Term) -> u64 {
         let last = self.by_sequence.last_key_value().map(|(_, last)| last);
         last.filter(|last| last.term == term).map_or(0, |last| last.number)

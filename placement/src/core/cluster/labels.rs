@@ -36,7 +36,8 @@ pub enum BadLevels {
     #[error("specify at most {MAX_LEVELS} failure domain levels, not {0}")]
     TooMany(usize),
     #[error(
-        "{0:?} is not a valid label name: list levels from widest to narrowest, as zone,rack,host"
+        "{0:?} is not a valid label name: list failure domain labels from widest to narrowest, \
+         such as zone,rack,host"
     )]
     Name(String),
     #[error("the failure domain level {0} is named twice")]

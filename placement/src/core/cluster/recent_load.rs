@@ -19,7 +19,7 @@ use super::heat::{KeyTraffic, TrafficMetric};
 use super::load::RegionLoad;
 use super::report::ReceivedReport;
 
-/// The longest that traffic goes unreported. Stores report it every second.
+/// The longest that traffic goes unreported. By default, stores report it every second.
 const TRAFFIC_DELAY: Duration = Duration::from_secs(2);
 
 /// The load that one store served during one window.
@@ -69,8 +69,8 @@ impl RecentLoads {
         });
         store.last_report = now;
         if report.full || now == store.first_report {
-            // Start a new window: either the traffic up to this report or the period that it covers
-            // is unknown.
+            // Start a new window: a full report (the first on a stream) has no traffic counts, and
+            // the counts in the first report seen from a store cover an unknown period.
             store.start = now;
             store.counts.clear();
             return;
@@ -125,7 +125,8 @@ impl StoreWindows {
     }
 }
 
-/// Converts counts to rates. One report's counts cover a second, however soon it arrives.
+/// Converts counts to rates. Divides by at least one second, the default report interval, so that a
+/// report that arrives early does not inflate the rates.
 fn rates(counts: KeyTraffic, elapsed: Duration) -> RegionLoad {
     let rate = |metric| counts.of(metric) as f64 / elapsed.as_secs_f64().max(1.0);
     RegionLoad {

@@ -225,7 +225,7 @@ pub enum Stale {
     Epoch(RegionId),
     #[error("{0} already has a leader in a newer term")]
     Term(RegionId),
-    #[error("{region} overlaps {known}, which is at least as new")]
+    #[error("{region} overlaps {known}, whose epoch version is at least as new")]
     Overlap { region: RegionId, known: RegionId },
 }
 

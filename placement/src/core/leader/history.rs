@@ -21,7 +21,7 @@ pub const MAX_REGIONS: usize = 4_096;
 /// A scheduling decision about one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// When the decision was last made, by placement's clock.
+    /// When the decision was last made, in placement time (see `Leader::time_ms`).
     pub at_ms: u64,
     /// The checker, scheduler or user that made it.
     pub decided_by: String,

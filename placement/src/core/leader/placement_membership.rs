@@ -5,9 +5,9 @@
 //! returned for execution as soon as the `MemberRecord`s that require it are replicated, and is
 //! derived again until the replicated member list reflects it.
 //!
-//! The target number of voters follows from the members that joined: the smallest odd number that
-//! includes all intended voters, at most [`MAX_VOTERS`]. A single new member stays a learner until
-//! a second one joins, so that the number of voters stays odd.
+//! The target number of voters follows from the members that joined: the number of intended
+//! voters, rounded up to an odd number and capped at [`MAX_VOTERS`]. A single new member stays a
+//! learner until a second one joins, so that the number of voters stays odd.
 
 use quorate_consensus::multi_raft::MAX_BEHIND;
 use quorate_consensus::time::Instant;
@@ -433,7 +433,7 @@ fn group(
     }
 }
 
-/// Returns the smallest odd number that includes all intended voters, at most `MAX_VOTERS`.
+/// Returns the number of intended voters, rounded up to an odd number and capped at `MAX_VOTERS`.
 fn target_voters(members: &[lifecycle::MemberStatus], records: &[MemberRecord]) -> usize {
     let intent = |node: NodeId| {
         let record = records.iter().find(|record| record.node == node);

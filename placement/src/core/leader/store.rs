@@ -43,8 +43,8 @@ pub enum RemoveRefusal {
     )]
     TooFewStores { store: StoreId, region: RegionId, voters: usize },
     #[error(
-        "{store} cannot leave: no other store may take its voter of {region}, where the rules are \
-         `{rules}`: {why}; add a store that fits, or change the rules"
+        "{store} cannot leave: no other store can host its voter of {region} under the placement \
+         rules `{rules}`: {why}; add a store that matches the rules, or change them"
     )]
     NoEligibleStore { store: StoreId, region: RegionId, rules: String, why: String },
     #[error(

@@ -335,10 +335,10 @@ fn removal_is_refused_if_the_rules_allow_no_other_store() {
     cluster.run_seconds(2);
     assert_eq!(
         remove(&mut cluster, 1, false, false).unwrap_err(),
-        "s1 cannot leave: no other store may take its voter of r100, where the rules are `1 voter \
-         where zone=a; 2 voters where zone=b`: s2 has a replica already, s3 has a replica already, \
-         s4 does not match the placement rules; add a store that fits, or change the \
-         rules"
+        "s1 cannot leave: no other store can host its voter of r100 under the placement rules \
+         `1 voter where zone=a; 2 voters where zone=b`: s2 has a replica already, s3 has a replica \
+         already, s4 does not match the placement rules; add a store that matches the rules, or \
+         change them"
     );
     // The voters on the other stores can move to s4.
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(2));

@@ -259,8 +259,8 @@ impl<T> DataWriter<'_, T> {
     }
 }
 
-/// Returns a command's only key, or the range that spans its keys. Clients partition an operation
-/// by key, so all of its keys in that range are in this command.
+/// Returns a command's only key, or the range that spans its keys. Clients split a batch into
+/// requests with disjoint key ranges, so this command has every key of the batch in that range.
 fn key_span(
     writes: &[Write],
     range: Option<&KeyRange>,

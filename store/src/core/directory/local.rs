@@ -159,7 +159,7 @@ impl LocalRegion {
     }
     /// Returns the timestamp up to which locks are resolved, or zero if it is not known for this
     /// epoch `version`. No transaction that started at or before it holds a lock in the region, or
-    /// ever will.
+    /// ever will. This tracks lock resolution for GC; it is not TiKV's resolved timestamp for CDC.
     pub fn resolved_ts(&self, version: u64) -> Tso {
         let (resolved_version, resolved) = *self.resolved_ts.lock();
         if resolved_version == version { resolved } else { Tso::ZERO }
@@ -202,7 +202,8 @@ impl LocalRegion {
     pub(in crate::core) fn sampler(&self) -> &KeySampler {
         &self.sampler
     }
-    /// Returns true if the replica still serves this exact `region` (compared by pointer).
+    /// Returns true if the replica still serves this exact `region` (compared by pointer) and is
+    /// not quarantined.
     pub(in crate::core) fn is_serving(&self, region: &Arc<Region>) -> bool {
         match &**self.state.load() {
             ReplicaState::Serving(current) => {

@@ -188,7 +188,7 @@ pub enum MvccError {
         key: Bytes,
     },
     /// The transaction was rolled back, by its own client or by a client that its lock blocked.
-    #[error("transaction {start_ts} was rolled back on {}", key::display(key))]
+    #[error("transaction {start_ts} was rolled back on key {}", key::display(key))]
     RolledBack {
         /// The transaction's start timestamp.
         start_ts: Tso,
@@ -196,7 +196,7 @@ pub enum MvccError {
         key: Bytes,
     },
     /// The transaction is committed, and cannot be rolled back.
-    #[error("transaction {start_ts} is committed already, at {commit_ts}")]
+    #[error("transaction {start_ts} is already committed at {commit_ts}")]
     Committed {
         /// The transaction's start timestamp.
         start_ts: Tso,

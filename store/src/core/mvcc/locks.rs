@@ -80,7 +80,7 @@ impl LockPage {
 
 /// Returns one page of at most `limit` locks in a memcomparable range, skipping those whose start
 /// timestamp `wanted` rejects. A caller that changes the locks must read each again under its
-/// latch.
+/// latch. A `limit` of 0 means that only the page size limits the result.
 ///
 /// # Errors
 /// The engine failed.

@@ -1,8 +1,8 @@
 //! TiKV's `SplitRegion`: validates the request and builds the response.
 //!
 //! The store asks placement for the split, as `quorate region split` does. So all manual splits
-//! share one code path, the merge checker does not undo them, and placement knows the new regions
-//! by the time the client asks it to scatter them.
+//! share one code path, the merge checker does not undo them for an hour, and placement knows the
+//! new regions by the time the client asks it to scatter them.
 
 use bytes::Bytes;
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
@@ -22,7 +22,7 @@ pub const MAX_SPLIT_KEYS: usize = 2_048;
 pub struct RequestedSplit {
     /// The region before the split.
     pub region: Region,
-    /// The new boundaries, ascending. Empty if the region already starts at the only key.
+    /// The new boundaries, ascending. Empty if the only split key is the region's start key.
     pub boundaries: Vec<Bytes>,
     /// True if the client expects region boundaries in memcomparable form.
     is_memcomparable: bool,

@@ -2,7 +2,8 @@
 
 use std::cell::RefCell;
 
-/// Each new maximum reading in milliseconds, with the virtual time at which it was taken.
+/// The history of the highest estimate of placement's clock on any store: each new maximum in
+/// milliseconds, with the virtual time at which it was reached.
 #[derive(Debug, Default)]
 pub(crate) struct ClockReadings(RefCell<Vec<(u64, u64)>>);
 

@@ -52,7 +52,8 @@ impl StoreRole {
         });
         match read.read.on_barrier_response(response) {
             Ok(()) => self.schedule(ServingJob::Next(read), host),
-            // `fail` treats any other invalid request as a client bug.
+            // A read behind the GC safe point is an expected error. Respond directly, because
+            // `fail` treats an invalid request as a bug and fails the simulation.
             Err(RequestFailure::Invalid(reason)) if reason.contains("is too old") => {
                 let kind = read.caller.kind.expect("only transactions send barriers");
                 let refusal = to_wire(kind, Err(RequestFailure::Invalid(reason)));

@@ -45,8 +45,8 @@ const MOVES_BY_SIZE: usize = 4;
 /// replica that it would be swapped for.
 const MIN_MOVE_BYTES: u64 = 8 * MIB;
 const MIB: u64 = 1024 * 1024;
-/// Maximum fraction of the byte difference that one move transfers. A replica as large as the
-/// difference would only reverse the imbalance.
+/// Maximum fraction of two stores' size difference that one move transfers. A replica as large as
+/// the difference would only reverse the imbalance.
 const MAX_MOVE_FRACTION: f64 = 0.8;
 
 /// The stores between which replicas may move, and the tolerances.

@@ -11,8 +11,8 @@
 //!
 //! (*E*, Φ, *U*, *B*, *L*)
 //!
-//! * *E*: the number of leaders on leaving or stopping stores, and then on slow ones. evict-leader
-//!   lowers it, and no other scheduler moves a leader there.
+//! * *E*: the number of leaders on leaving or stopping stores, with the number on slow stores as a
+//!   tie-breaker. evict-leader lowers it, and no other scheduler moves a leader to such a store.
 //! * Φ: the imbalance of hot load (see [`hot_region`]). hot-region lowers it. The others skip hot
 //!   regions, except that evict-leader moves any leader.
 //! * *U*: 0 if all replica counts are within the tolerance, else the sum of their squares. *B*: the
