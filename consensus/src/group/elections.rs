@@ -213,11 +213,10 @@ impl<T> RaftGroup<T> {
             self.safe_truncate = 0;
             self.peer_applied.clear();
             self.match_stall_ticks.clear();
-            let (log, leader) = (&self.raw_node.raft.raft_log, self.leader());
+            let log = &self.raw_node.raft.raft_log;
             let is_logged = |index, term| log.match_term(index, term);
-            self.proposals.fail_overwritten(is_logged, |token| {
-                let refusal = RaftRefusal::NotLeader { leader };
-                effects.replies.push((token, Reply::Refused(refusal)));
+            self.proposals.drain_overwritten(is_logged, |token| {
+                effects.replies.push((token, Reply::Refused(RaftRefusal::Undetermined)));
             });
         }
         self.publish_leader();

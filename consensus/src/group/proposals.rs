@@ -4,8 +4,7 @@
 //! share an entry. Each command has a *token*, which identifies its request. The tokens of an entry
 //! wait for its index to be applied. If the entry at that index has another term, another leader
 //! overwrote it and the commands definitely failed. If the index is not applied in time and this
-//! peer is no longer the leader, the outcome is unknown. If this peer is elected again, its log
-//! determines which of its old entries can still commit.
+//! peer is no longer the leader, the outcome is unknown.
 
 use std::collections::VecDeque;
 
@@ -129,9 +128,12 @@ impl<T> Proposals<T> {
         Vec::new()
     }
 
-    /// Fails the proposals of earlier terms that are no longer in the log; call it on re-election.
-    /// They can never commit, and must not precede new proposals, which may have lower indexes.
-    pub(crate) fn fail_overwritten(
+    /// Removes the proposals of earlier terms that are no longer in the log. Call it on
+    /// re-election, because new proposals may have lower indexes.
+    ///
+    /// Their outcome is unknown: a peer that still has such an entry can become leader and commit
+    /// it (Figure 8 of the Raft paper).
+    pub(crate) fn drain_overwritten(
         &mut self,
         is_logged: impl Fn(u64, u64) -> bool,
         mut refuse: impl FnMut(T),

@@ -48,7 +48,7 @@ fn each_outcome_is_reported_once() {
 }
 
 #[test]
-fn a_reelected_leader_fails_overwritten_proposals() {
+fn a_reelected_leader_drains_overwritten_proposals() {
     let mut proposals = queue(&["a", "b", "c"]);
     let batch = proposals.take_batch(1);
     proposals.on_proposed(10, 6, Instant(1), batch.tokens);
@@ -56,7 +56,7 @@ fn a_reelected_leader_fails_overwritten_proposals() {
     // with an empty entry at 12.
     let log = |index, term| (index, term) == (10, 6);
     let mut refused = Vec::new();
-    proposals.fail_overwritten(log, |token| refused.push(token));
+    proposals.drain_overwritten(log, |token| refused.push(token));
     assert_eq!((refused.as_slice(), proposals.len()), ([1, 2].as_slice(), 1));
     proposals.on_proposed(13, 8, Instant(2), vec![vec![3]]);
     let unexpected = |token| panic!("proposal {token} was unexpectedly refused");

@@ -53,6 +53,7 @@ scripts!(
     invalid_conf_changes_are_refused,
     commands_are_applied,
     overwritten_proposals_fail,
+    an_overwritten_entry_can_still_commit,
     commit_index_is_sent_in_steps,
     damaged_replicas_are_rebuilt,
     elections_are_staggered,
