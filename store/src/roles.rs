@@ -1,9 +1,9 @@
 //! Persists the role bindings last received from placement, so that a store can start while
 //! placement is unreachable.
 //!
-//! A persisted empty set is not trusted at startup: the first role may have been granted since, and
-//! the store would then serve every client. In that case TLS clients get a retryable error until
-//! placement has sent the current bindings.
+//! An empty set of bindings admits every client. A persisted empty set is not trusted at startup,
+//! because the first role may have been granted since. Instead, TLS clients get a retryable error
+//! until placement has sent the current bindings.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
 //! Calls that stores and administrators make to placement. Those that are retried are safe to
-//! repeat.
+//! repeat, but a request without a fixed target (split in half, transfer to any member) may take
+//! effect twice.
 
 use futures::Stream;
 use quorate_proto::{

@@ -5,8 +5,9 @@
 //! serves neither iterators nor absent keys. A general-purpose cache is unsuitable too, because
 //! cache fills must be ordered with writes.
 //!
-//! A shard therefore serves no hits while a write to it is in flight, and rejects values that were
-//! read before its last write finished. Snapshots bypass the cache.
+//! To avoid stale values, a shard serves no hits while a write to it is in flight, and caches a
+//! value only if no write to the shard overlapped the read from RocksDB. Snapshots bypass the
+//! cache.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -199,7 +200,8 @@ impl RowCache {
         let result = write();
         for ((shard, changes), finished_writes) in by_shard.zip(before) {
             let mut shard = shard.lock();
-            // The order of concurrent writes is unknown, so they invalidate the row.
+            // Update rows in place only if this write succeeded and overlapped no other write to
+            // the shard: the order in which RocksDB applied concurrent writes is unknown.
             let is_only_write = result.is_ok()
                 && shard.writes_in_flight == 1
                 && shard.finished_writes == finished_writes;

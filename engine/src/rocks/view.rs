@@ -32,7 +32,8 @@ impl<'a> ReadView<'a> {
         found.map_err(|error| self.failed_on_key(cf, key, &error))
     }
 
-    /// Fails if a key is lost or was excised since this view was created. Call it after the read.
+    /// Fails if a key is lost or was excised since this view was created. Call it after the read,
+    /// so that a key that was excised during the read is not reported as absent.
     pub(super) fn check_keys(self, cf: Cf, keys: &[&[u8]]) -> Result<(), EngineError> {
         let overlaps =
             |it: &Damage| keys.iter().any(|key| (&it.start[..]..&it.end[..]).contains(key));

@@ -115,7 +115,8 @@ pub fn plan(
     let wanted = members(&after);
     check_members(&members(region), &wanted)?;
     let keeps_vote = after.peer(admitted.local.peer()).is_some_and(remains_voter);
-    // A sole voter can transfer leadership only once it is in a joint configuration.
+    // A sole voter has no successor until the joint configuration gives its replacement a vote, so
+    // it proposes the change first and transfers leadership afterwards.
     if !keeps_vote && !replaces_only_voter(&members(region), &wanted) {
         let next = successor(region, &after, admitted.local.view());
         return next.map(PeersPlan::TransferLeader).ok_or(PeersError::NoSuccessor(region.id));

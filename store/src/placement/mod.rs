@@ -53,7 +53,8 @@ pub(crate) async fn wait(backoff: &mut RetryState, reason: &str) {
 pub(crate) fn is_permanent(error: &Error) -> bool {
     match error {
         Error::Refused { .. } | Error::InvalidArgument(_) => true,
-        // Retryable: another cluster may have taken over a former address of placement.
+        // `WrongCluster` is retryable: another cluster may have taken over a former address of
+        // placement.
         Error::WrongCluster { .. }
         | Error::Undetermined { .. }
         | Error::Timeout { .. }

@@ -67,8 +67,9 @@ impl Placed {
 
 /// The nodes that the search has reached.
 ///
-/// For each state and set of known operations, stores the minimal sets of unknown operations:
-/// none is a subset of another.
+/// For each state and set of known operations, stores the minimal sets of unknown operations: none
+/// is a subset of another. An operation with an unknown outcome may be placed later or never, so a
+/// node that has placed only a subset of them can continue in every way that the other can.
 pub(super) struct SeenNodes<S> {
     nodes: HashMap<(PlacedBits, S), Vec<PlacedBits>>,
 }

@@ -2,8 +2,8 @@
 //!
 //! Each key has one writer, which writes 1, 2, 3… and waits for each response. So a read must
 //! return at least the highest number that was acknowledged or read before it started, and at most
-//! the highest number written. A write with an unknown outcome may still be applied later, so its
-//! key is not written again; the checks on that key still hold.
+//! the highest number written. A write with an unknown outcome could be applied late and overwrite
+//! a higher number, so its key is not written again. Both bounds then still hold for that key.
 
 use std::collections::BTreeSet;
 use std::fmt;

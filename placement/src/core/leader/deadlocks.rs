@@ -4,8 +4,8 @@
 //! a cycle in the wait-for graph, the response tells that waiter to abort. The graph is not
 //! replicated: a new leader rebuilds it from one round of reports.
 //!
-//! A finished wait stays in the graph until it expires. A transaction that releases a lock and then
-//! waits for the lock's next holder may therefore be aborted spuriously; it is then retried.
+//! A finished wait stays in the graph until it expires. If A releases a lock that B waited for, and
+//! then waits for B, the stale edge from B to A forms a false cycle. A is then aborted and retried.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -183,7 +183,8 @@ fn no_region_stays_frozen_after_a_cancellation() {
             cluster.run_seconds(15);
             let context = format!("cancelled at tick {at}: {:?}", cluster.executed);
             let is_merged = !cluster.regions.contains_key(&SECOND);
-            // A `CommitMerge` that was already sent may apply despite the cancellation.
+            // Cancelling may fail only if the merge completes. The converse does not hold: a
+            // `CommitMerge` that was already sent may apply despite the cancellation.
             assert!(is_merged || !cancel_failed, "{context}");
             assert_idle(&cluster);
         }

@@ -1,10 +1,10 @@
 //! Applies `PrepareMerge`, `CommitMerge`, `RollbackMerge` and `RefuseMerge`.
 //!
-//! The target's log decides the outcome: the first command to change its epoch wins. Before
-//! `CommitMerge` is proposed, every source replica has durably stored its log up to `PrepareMerge`.
-//! Each store therefore catches the source up from its local log, regardless of the source's commit
-//! index, and then merges it into the target in one batch. A store that cannot do this has lost
-//! data and must stop.
+//! The target's log decides the outcome: `CommitMerge` takes effect only if no earlier command,
+//! such as `RefuseMerge`, has changed the target's epoch. Before `CommitMerge` is proposed, every
+//! source replica has durably stored its log up to `PrepareMerge`. Each store therefore catches the
+//! source up from its local log, regardless of the source's commit index, and then merges it into
+//! the target in one batch. A store that cannot do this has lost data and must stop.
 //!
 //! `PrepareMerge` freezes the source and raises its version far above the target's. A target that
 //! has absorbed the source stays above that version; one that has not is below it. The target's
@@ -152,8 +152,9 @@ impl<T> ApplyBatch<T> {
         let merging =
             PendingMerge { target: target.id, target_epoch: target.epoch, frozen_index: frozen };
         // The batch may hold earlier writes of the source, which must precede its catch-up writes.
-        // Catching up may flush the batch, so hold back the target's writes whose applied index is
-        // not in the batch yet: flushed without it, they would be reapplied after a crash.
+        // Catching up may flush the batch, so hold back the target's writes after `saved_ops`. No
+        // applied index in the batch covers them yet, so a crash after such a flush would apply
+        // them twice.
         let saved = self.saved_ops;
         let (mut ops, mut source_writes) = (self.take().into_ops().into_iter(), WriteBatch::new());
         source_writes.extend(ops.by_ref().take(saved));

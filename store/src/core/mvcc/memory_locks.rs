@@ -28,7 +28,8 @@ pub struct MemoryLocks {
     /// an earlier prewrite, with that prewrite's memory lock id. That timestamp was fetched in this
     /// term, so it is above all reads under earlier leaders.
     floor: Option<(MemoryLockId, Tso)>,
-    /// The value of `next` at the time of the last read at [`Tso::MAX`].
+    /// The value of `next` at the time of the last read at [`Tso::MAX`]. A prewrite with a lower id
+    /// may have fetched its timestamp before that read, so it cannot serve as `floor`.
     newest_read: AtomicU64,
     keys: BTreeMap<Key, MemoryLockId>,
     by_id: BTreeMap<MemoryLockId, LockedKeys>,
@@ -62,8 +63,8 @@ impl MemoryLocks {
         if let Some(locked) = self.by_id.get_mut(&id) {
             assert!(commit_ts >= locked.commit_ts, "commit_ts is below its lower bound");
             locked.commit_ts = commit_ts;
-            // Prefer a lower `floor`: the current one may come from a commit timestamp that a
-            // client pushed far ahead.
+            // Prefer a lower `floor`, which rejects fewer proposed commit timestamps. The current
+            // one may come from a commit timestamp that a client pushed far ahead.
             if self.floor().is_none_or(|floor| commit_ts < floor) {
                 self.floor = Some((id, commit_ts));
             }

@@ -112,7 +112,8 @@ pub fn get(
     at.check(view)?;
     let key = Key::new(user_key);
     rc_check_ts::check_key(view, at, &key)?;
-    // Read the lock first: a commit that is applied in between is then seen as a version.
+    // Read the lock before the version. In the opposite order, both reads would miss a commit that
+    // is applied between them.
     if !at.ignores_locks
         && let Some(lock) = view.lock(&key)?
     {

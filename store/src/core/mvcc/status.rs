@@ -82,8 +82,9 @@ pub enum TxnStatus {
 /// left unchanged, because [`check_secondary_locks`] determines its outcome.
 ///
 /// The rollback is permanent even if the transaction had only pessimistic locks, which TiKV would
-/// let it acquire again. After a rollback, some clients release all the transaction's locks in a
-/// region. That would break atomicity if the transaction had prewritten keys in the meantime.
+/// let it acquire again. The reason is that some clients, on learning of a rollback, release all
+/// the transaction's locks in a region. If the transaction could continue, it might lose keys that
+/// it prewrote in the meantime and still commit the others.
 ///
 /// # Errors
 /// [`MvccError::TxnNotFound`], [`MvccError::PrimaryMismatch`].

@@ -78,7 +78,7 @@ impl StoreRole {
     /// never removes files that a Raft log still references.
     pub(super) fn sweep_files(&mut self, host: &mut Host<'_>) {
         if host.cx.settings.ingestion {
-            // A disk that has failed stops the process at its next write.
+            // The error can be ignored: a disk that has failed stops the process at its next write.
             let _ = ingest::remove_stale_files(host.disk);
         }
     }

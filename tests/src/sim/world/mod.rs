@@ -212,8 +212,8 @@ impl World {
             | SimEvent::Job { node, run_number, .. }
             | SimEvent::Transfer { node, run_number, .. }
             | SimEvent::Tick { node, run_number } => (*node, *run_number),
-            // Deliver to the current incarnation: the `SnapshotCall` already tells incarnations
-            // apart.
+            // Deliver even if the process has restarted: the `SnapshotCall` is unique across
+            // restarts, so the event cannot affect a newer stream.
             SimEvent::StreamBroken { node, .. } => {
                 (*node, self.processes.get(node).map_or(0, |process| process.run_number))
             }

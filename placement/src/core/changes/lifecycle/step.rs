@@ -54,7 +54,7 @@ pub fn step(
 }
 
 /// Asserts the safety of a step before it is issued, independently of the records: a joint change
-/// yields an odd number of voters with a live majority, a peer id is never reused, only learners
+/// yields an odd number of voters with a live majority, a new peer id is not in use, only learners
 /// are removed, and the leader keeps its vote.
 fn check(group: &Group, next: &ConfStep) {
     if let ConfStep::TransferLeader { to, .. } = next {

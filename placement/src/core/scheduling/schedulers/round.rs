@@ -16,8 +16,8 @@ use crate::core::scheduling::view::{ClusterView, ExpectedStoreCounts};
 
 /// Maximum concurrent leader transfers for balance. Each stalls its region for some milliseconds.
 pub const MAX_TRANSFERS: usize = 16;
-/// Maximum concurrent leader transfers while all leaders are being evicted from a store. It is
-/// higher because the store is waiting for them.
+/// Maximum concurrent leader transfers while all leaders are being evicted from a store. It exceeds
+/// [`MAX_TRANSFERS`] because eviction is urgent: the store may be slow or waiting to stop.
 pub const MAX_EVICTIONS: usize = 64;
 /// Maximum concurrent replica moves for balance.
 pub const MAX_MOVES: usize = 32;
