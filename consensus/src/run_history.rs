@@ -89,7 +89,8 @@ impl RunHistory {
         self.0.last().map(|run| RunPoint { sync_number: 0, ..*run })
     }
 
-    /// Returns true if the directory has provably lost a point that a witness has `seen`.
+    /// Returns true if the directory has provably lost a point that a witness has `seen`. A point
+    /// before the oldest listed run proves nothing, because old runs are dropped from the history.
     pub(crate) fn has_lost(&self, seen: &RunPoint) -> bool {
         self.0.first().is_some_and(|oldest| oldest.generation <= seen.generation)
             && !self

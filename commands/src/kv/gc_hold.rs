@@ -1,7 +1,7 @@
 //! Holds the GC safe point at the snapshot of a long scan.
 //!
-//! The hold is best effort, because it needs the `write` role on all keys. Correctness does not
-//! depend on it: stores reject a read behind the safe point.
+//! The hold is best effort, because it needs the `write` role on all keys, which the user may lack.
+//! Correctness does not depend on it: stores reject a read behind the safe point.
 
 use std::time::{Duration, Instant};
 

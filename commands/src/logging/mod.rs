@@ -39,8 +39,8 @@ pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
     EnvFilter::try_new(directives).map_err(|error| invalid_level(level, &error.to_string()))
 }
 
-/// Checks that every directive of a filter ends in a level. A misspelt level would be taken as a
-/// module name and silence all other modules.
+/// Checks that every directive of a filter ends in a level. A misspelt level would otherwise be
+/// silently accepted as a module name.
 ///
 /// # Errors
 /// A directive does not end in a level.

@@ -64,8 +64,9 @@ pub enum RaftEvent<T> {
         /// until it is applied.
         suspends_lease: bool,
     },
-    /// Change the membership by one step (see [`crate::multi_raft::check_members`]). Completes like
-    /// a proposal. A violated rule yields [`RaftRefusal::Members`].
+    /// Change the membership by one step: add or remove a learner, or enter or leave a joint
+    /// configuration (see [`crate::multi_raft::check_members`]). Completes like a proposal. A
+    /// violated rule yields [`RaftRefusal::Members`].
     ChangeMembers {
         /// The group whose membership changes.
         group: RegionId,

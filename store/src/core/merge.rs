@@ -10,12 +10,13 @@
 //! - the target can no longer commit the merge before the source resumes.
 //!
 //! **The rollback proof.** Freezing raises the source's version to [`MERGE_VERSION_GAP`] above the
-//! greater of the two regions' versions. Committing raises the target's version above the source's,
-//! and versions never decrease. So if the target's epoch is newer than the merge expects, but its
-//! version is below the frozen source's, it has not committed the merge and never will. Only
-//! another merge could also raise the target's version above the source's, and the target joins no
-//! other merge meanwhile. The target's range would prove nothing: it may have committed the merge
-//! and split those keys off.
+//! greater of the two regions' versions. The target commits only at the epoch that the merge
+//! expects. Committing raises its version above the source's, and epochs never decrease. So if the
+//! target's epoch is newer than the merge expects, but its version is below the frozen source's, it
+//! has not committed the merge and never will. The gap keeps a rollback possible: splits cannot
+//! raise the target's version that far. Another merge could, so the target must not take part in
+//! one while the source is frozen. The target's range would prove nothing: it may have committed
+//! the merge and split those keys off.
 
 use std::sync::Arc;
 
@@ -174,8 +175,9 @@ fn pending_source(directory: &RegionDirectory, target: RegionId) -> Option<Regio
     all.iter().find(|local| is_frozen_for_target(local)).map(|local| local.id())
 }
 
-/// Returns the `CommitMerge` command for the target. Propose it with `suspends_lease`, so that all
-/// replicas learn of it immediately.
+/// Returns the `CommitMerge` command for the target. Propose it with `suspends_lease`, which also
+/// makes the leader broadcast the commit index immediately, so that followers apply the merge
+/// without waiting for a heartbeat.
 ///
 /// # Errors
 /// Returns the failed precondition; nothing must be proposed.

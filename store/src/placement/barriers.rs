@@ -1,5 +1,6 @@
 //! Sends read barriers. Before a follower serves a transactional read, it sends the leader a scan
-//! of the same keys as a barrier, because only the leader knows about commits in flight.
+//! of the same keys as a barrier, so that the leader records the read timestamp and waits for
+//! commits in flight, which only the leader knows about.
 //!
 //! A barrier is addressed to one replica and is never retried here, so it does not use the SDK.
 

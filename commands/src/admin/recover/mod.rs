@@ -167,8 +167,8 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
     let stores = survey_and_check(plan, &placement, admin).await?;
     for order in &plan.orders {
         stores.recover(order).await?;
-        // Notify placement after each store: if this run is interrupted, the next plan omits the
-        // ranges that are already recovered.
+        // Record the ranges in placement's event log after each store, not at the end. After an
+        // interruption, a new plan omits the recovered ranges, so they would never be recorded.
         let is_recovered_by_order =
             |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
         let ranges_to_announce: Vec<_> =

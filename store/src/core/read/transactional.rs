@@ -94,8 +94,9 @@ impl ReadPath {
                 let key = Key::new(requested);
                 admitted.check_key(key.encoded())?;
 
-                // No snapshot needed: a commit applied between two engine reads is ordered after
-                // this read.
+                // No snapshot is needed: `mvcc::get` reads the lock before the write record, and a
+                // commit replaces the lock with that record atomically. A concurrent commit of a
+                // prewritten key is therefore seen as one or the other.
                 let get = |view: &MvccReader<'_>| mvcc::get(view, at, requested);
                 let found = match self.with_view(admitted, at, &*self.engine, mode, get) {
                     // A range deletion may have come between reading the commit record and its
@@ -212,7 +213,7 @@ impl ReadPath {
             ReadMode::Blocking => reader,
         };
         let found = read(&MvccReader { reader, safe_point: admitted.local.safe_point() });
-        // Check again: GC may have removed versions during the read.
+        // Check the safe point again: GC may have removed versions during the read.
         let (ts, safe_point) = (at.ts, admitted.local.safe_point());
         if ts < safe_point {
             return Ok(Err(MvccError::TooOld { ts, safe_point }));

@@ -87,7 +87,8 @@ impl ReadRequest {
             | ReadOp::Operation(_)
             | ReadOp::Transactional(TxnRead::Get(..)) => return false,
         }
-        // Tiny rows take several times their encoded size in memory, and are slow to encode.
+        // Switch to paging sooner if there may be many rows: tiny rows take several times their
+        // encoded size in memory, and are slow to encode.
         let has_many_rows = self.max_keys() > MAX_BATCH_ITEMS as u64;
         self.max_bytes = if has_many_rows { MAX_ANSWER_BYTES / 8 } else { MAX_ANSWER_BYTES };
         true

@@ -3,8 +3,8 @@
 //! Older clients resolve all locks themselves and then set a single safe point; newer ones first
 //! raise the transaction safe point. Placement also advances both safe points automatically, so
 //! these requests only make that happen earlier, and a target that placement has already passed
-//! succeeds without a change. A safe point ahead of the clock is refused, as no transaction could
-//! start.
+//! succeeds without a change. A safe point ahead of the clock is refused, because new transactions
+//! would start below it and be rejected.
 
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
@@ -25,7 +25,7 @@ const GC_WORKER: &str = "gc_worker";
 const MAX_KEYSPACE_ID: u32 = 0xff_ffff;
 
 impl LeaderContext<'_> {
-    /// Refuses to advance the safe point of one keyspace, which would affect all the others.
+    /// Refuses to advance the safe point of one keyspace, because all keyspaces share one.
     fn refuse_scope(&self, scope: Option<pdpb::KeyspaceScope>) -> Option<pdpb::ResponseHeader> {
         let id = scope.map(|scope| scope.keyspace_id).filter(|id| *id <= MAX_KEYSPACE_ID)?;
         let message = format!(

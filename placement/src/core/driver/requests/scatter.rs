@@ -17,7 +17,8 @@ use crate::core::scheduling::schedulers::scatter::{self, MAX_REGIONS, ScatterSta
 /// Maximum length of a group name, in bytes.
 const MAX_GROUP_BYTES: usize = 256;
 /// How long a request waits for an unknown region to be reported. Clients scatter right after a
-/// split, and the Go client times out after three seconds.
+/// split, possibly before the new regions have reported. The wait must be shorter than the Go
+/// client's timeout of three seconds.
 const REPORT_WAIT: Duration = Duration::from_secs(2);
 
 impl LeaderRequest for pdpb::ScatterRegionRequest {

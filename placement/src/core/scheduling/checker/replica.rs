@@ -5,7 +5,7 @@
 //! 1. replaces a voter on a lost store, with a learner that awaits promotion if there is one;
 //! 2. removes a learner on a lost store;
 //! 3. moves replicas off a leaving store, after its leaders have moved;
-//! 4. adds missing replicas, and removes surplus voters in pairs;
+//! 4. adds missing replicas, and removes surplus voters in pairs, to keep the voter count odd;
 //! 5. moves replicas that violate the rules or are poorly spread over failure domains.
 
 use std::collections::BTreeSet;
