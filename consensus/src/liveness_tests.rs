@@ -82,8 +82,8 @@ fn heartbeats_from_all_three_voters_advance_the_closed_timestamp() {
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
     }
-    // Each follower confirms the leader's heartbeat in its own next heartbeat. The followers learn
-    // of each other's confirmations one round later.
+    // Each follower confirms the leader's heartbeat in its own next heartbeat. The leader relays
+    // the confirmations in the next round, so the followers lag by one round.
     assert_eq!(
         [world.closed_timestamp(0), world.closed_timestamp(1), world.closed_timestamp(2)],
         [1_200, 1_100, 1_100]

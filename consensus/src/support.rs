@@ -7,11 +7,11 @@
 //! vote). A withdrawn epoch is never resumed: the next heartbeat begins a new epoch. Epochs differ
 //! across restarts.
 //!
-//! Each heartbeat echoes the last heartbeat from its receiver, with the epoch that the echoed
-//! heartbeat extended. An echo of a heartbeat sent at time `t` proves that the epoch is not
-//! withdrawn before `t` plus the lease duration. As with a group's own lease, no clocks are
-//! compared, and the vote promise is long enough to tolerate drift. Nothing is persisted, because a
-//! restarted process grants no votes for the duration of the vote promise.
+//! Each heartbeat from node B to node A echoes the last one that B received from A, with the epoch
+//! that it extended. If A sent that heartbeat at time `t`, B received it later, so B cannot
+//! withdraw the epoch before `t` plus the lease duration, which is shorter than the vote promise.
+//! That margin tolerates clock drift. As with a group's own lease, no clocks are compared. Nothing
+//! is persisted, because a restarted process grants no votes for the duration of the vote promise.
 //!
 //! A follower *ties its vote* to an epoch: it promises not to elect another leader while the epoch
 //! lasts, and its leader derives a lease from that (for the exceptions, see `group/support.rs` and
@@ -91,7 +91,8 @@ pub(crate) struct SupportQuorum {
 impl StoreSupport {
     /// Creates the state of a process. `incarnation` is the one in its heartbeats.
     pub fn new(incarnation: u64, timing: LeaseTiming) -> Self {
-        // Incarnations may be consecutive, so spread their first epochs over the `u64` range.
+        // Epochs must differ across restarts, but incarnations may be consecutive. Spread their
+        // first epochs over the `u64` range.
         let last_epoch = incarnation.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         Self {
             incarnation,

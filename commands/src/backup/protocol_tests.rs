@@ -41,7 +41,8 @@ struct Model {
     files: RefCell<BTreeMap<String, (u64, Bytes)>>,
     /// The chunks of each published manifest.
     published: RefCell<BTreeMap<String, Vec<String>>>,
-    /// Manifests whose claim a user deleted. They are checked only if a run reports success.
+    /// Manifests whose claim a user deleted. They may lack chunks, unless their backup then
+    /// reported success.
     revoked: RefCell<BTreeSet<String>>,
     deleted: RefCell<BTreeSet<String>>,
 }
@@ -195,8 +196,8 @@ impl Model {
         self.remove(&["pending/0"]).await
     }
 
-    /// Backs up cluster 1 like an older release. That is safe only if no prune is deleting chunks
-    /// and the cluster has no unfinished backup, so it does nothing otherwise.
+    /// Backs up cluster 1 without a claim, as older releases do. That is safe only if no prune is
+    /// deleting chunks and the cluster has no unfinished backup, so it does nothing otherwise.
     async fn back_up_without_claim(&self) -> CliResult {
         if self.has("deleting") || self.has("pending/1") {
             return Ok(());

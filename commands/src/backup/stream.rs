@@ -184,7 +184,7 @@ impl StreamJob<'_> {
             collect(capture, deadline, is_drained).await?;
             // Check this first, because `append` receives further changes without storing them.
             let was_drained = is_drained(capture);
-            // Repeated restarts at a gap must not add segments.
+            // Skip a segment that makes no progress, or each restart at a gap would add one.
             if capture.is_full() || capture.complete_until() > self.last.get().until_ts {
                 self.append(capture).await?;
             }
@@ -221,8 +221,8 @@ impl StreamJob<'_> {
                 .repository
                 .error("has a change log that is ahead of the cluster's clock"));
         }
-        // This check only avoids duplicate work. A segment that races with it forks the chain of
-        // segments, and both branches are valid.
+        // The owner check only avoids duplicate work. If another stream takes over just after it,
+        // both append a successor to the same segment, and both branches are valid.
         let owner = retry(async || self.repository.read_decrypted(&self.owner_path()).await).await;
         if owner.is_some_and(|id| id.is_ok_and(|id| id != self.run_id)) {
             return Err(CliFailure::error(

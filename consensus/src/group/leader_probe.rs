@@ -99,8 +99,8 @@ impl<T> RaftGroup<T> {
     /// Handles a probe from a member, or a wake-up from a peer that is no longer this one's leader.
     ///
     /// Probes from non-members are ignored. So are probes from nodes that are considered down: the
-    /// group wakes when such a node is back. Followers stay quiescent, because without an awake
-    /// leader they would soon start an election.
+    /// group wakes when such a node is back. A probed follower stays quiescent: if it woke while
+    /// its leader did not, it would soon start an election.
     pub(crate) fn on_probe(&mut self, probe: &Envelope, context: &GroupContext<'_>) {
         self.check_release(probe, context);
         let from = PeerId(probe.from_peer);

@@ -7,9 +7,10 @@
 //! never parsed from the network.
 //!
 //! A configuration takes effect when it is applied, not when it is appended. This is safe because a
-//! leader proposes the next change only after applying this one, and a peer does not campaign while
-//! it knows of a committed but unapplied change. To keep that knowledge across restarts, the commit
-//! index is persisted with every membership change entry (see [`super::ready`]).
+//! candidate is at most one change behind its own log. A leader proposes a change only after
+//! applying the previous one, so a peer that appends a change also learns that the previous one is
+//! committed, and applies that one before it campaigns. For this to hold across restarts, the
+//! commit index is persisted with every membership change entry (see [`super::ready`]).
 
 use bytes::Bytes;
 use quorate_proto::{NodeId, PeerId};

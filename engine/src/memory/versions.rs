@@ -2,8 +2,8 @@
 //!
 //! A write adds a version under the number of its batch; a reader at number `n` sees the last
 //! version at or below `n`. Without open snapshots, a live key has one version and a deleted key
-//! has none, so reads and writes cost the same as in a plain map. Opening a snapshot copies
-//! nothing.
+//! normally has none, so reads and writes cost the same as in a plain map. Opening a snapshot
+//! copies nothing.
 //!
 //! [`MemoryEngine`]: crate::MemoryEngine
 
@@ -119,7 +119,7 @@ fn visible(versions: &[ValueVersion], number: u64) -> Option<&Bytes> {
     versions.iter().rev().find(|version| version.0 <= number)?.1.as_ref()
 }
 
-/// Returns true if the range is empty. `BTreeMap::range` panics on such bounds.
+/// Returns true if the range is empty. `BTreeMap::range` panics on some empty ranges.
 fn is_empty(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Excluded(end))

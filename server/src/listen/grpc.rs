@@ -9,9 +9,9 @@ use std::time::Duration;
 use quorate_proto::limits::{SLOWEST_TRANSFER, STREAM_WINDOW_BYTES};
 use tonic::transport::Server;
 
-/// Receive window of a connection. h2 also allows one unread small DATA frame for every 512 bytes
-/// of it. That gives 65,536 frames, which is the number of `Tso` requests that TiKV's Rust client
-/// pipelines.
+/// Receive window of a connection. It also sets h2's limit on unread small DATA frames, at one per
+/// 512 bytes of window. That gives 65,536 frames, which is the number of `Tso` requests that TiKV's
+/// Rust client pipelines.
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// Maximum calls that a client may cancel before the server has accepted them. Exceeding it closes
 /// the connection.

@@ -3,8 +3,8 @@
 //!
 //! The leader keeps token buckets for each store under [pressure](quorate_consensus::pressure),
 //! including itself. Pressure is flush and compaction debt, in percent of the level at which writes
-//! stall. The buckets' rate falls exponentially as the pressure rises. The engine's flush and
-//! compaction debt is the integral of the excess write rate, so the rate settles at what the engine
+//! stall. The buckets' rate falls exponentially as the pressure rises. The debt grows while the
+//! rate exceeds the engine's capacity and shrinks otherwise, so the rate settles at what the engine
 //! sustains, without an estimate of its capacity.
 //!
 //! * A write reserves its bytes on all such stores of its region, and is delayed until the refill
@@ -130,7 +130,8 @@ impl Limiter {
     }
 
     /// Takes the tokens of a write and returns its delay. Token debt beyond the maximum delay is
-    /// dropped, so that it cannot accumulate under a writer whose single writes exceed the rate.
+    /// dropped, so that it cannot accumulate under a writer whose writes are each larger than the
+    /// refill during that delay.
     fn reserve(&mut self, write: WriteDemand, rate: Rate, now: Instant) -> Duration {
         let backlog = self.backlog(rate, now);
         let delay = backlog.min(write.max_delay);

@@ -225,7 +225,7 @@ impl RequestHandler {
         let inbox = Arc::new(Inbox::default());
         let mut inboxes = self.inboxes.lock();
         if inboxes.len() == inboxes.capacity() {
-            // Prune closed streams, which keeps the list within twice the number of open ones.
+            // Prune closed streams, which keeps the list within twice the peak number of open ones.
             inboxes.retain(|inbox| inbox.strong_count() > 0);
         }
         inboxes.push(Arc::downgrade(&inbox));

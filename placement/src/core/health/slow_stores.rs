@@ -35,14 +35,15 @@ pub const STORE_SLOW_ENDED: &str = "store-slow-ended";
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The age at which a sample is judged.
 const EVALUATE_AFTER: Duration = Duration::from_millis(1_500);
-/// The period that the baseline covers. It extends at least one report to both sides of a sample.
+/// The period that the baseline covers. It extends at least one report interval before and after
+/// the sample that is being judged.
 const BASELINE_WINDOW: Duration = Duration::from_secs(4);
 /// Maximum number of samples per store. Beyond it, the oldest is dropped.
 const MAX_SAMPLES: usize = 8;
 /// Longer fsyncs count as this long, which keeps the arithmetic from overflowing.
 const MAX_LATENCY: Duration = Duration::from_secs(3_600);
-/// The period over which outlier scores are summed. It spans several pauses of an intermittent
-/// stall.
+/// The period over which outlier scores are summed. It is long enough to include several stalls of
+/// a disk that stalls intermittently.
 const SCORE_WINDOW: Duration = Duration::from_secs(30);
 /// The score at which a store is slow. An outlier scores 1, and a severe one 2.
 const SLOW_SCORE: usize = 10;

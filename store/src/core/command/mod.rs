@@ -162,9 +162,9 @@ pub(super) fn raw_range(start: &[u8], end: &[u8]) -> Result<DeleteRange, Command
 
 /// Encodes the MVCC writes of a transactional request that the leader of `term` evaluated.
 ///
-/// The command applies only in that term (in any term if it is zero), because a later leader may
-/// have evaluated the request differently. `safe_point` is zero except for GC. Requires cluster
-/// version `TRANSACTIONS_SINCE`.
+/// The command applies only in that term (in any term if it is zero), because by a later term
+/// another leader may have changed the data that the evaluation read. `safe_point` is zero except
+/// for GC. Requires cluster version `TRANSACTIONS_SINCE`.
 ///
 /// # Errors
 /// The command is too large.
@@ -209,8 +209,8 @@ pub fn delete_versions(
         return Err(CommandError::EmptyRange);
     }
     let range = DeleteRange { start, end, transactional: true };
-    // A `HistoryGap` tells change feeds that a range changed outside MVCC. Older releases record
-    // none, and all replicas must have the same ones.
+    // A `HistoryGap` tells change feeds that a range changed outside MVCC. All replicas must record
+    // the same gaps, so open none while the cluster may contain releases that lack them.
     let opens_gap = cluster_version >= CHANGE_FEED_SINCE;
     encode(Command { delete_range: Some(range), term: term.0, opens_gap, ..stamped(stamp) })
 }

@@ -1,8 +1,9 @@
 //! Checks whether a prewrite may lock a key: lock conflicts, write conflicts and constraints.
 //!
 //! Late and duplicate requests are recognized by the transaction's own lock, commit record or
-//! rollback record on the key. Its commit record is looked up before any error is returned, because
-//! the client of a committed transaction must never be told that it failed.
+//! rollback record on the key. If it has no lock there, its commit record is looked up before any
+//! error is returned, because the client of a committed transaction must never be told that it
+//! failed.
 
 use bytes::Bytes;
 use quorate_proto::Tso;
@@ -140,7 +141,8 @@ impl KeyCheck<'_> {
         let conflict = |reason| Err(self.conflict((other_start_ts, commit_ts), reason));
         match (for_update_ts, action) {
             (None, _) if commit_ts > start_ts => conflict(ConflictReason::Optimistic),
-            // The pessimistic lock is lost, which is harmless only if nothing has committed since.
+            // The pessimistic lock is lost, which is harmless only if nothing has committed to the
+            // key since `start_ts`.
             (Some(_), PessimisticAction::Locked) if commit_ts >= start_ts => {
                 Err(self.lock_not_found())
             }
@@ -174,7 +176,7 @@ impl KeyCheck<'_> {
     }
 
     /// Returns true if a `CheckNotExists` key needs a lock, because the transaction's outcome
-    /// depends on it. The Rust client uses such a key as the primary or as an async-commit
+    /// depends on it. TiKV's Rust client uses such a key as the primary or as an async-commit
     /// secondary. The Go client, the only one that sets `max_commit_ts`, does neither.
     fn needs_lock(&self) -> bool {
         self.mutation.key == self.request.primary

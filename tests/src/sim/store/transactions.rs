@@ -352,8 +352,8 @@ impl StoreRole {
         self.jobs.values().any(|job| matches!(job, ServingJob::AwaitCommit(_)))
     }
 
-    /// Resumes a read when its barrier task ends. That task determines the outcome of the commit
-    /// that blocked the read.
+    /// Resumes a read when its barrier task ends. That task waits until the commit that blocked the
+    /// read either is applied or can never be.
     fn on_barrier_task_done(
         &mut self,
         read: u64,

@@ -120,8 +120,8 @@ impl World {
     fn is_saved(&self, region: &Region) -> bool {
         let members = self.processes.values().filter_map(|it| it.member());
         let saved = members.filter_map(|member| member.state.saved_regions().get(region.id));
-        // The initial configuration (`conf_ver` 1) follows no replica removal, so it need not be
-        // persisted.
+        // After the merge, placement uses this configuration to find leftover replicas that the
+        // source had removed. At `conf_ver` 1 there are none, so nothing needs to be persisted.
         saved.map(|info| info.region.epoch.conf_ver).max().unwrap_or(1) >= region.epoch.conf_ver
     }
 
