@@ -91,7 +91,8 @@ impl Drop for TimedRead {
 /// the cost.
 fn rank(mut costs: Vec<(Peer, u64)>, round_robin: usize) -> Vec<Peer> {
     let is_probe = round_robin % ROUND_ROBIN_INTERVAL == ROUND_ROBIN_INTERVAL - 1;
-    // Count probes separately, or with an even number of peers they would skip some for ever.
+    // Rotate probes by their own count. `round_robin` is odd for every probe, so with an even
+    // number of peers it would never put the peers at even positions first.
     let rotation = if is_probe { round_robin / ROUND_ROBIN_INTERVAL } else { round_robin };
     if !costs.is_empty() {
         let first = rotation % costs.len();

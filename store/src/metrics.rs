@@ -1,7 +1,7 @@
 //! The store's metrics.
 //!
 //! Counters and histograms are relaxed atomics. On the hot path, recording a request costs three
-//! uncontended additions and no extra clock read.
+//! atomic additions and no extra clock read.
 
 use std::time::Duration;
 

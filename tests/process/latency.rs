@@ -223,7 +223,7 @@ async fn now(client: &Client) -> u64 {
     client.placement().timestamp().await.unwrap().as_u64()
 }
 
-/// Returns the number of observations above 100 ms. Both samples come from one scrape.
+/// Returns the number of observations above 100 ms, from two buckets of the same scrape.
 fn over_100_ms(node: &TestProcess, histogram: &str) -> u64 {
     let page = node.page("/metrics").unwrap().body;
     let [all, fast] = ["+Inf", "0.1"].map(|bound| {

@@ -49,7 +49,8 @@ pub struct TxnLock {
 
 impl Client {
     /// Returns up to `limit` retained versions of a transactional key, newest first. Versions older
-    /// than a deletion are not returned, because the protocol cannot request them.
+    /// than a deletion are not returned: each read is just below the commit timestamp that the
+    /// previous read returned, and a read that finds a deletion returns no timestamp.
     ///
     /// # Errors
     /// As [`Client::get`].

@@ -37,7 +37,8 @@ pub(super) async fn verify(
             Some(ImportEvent::Batch(pairs, position)) => {
                 reads.push_back(read(client.clone(), kind, pairs, position));
             }
-            // The import has already reported these, and stopped at the same point.
+            // The import has already reported the bad lines and warnings. A read error is the last
+            // event, so the rest of the file is not verified.
             Some(ImportEvent::Bad(..) | ImportEvent::Warning(..) | ImportEvent::ReadError(_)) => {}
             None => {
                 let Some(done) = reads.next().await else { break };

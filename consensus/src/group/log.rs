@@ -29,7 +29,7 @@ pub(crate) struct GroupLog {
     applied: (u64, u64),
     tail: VecDeque<Entry>,
     tail_bytes: usize,
-    /// Bytes of all entries after the truncated one, as far as known.
+    /// Estimated size of the log in bytes. Entries written before `load` are not counted.
     bytes: u64,
     /// An engine error that occurred inside raft-rs, which reports only a generic storage error.
     /// The caller of `step` takes it from here.
@@ -55,7 +55,7 @@ impl GroupLog {
         let bad = |error: records::BadRecord| corrupt(group, error);
         let mut hard = match engine.get(Cf::Raft, &records::hard_state_key(group))? {
             Some(value) => records::parse_hard_state(group, &value).map_err(bad)?,
-            // raft-rs treats messages of term 0 as local.
+            // Start at term 1 or higher, because raft-rs treats messages of term 0 as local.
             None => HardState { term: applied.1.max(1), ..HardState::default() },
         };
         let truncated = match engine.get(Cf::Raft, &records::truncated_key(group))? {
@@ -226,8 +226,8 @@ impl GroupLog {
     }
 
     /// Repairs a damaged log without reading it: truncates all applied entries and rewrites the
-    /// hard state and truncated state. No old record before the first unapplied entry is then
-    /// needed.
+    /// hard state and truncated state. Of the possibly damaged records, only the unapplied entries
+    /// are then still needed.
     pub(crate) fn rewrite_applied(&mut self, batch: &mut WriteBatch) {
         if self.applied.0 == 0 || self.truncate(self.applied.0, batch).is_err() {
             return;
@@ -343,8 +343,8 @@ impl Storage for GroupLog {
         }
         let limit = max_size.into().unwrap_or(u64::MAX);
         let tail_first = self.tail.front().map_or(u64::MAX, |entry| entry.index);
-        // Without a limit, return the whole range: raft-rs reads it once to find membership
-        // changes.
+        // Without a limit, return the whole range, even if it spans the engine and the tail:
+        // raft-rs searches for membership changes with a single call, and would miss the rest.
         let mut entries = match low < tail_first {
             true => self.read(low, high.min(tail_first), limit)?,
             // Usually there is one entry, and a growing vector would allocate four.

@@ -2,8 +2,8 @@
 //! jobs* (log writes and state machine calls).
 //!
 //! Any thread can run a turn or a job; `worker_slot` decides which does what. While the disk is
-//! fast, one thread does everything, which causes the fewest wake-ups, and its mailbox fills during
-//! an fsync. [`crate::worker`] defines the turns and jobs.
+//! fast, one thread does everything, which causes the fewest wake-ups. Input that arrives during an
+//! fsync is then batched into the next turn. [`crate::worker`] defines the turns and jobs.
 
 use std::ops::DerefMut;
 use std::sync::Arc;

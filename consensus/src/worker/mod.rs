@@ -36,8 +36,9 @@ use disk_queue::DiskQueue;
 /// [`DiskLimits::hang_timeout`] of a store. A throttled volume may need a few seconds for a write,
 /// because one write can take several fsyncs.
 pub const STORE_HANG_TIMEOUT: Duration = Duration::from_secs(5);
-/// [`DiskLimits::hang_timeout`] of a placement member. It is shorter, because every transaction
-/// depends on the leader and replacing it takes only one election.
+/// [`DiskLimits::hang_timeout`] of a placement member. It is shorter than a store's, because every
+/// transaction needs timestamps from the placement leader, and failover takes one election instead
+/// of one per region.
 pub const PLACEMENT_HANG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A job of the state machine may take this many hang timeouts. Installing a snapshot needs many
@@ -148,6 +149,7 @@ impl<T> Worker<T> {
     ) -> bool {
         assert!(self.steps.is_empty(), "the previous turn has not finished");
         // Read the clock after taking the input, so that every queued read arrived before `now`.
+        // Otherwise a read could be served under a lease that expired before the read arrived.
         let now = environment.now();
         self.multi_raft.set_placement_time(environment.placement_ms(now));
         for (from, envelope) in std::mem::take(&mut self.waiting_snapshots) {

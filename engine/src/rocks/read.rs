@@ -219,8 +219,8 @@ impl Reader for RocksEngine {
 }
 
 /// Returns options that read only from memtables and the block cache. A cache miss fails the read
-/// as incomplete and does not load the block. The last level has no Bloom filters, so reads of
-/// absent keys miss the cache as often as reads of present ones.
+/// as incomplete and does not load the block. That can also happen for an absent key, because the
+/// data, value and journal column families have no Bloom filters on their last level.
 pub(super) fn cache_only_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
@@ -345,8 +345,9 @@ fn scan(
 }
 
 /// Returns true if the range covers the versions of a single key, so that prefix Bloom filters may
-/// skip files. Equal prefixes alone do not prove that, because two different keys can share all but
-/// their last eight bytes. So `end` must also end in eight `ff` bytes, which no encoded key does.
+/// skip files. Equal prefixes alone do not prove that: the bounds may be two different keys without
+/// version suffixes that share all but their last eight bytes. So `end` must also end in eight `ff`
+/// bytes, which must be a version because no memcomparable key ends that way.
 fn is_one_key(start: &[u8], end: &[u8]) -> bool {
     end.ends_with(&[0xff; 8]) && without_version(start) == without_version(end)
 }

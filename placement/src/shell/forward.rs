@@ -72,8 +72,9 @@ enum Mode {
     ByService,
 }
 
-/// Returns how a call is forwarded, or `None` if it never is. The leader trusts the follower, so a
-/// call whose service checks the caller must not be relayed.
+/// Returns how a call is forwarded, or `None` if it never is. The leader sees the follower's
+/// permissions, not the caller's, so a call whose handler makes its own authorization check must
+/// not use [`Mode::Relay`].
 fn mode(path: &str) -> Option<Mode> {
     match path.strip_prefix("/pdpb.PD/")? {
         "Tso"

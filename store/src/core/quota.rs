@@ -1,9 +1,9 @@
 //! Throttles a background client, such as a backup, to protect foreground latency.
 //!
 //! While there is foreground load, the client's service time is limited to a share of all cores'
-//! time. Service time runs from request to response, so a store that is short of disk or CPU
-//! throttles harder. Unused quota does not accumulate, because bursts would hurt foreground
-//! requests.
+//! time. A share of one full core or more disables throttling. Service time runs from request to
+//! response, so a store that is short of disk bandwidth or CPU throttles harder. Unused quota does
+//! not accumulate, because bursts would hurt foreground requests.
 
 use std::time::Duration;
 

@@ -281,7 +281,8 @@ async fn a_long_lived_lock_is_pushed_or_reported(client: &Client) {
 async fn a_slow_consumer_falls_behind_the_retention(cluster: &Cluster, client: &Client) {
     let mut feed = client.change_feed(prefix("s/"), FeedOptions::default()).await.unwrap();
     cluster.quorate(&["settings", "set", "gc.retention_ms=1000"]).with_code(0);
-    // The feed reads ahead once. Wait twice, so that the safe point also passes that read.
+    // The feed reads one batch ahead, possibly at a timestamp later than the first `at`. Wait
+    // twice, so that the safe point also passes that timestamp.
     for _ in 0..2 {
         let at = client.placement().timestamp().await.unwrap();
         eventually("the safe point advances", RECOVERY_TIMEOUT, || async {

@@ -65,8 +65,8 @@ impl CheckSchedule {
 /// Computes the checksum of a member's replicated records.
 ///
 /// Two things are excluded. The saved region descriptors and leaders are a routing cache that
-/// different versions prune differently, so healthy members may disagree on them. The snapshot's
-/// member list only duplicates the records.
+/// different releases prune differently, so healthy members may disagree on them. `source.state`
+/// (the member list and cluster version) only duplicates the records.
 ///
 /// # Errors
 /// If the engine cannot be read.

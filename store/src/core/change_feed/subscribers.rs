@@ -31,8 +31,10 @@ impl FeedSubscribers {
         self.0.lock().iter().any(|feed| feed.strong_count() > 0)
     }
 
-    /// Updates the indexes. Must be called after `writes` are in the engine, and before their
-    /// requests release their memory locks or get a response.
+    /// Updates the indexes. Must be called after `writes` are in the engine, so that a feed that
+    /// subscribes too late for this call finds them by scanning. Must be called before their
+    /// requests release their memory locks or get a response, or a feed could advance past a commit
+    /// that its index lacks.
     pub(in crate::core) fn publish(&self, region: &Region, writes: Vec<AppliedWrite>) {
         let mut feeds = self.0.lock();
         if feeds.is_empty() {

@@ -66,8 +66,9 @@ impl WriteRequest {
         let is_v2 = self.context.api_version == keyspace::API_V2;
         let stored = is_v2.then(|| keyspace::stored_write(&self.change, &region.region.range));
         let change = stored.as_ref().unwrap_or(&self.change);
-        // A previous leader's clock may have been ahead, which must not shorten a TTL. An unknown
-        // time stays 0, so that a timed watch does not date the write too early.
+        // Use at least the region's replicated time: a previous leader's clock may have been ahead,
+        // and a TTL counted from an earlier time would expire too soon. An unknown time stays 0,
+        // because the region's time may be stale and a timed watch would report it as the write's.
         let stamp =
             region.stamp(if time_ms == 0 { 0 } else { time_ms.max(region.local.raw().time_ms()) });
         let command = change.encode(stamp, self.operation.as_ref(), directory.version())?;
@@ -96,8 +97,9 @@ impl WriteRequest {
             RawWrite::Subscribe(_, true) => TIMED_WATCH_SINCE,
             _ => RAW_EXTENSIONS_SINCE,
         };
-        // Writes continue while placement is down, but the time of an idle region's last applied
-        // command (`region_ms`) is then too far behind to check the age of an operation id.
+        // Without placement's time, an operation id's issue time is checked against the time of the
+        // region's last applied command (`region_ms`). If that is stale, as in an idle region, a
+        // valid id would appear to be from the future.
         let cannot_check_age =
             |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + MAX_CLOCK_SKEW_MS;
         let refuses_id =
@@ -110,7 +112,8 @@ impl WriteRequest {
             Some(_) if version == 0 => {
                 Err(RegionError::Busy("this store has not received the cluster version yet").into())
             }
-            // Return a retryable error: another store may have applied an earlier attempt.
+            // Return a retryable error. `Invalid` would tell the client that the write had no
+            // effect, but another store may have applied an earlier attempt.
             _ if refuses_id => Err(RegionError::NoOperationIds.into()),
             Some(feature) if version < since => Err(RequestFailure::Invalid(format!(
                 "{feature} needs a newer cluster version: upgrade all processes, then run \

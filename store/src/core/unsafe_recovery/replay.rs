@@ -44,7 +44,8 @@ pub(super) fn finish(
             old.load_region(id)?;
         }
     }
-    // The target of a merge waits for its source, so it may take several rounds.
+    // A merge's target cannot apply `CommitMerge` until its source has applied `PrepareMerge`, so
+    // replay may take several rounds.
     let mut made_progress = !order.to_create.is_empty();
     while std::mem::take(&mut made_progress) {
         for (id, _) in &order.to_retire {

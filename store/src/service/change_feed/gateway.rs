@@ -64,7 +64,7 @@ impl ChangeFeed for FeedGateway {
         let client = self.placement.stores().await.map_err(|error| status(error.into()))?;
         let feed = client.change_feed(range.clone(), options).await.map_err(status)?;
         let events = stream::iter([Ok(FeedEvent::Resolved(feed.position()))]).chain(feed);
-        // tonic ends the call at the first error.
+        // tonic ends the call at the first error, so no event follows a failed permission check.
         let responses = events.map(move |event| {
             let _held = &permit;
             authorize(&mut permissions, &range)?;

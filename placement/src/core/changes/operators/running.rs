@@ -107,8 +107,9 @@ impl RunningOperator {
             Some((OperatorStep::TransferLeader { to }, _)) => {
                 info.leader.is_some_and(|leader| leader.store == *to)
             }
-            // Any other step applies at one epoch only. It is cleared below only for a membership
-            // change; transfers, splits and merges track their own completion.
+            // Any other step is valid at one epoch only, so it is obsolete once the epoch changes.
+            // Only membership operators have their step cleared below; transfer, split and merge
+            // operators track their own completion.
             Some((_, epoch)) => info.region.epoch != *epoch,
             None => false,
         };
