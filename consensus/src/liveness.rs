@@ -10,16 +10,17 @@
 //!    leader and in the same terms, after the heartbeat was sent. The receiver confirms this in its
 //!    next heartbeat.
 //! 3. Once the nodes of a quorum of a group's voters have confirmed heartbeats sent at time `t` or
-//!    later, no other leader was elected by `t`: one of those voters would have voted in a later
-//!    term. So the quiescent replicas have every write up to `t`.
+//!    later, no other leader was elected by `t`. Quorums intersect, so an election would have moved
+//!    one of those voters to a later term, and its digest would not have matched. So the quiescent
+//!    replicas have every write up to `t`.
 //! 4. The leader's node includes each node's latest confirmed time in its heartbeats. A replica
 //!    whose digest matches such a heartbeat computes `t` over its group's voters.
 //!
 //! After a group wakes up, its last `t` stays valid until a newer heartbeat replaces it.
 //!
-//! The protocol compares only placement's clock, and does not rely on the vote promise (a follower
-//! grants no vote shortly after leader contact). The same heartbeats also carry leases, which do
-//! rely on it (see [`StoreSupport`]).
+//! All these times come from placement's clock. The protocol does not rely on the vote promise (a
+//! follower grants no vote shortly after leader contact). The same heartbeats also carry leases,
+//! which do rely on it (see [`StoreSupport`]).
 //!
 //! Heartbeats go to nodes that share a group with this one, and to nodes whose heartbeats announce
 //! quiescent groups with a member here. The latter is needed by a node that was down when its first

@@ -56,7 +56,7 @@ pub(crate) struct IngestService {
     time: Arc<PlacementTime>,
     writers: Arc<Semaphore>,
     /// Regions with an upload in progress through this store. Of two uploads at the same epoch,
-    /// only one could apply.
+    /// only one could apply, because an ingestion raises the epoch's version.
     loading: Arc<Mutex<BTreeSet<RegionId>>>,
 }
 

@@ -1,8 +1,9 @@
 //! Seed sweeps of the deterministic simulator.
 //!
-//! `QUORATE_SEEDS=1000` sets the number of seeds (default 50) and `QUORATE_FIRST=5000` the first
-//! one. A failing seed prints the command that replays it. To pin a seed (save it as a regression
-//! test), replay it with `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
+//! `QUORATE_SEEDS=1000` sets the number of seeds (default 50 for the main sweep, 30 for most
+//! others) and `QUORATE_FIRST=5000` the first one. A failing seed prints the command that replays
+//! it. To pin a seed (save it as a regression test), replay it with `QUORATE_PIN=name
+//! QUORATE_STORY='What the bug was.'`.
 //!
 //! The mutation score counts the seeds that detect each mutant (deliberately injected bug):
 //! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score
@@ -363,7 +364,7 @@ const RARELY_DETECTED: [Mutant; 8] = [
     Mutant::StaleEmptyReportTrusted,
     Mutant::LeavingStoreNeverLeads,
     Mutant::DemotedLeaderKeepsLeading,
-    // Needs one particular final scenario, with a well-timed loss.
+    // Needs a membership check to reach a placement member that has not yet applied a promotion.
     Mutant::LaggingMemberTrusted,
     // Masked by any later write to the region, which wakes the readers.
     Mutant::ReadersNotWoken,

@@ -3,7 +3,8 @@
 //! leader is unresponsive.
 //!
 //! The state is updated once per tick. Quiescent groups do not tick, but their last published state
-//! stays valid. Nothing is published if no member lags.
+//! stays valid. No progress is published if all other members are responsive voters that do not
+//! lag.
 //!
 //! Leaders and followers also publish the loss of the quorum. Raft cannot distinguish it from an
 //! ordinary election, because neither has a leader. So this module also checks the liveness
@@ -23,8 +24,8 @@ use crate::multi_raft::GroupMember;
 use crate::time::Instant;
 use crate::view::{LostQuorum, PeerProgress, ReplicationStatus};
 
-/// Consecutive ticks before a quorum loss is published. By then a paused process has drained its
-/// mailbox.
+/// Consecutive ticks before a quorum loss is published. This gives a process that resumes from a
+/// pause time to read the heartbeats in its mailbox.
 const CONFIRM_TICKS: u32 = 3;
 /// A leader counts as unresponsive after this long, which is longer than any election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,8 +43,8 @@ impl<T> RaftGroup<T> {
             self.record_matches(context);
             let is_established = self.raw_node.raft.apply_to_current_term();
             // A new leader does not know its members' progress yet, so it waits until it has
-            // applied an entry of its term. Stalled members may prevent that, so they are published
-            // anyway.
+            // applied an entry of its term. Stalled members may keep that entry from committing, so
+            // the leader does not wait if a member is stalled.
             if is_established
                 || self.is_progress_published
                 || self.other_members().any(|member| self.is_stalled(member.peer, context))

@@ -2,9 +2,9 @@
 //!
 //! Commands are queued until the Raft worker collects the group's effects, and small ones then
 //! share an entry. Each command has a *token*, which identifies its request. The tokens of an entry
-//! wait for its index to be applied. If the entry at that index has another term, another leader
-//! overwrote it and the commands definitely failed. If the index is not applied in time and this
-//! peer is no longer the leader, the outcome is unknown.
+//! wait for its index to be applied. If the entry committed at that index has another term, another
+//! leader overwrote it and the commands definitely failed. If the index is not applied in time and
+//! this peer is no longer the leader, the outcome is unknown.
 
 use std::collections::VecDeque;
 

@@ -72,7 +72,8 @@ async fn a_node_behind_the_truncated_log_gets_a_snapshot() {
     cluster.propose_all(leader, 1, 0..10).await;
     let follower = 1 + leader % 3;
     cluster.stop_node(follower).await;
-    // Use many small batches: a few large ones would wait in the outbox for the follower.
+    // Use many small batches: a few large ones would fit in the leader's send queue, and the
+    // follower would catch up from it without a snapshot.
     for tens in 1..100 {
         cluster.propose_all(leader, 1, tens * 10..(tens + 1) * 10).await;
     }

@@ -17,8 +17,8 @@ impl DirectoryLock {
         let file = File::open(directory)?;
         // SAFETY: the descriptor is open, and the call accesses no memory.
         let failed = unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0;
-        // Other errors mean that the file system cannot lock directories. RocksDB's own lock still
-        // applies.
+        // Errors other than `WouldBlock` mean that the file system cannot lock directories.
+        // RocksDB's own lock still applies.
         if failed && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock {
             return Ok(None);
         }

@@ -9,9 +9,9 @@ use tonic::{Request, Response, Status};
 
 use super::context::ServiceContext;
 
-/// An etcd with no keys. TiKV's Go client polls it for TiDB's GC safe point, and fails all reads
-/// if it gets no response for a while. Any member may respond, because the stores themselves reject
-/// reads below the safe point.
+/// An etcd with no keys. TiKV's Go client polls it for TiDB's GC safe point, and fails all reads if
+/// it gets no response for a while. An empty response from any member is safe, because the stores
+/// themselves reject reads below the safe point.
 pub(crate) struct EtcdService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]

@@ -167,8 +167,9 @@ fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
     assert_eq!(store.commit(store.offer("e", FRESH + 1)), FRESH + 1);
 }
 
-/// Suppose commit A is acknowledged, and then a read at the maximum timestamp misses commit B. B
-/// must be ordered after A, which an offered timestamp does not guarantee.
+/// Suppose commit A is acknowledged, and then a read at the maximum timestamp misses commit B. The
+/// read follows A and precedes B, so B needs the higher commit timestamp. But B's client may have
+/// fetched its offered timestamp before A committed.
 #[test]
 fn max_ts_read_invalidates_offers_until_a_new_timestamp_is_fetched() {
     let mut store = Store::with_timestamp();

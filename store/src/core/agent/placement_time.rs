@@ -12,8 +12,9 @@ use quorate_consensus::time::Instant;
 /// Maximum number of requests whose send times are remembered.
 const MAX_PENDING_REQUESTS: usize = 64;
 /// Number of recent responses kept; the one with the least delay gives the lower bound. The window
-/// is short because placement slows its clock down if it is ahead. All stores must track that
-/// slowdown to agree on the age of each other's closed timestamps.
+/// is short because placement slows its clock down if it is ahead of wall time, and an old response
+/// then gives too high a bound. Stores that kept such a response would disagree with newer stores
+/// on the age of each other's closed timestamps.
 const RECENT_SAMPLES: usize = 8;
 
 /// Milliseconds since the Unix epoch by placement's clock.

@@ -63,7 +63,8 @@ pub(super) fn closing_task(local: &LocalRegion, store: StoreId) -> Option<TxnTas
 
 /// Returns the newest gap in a memcomparable range, clipped to it and converted to user keys.
 pub(super) fn newest(gaps: &[HistoryGap], range: &KeyRange) -> Option<HistoryGap> {
-    // After rounding, only an empty bound fails to decode, and it stays empty.
+    // `memcomparable::round` makes every non-empty bound a valid encoding. So only an empty
+    // (unbounded) one fails to decode, and it stays empty.
     let user_key = |bound: &[u8]| Bytes::from(memcomparable::decode(bound).unwrap_or_default());
     let clipped = gaps.iter().filter_map(|gap| {
         let common = KeyRange::new(gap.start.clone(), gap.end.clone()).intersection(range)?;

@@ -35,7 +35,8 @@ const _: () = assert!(
 /// Extra retention, so that old records are trimmed in batches.
 const TRIM_INTERVAL_MS: u64 = 5 * MINUTE_MS;
 /// Table size at which operations with a user-chosen id are rejected. Operations with an
-/// SDK-generated id are rejected at twice this size, unless they acknowledge earlier records.
+/// SDK-generated id are rejected at twice this size, unless they acknowledge earlier records or are
+/// their session's oldest unacknowledged operation.
 const MAX_TABLE_BYTES: usize = 32 << 20;
 /// Size at which the log's tail is written out as a *chunk*, a value under its own engine key.
 const TAIL_BYTES: usize = 768;

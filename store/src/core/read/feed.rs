@@ -8,7 +8,8 @@
 //!
 //! The feed contains only committed changes, so no lease is needed. Still, only leaders serve it,
 //! because a partitioned replica would keep its watchers waiting. A *timed* poll asks for each
-//! change's time and expiry. It also learns whether it has caught up, and that does need the lease.
+//! change's time and expiry. Its response also reports whether the watcher has caught up. That does
+//! need the lease, because a deposed leader may lack the latest changes.
 
 use std::time::Duration;
 
@@ -30,8 +31,8 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Approximate size of one read from the feed.
 const PAGE_BYTES: usize = 2 << 20;
 /// The pause after a round, in microseconds: a base, an amount per waiting poll and an amount per
-/// completed poll. These far exceed the actual cost, so that with many watchers, changes are
-/// delivered later in larger batches and writers are not starved of CPU.
+/// completed poll. These far exceed the CPU time that a round takes, so that with many watchers,
+/// changes are delivered later in larger batches and writers are not starved of CPU.
 const PAUSES_US: (u64, u64, u64) = (2_000, 50, 200);
 
 /// One request for changes.

@@ -65,7 +65,8 @@ impl ReadPath {
         let view = permit.admitted.local.view();
         let (committed, term) = (view.committed(), view.term());
         let snapshot = self.engine.snapshot();
-        // An entry from an earlier term may be about to be overwritten on this replica.
+        // The commit index in memory can be ahead of the log on disk, where an entry of an earlier
+        // term may be about to be overwritten. So only entries of this term count as committed.
         let status = status(snapshot.as_ref(), permit, id, |at| at.0 <= committed && at.1 == term)?;
         Ok(ResponseCmd::Operation(OperationResponse {
             status: status.into(),

@@ -146,7 +146,7 @@ impl<'a> Inventory<'a> {
         let would_vote = |peer: &&Peer| match self.replica(region.id, peer.store) {
             Some(voter) if voter.survey.peer_id != peer.id.0 => false,
             // Stores are asked for their replicas one at a time, so a follower may appear ahead of
-            // its leader.
+            // its leader. A current leader therefore skips the log comparison.
             Some(voter) => survey.leads || voter.survey.log_end() <= survey.log_end(),
             None => self.votes_without_data(region, peer),
         };
