@@ -125,7 +125,8 @@ fn tsv_field(bytes: &[u8], formulas: Formulas) -> String {
     if is_special { escape_first(&text) } else { text }
 }
 
-/// Writes the first character as `\xNN`. It must not be a backslash.
+/// Writes the first character as `\xNN`. That character must not be a backslash, which already
+/// starts an escape.
 fn escape_first(text: &str) -> String {
     let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
     first.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<String>() + rest
@@ -192,7 +193,8 @@ impl<'a> TextRecord<'a> {
 pub(super) fn parse_json(line: &[u8]) -> Result<KvPair, BadLine> {
     let text = str::from_utf8(line).map_err(|_| BadLine::NotText)?;
     let record: TextRecord<'_> = serde_json::from_str(text).map_err(|error| {
-        // The parser's line number is always 1, and its message may quote the input.
+        // Drop the parser's line number, which is always 1. Truncate and escape its message, which
+        // may quote the input.
         let why: String = error.to_string().replace(" line 1 ", " ").chars().take(200).collect();
         BadLine::Json(key::display(why.as_bytes()))
     })?;

@@ -161,8 +161,9 @@ pub(crate) struct RaftGroup<T> {
     /// The index of each snapshot in flight, by receiver.
     snapshots_in_flight: BTreeMap<u64, u64>,
     io: PendingIo<T>,
-    /// The highest read index returned to a follower. The response may overtake the entries, in
-    /// which case the follower's reads wait for the next append.
+    /// The highest read index returned to a follower. Appends never round the commit index down
+    /// below it: if the response overtakes the entries, the follower's reads wait until an append
+    /// tells it that this index is committed.
     max_read_index_sent: u64,
     /// Whether appends carry the exact commit index instead of one that is rounded down (see
     /// `ready.rs`). Set if the last tick skipped the heartbeat that would have carried it.
@@ -225,7 +226,7 @@ impl<T> RaftGroup<T> {
                 + options.election_stagger_ticks * MAX_RANKS
                 + 1,
             skip_bcast_commit: true,
-            // raft-rs 0.7 appends entries to a waiting *empty* append without looking at its index:
+            // raft-rs 0.7 appends entries to an unsent *empty* append without checking its index:
             // after a rejected probe the follower then acknowledges entries it never got.
             batch_append: false,
             max_uncommitted_size: options.max_uncommitted_bytes,

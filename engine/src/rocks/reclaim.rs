@@ -23,8 +23,9 @@ impl RocksEngine {
     }
 }
 
-/// Flushes all column families. This includes the default one, so that losing the flush leaves a
-/// detectable gap in the keys that each WAL sync writes there (module `chain`).
+/// Flushes all column families. This includes the default one, where each WAL sync writes a marker
+/// key (module `chain`). If the flush is lost, the markers are then lost with the data, which makes
+/// the loss detectable.
 fn flush_all(shared: &RocksShared) -> Result<(), rocksdb::Error> {
     let mut families = Cf::ALL.map(|cf| shared.family(cf)).to_vec();
     families.push(shared.default);

@@ -95,9 +95,9 @@ impl Caller {
     }
 
     /// Returns the effective caller of a request that this connection forwards for `origin`, or
-    /// `None` if it may not forward. Only a node certificate can act as `origin`. A plaintext
-    /// connection keeps its own identity, so that it loses access once access control roles are
-    /// configured.
+    /// `None` if it may not forward. Only a connection with a node certificate takes on the
+    /// identity `origin`. A plaintext connection keeps its own identity, so that it loses access
+    /// once access control roles are configured.
     pub fn on_behalf_of(&self, origin: Principal) -> Option<Self> {
         match self.principal() {
             Principal::Node => {

@@ -40,9 +40,9 @@ impl StoreConfig {
         let memtables = (memory / 10).min((memory / 64).clamp(128, 1_024));
         config.engine.memtable_mib = memtables;
         config.engine.wal_mib = memtables * 4 / 3;
-        // Raft log entries that are truncated before a flush never reach an SST file. Truncating at
-        // a thousandth of the memtable size keeps the logs of a hundred busy regions to a tenth of
-        // the flushed data.
+        // Raft log entries that are truncated before a flush never reach an SST file. If each log
+        // is truncated at a thousandth of the memtable size, the logs of a hundred busy regions add
+        // at most a tenth of that size to a flush.
         config.raft.truncate_bytes = (memtables << 10).max(64 << 10);
 
         // With three jobs, level 0 need not wait for a long compaction of another level.

@@ -2,9 +2,10 @@
 //! thread, and later encodes it on a thread of its own, one chunk ahead of the transport.
 //!
 //! A response first acquires one of its connection's slots (a semaphore permit), then one of the
-//! store's slots, and then memory for a few chunks. It never waits while it holds memory, and once
-//! it is measured it depends only on its client, so waiting reads cannot deadlock. A read that
-//! cannot acquire all three within half of the request timeout is rejected as busy.
+//! store's slots, and then memory for a few chunks. If it needs more memory once it is measured, it
+//! releases what it has before waiting. A response that holds the store's memory therefore waits
+//! only for its client, so reads cannot deadlock. A read that cannot acquire all three within half
+//! of the request timeout is rejected as busy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -169,7 +170,8 @@ pub(super) fn start_encoding(response: StreamedResponse) -> std::io::Result<mpsc
             if page.len() <= 2 * CHUNK_BYTES {
                 return page.is_empty() || chunks.blocking_send(page).is_ok();
             }
-            // Slices would keep several large pages alive until the transport has sent them.
+            // Copy the chunks, because a slice would keep its whole page in memory until the
+            // transport has sent it.
             let mut copies = page.chunks(CHUNK_BYTES).map(Bytes::copy_from_slice);
             copies.all(|chunk| chunks.blocking_send(chunk).is_ok())
         });

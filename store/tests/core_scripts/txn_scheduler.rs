@@ -285,7 +285,8 @@ fn read_waiting_for_a_commit_is_woken_on_every_outcome() {
 }
 
 /// A transaction that got its commit timestamp from this leader may be committed by the next
-/// leader, at a log index above the read's ReadIndex.
+/// leader, at a log index above the read's ReadIndex. The read would then miss a commit below its
+/// timestamp.
 #[test]
 fn a_transactional_read_index_read_is_rejected_after_a_term_change() {
     let store = Store::new();

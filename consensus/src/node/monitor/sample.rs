@@ -15,7 +15,8 @@ use crate::conditions::{Descriptors, FaultDetector, MachineSample, SAMPLE_INTERV
 use crate::node::{Node, clock};
 use crate::time::Instant;
 
-/// The wall clock and the monotonic clock are compared only if both were read within this time.
+/// The wall clock and the monotonic clock are compared only if both were read within this time of
+/// each other.
 const MAX_CLOCK_READ_GAP: Duration = Duration::from_millis(50);
 /// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full
 /// disk.

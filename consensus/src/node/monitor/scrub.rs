@@ -1,7 +1,7 @@
 //! The background scrub: reads every SST file at a limited rate and verifies its checksums.
 //!
 //! The engine lists damage to region data in [`Engine::damage`], where the store finds it. Damage
-//! to the Raft log or to metadata cannot be repaired in place and is reported to placement as a
+//! to the Raft log or to metadata that the engine cannot repair is reported to placement as a
 //! persistent health condition of this node.
 
 use std::sync::{Arc, Weak};

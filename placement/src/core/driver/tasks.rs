@@ -327,7 +327,8 @@ fn save_routes(ctx: &mut LeaderContext<'_>) -> Duration {
     ctx.local.options.save_interval
 }
 
-/// Records this member's new address if it changed while there was no other member to confirm it.
+/// Records this member's new address if it differs from the replicated one. A member normally
+/// registers it by asking the other members at startup, but a sole voter skips that.
 fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
     let (me, data_id) = (&ctx.local.me, ctx.local.data_id);
     let known = ctx.state.members().get(&me.id);

@@ -91,7 +91,8 @@ pub fn remove_stale_files(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, Eng
         if state.and_then(|state| state.region?.region_epoch) == Some(epoch.into()) {
             waiting.insert(region);
         } else if engine.get(Cf::Meta, MARKER_KEY)?.is_none() {
-            // Sync first, or a crash could bring back the epoch that needs the file.
+            // Sync first. Otherwise a crash could undo the epoch change, and replaying the Raft log
+            // could then need the file.
             engine.sync()?;
             engine.discard_staged(&name)?;
         }

@@ -4,8 +4,9 @@
 //! ([`GroupView::closed_timestamp`]). It has applied every write acknowledged up to that time. For
 //! a quiescent (hibernated) group, liveness heartbeats between stores advance that timestamp
 //! ([`StoreLiveness`]). The timestamp's age is the greater of two values: its distance from the
-//! upper bound of placement's clock, and the local time since it was received. So even if
-//! placement's clock jumps, the age is underestimated by at most the timestamp's time in transit.
+//! upper bound of placement's clock, and the local time since it was received. The second value
+//! does not depend on placement's clock, so even if that clock jumps, the age is underestimated by
+//! at most the timestamp's time in transit.
 //!
 //! [`GroupView::closed_timestamp`]: quorate_consensus::view::GroupView::closed_timestamp
 //! [`StoreLiveness`]: quorate_consensus::liveness::StoreLiveness

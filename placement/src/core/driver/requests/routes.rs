@@ -136,7 +136,7 @@ impl LeaderRequest for Lookup<pdpb::GetRegionRequest> {
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find(ctx.leader.tree());
-        // A lasting hole is not due to a split. Waiting for it would only stall the Rust client,
+        // A lasting hole is not due to a split. Waiting for it would only stall TiKV's Rust client,
         // which sends no other request to placement during a lookup.
         ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |_| {
             !ctx.leader.holes().is_lasting(self.request.key())
@@ -183,7 +183,8 @@ impl LeaderRequest for Lookup<pdpb::GetRegionByIdRequest> {
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let found = self.find_by_id(ctx.leader.tree(), self.request.region_id);
         ctx.respond_with_region(self.request.header.as_ref(), found.as_ref(), |tree| {
-            // If the new half of a split reports first, it evicts its parent from the tree.
+            // If the new half of a split reports first, it evicts its parent from the tree. Expect
+            // the parent's report as long as its former range has a hole.
             let (id, _) = RouteTag::detach(self.request.region_id);
             let former_range = tree.former(id).map(|info| &info.region.range);
             former_range.is_some_and(|range| first_hole(range, tree.overlapping(range)).is_some())
@@ -217,7 +218,7 @@ impl FoundRegions {
 
 impl From<FoundRegions> for pdpb::ScanRegionsResponse {
     fn from(found: FoundRegions) -> Self {
-        // The response lists every region twice.
+        // The response lists every region twice: in `regions` and in `region_metas`.
         let regions = found.within_size_limit(2);
         Self {
             header: found.header,

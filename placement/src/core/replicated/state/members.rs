@@ -2,8 +2,8 @@
 //!
 //! The Raft configuration and this list change in the same log entry. A member id comes from the
 //! common id allocator, skips the ids assigned by hand to the initial members, and is never reused:
-//! a removed member is kept as a `MemberCandidate` with `is_removed` set. A member that joined may
-//! change its address by joining again with the id of its data directory.
+//! a removed member is kept as a `MemberCandidate` with `is_removed` set. A member other than the
+//! initial ones may change its address by joining again with the id of its data directory.
 
 use std::collections::BTreeMap;
 
