@@ -108,8 +108,9 @@ pub struct ClosedTimestamp {
 }
 
 /// A peer's latest period of quiescence, in comparison rounds of the process's
-/// [`QuiescentGroups`](crate::quiescence::QuiescentGroups). A round begins each time the process
-/// reads its digests of quiescent groups for a liveness heartbeat.
+/// [`QuiescentGroups`](crate::quiescence::QuiescentGroups). Nodes compare hashes of their quiescent
+/// groups through node-level heartbeats, to confirm that those groups are unchanged. A round begins
+/// each time the process reads its hashes for such a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct QuiescentPeriod {
     /// The leader's node during the period.
@@ -199,9 +200,10 @@ impl GroupView {
         self.quiescent.load(Ordering::Relaxed) != 0
     }
     /// Returns the minimum match index of all members, including learners, as of the last tick. It
-    /// is 0 unless this peer is a leader that has applied an entry of its own term. Before
-    /// comparing it with an entry, check that the entry is applied here: an earlier value may count
-    /// entries that were since overwritten.
+    /// is 0 unless this peer is a leader that has applied an entry of its own term. To test whether
+    /// all members have an entry, first check that the entry is applied here, and only then call
+    /// this. A value read earlier may refer to another entry at that index, which was since
+    /// overwritten.
     pub fn lowest_match(&self) -> LogIndex {
         LogIndex(self.lowest_match.load(Ordering::Acquire))
     }
@@ -304,7 +306,8 @@ impl GroupView {
         self.support.read().as_ref().is_some_and(|quorum| now + quorum.margin < quorum.until())
     }
 
-    /// Returns true if `lease` is still valid at `now`, which must be read after the data.
+    /// Returns true if `lease` is still valid at `now`. The caller must read the data first and the
+    /// clock afterwards.
     pub fn still_holds(&self, lease: Lease, now: Instant) -> bool {
         std::sync::atomic::fence(Ordering::SeqCst);
         self.is_unexpired(now) && self.generation.load(Ordering::Acquire) == lease.generation

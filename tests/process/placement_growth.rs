@@ -159,7 +159,7 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     cluster.placements[2].start();
     cluster.placements[2].wait_ready(PROMOTION_TIMEOUT);
     other_cluster.kill();
-    // The old copy of the directory is rejected, whether or not the member is running.
+    // The old copy of the directory is rejected, because the member has moved.
     old_copy.start();
     old_copy.assert_exits_with_error(PROMOTION_TIMEOUT, &["has moved to", &to, "old copy"]);
     cluster.placements[0].start();

@@ -281,8 +281,8 @@ fn error_type(header: Option<&pdpb::ResponseHeader>) -> Option<pdpb::ErrorType> 
     header.and_then(|header| header.error.as_ref()).map(pdpb::Error::r#type)
 }
 
-/// Converts the error in a response header to a gRPC status, so that all failures are classified
-/// alike.
+/// Converts the error in a response header to a gRPC status, so that the retry loop handles header
+/// errors and RPC errors in the same way.
 fn check_header(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
     let message = || {
         let error = header.and_then(|header| header.error.as_ref());

@@ -14,7 +14,7 @@ enum BufferedWrite {
     /// A put that requires the key not to exist.
     Insert(Bytes),
     Delete,
-    /// Inserted and then deleted. The key must still not exist.
+    /// Inserted and then deleted. As for an insert, the commit fails if the key exists.
     Absent,
     /// Locked without a write.
     Lock,

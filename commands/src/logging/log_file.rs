@@ -58,7 +58,7 @@ pub(super) fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
         runtime.block_on(async {
             let mut hangup = signal(SignalKind::hangup())?;
-            // The receiver waits for this message.
+            // The send cannot fail, because the caller blocks until it receives this message.
             let _ = report.send(());
             while hangup.recv().await.is_some() {
                 file.iter().for_each(|file| file.reopen());

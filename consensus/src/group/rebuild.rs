@@ -15,8 +15,8 @@
 //! entry.
 //!
 //! raft-rs's `request_snapshot` is not used on the follower: from that call on it rejects all
-//! appends, and two such followers would keep the leader from committing the index that the
-//! snapshot needs.
+//! appends, and the snapshot must cover its last log index. If two of three voters did that, the
+//! leader might never commit that index, and so could never take the snapshot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl Rebuilds {
         is_new
     }
 
-    /// Returns true if that member has recently asked for a rebuild.
+    /// Returns true if `peer` has recently asked for a rebuild.
     pub(super) fn is_needed_by(&self, peer: PeerId) -> bool {
         self.requests.contains_key(&peer)
     }

@@ -31,8 +31,8 @@ impl RequestHandler {
     ) {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
-            // A long list of locks needs a memory reservation, like any other large response. So a
-            // lock scan that exceeds this size is repeated as an ordinary read.
+            // A large response needs a memory reservation, which this task does not make. So a lock
+            // scan that exceeds this size is repeated as an ordinary read, which makes one.
             let fallback_read = transaction
                 .limit_lock_scan(super::response_accounting::MIN_CHARGED_BYTES)
                 .map(Box::new);

@@ -131,8 +131,9 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
 
     let applied = keys::apply_states(&world.engine).unwrap();
     assert_eq!(applied.iter().map(|(id, _)| id.0).collect::<Vec<_>>(), [2, 3]);
-    // Commands rejected after the freeze do not advance the region's TTL clock, because not every
-    // replica applies them.
+    // Commands rejected after the freeze do not advance the region's TTL clock, because a replica
+    // may be merged into the target before it applies them, and the replicas' clocks would then
+    // differ.
     assert_eq!(applied[0].1.time_ms, 50);
     let states = keys::region_states(&world.engine).unwrap();
     assert_eq!(states[0].1.state(), PeerState::Tombstone);

@@ -97,7 +97,7 @@ async fn tampering_is_detected_and_a_killed_backup_resumes() {
     run("verify repo").with_code(0);
 }
 
-/// With the marker under another name, this release takes the same steps as an older one.
+/// Simulates an older release by renaming the marker, so that this release does not recognize it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_that_does_not_know_the_marker_writes_nothing() {
     let repository = tempfile::tempdir().unwrap();

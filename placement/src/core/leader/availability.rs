@@ -108,8 +108,9 @@ impl Leader {
     /// other regions are [steady](RegionStatus::is_steady) (they have a leader and nothing in
     /// progress) and have only caught-up replicas.
     ///
-    /// Returns `None` if there may be more than `limit`, or if a steady region may have too few
-    /// voters to satisfy its rules or to survive the loss of one.
+    /// Returns `None` if there may be more than `limit`, if the required number of voters differs
+    /// between key ranges, or if a steady region may have too few voters to satisfy its rules or to
+    /// survive the loss of one.
     pub(super) fn possibly_unhealthy_regions(
         &self,
         stores: &LiveStores,
@@ -190,9 +191,9 @@ impl Leader {
             && !self.cannot_commit(info, stores)
     }
 
-    /// Returns whether a region's commit index is stuck and a majority of its voters is not
-    /// healthy. Lag alone is not enough: under a bulk load, all followers may lag while the region
-    /// still commits.
+    /// Returns whether a region's commit index is stuck and the voters that are reachable and not
+    /// lagging do not form a majority. Lag alone is not enough: under a bulk load, all followers
+    /// may lag while the region still commits.
     pub(super) fn cannot_commit(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         info.leader_reported
             && self.responsiveness.is_commit_stuck(info.region.id, stores.now)

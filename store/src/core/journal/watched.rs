@@ -31,7 +31,8 @@ pub(super) struct WatchedKeys {
     /// Disjoint ranges by start key. Empty until loaded.
     ranges: BTreeMap<Bytes, KeyRange>,
     /// The single-key ranges, hashed because every write checks them and a tree lookup misses the
-    /// CPU cache at each level. Deliberate collisions cost at most a scan of [`LOG_LIMITS`] keys.
+    /// CPU cache at each level. A client can force collisions in this unkeyed hash, but
+    /// [`LOG_LIMITS`] bounds the number of keys that a lookup then scans.
     single_keys: HashSet<Bytes, FxBuildHasher>,
 }
 

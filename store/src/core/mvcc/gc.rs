@@ -2,8 +2,8 @@
 //!
 //! Reads below the safe point are rejected. So among a key's versions at or below the safe point,
 //! only the newest is needed, and none if the newest is a deletion. Rollback records up to the safe
-//! point are obsolete too, because every request of such a transaction is rejected
-//! ([`MvccError::TooOld`]). All locks up to the safe point must have been resolved first.
+//! point are obsolete too, because the late prewrite that such a record guards against is rejected
+//! anyway ([`MvccError::TooOld`]). All locks up to the safe point must have been resolved first.
 //!
 //! The leader plans the deletions page by page, and every replica applies the same ones. The safe
 //! point is replicated before the first page, so the region rejects older requests under any

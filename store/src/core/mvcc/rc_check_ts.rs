@@ -22,7 +22,8 @@ pub(super) fn check_key(view: &MvccReader<'_>, at: &ReadAt, key: &Key) -> Result
     if !at.rejects_newer {
         return Ok(());
     }
-    // Read the lock first: a commit that is applied in between is then seen as a version.
+    // Read the lock first: if a commit has already removed it, the version check below sees that
+    // commit. The opposite order could miss both the version and the lock.
     if let Some(lock) = view.lock(key)?.filter(|lock| is_change(at, lock)) {
         return Err(conflict(at, key, lock.start_ts, Tso::ZERO, lock.primary));
     }

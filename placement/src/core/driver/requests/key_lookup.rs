@@ -82,8 +82,9 @@ impl KeyEncoding {
         let exact = &info.region.range;
         let (range, tag) = if hints.needs_rounding() {
             let range = memcomparable::round(exact)?;
-            // The region that starts at the encoded empty key is also returned in place of the
-            // regions before it, so it needs a tag too.
+            // `Lookup::find` resolves the empty key to the region of its encoding. If that region
+            // starts there, it is the wrong one for a raw client, so it needs a tag even if
+            // rounding changes nothing.
             let differs = range != *exact || exact.start == memcomparable::encode(&[]);
             (range, differs.then_some(RouteTag::Rounded { connection: hints.connection }))
         } else {
@@ -100,9 +101,9 @@ impl KeyEncoding {
     }
 }
 
-/// Returns true if `boundary` is a memcomparable form followed by more bytes. Clients ignore those
-/// bytes and get a boundary that is one key too low. Every other malformed boundary fails to
-/// decode.
+/// Returns true if `boundary` is a memcomparable form followed by more bytes. Decoding clients
+/// ignore those bytes, so they route the decoded key to the region after the boundary, although its
+/// encoding sorts before it. Every other malformed boundary fails to decode.
 fn decodes_to_other_key(boundary: &[u8]) -> bool {
     let group = memcomparable::encoded_len(0);
     let mut ends = (group..boundary.len()).step_by(group);
