@@ -97,7 +97,8 @@ impl Budget {
     }
 
     /// Returns true if a stream with `in_flight` requests may start another. The check is not
-    /// atomic with [`Self::take`], so the limit can be exceeded by at most one request per stream.
+    /// atomic with [`Self::take`], so each stream can exceed the limit by one request, apart from
+    /// its [`GUARANTEED_REQUESTS`].
     pub(crate) fn has_capacity(&self, in_flight: usize) -> bool {
         in_flight < GUARANTEED_REQUESTS
             || (self.requests.load(Ordering::Relaxed) < self.max_requests
@@ -215,7 +216,8 @@ impl MemoryPermit {
     pub(crate) fn resize(&mut self, bytes: usize) -> bool {
         let needed = units(bytes);
         let grows = needed > self.connection_permit.num_permits();
-        // The connection's quota is acquired first and released last, so it is never exceeded.
+        // The connection's quota is acquired first and released last, so the connection never holds
+        // more shared memory than its quota.
         let mut permits = [&mut self.connection_permit, &mut self.store_permit];
         if !grows {
             permits.reverse();

@@ -7,7 +7,8 @@ use thiserror::Error;
 
 use crate::core::startup::BootstrapError;
 
-/// An error that prevents a store from starting or forces it to stop. None loses acknowledged data.
+/// An error that prevents a store from starting or forces it to stop. Stopping loses no
+/// acknowledged data.
 #[derive(Debug, Error)]
 pub enum StoreError {
     /// A setting is invalid.

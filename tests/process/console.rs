@@ -208,7 +208,8 @@ async fn an_import_does_not_wash_out_the_heat_map(browser: &Browser, cluster: &C
     cluster.client().await.put("0/import", vec![0_u8; 500_000]).await.unwrap();
     browser.evaluate("location.hash = 'heat?metric=written_bytes'").await;
     browser.until(r"/\d\d\.\d KiB/.test($('figcaption')?.innerText)").await;
-    // Green falls from 246 at the start of the palette to 147 in its middle.
+    // The green channel falls from 246 at the palette's cold end to 147 in its middle, so a value
+    // below 160 shows that the hot row is still clearly coloured.
     let green = "Math.min(...$('#plot canvas').getContext('2d').getImageData(0, 2, 120, 1).data
         .filter((value, at) => at % 4 === 1 && value))";
     let green = browser.evaluate(green).await;

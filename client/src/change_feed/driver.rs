@@ -70,8 +70,8 @@ pub(super) struct FeedDriver {
     read_timeout: Duration,
     /// A moving average of the time that the reads of a round take.
     round_time: Duration,
-    /// The running long polls. They are never cancelled, because that would reset many HTTP/2
-    /// streams.
+    /// The running long polls. When one returns, the others keep running: cancelling them would
+    /// reset one HTTP/2 stream per store each time.
     long_polls: JoinSet<StoreId>,
     polled_stores: BTreeSet<StoreId>,
 }
@@ -107,7 +107,8 @@ impl FeedDriver {
                 let reason = match driver.round(false).await {
                     Ok(RoundOutcome::Read) => return Ok((driver, after)),
                     Ok(RoundOutcome::Blocked(reason) | RoundOutcome::Rerouted(reason)) => reason,
-                    // A feed without a start timestamp may start at any time during this call.
+                    // A feed without a start timestamp may start at any time during this call, so
+                    // start it after the gap.
                     Err(error @ FeedError::HistoryGap { until, .. }) if options.after.is_none() => {
                         after = until;
                         driver = Self::new(client, driver.range, after, options);

@@ -3,7 +3,8 @@
 //! A log is a chain of files called *segments*, each the child of the one before. A restore replays
 //! them over a full backup (a *base*), and a *window* is a period that can be restored. A prune
 //! records a time, the *floor*, before it deletes the segments up to that time, and readers list
-//! the floors after the segments. A pruned segment is therefore never mistaken for a lost one.
+//! the floors after the segments. A reader that misses a pruned segment therefore sees its floor,
+//! and does not report it as lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,6 +57,8 @@ impl ChangeLogs {
         logs.read_floors(files).await?;
         if !logs.missing_segment_messages(files).is_empty() {
             // A listing can omit a segment that is written meanwhile, and yet include its child.
+            // List again, but skip segments newer than the first listing, whose parents could be
+            // omitted too.
             for name in segment_names(files).await? {
                 if let Some(Timeline { segments, .. }) = logs.timelines.get_mut(&name.cluster_id)
                     && segments.range(name.sealed_ts..).next().is_some()

@@ -127,7 +127,7 @@ fn run(seed: u64) -> usize {
         let before = inode();
         engine.excise(&damage).unwrap();
         // If the damaged file was replaced but could not be compacted away, RocksDB keeps reading
-        // the old file through its open handle until a restart (`docs/damage.md`).
+        // the old file through its open handle until a restart (`engine/src/rocks/excise.rs`).
         let needs_restart = inode().is_some_and(|after| Some(after) != before);
         model.retain(|key, _| !covers(&damage, key));
         excised += 1;

@@ -4,7 +4,7 @@
 //! changed its address, the others may still use the old one and be unable to elect a leader. So
 //! once the leader has confirmed a member's address, the member announces it on every connection,
 //! with the log index of the confirmation. The leader never confirms a process that runs on an old
-//! copy of the data directory.
+//! copy of the data directory, so such a process cannot take over the member's traffic.
 
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId};

@@ -194,7 +194,8 @@ impl Agent {
     fn send_urgent_report(&mut self, now: Instant) {
         let reports = &mut self.reports;
         let mut regions = RegionReports::default();
-        // Never report a split child before its parent, whose old range overlaps it.
+        // Never report a split child before its parent, because the parent's old range overlaps the
+        // child. So include every parent whose split may have just been applied.
         reports.urgent_regions.extend(self.splits.changed());
         for id in std::mem::take(&mut reports.urgent_regions) {
             let Some(local) = self.directory.get(id) else { continue };
@@ -235,7 +236,7 @@ impl Agent {
                 regions: reports,
                 full,
                 sequence,
-                // Offset by one, because older releases send 0.
+                // Add 1, because 0 identifies an older release that does not set this field.
                 answered: self.reports.acknowledged + 1,
                 stopping: self.reports.stopping,
                 refusals: std::mem::take(&mut self.reports.refusals),

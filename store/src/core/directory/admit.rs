@@ -159,7 +159,8 @@ impl RegionDirectory {
             return Err(RegionConflict::OtherPeer { region, actual, requested: to });
         }
         let replaced = index.check_snapshot(&local, &region, merged_regions)?;
-        // A replica that is applying entries may still split off a region inside the snapshot.
+        // Reject the snapshot if a replica that it replaces is applying entries: a split among them
+        // would create a region inside the snapshot's range.
         let mut paused = Vec::with_capacity(replaced.len());
         for other in &replaced {
             let conflict = RegionConflict::Overlap { region: region.id, other: other.id() };
@@ -260,7 +261,8 @@ impl AdmittedRegion {
     pub fn stamp(&self, time_ms: u64) -> Stamp {
         Stamp::of(&self.region, time_ms)
     }
-    /// Returns true if the region has not been split, replaced or removed since admission.
+    /// Returns true if the replica still serves the region with the same metadata as at admission,
+    /// and is not quarantined.
     pub fn is_unchanged(&self) -> bool {
         self.local.is_serving(&self.region)
     }

@@ -33,8 +33,8 @@ pub enum PendingOp {
     Watch(Box<FeedPoll>),
     /// A ReadIndex round.
     ReadIndex(Box<ReadRequest>),
-    /// The response of the leader's store to this read barrier: an empty scan by which a follower
-    /// waits for the leader's commits in flight.
+    /// The response of the leader's store to this read barrier: an empty scan that a follower sends
+    /// in order to wait for commits in flight, whose memory locks only the leader has.
     ReadBarrier(StoreId, Box<ScanRequest>, Box<ReadRequest>),
     /// A read on a blocking thread.
     BlockingRead(Box<ReadRequest>),

@@ -9,8 +9,8 @@ use super::scheduler::Leadership;
 use crate::core::mvcc::{MemoryLockId, MemoryLocks, PendingPrewrite, ReadTimestamps};
 
 /// The [`MemoryLocks`] of each region. A reader ignores the locks of another Raft term or epoch
-/// version: their commits were applied before the read passed its lease or read index check, or
-/// never will be.
+/// version: a write from an earlier term or version was either applied before the read passed its
+/// lease or read index check, or will never be applied.
 #[derive(Debug, Default)]
 pub struct ConcurrencyManager {
     regions: RwLock<BTreeMap<RegionId, (Leadership, MemoryLocks)>>,
@@ -69,8 +69,8 @@ impl ConcurrencyManager {
         let mut added = None;
         self.change(region, leadership, |locks| {
             let memory_lock = locks.add(prewrite);
-            // `floor` is above the reads that `self.reads` lacks: those under earlier leaders and
-            // those at the maximum timestamp.
+            // `floor` is above the reads that `self.reads` lacks: those under earlier leaders, and
+            // those at `Tso::MAX`, each of which counts as a read at the time when it ran.
             let accepted = prewrite.proposed_commit_ts().filter(|at| {
                 locks.floor().is_some_and(|floor| *at > floor)
                     && *at > self.reads.latest(region, prewrite.user_keys())

@@ -28,7 +28,7 @@ pub(super) struct Thread {
     event: u64,
     /// The running disk job of each [`Lane`].
     jobs: [Option<RunningJob>; 2],
-    /// The outcomes of finished jobs, for the end of the current turn.
+    /// The outcomes of finished jobs, which the worker receives before its next turn.
     outcomes: Vec<JobOutcome>,
     /// When the fsync of the write that has just run completes.
     pub(super) synced_at: Option<u64>,

@@ -220,8 +220,7 @@ pub struct MemberRecord {
     pub state: MemberState,
     /// When it entered this state.
     pub since_ms: u64,
-    /// When it started to join. This starts the timeout for making no progress, and defines the
-    /// order of arrival.
+    /// When it started to join. Members that joined earlier are added and promoted first.
     pub joined_ms: u64,
     /// A learner's intent before its promotion or move started. It is restored if that operator is
     /// aborted.
@@ -347,8 +346,9 @@ impl MemberRecord {
         durable(self) == durable(other)
     }
 
-    /// Returns the time since the last contact with the member. Time before it joined does not
-    /// count, because until then the leader's process may have had no reason to contact it.
+    /// Returns the time since the last contact with the member. For a `Syncing` member, only the
+    /// time in that state counts, because before it joined, the leader's process may have had no
+    /// reason to contact it.
     fn silent_ms(&self, member: &MemberStatus, now_ms: u64) -> u64 {
         match self.state == MemberState::Syncing {
             true => member.silent_ms.min(now_ms.saturating_sub(self.since_ms)),

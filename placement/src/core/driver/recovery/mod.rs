@@ -28,8 +28,9 @@ use self::inventory::{Inventory, Survivor};
 
 /// Ids used by each recovered range: one for its region and one for its voter.
 pub const IDS_PER_RANGE: u64 = 2;
-/// New regions get an epoch version this far above every known one. Clients may have seen splits
-/// and merges that only the lost stores knew of, and each merge adds 65,536 to the version.
+/// New regions get an epoch version this far above every known one, so that they supersede cached
+/// routes. Clients may have seen splits and merges that only the lost stores knew of. Each merge
+/// adds about 65,536 to the version, so the gap covers 15 successive merges.
 const VERSION_GAP: u64 = 1 << 20;
 
 /// The reason why a recovery plan cannot be made or executed.
@@ -188,7 +189,8 @@ fn lost_spans(inventory: &Inventory<'_>) -> Result<Vec<LostSpan>, RecoveryRefusa
     Ok(spans)
 }
 
-/// Returns whether `source` is needed to apply a merge in the log of a replaced replica.
+/// Returns whether `source` is needed to apply a merge in the log of a replica in `replaced`: one
+/// on the same store that a new region replaces.
 fn is_needed_for_merge(
     inventory: &Inventory<'_>,
     source: &Survivor<'_>,
