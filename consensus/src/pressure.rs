@@ -26,8 +26,9 @@ const RECOVERED: Pressure = Pressure(50);
 /// A report expires after this long. A node that is down is sent no data, so it must not throttle
 /// writes.
 const REPORT_EXPIRY: Duration = Duration::from_secs(2);
-/// How long a silent node is remembered as overloaded. A stalled node may miss heartbeats, and if
-/// it were forgotten, leaders would throttle writes for it again each time it returned.
+/// How long a silent node is remembered as overloaded. A stalled node may miss heartbeats. If it
+/// were forgotten, leaders would throttle writes for it for another [`OVERLOAD_TIMEOUT`] each time
+/// it returned.
 const OVERLOAD_EXPIRY: Duration = Duration::from_secs(60);
 /// The node id of the heartbeat entry (`Vouch`) that carries the pressure, because the released
 /// `Beat` message cannot gain fields. No process has this id, so older releases ignore the entry.

@@ -15,9 +15,9 @@ use crate::{retried, run_cli};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Reads at most 100 random keys per second. All readers together are too slow for placement's
-/// moving averages of region traffic to block a merge, so only its check of the recent load keeps
-/// the split regions from merging.
+/// Reads at most 100 random keys per second. All readers together stay below placement's general
+/// traffic limit for merges, so the test exercises the lower limit that is derived from
+/// `hot.split_load`.
 async fn read(client: Client, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     loop {

@@ -167,7 +167,8 @@ impl ChangeCapture {
                 )));
             }
         };
-        // A raw change has no commit timestamp, so use the last timestamp of its millisecond.
+        // A raw change has no commit timestamp, only a time in milliseconds. Round it up, so that a
+        // restore to a timestamp before the change cannot include it.
         let at = Tso::of_ms(time_ms + 1).prev().0;
         let change = LoggedChange { at, key, value, expires_ms, range_end };
         self.buffered_bytes += size_of_val(&change) + change.encoded_len();

@@ -1,9 +1,10 @@
 //! The queued disk jobs of a worker, and the rules for when each may start.
 //!
 //! All log writes that are queued during a write are merged into one batch: this is the group
-//! commit. Merging is also needed for safety. raft-rs identifies a durable entry by index and term,
-//! so if an entry is overwritten and then restored, the intermediate state must never reach the
-//! disk.
+//! commit. Merging is also needed for safety. While an entry is being written, one leader may
+//! overwrite it and the next may restore it. raft-rs compares only index and term, so it considers
+//! the entry durable when the first write finishes. If the other two writes were separate, a crash
+//! between them would lose the entry.
 
 use std::collections::VecDeque;
 
@@ -67,7 +68,8 @@ impl<T> DiskQueue<T> {
 
     /// Queues entries to apply. They are added to a queued apply batch with the same
     /// `has_waiting_clients`, unless another kind of job is queued after it. They may thus overtake
-    /// other apply batches, which is safe because those belong to other groups.
+    /// other apply batches, which is safe because each group has at most one apply task queued or
+    /// running.
     pub(super) fn push_apply(&mut self, tasks: Vec<ApplyTask<T>>, has_waiting_clients: bool) {
         if tasks.is_empty() {
             return;

@@ -270,7 +270,8 @@ fn data_blocks(indexes: &[Vec<u8>], format: IndexFormat) -> Option<Vec<DataBlock
         for (key, handle) in format.entries(index)? {
             let key = if format.has_user_keys { key } else { key.split_last_chunk::<8>()?.0 };
             let end = [key, &[0]].concat();
-            // The index has sequence numbers only if the versions of some key span two blocks.
+            // The index has sequence numbers only if the versions of some key span two blocks. In
+            // that case the next block may start with this same user key.
             let next = if format.has_user_keys { end.clone() } else { key.to_vec() };
             blocks.push(DataBlock { handle, start: std::mem::replace(&mut start, next), end });
         }

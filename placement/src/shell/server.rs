@@ -38,7 +38,7 @@ use crate::error::PlacementError;
 
 /// The service names that the health service accepts.
 pub(super) const SERVICES: [&str; 2] = ["pdpb.PD", "quorate.placement.Placement"];
-/// Time allowed for calls to drain before the Raft node starts.
+/// How long [`serve_until`] waits for open calls to finish when it stops its temporary server.
 const GRACE: Duration = Duration::from_millis(300);
 
 /// Returns all services except the Raft transport. `health` tracks whether this member is serving.
@@ -154,7 +154,7 @@ pub(crate) async fn serve_until<T>(
         }
     };
     context.stop(health).await;
-    // Clients will rediscover the leader. Connections that stay open are closed later.
+    // Do not let open connections delay startup: their clients will look for the leader again.
     let _ = tokio::time::timeout(GRACE, servers).await;
     Ok(output)
 }

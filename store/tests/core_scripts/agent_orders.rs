@@ -192,7 +192,7 @@ fn a_replica_is_moved_step_by_step() {
     ] {
         let effects = script.order(change(conf_ver, step.clone()));
         assert_eq!(describe(&effects), ["change r1"]);
-        assert_eq!(describe(&script.apply(effects)), ["report [1]"], "no immediate report");
+        assert_eq!(describe(&script.apply(effects)), ["report [1]"], "must report at once");
         assert_eq!(script.order_result(change(conf_ver, step)), "", "a repeated order is ignored");
     }
     let region = script.world.region(1);

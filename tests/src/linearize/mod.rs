@@ -135,8 +135,8 @@ impl Verdict {
 /// A linearizability violation.
 ///
 /// Holds the valid order that reaches furthest into the history, and the blocking operation, which
-/// cannot be appended to that order. If the history has exactly one wrong response, that is the
-/// blocking operation.
+/// cannot be appended to that order. If the history has exactly one wrong response, that is usually
+/// the blocking operation. A later one blocks if another order explains the wrong response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Illegal {
     /// The order, as indices into the history.

@@ -168,8 +168,9 @@ impl Leader {
         }
     }
 
-    /// Orders stores to destroy the data of removed replicas, once per replica and term. Skips a
-    /// replica that was never seen in a configuration, because it may still appear in one.
+    /// Orders stores to destroy the data of removed replicas, once per replica and placement leader
+    /// term. Skips a replica that was never seen in a configuration, because it may still appear in
+    /// one.
     fn destroy_removed(&mut self, info: &RegionStatus, group: &Group) {
         let region = info.region.id;
         let records = self.lifecycles.of(region).to_vec();

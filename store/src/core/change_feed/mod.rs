@@ -1,9 +1,9 @@
 //! The store's side of the change feed for transactional keys (`docs/adr/0069`).
 //!
 //! A feed is a series of MVCC reads. Each returns the commits of some regions between the
-//! consumer's position and a fresh timestamp, in timestamp order, and stops at the first lock. The
-//! rules that make a snapshot read repeatable guarantee that no commit can appear in that interval
-//! later.
+//! consumer's position and a fresh timestamp, in timestamp order, and stops at the first lock. No
+//! commit can appear in that interval later: as with a snapshot read, a transaction that locks a
+//! key after the read commits above the read's timestamp.
 //!
 //! * `read`: the steps of one read.
 //! * `index`: a feed's unread commits and locks in timestamp order, because the engine has them in

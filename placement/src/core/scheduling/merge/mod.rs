@@ -8,16 +8,18 @@
 //!   source's keys. If it times out or is cancelled, or if the target changes for another reason,
 //!   the operator becomes a rollback.
 //! * [`OperatorGoal::RollBackMerge`]: if the source is frozen, the target bumps its epoch version,
-//!   so that no earlier merge can commit ([`OperatorStep::RefuseMerge`]), and then the source
-//!   resumes ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have
+//!   so that a pending `CommitMerge` cannot apply ([`OperatorStep::RefuseMerge`]), and then the
+//!   source resumes ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have
 //!   `PrepareMerge` in its log, so it bumps its own version, after which that entry cannot apply.
 //!
 //! An operator therefore ends only when another region with a higher version owns the source's
 //! keys, or when the source is reported to serve at a newer epoch than that of `PrepareMerge`.
 //! Until then, neither region takes part in another merge ([`OperatorController::may_merge`]).
 //!
-//! A source may safely resume if the target's epoch is newer than the one the merge expected, and
-//! the target's version is still below the source's (which freezing advanced).
+//! A source may safely resume if the target's epoch is newer than the one the merge expected (so
+//! the merge can no longer commit), and the target's version is below the source's (so it has not
+//! committed). Freezing raises the source's version far above the target's, and a committed merge
+//! raises the target's higher still.
 //!
 //! [`rules`] decides which regions may be merged at all, and [`ages`] which are too new to merge.
 //!
@@ -183,7 +185,9 @@ fn roll_back(tree: &RegionTree, source: &RegionStatus, merging: &ReportedMerge) 
             let step = OperatorStep::RollbackMerge { frozen: merging.frozen_index, target };
             MergeStep::Order { at: id, epoch, step }
         }
-        // The merge has committed, and another region owns the keys by now.
+        // The target's version shows that the merge has committed. The source is still in the tree,
+        // so the target has split the source's keys off again, to a region that is not reported
+        // yet.
         TargetEpoch::Newer(_) => {
             MergeStep::Wait(format!("a report from the region that now owns the keys of {id}"))
         }
