@@ -7,10 +7,11 @@
 //! are unchanged (see [`StoreLiveness`](crate::liveness::StoreLiveness)).
 //!
 //! A lasting mismatch means that a quiescent local replica still follows a node that no longer
-//! leads it, usually because the replica missed its own removal. No group between the two nodes can
-//! then advance its closed timestamp (which stale reads depend on), and the replica would stay
-//! quiescent forever. So the replicas that follow that node repeat their quiescence
-//! acknowledgements, and a replica wakes up if its acknowledgement is rejected.
+//! leads it, usually because the replica missed its own removal. Only a matching heartbeat advances
+//! the closed timestamps (which stale reads depend on) of quiescent replicas, so these stall for
+//! all local followers of that node, and the stale replica would stay quiescent forever. So the
+//! replicas that follow that node repeat their quiescence acknowledgements, and a replica wakes up
+//! if its acknowledgement is rejected.
 //!
 //! Raft workers update the digests within a step, before any message of that step is sent. Network
 //! threads read them.
@@ -32,7 +33,8 @@ const MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub struct QuiescentGroups {
     /// Counts comparison rounds (reads of the digests for a heartbeat), so that a group can
-    /// determine which rounds included it.
+    /// determine which rounds included it. A group that wakes up also increments it, which
+    /// invalidates any round in progress.
     rounds: AtomicU64,
     nodes: RwLock<BTreeMap<NodeId, Arc<QuiescentDigests>>>,
 }

@@ -68,7 +68,8 @@ impl Client {
     }
 
     /// Resolves the transactions that hold `locks` and releases those locks, even if their clients
-    /// are still alive. Stores call this for locks older than the GC safe point.
+    /// are still alive. Stores call this for locks older than the GC safe point. A failure to
+    /// release a lock is only logged, so locks may remain after `Ok`.
     ///
     /// # Errors
     /// As [`Client::get`]. The call can be repeated for the remaining locks.

@@ -123,7 +123,8 @@ impl ChunkWriter {
     }
 
     /// Finishes the file if the last chunk was written. After an interruption, takes a checkpoint
-    /// for the next RPC to resume from. Returns the durable position.
+    /// for the next RPC to resume from. Returns the position, which is durable unless the transfer
+    /// failed, and the outcome.
     pub fn end(
         mut self,
         result: Result<(), ReceiveOutcome>,

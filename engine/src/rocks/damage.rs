@@ -294,7 +294,8 @@ fn record(
     damaged: DamagedFile,
 ) -> Result<(), EngineError> {
     let (shared, file) = (&*engine.shared, &damaged.file);
-    // Compactions of the family now fail, and a stall would block the writes that repair needs.
+    // Compactions that read the damaged file fail, so a backlog builds up. Disable write stalls,
+    // which would block the writes that repair needs.
     if let Some(cf) = file.cf
         && findings.stalls_disabled.insert(cf)
     {

@@ -16,8 +16,9 @@ use super::sst::{
 
 /// The per-file value that is mixed into every checksum.
 const SALT: u32 = 1;
-/// Maximum size of the new file without its padding. A real file's properties block alone is
-/// longer, so no new block shares an offset (and thus a cache key) with a cached old block.
+/// Maximum size of the new file without its leading padding. In the old file, this many final bytes
+/// hold only the properties block, metaindex and footer, which are not in the block cache. So no
+/// new block shares an offset (and thus a cache key) with a cached old block.
 const TAIL_BYTES: u64 = 384;
 /// The upper half of the XXH3-128 hash of an empty database ID with seed 0.
 const EMPTY_ID_HASH: u64 = 0x99aa_06d3_0147_98d8;

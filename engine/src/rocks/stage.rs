@@ -249,7 +249,8 @@ const SAMPLE_BYTES: usize = 64 << 10;
 /// Bytes after which writeback is started. RocksDB does this for its own files, but exposes it for
 /// external SST files only in C++.
 const WRITEBACK_BYTES: u64 = 1 << 20;
-/// Size at which a segment ends even without a checkpoint, because compactions rewrite whole files.
+/// Size at which a segment ends even without a checkpoint. A compaction rewrites each input file in
+/// full, so larger segments would make compactions larger after the ingest.
 const SEGMENT_BYTES: u64 = 32 << 20;
 pub(super) const WRITING: &str = "writing a staged file";
 

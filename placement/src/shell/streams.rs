@@ -39,8 +39,8 @@ impl Streams {
         self.0.lock().clear();
     }
 
-    /// Sends orders to a store. Returns false if the stream is full or closed. The orders are then
-    /// resent later.
+    /// Sends orders to a store. Returns false if the stream is full or closed. Operator steps are
+    /// then resent later, but orders to destroy a replica are dropped.
     pub(crate) fn push(&self, store: StoreId, orders: wire::StoreOrders) -> bool {
         let streams = self.0.lock();
         streams.get(&store).is_some_and(|(_, sender)| sender.try_send(Ok(orders)).is_ok())

@@ -38,7 +38,8 @@ impl RegionIndex {
         below
             .into_iter()
             .map(|(_, local)| local)
-            // Regions that start in the range. Two suffice, because only one can be `except`.
+            // Of the regions that start at or after `range.start`, the first overlaps the range if
+            // any does. Take two, because the first may be `except`.
             .chain(above.take(2))
             .filter(|local| local.id() != except)
             .find(|local| local.state().region().is_some_and(|other| other.range.overlaps(range)))

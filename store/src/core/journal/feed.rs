@@ -216,9 +216,10 @@ impl Feed {
     }
 
     pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
-        // End an expired subscription now, or the next watcher would revive all its ranges. Without
-        // individually stored ranges, match older versions: end it at the next write to a watched
-        // key.
+        // End an expired subscription now, or the next watcher would revive all its ranges. If the
+        // ranges are not stored individually (`logged` is 0), other replicas may run an older
+        // release, which ends it only at the next write to a watched key. Do the same then, so that
+        // the replicas do not diverge.
         if self.watched.as_ref().is_some_and(|watched| watched.logged > 0) {
             self.check_subscription(time_ms, batch);
         }
@@ -240,7 +241,8 @@ impl Feed {
         reader: &dyn Reader,
         batch: &mut WriteBatch,
     ) -> Result<Vec<Self>, EngineError> {
-        // If watched ranges are stored individually, all stores support gaps between them.
+        // Watched ranges are stored individually only once the cluster version allows gaps between
+        // them. So if an old feed has such ranges (`logged > 0`), the new feeds may keep gaps too.
         let mut keeps_holes = false;
         // Erase first, because a new region may have the same start key as an old one.
         for watched in before.iter_mut().filter_map(|old| old.watched.as_mut()) {

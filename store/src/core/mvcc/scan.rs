@@ -23,7 +23,7 @@ use super::view::{MvccReader, ValueLocation, Version, parse_write};
 /// Number of versions of one key after which a scan uses a point lookup and seeks past the key.
 const SEEK_THRESHOLD: usize = 16;
 /// Rows fetched from the engine at a time. Clients may request billions of rows, and a row can take
-/// 10 KiB of memory.
+/// 10 KiB of memory for its key and inlined value.
 const PAGE_ROWS: usize = 256;
 
 /// The parameters of a transactional scan.

@@ -114,7 +114,8 @@ impl ReadRequest {
 
     /// Returns the region's current term if the read depends on it.
     fn current_term(&self, reads: &ReadPath) -> Option<Term> {
-        // After a read barrier, memory locks no longer matter.
+        // A transactional read depends on the term because a term change discards memory locks. A
+        // follower read does not once its read barrier has waited for the leader's memory locks.
         (matches!(self.op, ReadOp::Transactional(_))
             && self.follower != FollowerRead::BarrierPassed)
             .then(|| reads.term(self.region()))
@@ -239,7 +240,8 @@ impl ReadRequest {
             .map_or_else(ReadStep::refuse, |permit| self.execute_step(permit))
     }
 
-    /// Records that the read index is applied, which suffices even if leadership has changed.
+    /// Records that the read index is applied, so the read no longer needs a lease or leadership.
+    /// [`Self::on_executed`] may still reject a transactional read if the term has changed.
     pub fn read_index_applied(&mut self) {
         self.read_index_applied = true;
     }
@@ -274,9 +276,9 @@ impl ReadRequest {
         found: Result<RequestOutput, ReadError>,
         now: Instant,
     ) -> ReadStep {
-        // A read index covers only acknowledged writes. Commits in flight are visible only as
-        // memory locks, which do not survive a term change, so reject the read if the term has
-        // changed.
+        // A read index covers only committed Raft entries. 1PC and async commits in flight are
+        // visible only as memory locks, which do not survive a term change, so reject the read if
+        // the term has changed.
         if self.read_index_applied
             && self.current_term(reads).is_some_and(|term| term != self.term.get())
         {

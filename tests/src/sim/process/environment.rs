@@ -122,7 +122,8 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         self.process.schedule_dispatch(0, self.cx);
     }
 
-    /// Makes the batch visible at once, and durable after the simulated fsync latency.
+    /// Makes the batch visible at once and, if `sync` is set, durable after the simulated fsync
+    /// latency.
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError> {
         self.process.disk.write(batch)?;
         if sync {

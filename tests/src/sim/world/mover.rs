@@ -1,5 +1,6 @@
 //! The *mover*, with which the simulator moves replicas itself. Each poll inspects a region on its
-//! leader and sends that store one membership change step, as placement would.
+//! leader and sends that store one membership change step, as placement would. If placement's
+//! schedulers are running, the mover requests moves from placement instead.
 //!
 //! During the fault phase the steps are random, including invalid ones that stores must reject.
 //! After the faults are healed, the mover only repairs: it exits joint configurations and

@@ -89,8 +89,8 @@ impl LifecycleStep<'_> {
     fn observe_absent(&mut self, record: &mut MemberRecord) -> bool {
         match record.state {
             MemberState::Joining { deadline_ms } if self.now_ms >= deadline_ms => {
-                // An appended entry may still be applied. Keep the record, so that the learner is
-                // removed again if it appears.
+                // The `AddLearner` entry may be in the Raft log already and commit later. Keep the
+                // record, so that the learner is removed again if it appears.
                 let why = format!(
                     "not in the applied configuration after {} ms: rolled back",
                     self.limits.join_ms
@@ -226,7 +226,8 @@ fn retention_ms(limits: &LifecycleLimits) -> u64 {
 
 /// Keeps the record of a rolled-back join for longer. A delayed `AddLearner` may still apply,
 /// because its entry stays in the log for as long as the group has no leader or no quorum. The
-/// retention timer restarts only when it is half over, because each restart is replicated.
+/// retention timer restarts only when it is half over, because each restart costs a write to
+/// placement's Raft log.
 pub(super) fn extend_retention(record: &mut MemberRecord, limits: &LifecycleLimits, now_ms: u64) {
     let age_ms = now_ms.saturating_sub(record.since_ms);
     if record.state == MemberState::Removed

@@ -19,7 +19,8 @@ impl OperatorController {
     ) -> Option<RegionId> {
         let running = self.running.values_mut().find(|running| running.operator.id == id)?;
         let (region, goal) = (running.operator.region, running.operator.goal.clone());
-        // Ignore a refusal for an old epoch; this very operator may have changed the region.
+        // Ignore the refusal if the epoch has changed since the step was planned. The step may have
+        // succeeded, and the store may have refused a resent copy of it as stale.
         let current = tree.get(running.step_region).map(|info| info.region.epoch);
         if running.step.as_ref().map(|(_, epoch)| *epoch) != current && !goal.is_one_step() {
             return None;

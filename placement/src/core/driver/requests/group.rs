@@ -194,7 +194,8 @@ impl LeaderRequest for TransferPlacementLeader {
         Ok(RequestStep::Wait(POLL_INTERVAL))
     }
 
-    /// Losing leadership after an attempt means that the transfer succeeded.
+    /// Treats a loss of leadership after an attempt as success, and responds with the new leader.
+    /// That may not be the target, because another voter can win the election.
     fn on_not_leader(&mut self, context: NotLeaderContext<'_>) -> RequestResult<Self> {
         match context.driver.leader(context.state) {
             _ if self.tried.is_empty() => Err(context.refusal),

@@ -1,7 +1,8 @@
 //! `QueryRegion`: many region lookups in one request.
 //!
 //! Each lookup gives what `GetRegion`, `GetPrevRegion` or `GetRegionByID` would. All of them read
-//! the same state of the region tree, because the response lists each region only once.
+//! the same state of the region tree, because the response has one entry per region id and so
+//! cannot describe two versions of a region.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
