@@ -127,7 +127,8 @@ async fn write_only_closure_uses_its_prefetched_commit_timestamp() {
         let client = &client;
         let suspending_delete = |txn: Transaction| async move {
             txn.delete(key)?;
-            // Yield, or the timestamp could be ready on the first poll.
+            // Force a suspension: `begin` could complete on its first poll, and a closure that
+            // never suspends commits at the prefetched timestamp.
             tokio::task::yield_now().await;
             client.begin().await
         };

@@ -54,7 +54,8 @@ impl SnapshotPaging {
 
 impl Client {
     /// Writes transactional keys, which do not expire. It is not atomic: the records are split into
-    /// transactions small enough for one-phase commit (1PC), provided that `records` is sorted.
+    /// transactions small enough for one-phase commit (1PC), which also needs all keys of a
+    /// transaction in one region, so `records` should be sorted.
     ///
     /// # Errors
     /// As [`Client::transaction`]. Some of the keys may have been written.
@@ -85,8 +86,8 @@ impl Client {
                 bytes += size(record) + OVERHEAD;
                 bytes <= PART_BYTES
             });
-            // Other clients may store the empty key. Write it alone, so that it is not another
-            // key's primary.
+            // Data from other clients may include the empty key. It sorts first and would become
+            // the primary, so write it alone: no other key's lock then has an empty primary.
             let count = if pair(&records[0]).0.is_empty() { 1 } else { fitting.count().max(1) };
             let (part, rest) = records.split_at(count);
             let put = |txn: Transaction| async move {

@@ -165,7 +165,7 @@ impl CommitDriver {
     /// Prewrites all keys, resolving conflicting locks, and returns the committer with the results.
     async fn prewrite(&self) -> TxnResult<Committer> {
         let inner = &self.client.inner;
-        // Each lock stores a copy of the primary key.
+        // Each lock stores a copy of the primary key, so a long one allows fewer keys per request.
         let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
         let mut attempt = self.retry_state();
         let spec = BatchSpec { key, bytes, max_items, make_request: () };

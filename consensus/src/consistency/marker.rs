@@ -22,7 +22,8 @@ pub struct PendingCheck {
     pub id: CheckId,
 }
 
-/// Adds the marker of a check to one length-prefixed command.
+/// Appends the marker of a check to one length-prefixed command, as an extra protobuf field that
+/// state machines skip.
 ///
 /// # Panics
 /// If `command` has no length prefix.

@@ -130,13 +130,15 @@ impl<T> RaftGroup<T> {
             self.transfer_leadership(node, context);
         }
         self.renew_closed_timestamp(context);
-        // A pledged follower does not campaign, so the tick can only affect its reads.
+        // A pledged follower does not campaign unless it is the only voter, so otherwise the tick
+        // can only affect its pending reads.
         !is_pledged || self.is_only_voter() || !self.reads.is_idle()
     }
 
-    /// Returns false for a vote request that arrives during the vote promise. Otherwise expires
-    /// raft-rs's own recent-leader check (`check_quorum`), which counts ticks and can lag behind
-    /// real time (a quiescent group does not tick at all).
+    /// Returns false for a vote request that arrives during the vote promise, or while this peer
+    /// has lost log entries. For a vote request that a follower may answer, expires raft-rs's own
+    /// recent-leader check (`check_quorum`), which counts ticks and can lag behind real time (a
+    /// quiescent group does not tick at all).
     pub(super) fn may_respond(&mut self, envelope: &Envelope, context: &GroupContext<'_>) -> bool {
         let is_vote_request = message::is_vote_request(envelope.kind);
         if is_vote_request && self.has_lost_entries() {
@@ -172,7 +174,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Sets the election timer as if it had been running since `since`, but at most to one tick
-    /// before the first voter campaigns, which preserves the stagger.
+    /// before rank 0 campaigns. Without this cap, voters of several ranks could time out at once.
     pub(super) fn restart_election_timer(&mut self, since: Instant, context: &GroupContext<'_>) {
         let elapsed = context.options.ticks_in(context.now.since(since));
         self.raw_node.raft.election_elapsed = elapsed.min(self.election_ticks.0.saturating_sub(1));
@@ -188,7 +190,8 @@ impl<T> RaftGroup<T> {
         if (term, leader) == self.published_leader {
             return;
         }
-        // Do not assert a single leader per term here, because votes are untrusted network input.
+        // Do not assert a single leader per term here, because faulty or forged messages from the
+        // network could then crash the process.
         let before = self.published_leader.0;
         assert!(term >= before, "{}: term regressed from {before} to {term}", self.id);
         if term != self.published_leader.0 || !self.is_leader() {

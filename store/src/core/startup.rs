@@ -95,8 +95,8 @@ impl Applier {
                         region: parse_region(stored.region)?,
                     }),
                 };
-                // A crash may have occurred after the merge but before the source's Raft state was
-                // deleted.
+                // A crash may have occurred after the region was merged away or replaced by unsafe
+                // recovery (`retired`), but before its Raft state was deleted.
                 let is_gone = merged.is_some() || stored.retired;
                 self.directory.insert_tombstone(id, peer, merged);
                 if is_gone && has_records(self.engine.as_ref(), id)? {

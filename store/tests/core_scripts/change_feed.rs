@@ -167,7 +167,8 @@ fn a_lock_holds_back_later_commits_until_its_min_commit_ts_is_pushed() {
     let mut unaffected = Feed::new(&store, KeyRange::new("b", ""), 0, AMPLE_LIMITS);
     assert_eq!(unaffected.read_page(&store, 20), Ok(20));
 
-    // This transaction is older, but can only commit after the last read.
+    // This transaction started at 5, but locks its key after the read at 20, so it can only commit
+    // above 20.
     store.lock_keys(5, &["c".into()]);
     feed.merger.on_pushed(Tso(10), Tso(25));
     assert_eq!(feed.read_page(&store, 30), Ok(20));

@@ -9,7 +9,8 @@ use std::ops::RangeInclusive;
 use super::*;
 
 const STREAM: &str = "stream repo --interval 200ms";
-/// The distance that these tests keep between raw writes and a restored time, in milliseconds.
+/// Minimum time between a raw write and a restore's target time, in milliseconds. Raw writes have
+/// no commit timestamp, so their times are approximate.
 const RAW_MARGIN_MS: u64 = 250;
 
 /// A running `backup stream`, which is killed on drop.

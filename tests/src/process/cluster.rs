@@ -224,7 +224,8 @@ impl Cluster {
     }
 
     /// Creates one region per prefix in [`key_prefixes`] and spreads the leaders round-robin over
-    /// the stores. Returns the leader's store for each prefix.
+    /// the stores until each has at least half of an even share. Returns the leader's store for
+    /// each prefix.
     ///
     /// # Panics
     /// If that takes longer than a minute.

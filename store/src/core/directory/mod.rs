@@ -285,8 +285,8 @@ impl RegionDirectory {
     ) -> Result<Vec<ReplacedReplica>, RegionConflict> {
         let mut index = self.index.write();
         // Include the merged regions that were found when the snapshot reserved its range. If A was
-        // merged into B and B into this region, B's replica may have been destroyed since, and A
-        // could then no longer be found.
+        // merged into B and B into this region, A is identified as obsolete through B's local
+        // replica, which may have been destroyed since the reservation.
         let merged_regions = [merged_regions, index.reservations.replaced_by(region)].concat();
         let obsolete = index.check_snapshot(local, region, &merged_regions)?;
         let mut replaced = Vec::with_capacity(obsolete.len());

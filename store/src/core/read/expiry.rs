@@ -1,11 +1,12 @@
 //! TTL handling for reads.
 //!
-//! No read returns a key that has expired by placement's clock. But stores know that clock only
-//! approximately, so a key is not reported absent until the region's *log time* (the time of its
-//! last applied command) has reached its expiry. Otherwise the next leader, or a compare-and-swap
-//! in flight, could still see the key. If a key has expired by placement's clock but not by the log
-//! time, a leader first advances the log time, and other replicas redirect the reader to the
-//! leader. Stale reads guarantee no order and simply hide the key.
+//! No read returns a key that has expired by the store's estimate of placement's clock. But these
+//! estimates differ between stores, so a key is not reported absent until the region's *log time*
+//! (the time of its last applied command) has reached its expiry. Otherwise a new leader with a
+//! lower estimate, or a compare-and-swap in flight that carries an earlier time, could still see
+//! the key. If a key has expired by the estimate but not by the log time, a leader first advances
+//! the log time, and other replicas redirect the reader to the leader. Stale reads guarantee no
+//! order and simply hide the key.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;

@@ -12,8 +12,8 @@
 //! ```
 //!
 //! A command's writes are valid only in the term and region epoch version in which it held its
-//! latches (see `scheduler.rs`). So leadership need not be confirmed before proposing: a deposed
-//! leader's proposal is rejected at apply time.
+//! latches (see `scheduler.rs`). So leadership need not be confirmed before proposing: a command
+//! that enters the log in a later term is rejected at apply time.
 //!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
 //! second. If a wait lasts 50 ms, it is reported to placement's leader, which collects such waits

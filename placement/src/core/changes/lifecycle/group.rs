@@ -43,7 +43,7 @@ pub struct Group {
     pub id: RegionId,
     /// The version of its configuration.
     pub conf_ver: u64,
-    /// Its leader, if a known leader is reporting.
+    /// Its leader, if one is known and sends reports to placement.
     pub leader: Option<PeerId>,
     /// The last index in the leader's log; 0 if not reported.
     pub last_index: LogIndex,

@@ -68,8 +68,8 @@ impl ClusterState {
     }
 }
 
-/// Returns the voter count of the first regions: the largest odd number that exceeds neither
-/// `replicas` nor the number of stores.
+/// Returns the voter count of the first regions: the largest odd number up to 7 that exceeds
+/// neither `replicas` nor the number of stores.
 fn initial_voters(stores: usize, replicas: u32) -> usize {
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX).clamp(1, 7);
     let max = wanted.min(stores.max(1));
