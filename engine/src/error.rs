@@ -89,10 +89,10 @@ pub enum EngineError {
     /// Recovery ended before a point that had been synced: the disk lost or damaged a part of
     /// the write-ahead log.
     #[error(
-        "{path} lost synced entries: recovery ended at sync {recovered}, but sync {synced} had \
-         been acknowledged; do not start from this directory: replace the node (`quorate store \
-         replace`, or for a placement member `quorate member replace`); the other replicas have \
-         the data"
+        "{path} lost synced entries: recovery ended at WAL sync number {recovered}, but number \
+         {synced} had been acknowledged; do not start from this directory: replace the node \
+         (`quorate store replace`, or for a placement member `quorate member replace`); the other \
+         replicas have the data"
     )]
     LostWrites {
         /// The data directory.

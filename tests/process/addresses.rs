@@ -138,7 +138,7 @@ fn invalid_addresses_are_rejected_with_a_hint() {
 #[test]
 fn unresolvable_and_nonlocal_listen_addresses_fail_fast() {
     let home = tempfile::tempdir().unwrap();
-    // Too long for a DNS name, so no DNS query is sent.
+    // Too long for a DNS label (63 bytes), so no DNS query is sent.
     let name = format!("{}:20160", "n".repeat(64));
     for bad in [name.as_str(), "[::2]:20160"] {
         let status = format!("127.0.0.1:{}", free_port());

@@ -100,8 +100,9 @@ fn wait_for_checkpoint(cluster: &Cluster) -> (String, Timestamp) {
 /// Shortens the GC retention until the safe point reaches `target_ts`, and returns the safe point.
 async fn advance_safe_point(cluster: &Cluster, target_ts: u64) -> Timestamp {
     let placement = cluster.placement().await;
-    // Wait first: the safe point advances by a minimum step, so it could otherwise stall just below
-    // a backup's service safe point.
+    // Wait until the target is older than the new retention. The safe point never advances by less
+    // than a minimum step, so if it stopped just below a backup's service safe point, it could
+    // never reach it.
     let due_ms = Timestamp::from_u64(target_ts).physical_ms + 1_500;
     eventually("one safe point update can reach the target", TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
@@ -257,8 +258,8 @@ async fn first_of_two_concurrent_backups_wins() {
     let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
     let first = manifest();
-    // The slow run would still read this key. It must not replace a manifest that a restore may
-    // use.
+    // The slow run has yet to read this key, so its manifest would differ. It must not replace the
+    // first manifest, which a restore may be using.
     client.put("z", "later").await.unwrap();
     signal(libc::SIGCONT);
     assert!(until("the slow backup has ended", TIMEOUT, || slow.exit_status()).success());

@@ -75,7 +75,8 @@ pub(super) fn parse_numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
 pub(super) struct Segment {
     #[prost(uint32, tag = "1")]
     pub(super) format: u32,
-    /// In commit order. A large transaction can span segments, and is repeated after a restart.
+    /// In commit order. A large transaction can span segments. If the log's writer restarts in the
+    /// middle of one, it logs the whole transaction again.
     #[prost(message, repeated, tag = "2")]
     pub(super) transactional: Vec<LoggedChange>,
     /// The changes of each key are in order.

@@ -16,7 +16,7 @@ use crate::time::Instant;
 const MAX_PENDING_CLAIMS: usize = 16;
 /// A non-quiescent leader renews its lease and its claim at least this often, even without reads.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Claims closer together than this are coalesced.
+/// A claim for a higher index is dropped if it follows the last waiting claim by less than this.
 const MIN_CLAIM_GAP_MS: u64 = 50;
 
 /// A leader's claim: a replica that has applied `commit` is up to date as of `time_ms`.

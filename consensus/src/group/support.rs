@@ -15,9 +15,11 @@
 //!
 //! A higher term alone does not end a pledge. The leader holds a lease while it and the voters
 //! whose support epochs are still valid form a majority, whether or not the group is quiescent. The
-//! other conditions of `lease.rs` apply too. There is no such lease in a joint configuration: a
-//! leader elected under the previous or next configuration needs a majority of the current voters,
-//! and the leader drops the lease when it applies a change, before it can propose the next.
+//! other conditions of `lease.rs` apply too. There is no such lease in a joint configuration. In
+//! any other, the lease is safe across membership changes. A candidate in the previous or next
+//! configuration still needs a majority of the current voters, which overlaps the lease's majority.
+//! No later configuration exists yet, because the leader drops the lease when it applies a change,
+//! before it can propose the next.
 //!
 //! Liveness heartbeats reset a pledged follower's election timer, so the leader sends no Raft
 //! heartbeats on most ticks. An awake group still exchanges a Raft heartbeat within each election
@@ -78,7 +80,8 @@ impl<T> RaftGroup<T> {
     pub(super) fn pledge_to_leader(&mut self, context: &GroupContext<'_>) {
         let raft = &self.raw_node.raft;
         let (leader, term) = (PeerId(raft.leader_id), raft.term);
-        // A split replaces an uninitialized peer, which would forget the pledge.
+        // An uninitialized peer must not pledge: a split may replace it with a new instance, which
+        // would not know of the pledge.
         if raft.state != StateRole::Follower
             || !self.is_initialised()
             || self.pledge.as_ref().is_some_and(|pledge| pledge.term == term)
@@ -235,7 +238,8 @@ impl<T> RaftGroup<T> {
             }) && raft.prs().get(peer.0).is_some_and(is_caught_up)
                 && self.unapplied(peer) <= MAX_BEHIND
         };
-        // A new learner's node sends no liveness heartbeats until a message of the group reaches it.
+        // A learner needs Raft heartbeats even if its node seems down: a new learner's node sends
+        // no liveness heartbeats until a message of the group reaches it.
         let is_down =
             |member: &GroupMember| member.role == Role::Voter && context.nodes.is_down(member.node);
         self.other_members().all(|member| is_down(member) || is_covered(member.peer))
@@ -252,8 +256,9 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Releases all members, after stepping down for lack of a quorum. Their queries may not reach
-    /// this node, although its liveness heartbeats reach them.
+    /// Releases all members, after stepping down for lack of a quorum. Otherwise a one-way
+    /// partition could keep them pledged: this node's liveness heartbeats reach them, but their
+    /// queries, which would get a release, do not reach this node.
     pub(super) fn release_members(&self, effects: &mut Effects<T>) {
         let raft = &self.raw_node.raft;
         let (term, last) = (raft.term, raft.raft_log.last_index());

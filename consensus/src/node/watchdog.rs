@@ -11,8 +11,9 @@ use tokio::sync::watch;
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive failed checks before the engine is reported as failed. RocksDB may recover from a
-/// background error, and short write stalls have other causes.
+/// Consecutive failed checks before the engine is reported as failed. A check fails if writes are
+/// stopped after a background error. One is not enough: RocksDB may recover from the error, and the
+/// stall may be an ordinary short one.
 const MAX_STALLED_CHECKS: u32 = 5;
 
 /// Reports a stuck engine. Runs until the engine or the report channel is dropped.

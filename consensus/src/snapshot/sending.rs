@@ -185,8 +185,8 @@ impl SendQueue {
         };
         if let Some(wait) = wait {
             job.state = SendState::Waiting { until: now + wait };
-            // If the receiver has no chunks yet, drop the snapshot, which pins engine data. The
-            // retry takes a newer one.
+            // If the receiver has not admitted the job yet, drop the snapshot, which pins engine
+            // data. The retry takes a newer one.
             job.snapshot = snapshot.filter(|_| job.last_progress_at.is_some());
             return true;
         }

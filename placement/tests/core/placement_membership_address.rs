@@ -102,7 +102,7 @@ fn only_the_member_itself_can_change_its_address() {
     let to = MemberJoinRequest { address: "10.0.1.1:2379".to_owned(), ..move_request(second) };
     let refused = decide(&group, &to);
     assert!(matches!(refused, Err(MemberRefusal::AddressInUse { .. })), "{refused:?}");
-    // The group has no data directory id for an initial member.
+    // An initial member keeps its address: the group has no data directory id to verify it by.
     let first = MemberJoinRequest {
         id: Some(NodeId(1)),
         address: ELSEWHERE.to_owned(),

@@ -1,11 +1,11 @@
 //! Accepts connections, limits their number, and closes idle ones.
 //!
 //! A connection beyond the client limit gets a few seconds to identify itself as another node with
-//! the handshake of a peer stream, so clients can never lock out peers. If the slots reserved for
-//! peers are also in use, a connection is closed immediately, and its client retries later or
-//! elsewhere. Keepalives start only after the HTTP/2 preface, so a connection that does not send it
-//! is closed after [`PREFACE_TIMEOUT`]. If `accept` fails, usually for lack of descriptors, the
-//! listener backs off.
+//! the handshake of a peer stream, so clients cannot hold the slots reserved for peers for longer
+//! than that. If those slots are all in use, a connection is closed immediately, and its client
+//! retries later or elsewhere. Keepalives start only after the HTTP/2 preface, so a connection that
+//! does not send it is closed after [`PREFACE_TIMEOUT`]. If `accept` fails, usually for lack of
+//! descriptors, the listener backs off.
 
 #[cfg(test)]
 #[path = "incoming_tests.rs"]

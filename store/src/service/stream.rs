@@ -451,7 +451,8 @@ impl OutgoingBatch {
     }
 
     /// Adds a response, or returns it if the message would exceed the size that all clients can
-    /// decode. The first response always fits ([`response_accounting::within_limit`]).
+    /// decode. The first response is always added, even if it exceeds that size;
+    /// [`response_accounting::within_limit`] keeps it within the transport's higher limit.
     fn push(
         &mut self,
         request_id: u64,

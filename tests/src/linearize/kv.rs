@@ -167,9 +167,10 @@ fn seen_values<'a>(ops: impl Iterator<Item = &'a KvOperation>) -> HashSet<&'a [u
 
 /// Returns whether an operation with unknown outcome could explain any response.
 ///
-/// A write of a value that is never observed or expected explains nothing: only another write can
-/// follow it, with the same result as without it. Dropping such writes matters because tests with
-/// faults produce many, most of which never take effect.
+/// A write of a value that is never observed or expected explains nothing: any response that read
+/// the key next would contain that value, so the value must be overwritten before the next read,
+/// with the same result as if it had never been written. Dropping such writes matters because tests
+/// with faults produce many, most of which never take effect.
 fn may_matter(unknown_op: &KvOperation, seen: &HashSet<&[u8]>) -> bool {
     match &unknown_op.input.input {
         KvInput::Get => false,

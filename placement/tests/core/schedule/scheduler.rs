@@ -196,7 +196,8 @@ fn a_voter_that_could_be_better_isolated_is_found() {
     // The fifth store has no replicas yet.
     assert_eq!(better_isolated(&view, &infos[0]), Some((StoreId(1), StoreId(5))));
     assert_eq!(better_isolated(&view, &infos[1]), None);
-    // The move waits for a busy store, but not for a store that is down.
+    // If the best isolated target is busy, a move waits for it. If it is down, the move takes a
+    // less isolated one.
     for id in [4, 5] {
         view.stores.get_mut(&StoreId(id)).unwrap().stats.snapshots_receiving = 9;
     }
@@ -256,7 +257,8 @@ fn a_long_search_for_a_movable_replica_spans_several_rounds() {
     model.observe(STEP);
     let view = model.view();
     // The first two rounds find no movable replica on s3 and s2, because only s1 shares a zone with
-    // the empty s4. The interval between rounds exceeds the cache TTL of a failed search.
+    // the empty s4. Those failed searches must not be repeated, although the interval between
+    // rounds exceeds their cache TTL.
     let mut round = |at: u32| model.schedulers.plan(&view, 1, model.now + STEP * 20 * at);
     assert_eq!(round(0), []);
     assert_eq!(round(1), []);

@@ -86,7 +86,8 @@ impl SurvivingState {
         let known = self.state.stores().iter();
         let mut stores: BTreeMap<_, _> = known.map(|(id, it)| (*id, it.as_ref().clone())).collect();
         for survey in surveys {
-            // A store's list of stores may be older than its regions.
+            // Include the stores of all peers: the surveyed store's list of stores may be outdated
+            // and lack some that its regions already name.
             let peers = survey.replicas.iter().flat_map(|it| &it.region).flat_map(|it| &it.peers);
             let peer_stores: BTreeSet<u64> =
                 peers.map(|it| it.store_id).chain([survey.store_id]).collect();

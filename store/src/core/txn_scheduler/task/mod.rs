@@ -336,7 +336,8 @@ impl TxnTask {
                 self.phase = TxnPhase::Latching(admission, handle);
                 return TxnStep::ContinueBlocking;
             }
-            // Latches do not stop a snapshot or a later leader from changing the data being read.
+            // The error may come from an inconsistent read, so let the client retry: latches do not
+            // stop a snapshot or a later leader from changing the data being read.
             Err(_) if !admission.is_still_valid() => {
                 return self.fail(runtime, handle, RegionError::StaleCommand.into(), to_wake);
             }
