@@ -17,7 +17,8 @@ fn main() {
 
 /// Returns the commit of this checkout, and makes cargo rerun this script if the commit changes.
 fn checked_out_commit() -> Option<String> {
-    // An unpacked source archive may lie inside some other repository.
+    // Check that git tracks this file: an unpacked source archive may lie inside some other
+    // repository, whose commit would be the wrong one.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
     for name in ["HEAD", "logs/HEAD"] {
         let path = git(&["rev-parse", "--git-path", name])?;

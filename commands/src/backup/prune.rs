@@ -84,7 +84,8 @@ pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
     let mut expired =
         names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
     let logs = ChangeLogs::read(&repository, &[]).await?;
-    // Keep the newest full backups that the change log is replayed over.
+    // Point-in-time restore replays the change log on top of a full backup, so keep the newest such
+    // backups even if they have expired.
     for base in logs.timelines.values().flat_map(Timeline::newest_bases) {
         if expired.remove(&base.name) {
             output::note(&format!("keeping backup {}: the change log needs it", base.name));

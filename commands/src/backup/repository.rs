@@ -184,8 +184,8 @@ impl Repository {
             });
             return Ok(files.collect());
         };
-        // object_store fails a whole listing if one file name has a control character or is not
-        // UTF-8.
+        // Read the directory directly, because object_store fails a whole listing if one file name
+        // has a control character or is not UTF-8.
         let info = |entry: fs::DirEntry| {
             // The file may have been deleted since the directory was read.
             let metadata = entry.metadata().ok();
@@ -217,8 +217,8 @@ impl Repository {
         }
         let mut names = self.backups().await?;
         let latest = self.manifest(&format!("backups/{}", names.pop().unwrap_or_default())).await?;
-        // After a disaster, the newest backup may be of the replacement cluster, which is still
-        // empty.
+        // Reject `latest` if the backups are of several clusters: after a disaster, the newest
+        // backup may be of the replacement cluster, which is still empty.
         for name in names.iter().rev() {
             let file = self.read_decrypted(&format!("backups/{name}")).await?;
             let file = file.and_then(Result::ok).unwrap_or_default();
@@ -339,15 +339,17 @@ impl Repository {
             Ok(_) => Ok(true),
             // Also returned while a concurrent upload is in flight and the file is not visible yet.
             Err(AlreadyExists { .. }) => Ok(false),
-            // Some servers reject conditional PUT, as do file systems without hard links. Check
-            // again, because the failed attempt may have taken a long time.
+            // Some servers reject conditional PUT, as do file systems without hard links. Before
+            // falling back to a plain PUT, check that no other process created the file during the
+            // failed attempt, which may have taken a long time.
             Err(_) if self.size(path).await?.is_some() => Ok(false),
             Err(_) => self.put(path, file).await.map(|()| true),
         }
     }
 
-    /// Like [`Self::put`], but writes the file in pieces if the repository is a directory. The disk
-    /// may be shared with a store, whose log fsync would otherwise wait for the whole file.
+    /// Like [`Self::put`], but flushes the file to disk in pieces if the repository is a directory.
+    /// The disk may be shared with a store, whose log fsync would otherwise wait for the whole
+    /// file.
     pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
         let Some(dir) = &self.dir else { return self.put(path, file).await };
         let file = self.encrypt(path, file).await?;

@@ -101,7 +101,7 @@ pub(super) fn records<'a>(
 ) -> io::Result<NextLine<'a>> {
     let (mut head, mut start) = (Vec::new(), 0);
     let mut limited = source.by_ref().take(HEAD_BYTES);
-    // Spreadsheets write empty rows as bare delimiters.
+    // Find the first non-empty row. Spreadsheets write empty rows as bare delimiters.
     while limited.read_until(b'\n', &mut head)? > 0
         && (head[start..].trim_ascii().iter().all(|byte| b",;".contains(byte)))
     {

@@ -39,7 +39,8 @@ impl CheckHistory {
             ConsistencyVerdict::Consistent | ConsistencyVerdict::Divergent { .. } => {
                 self.unresolved.remove(&group)
             }
-            // The replica that differed may be the one that did not respond.
+            // An unresolved group stays unresolved: the replica that differed earlier may be the
+            // one that did not respond to this check.
             ConsistencyVerdict::Incomplete => false,
         }
     }

@@ -174,7 +174,8 @@ fn run(cluster: &mut Cluster, step: Step) {
         Step::Work => _ = cluster.run_turn(1),
         Step::Resume => [Lane::Log, Lane::Machine].into_iter().for_each(|it| cluster.resume(1, it)),
         Step::Propose => cluster.propose(1, 1, "x", false),
-        // The state machine rejects the change, so only snapshots change the members.
+        // The state machine rejects the change because `conf_ver` is not 99, so only snapshots
+        // change the members.
         Step::Change(joint) => {
             let wanted = if joint { "1,2d,3d" } else { "1,2,3,4l" };
             cluster.change_members(1, 1, wanted, Some(99));

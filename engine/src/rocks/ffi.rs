@@ -26,7 +26,7 @@ pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue
         drop(unsafe { Arc::from_raw(state.cast::<SuspectQueue>()) });
     }
     // SAFETY: `options` is borrowed exclusively and takes ownership of the listener, which owns
-    // `state`. RocksDB calls every callback unconditionally, so none is null.
+    // `state`. RocksDB calls every callback unconditionally, so all are provided.
     unsafe {
         let listener = ffi::rocksdb_eventlistener_create(
             Arc::into_raw(Arc::clone(suspects)).cast_mut().cast(),
@@ -81,7 +81,7 @@ pub(super) fn reopen_ignoring_damaged_ssts(
         return Err(error);
     }
     suspects.report(error.as_ref());
-    // The error names only the first damaged file.
+    // The error names only the first damaged file, so have all SST files verified (`None`).
     suspects.add(None, error.as_ref());
     DB::open_cf_descriptors(&without_opening_files(options), dir, families)
 }

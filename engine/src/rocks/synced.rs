@@ -5,8 +5,9 @@
 //! which is written to the WAL before the fsync and to this file after it. A recovery that ends
 //! below the number in the file has lost acknowledged writes.
 //!
-//! RocksDB's own sequence numbers cannot be used: flushes and ingests also record them, so a
-//! recovery that lost the end of the WAL may still report them.
+//! RocksDB's own sequence numbers cannot be used: flushes and ingests also record them in the
+//! MANIFEST, so a recovery that lost the end of the WAL may still report the latest sequence
+//! number.
 //!
 //! The file is memory-mapped, so an update costs no system call and survives any process exit. Its
 //! blocks are allocated before it is mapped, or a full disk would kill the process with SIGBUS at

@@ -3,12 +3,12 @@
 //! A report carries the counts since the previous one and is sent once they are large enough, so
 //! the intervals vary. A rate is an exponentially weighted moving average: after `dt` seconds with
 //! a count of `d`, `rate ← rate·w + (d/dt)·(1 − w)`, where `w = e^(−dt/τ)` and τ =
-//! [`TIME_CONSTANT`]. A rate that is read later has decayed by the same factor. A load that lasts
-//! for τ reaches 63 % of its rate, and a burst of a tenth of τ reaches 10 %, so scheduling follows
-//! trends, not bursts.
+//! [`TIME_CONSTANT`]. A rate that is read `dt` seconds after its last update is multiplied by `w`.
+//! The average reaches 63 % of a new load after τ, and only 10 % after a tenth of τ, so scheduling
+//! follows trends, not bursts.
 //!
 //! A region leader's first report yields no rate, because its interval is unknown. A leader change
-//! keeps the rates, since the load moves with the region.
+//! keeps the rates, since the load moves to the new leader.
 //!
 //! A store reports the CPU time of its whole process. Each region's share is estimated from its
 //! *work*, the combined read and write load ([`RegionLoad::work`]); the work of followers is

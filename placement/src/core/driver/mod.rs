@@ -55,8 +55,9 @@ use crate::core::replicated::state::ClusterState;
 
 /// The interval at which [`DriverEvent::Tick`] should be delivered.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
-/// The log is stalled if one of the leader's proposals is not applied within this time. By then,
-/// the timestamp oracle has reached its ceiling and can issue no more timestamps.
+/// The log is stalled if one of the leader's proposals is not applied within this time. The
+/// timestamp ceiling is raised through the log, and only this far ahead (`CEILING_AHEAD_MS`), so by
+/// then the timestamp oracle has reached it.
 const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An input of the driver.

@@ -8,9 +8,9 @@ use crate::core::journal::RegionJournal;
 
 impl Applier {
     /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined (out
-    /// of service until a snapshot replaces its data), or if the step finds corruption. In that
-    /// case the replica is quarantined in the same batch as the step's partial writes. Even the
-    /// only replica of a region is quarantined, because a store that stopped instead would fail
+    /// of service until a snapshot replaces its data), or if the step finds corruption. In the
+    /// latter case the replica is quarantined in the same batch as the step's partial writes. Even
+    /// the only replica of a region is quarantined, because a store that stopped instead would fail
     /// again on the same entry at every start.
     pub(super) fn if_intact<T, R>(
         &self,

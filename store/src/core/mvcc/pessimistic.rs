@@ -118,14 +118,16 @@ impl KeyLocker<'_> {
             held => held,
         };
         let conflict = match &held {
-            // A forced lock may have a later `for_update_ts` than the request.
+            // A forced lock is taken at the timestamp of the conflicting commit. If the held lock
+            // is later than the request, as on a retry, report that conflict again.
             Some(lock) => (lock.for_update_ts > for_update_ts && self.request.force)
                 .then_some((lock.start_ts, lock.for_update_ts)),
             None => self.check_history()?,
         };
         let newest = self.view.version(&self.key, Tso::MAX)?;
         if must_not_exist && newest.is_some() {
-            // Prefer the conflict: the key may no longer exist when the client reads again.
+            // Prefer a write conflict to `AlreadyExists`: the client then retries at a newer
+            // `for_update_ts`, at which the key may no longer exist.
             return Err(match conflict {
                 Some(other_txn) => self.conflict(other_txn),
                 None => MvccError::AlreadyExists { key: self.user_key.clone() }.into(),
@@ -149,7 +151,8 @@ impl KeyLocker<'_> {
         let PessimisticLock { start_ts, for_update_ts, force, .. } = *self.request;
         let since = self.view.commits_since(&self.key, start_ts)?;
         if let Some(commit_ts) = since.own_commit_ts {
-            // A late duplicate request would leave an orphaned lock.
+            // This request is a late duplicate. The transaction has committed, so it would never
+            // release a new lock.
             return Err(MvccError::Committed { start_ts, commit_ts }.into());
         }
         if self.view.is_rolled_back(&self.key, start_ts)? {

@@ -2,9 +2,9 @@
 //!
 //! The Java client never sends the end of a scan: it drops the extra rows itself. Such a scan must
 //! start at a readable key, and returns the readable keys of the region from there on. It skips the
-//! gaps between the caller's prefixes instead of ending at the first one, because after a short
-//! response, clients assume that the region has no more rows. A scan with an explicit end outside
-//! the prefix is denied.
+//! gaps between the caller's prefixes instead of ending at the first gap, because after a response
+//! with fewer rows than the limit, clients assume that the region has no more rows. A scan with an
+//! explicit end outside the prefix is denied.
 
 use bytes::Bytes;
 use quorate_proto::access::Permissions;
@@ -58,8 +58,8 @@ impl ReadRequest {
     /// Lets a scan continue in the other ranges that [`restrict_to_readable`] returned.
     pub(super) fn extend_to(&mut self, ranges: Vec<KeyRange>) {
         let [_, .., last] = &ranges[..] else { return };
-        // Memory lock checks, including the leader's for a follower read, use these bounds, so they
-        // must span all ranges.
+        // The check for in-memory locks (which the leader makes for a follower read) uses the
+        // scan's start and end, so those must span all ranges.
         if let Some((_, end, _)) = scan_fields(&mut self.op) {
             *end = last.end.clone();
             self.readable = ranges.into();

@@ -87,7 +87,7 @@ impl SimClient {
             Err(OpFailure::Unreachable) => {
                 self.unreachable_attempts += 1;
                 if self.unreachable_attempts.is_multiple_of(10) {
-                    // All cached peers may have been removed.
+                    // Look the region up again: all its cached peers may have been removed.
                     self.routes.remove(&attempt.region.id);
                 } else if let Some(route) = self.routes.get_mut(&attempt.region.id) {
                     route.leader = None;

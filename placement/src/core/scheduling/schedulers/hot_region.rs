@@ -7,19 +7,19 @@
 //!
 //! Moving a leader with load *v* from A to B changes Φ by 2·(|v|² − v·(H(A) − H(B))) and leaves P
 //! unchanged; moving a follower changes the second sum likewise and leaves H unchanged. A move is
-//! made only if `(1 − margin)·v·(H(A) − H(B)) ≥ |v|²`, so that Φ falls by more than the measurement
-//! error, and if the two stores differ by at least `gap` in the direction of *v* (`margin` and
-//! `gap` are in `HotSettings`). Leaders move first, by largest gain; followers move only if no
-//! leader can. A moved region has a cooldown of [`COOLDOWN`].
+//! made only if `(1 − margin)·v·(H(A) − H(B)) ≥ |v|²`, so that Φ falls even if the difference is
+//! overestimated by the fraction `margin`, and if the two stores differ by at least `gap` in the
+//! direction of *v* (`margin` and `gap` are in `HotSettings`). Leaders move first, by largest gain;
+//! followers move only if no leader can. A moved region has a cooldown of [`COOLDOWN`].
 //!
-//! A region is **hot** if it has a tenth of the mean store load in any component. Load that is
-//! spread over many regions is evened out by balancing the leader and replica counts. The other
-//! schedulers skip hot regions, so they do not undo these moves, and this scheduler skips cold
-//! regions, which are in neither sum.
+//! A region is **hot** if, in any component, it has a tenth of the mean store load (`share`) and
+//! reaches an absolute minimum. Load that is spread over many regions is evened out by balancing
+//! the leader and replica counts. The other schedulers skip hot regions, so they do not undo these
+//! moves, and this scheduler skips cold regions, which are in neither sum.
 //!
-//! No move is made while a hot region has an operator or is in backoff, because the sums may then
-//! attribute its load to the wrong store, nor until the set of hot regions has been stable for
-//! [`STABLE_FOR`].
+//! No move is made while a hot region has an operator or is in backoff after a failed one, because
+//! the sums may then attribute its load to the wrong store, nor until the set of hot regions has
+//! been stable for [`STABLE_FOR`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
