@@ -15,7 +15,8 @@ use crate::{
 
 /// Maximum items per write part.
 pub(crate) const WRITE_ITEMS: usize = 1_024;
-/// Maximum bytes per part, far below the size limit of a Raft log entry.
+/// Maximum bytes per part, far below the size limit of a Raft log entry. A larger item gets a part
+/// of its own.
 pub(crate) const PART_BYTES: usize = 512 * 1024;
 
 /// Describes a batch: the key and size of an item, the item limit, and how to build a request.

@@ -108,7 +108,7 @@ fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
         .thread_name("network")
         .enable_all()
         // Threads for scans, sizing of large responses and disk reads, plus two for split checks
-        // and small metadata writes.
+        // and small metadata writes. Change feeds and watches share these threads.
         .max_blocking_threads(
             2 * config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
         )
@@ -182,7 +182,8 @@ fn start(
         tokio::spawn(supervisor::report(move || pages.ready()));
         store.run(listener, shutdown).await
     });
-    // Blocking tasks that are still running only read, so they can be abandoned.
+    // Abandon any blocking tasks that are still running. This is no worse than a crash:
+    // acknowledged writes are already durable.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }

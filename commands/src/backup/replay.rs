@@ -1,7 +1,7 @@
 //! Reduces a segment (one file of the change log) to its net effect on a restore, and writes that
 //! to the cluster.
 //!
-//! Every change overwrites its keys, so a replay can be repeated from any earlier segment.
+//! No change depends on a key's previous value, so a replay can restart from any earlier segment.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +35,8 @@ impl ReplayBatch {
                 batch.transactional.insert(prefixed(&key), value);
             }
         }
-        // The times of raw changes are approximate, so those before the full backup (`plan.base`)
-        // are replayed too.
+        // The times of raw changes are approximate, so a change that seems older than the full
+        // backup (`plan.base`) may be missing from it. Replay such changes too.
         for change in segment.raw.into_iter().filter(|change| change.at <= plan.target_ts.0) {
             let (key, expires_ms) = (prefixed(&change.key), change.expires_ms);
             if let Some(end) = change.range_end {

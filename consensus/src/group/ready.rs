@@ -33,7 +33,8 @@ impl<T> RaftGroup<T> {
         }
         self.resume_transfer(context);
         self.propose_queued(context, effects);
-        // Process confirmations first, so that a late response is not treated as lost.
+        // Process ReadIndex confirmations first, so that `begin_reads` does not retry a timed-out
+        // round whose response has just arrived.
         self.confirm_reads();
         // Update the closed timestamp that the following appends and heartbeats carry.
         self.make_claim(context);
@@ -247,7 +248,8 @@ impl<T> RaftGroup<T> {
         self.io.to_apply.reserve_exact(committed.len());
         for entry in committed {
             let tokens = self.proposals.take_committed(entry.index, entry.term, |token| {
-                // Another leader's entry overwrote this one, so it can never commit.
+                // Another leader's entry was committed at this proposal's index, so the proposal
+                // can never commit.
                 effects.replies.push((token, Reply::Refused(not_leader.clone())));
             });
             let (data, changes_members) = match entry.entry_type {
@@ -268,7 +270,9 @@ impl<T> RaftGroup<T> {
         if message.msg_type == MessageType::MsgSnapshot {
             return self.request_snapshot_send(&message, effects);
         }
-        // A membership change must carry the exact commit index (`docs/adr/0021`).
+        // Round the commit index down (see `COMMIT_STEP`), but not below a read index that a
+        // follower may be waiting for. A membership change carries the exact index, which tells the
+        // follower that the previous change is committed (`docs/adr/0021`).
         if message.msg_type == MessageType::MsgAppend
             && !message.entries.is_empty()
             && message.entries.iter().all(|entry| entry.entry_type == EntryType::EntryNormal)

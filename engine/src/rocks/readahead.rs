@@ -28,7 +28,7 @@ pub(super) const RECORD_HEADER: u64 = 11;
 /// Bytes written between checks. Also the kernel's default maximum readahead per hint.
 const STEP: u64 = 128 << 10;
 /// Readahead distance. With small batches the estimated position lags by at most one step, and the
-/// next check is one step later.
+/// next check is one step later, so the distance must exceed two steps.
 const DISTANCE: u64 = 4 * STEP;
 /// Minimum size of a *bulk write*: a series of fsyncs that each cover at least a [`STEP`].
 /// Readahead stops during a bulk write, because nearly all pages are overwritten completely and
@@ -36,8 +36,8 @@ const DISTANCE: u64 = 4 * STEP;
 const BULK_BYTES: u64 = 16 * STEP;
 /// Readahead resumes this many bytes after the end of a bulk write (see [`BULK_BYTES`]).
 const BULK_PAUSE: u64 = 128 * STEP;
-/// Bytes written between directory listings. Modification times are coarse, so a file that is being
-/// written may appear unchanged.
+/// Minimum bytes written between directory listings. Modification times are coarse, so a file that
+/// is being written may appear unchanged, which could otherwise cause a listing at every check.
 const LISTING_INTERVAL: u64 = 32 * STEP;
 
 /// Tracks the estimated WAL write position and the range already prefetched.

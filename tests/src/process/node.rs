@@ -321,7 +321,7 @@ impl TestProcess {
 impl Drop for TestProcess {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // Both calls fail harmlessly if the process has already exited.
+            // Ignore errors: the process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

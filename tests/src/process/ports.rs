@@ -1,7 +1,7 @@
 //! Allocates free ports below the ephemeral range.
 //!
-//! Each test binary starts its search at a different offset and never hands out a port twice, so a
-//! stopped server's port stays free until it restarts.
+//! Each test binary starts its search at a different offset and reuses a port only after it has
+//! tried the whole range, so a stopped server's port normally stays free until it restarts.
 
 use std::net::TcpListener;
 use std::ops::Range;

@@ -89,8 +89,8 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     }
     let dir = MemberDataDir::open_empty(&args.data).map_err(to_failure)?.ok_or_else(not_empty)?;
     let lost = args.lost.iter().map(|store| store.0).collect();
-    // The stores recognize the former placement group by the ids that it allocates, which are below
-    // this value.
+    // Fence the former placement group too: the stores will reject any group whose last allocated
+    // id is below this value.
     let id_floor = rebuilt.counters.last_id;
     stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
     former.iter().try_for_each(MemberDataDir::supersede).map_err(to_failure)?;

@@ -317,8 +317,8 @@ impl StoreContacts {
             || self.silence(store.id, now) >= self.down_after
     }
 
-    /// Returns why the store's replicas are known to be gone, if they are. Repair does not wait for
-    /// such a store.
+    /// Returns why the store's replicas are known to be gone, if they are. Their replacement does
+    /// not wait for the down timeout. Returns `None` while the store's report stream is connected.
     pub fn data_loss(&self, store: &StoreInfo) -> Option<DataLoss> {
         let loss = if store.address.is_empty() {
             DataLoss::AddressTaken

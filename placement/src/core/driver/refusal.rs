@@ -152,8 +152,8 @@ impl From<MemberRefusal> for PlacementRefusal {
             MemberRefusal::NotInitialized | MemberRefusal::StillRunning { .. } => {
                 RefusalKind::Unavailable
             }
-            // Try another member: a process of another cluster may have taken over this member's
-            // address.
+            // Try another member: a process of another cluster may have taken over the address that
+            // the request was sent to.
             MemberRefusal::WrongCluster { .. } => RefusalKind::Unavailable,
             MemberRefusal::OldVersion | MemberRefusal::Moved { .. } => {
                 RefusalKind::FailedPrecondition

@@ -22,7 +22,7 @@ pub enum TransferRefusal {
     UnknownRegion(RegionId),
     #[error("{0} has no known leader now; try again in a few seconds")]
     NoLeader(RegionId),
-    #[error("{region} has no up-to-date voter on {to}; its voters are on {voters}")]
+    #[error("{region} has no up-to-date voter on {to}; its up-to-date voters are on {voters}")]
     NoEligibleVoter { region: RegionId, to: StoreId, voters: String },
     #[error(
         "{0} has a slow disk and may not lead; to allow it, run `quorate settings set \

@@ -50,7 +50,8 @@ impl ClientRequest {
             // clients would retry the request.
             (Err(denial), _) => {
                 request = match request {
-                    // Region errors reveal metadata, so only callers with some role may get them.
+                    // The Java client finds the leader by the region errors of a `RawGet`. They
+                    // reveal metadata, so only callers with some role may get them.
                     Ok(Self::Read(read))
                         if kind == RequestKind::Get
                             && permissions.check(Requirement::Reader).is_ok() =>
@@ -132,8 +133,9 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         RequestCmd::TxnHeartBeat(req) => write.key(&req.primary_lock),
         RequestCmd::DeleteRange(req) => write.range(&req.start_key, &req.end_key),
         RequestCmd::Cleanup(req) => read.key(&req.key),
-        // `force_sync_commit` could roll back a committed async-commit transaction, so it requires
-        // access to the key.
+        // `force_sync_commit` ignores the secondaries, so it could roll back the primary of a
+        // committed async-commit transaction. Like releasing a lock, it requires read access to the
+        // key.
         RequestCmd::CheckTxnStatus(req) if req.force_sync_commit => read.key(&req.primary_key),
         RequestCmd::CheckTxnStatus(req) => {
             // Without verification, a caller could pass a secondary as the primary and roll back

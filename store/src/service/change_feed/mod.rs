@@ -14,7 +14,7 @@ use tonic::Status;
 pub(crate) use self::gateway::FeedGateway;
 pub(crate) use self::source::FeedSourceService;
 
-/// Bytes of MVCC records that one read scans. Scanning them takes tens of milliseconds.
+/// Maximum bytes of MVCC records that one read scans. Scanning them takes tens of milliseconds.
 pub(super) const SCAN_BYTES: usize = 8 << 20;
 
 /// Checks that the caller may currently read all keys of `range`.

@@ -145,7 +145,8 @@ impl FeedSource for FeedSourceService {
         let (mut permissions, quota) =
             (permissions(&request)?, self.handler.response_quota(&request));
         let request = request.into_inner();
-        // One permission check is enough: the read returns only commits from before its arrival.
+        // A revocation during the read needs no second check: the read returns only commits up to
+        // `to_ts`, and `serve` refuses a `to_ts` in the future.
         let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());
         authorize(&mut permissions, &range)?;
         let result = timeout(self.handler.limits.timeout(), self.serve(request, quota)).await;
