@@ -138,8 +138,8 @@ impl From<ResponseCmd> for StoreResponse {
             response: impl FnOnce() -> StoreResponse,
         ) -> StoreResponse {
             match region_error {
-                // If both are set, the region error only repeats the message for TiKV's clients
-                // (ADR 0060).
+                // If both are set, the region error only repeats the message for TiKV's clients,
+                // some of which ignore the error field (ADR 0060).
                 _ if !message.is_empty() => StoreResponse::Failed(message.into()),
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),
                 None => response(),

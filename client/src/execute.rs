@@ -144,9 +144,10 @@ impl RetryState {
         }
     }
 
-    /// Converts a store's error message to an [`Error`]. Most errors are definite, because every
-    /// attempt of a write gets the same one. A permission error is not: an earlier attempt whose
-    /// response was lost may have been applied before the permission was revoked.
+    /// Converts a store's error message to an [`Error`]. Most errors prove that a write was not
+    /// applied, because a retry with the same operation id gets the result of the first attempt. A
+    /// permission error does not: an earlier attempt whose response was lost may have been applied
+    /// before the permission was revoked.
     fn store_error(&mut self, reason: String) -> Error {
         if !AccessDenial::is_denial_message(&reason) {
             return Error::Refused { operation: self.operation, reason };
@@ -231,8 +232,8 @@ impl Inner {
     /// Sends a request to the region at `lookup`, retrying until there is a response. `make` builds
     /// the request for a region.
     ///
-    /// Like other large futures of this crate it is boxed, because every crate that awaits an
-    /// `async fn` compiles it again.
+    /// Like other large futures of this crate it is boxed, because an unboxed future is compiled
+    /// again in every crate that awaits it.
     pub(crate) fn send_with_retry<'a>(
         &'a self,
         attempt: &'a mut RetryState,

@@ -43,8 +43,8 @@ pub fn down(args: &DownArgs) -> CliResult {
     };
     let _lock = DirLock::take(&dir)?;
     let started_at = Instant::now();
-    // Stop stores first, because they need placement to transfer their leaders. Stop them one at a
-    // time, so that each has another store to transfer them to.
+    // Stop stores first, so that placement is still up while they transfer their leaders. Stop one
+    // store at a time, so that its leaders can move to the stores that still run.
     let stores = running(&cluster, ProcessRole::Store);
     let mut still_running = Vec::new();
     for store in &stores {

@@ -6,9 +6,9 @@
 //! snapshot. A group that becomes quiescent does not wait for a full batch, because its log would
 //! keep a copy of data that may have been deleted.
 //!
-//! From the time a snapshot is taken until its receiver has caught up, the log after it is
-//! retained, and the limit counts from the snapshot's index. Otherwise the receiver could need
-//! another snapshot after every installation.
+//! From the time a snapshot is taken until its receiver has installed it, the log after the
+//! snapshot's index is retained, unless that part alone exceeds the limit. Otherwise the receiver
+//! could need another snapshot after every installation.
 
 use quorate_engine::WriteBatch;
 use raft::{Progress, ProgressState};
@@ -47,14 +47,16 @@ impl<T> RaftGroup<T> {
         self.members
             .iter()
             .filter_map(|member| match_index(member.peer.0))
-            // Zero means that the member has not responded in this term. A member whose log ends
-            // before ours begins needs a snapshot anyway, so nothing is retained for it.
+            // Zero means that the member has not acknowledged any entry in this term, so it may
+            // need the whole log. A member whose log ends before ours begins needs a snapshot
+            // anyway, so nothing is retained for it.
             .filter(|matched| *matched == 0 || *matched >= truncated)
             .min()
             .unwrap_or(0)
     }
 
-    /// Forgets the snapshot transfers whose receivers have caught up or were removed.
+    /// Forgets the snapshot transfers whose receivers have reached the snapshot's index or were
+    /// removed. Forgets all transfers if this peer is not the leader.
     fn forget_transfers(&mut self) {
         if self.snapshots_in_flight.is_empty() {
             return;
@@ -71,7 +73,8 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) {
-        // While a snapshot is being installed, the log in memory is newer than the one on disk.
+        // Skip the repair while a snapshot is being installed: the log in memory may already start
+        // at the snapshot, which is not durable yet. The installation replaces the log anyway.
         if std::mem::take(&mut self.is_log_damaged) && !self.is_installing() {
             self.raw_node.mut_store().rewrite_applied(batch);
         }
@@ -99,8 +102,9 @@ impl<T> RaftGroup<T> {
         }
         if span > options.max_log_entries || bytes > options.max_log_bytes {
             let half = truncated + span.div_ceil(2);
-            // The log is over its limit. Stop retaining entries for a snapshot that was taken at
-            // the log's start, but keep the entries after any later snapshot in flight.
+            // The log is over its limit, so truncate half of the applied entries, but not past a
+            // snapshot in flight. Ignore a snapshot at or before the log's start: the entries after
+            // it alone exceed the limit.
             let retained =
                 self.snapshots_in_flight.values().copied().filter(|index| *index > truncated).min();
             to = to.max(retained.map_or(half, |index| half.min(index)));

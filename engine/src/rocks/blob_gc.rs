@@ -7,11 +7,13 @@
 //!
 //! A value becomes garbage when a compaction drops its reference. References are small, so the
 //! levels fill slowly and are rarely compacted. Their target sizes are therefore scaled down by the
-//! ratio of SST bytes to all bytes. Otherwise the upper levels could hide as much overwritten data
-//! as the last level holds, and collection would copy it.
+//! ratio of SST bytes to all bytes. Otherwise the upper levels could hold a newer version of every
+//! key in the last level. The overwritten values would still count as live, and collection would
+//! copy them.
 //!
 //! SST files are scaled down too. One compaction collects the blobs of one SST file, and RocksDB
-//! deletes no blob file of the family during that compaction, so the compaction must be short.
+//! deletes no blob file of the family during that compaction, so a long compaction would delay
+//! freeing disk space.
 
 use parking_lot::Mutex;
 

@@ -42,8 +42,8 @@ impl Access for AccessService {
     }
 
     async fn change_roles(&self, request: Request<RoleChange>) -> GrpcResult<RolesResponse> {
-        // Once a role is granted, plaintext connections are rejected. Require TLS first, so that no
-        // process is cut off.
+        // Once a role is granted, plaintext connections are rejected. TLS must therefore already be
+        // required, or the grant could cut off a process that still uses plaintext.
         if !self.0.security.requires_tls() && !request.get_ref().grant.is_empty() {
             let message =
                 "granting roles needs tls.mode=require to identify callers; switch TLS on first";
@@ -128,7 +128,8 @@ impl ServiceContext {
     }
 
     /// Waits until the other members enforce `revision`. They apply it after the leader does, and
-    /// serve status pages and settings themselves. An unreachable member is skipped.
+    /// until then authorize requests for their status pages and settings by the old bindings. An
+    /// unreachable member is skipped.
     async fn await_members(&self, revision: u64) {
         let members = self.state.read().members().clone().into_values();
         let others = members.filter(|member| member.id != self.local.me.id);

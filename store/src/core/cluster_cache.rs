@@ -23,13 +23,14 @@ const STORES: &[u8] = b"s";
 const PLACEMENT: &[u8] = b"p";
 /// Key of the cluster version: four bytes, big-endian.
 const VERSION: &[u8] = b"v";
-/// Key of the first id that a placement group rebuilt by unsafe recovery allocates: eight bytes,
-/// big-endian.
+/// Key of the initial `last_id` of a placement group rebuilt by unsafe recovery: eight bytes,
+/// big-endian. A group that reports a lower `last_id` predates the rebuild.
 const ID_FLOOR: &[u8] = b"floor";
 /// Key of an upper bound of placement's clock: eight bytes, big-endian.
 const TIME_CEILING: &[u8] = b"time";
 /// Placement's clock is persisted only if it is more than this far ahead of the local clock, and
-/// then at most once per this interval. A rebuilt placement skips ahead by more than this.
+/// then at most once per this interval. A smaller lead need not be persisted, because a rebuilt
+/// placement starts more than this far ahead of every store's clock.
 const CLOCK_MARGIN_MS: u64 = 10_000;
 
 /// The store's persistent cache of cluster metadata.

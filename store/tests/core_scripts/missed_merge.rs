@@ -274,7 +274,8 @@ fn admitted_snapshot_survives_the_removal_of_a_link_in_a_chain_of_merges<D: Disk
     let mut world = receiver::<D>();
     world.applier.on_merge_notification(notification(&first, 2));
     world.applier.on_merge_notification(notification(&second, 3));
-    // A snapshot lists only the most recent merges.
+    // Omit the list of merged regions. A real snapshot may lack these merges too, because it lists
+    // only the most recent ones.
     let without_merged_list = quorate_wire::command::SnapshotState {
         region: Some(sender.region(3).as_ref().into()),
         ..Default::default()

@@ -60,8 +60,8 @@ pub struct Tolerances {
 }
 
 impl Default for Tolerances {
-    /// Counts get 4 %, well within the goal of 10 % between stores. Sizes are approximate and
-    /// change constantly, so they get 10 %.
+    /// Counts get 4 %, well within the goal that stores differ by at most 10 %. Sizes are
+    /// approximate and change constantly, so they get 10 %.
     fn default() -> Self {
         Self { leaders: 0.04, replicas: 0.04, bytes: 0.10, bytes_floor: 4 * FULL_REGION_BYTES }
     }
@@ -129,8 +129,9 @@ pub struct HotSettings {
 }
 
 impl Default for HotSettings {
-    /// A tenth of a store's load is enough for one move to make a noticeable difference. Rates are
-    /// one-minute averages, which are repeatable to within 20 %.
+    /// `share` is 10 %, because moving a region with that much of a store's load makes a noticeable
+    /// difference. `gap` and `margin` are 20 %, because the rates (one-minute averages) vary by up
+    /// to that much under the same load.
     fn default() -> Self {
         Self {
             share: 0.10,

@@ -6,8 +6,9 @@
 //! report can only fill a gap in the region tree and never replaces a known region, because the
 //! replica may be very stale.
 //!
-//! A quiescent replica sends no queries. Every store therefore lists all replicas that it does not
-//! lead, a few per report. Leaderless replicas of regions unknown to placement are sent at once.
+//! A quiescent replica does not query placement, so it would never learn that it was removed. Every
+//! store therefore lists all replicas that it does not lead, a few per report. Leaderless replicas
+//! of regions unknown to placement are sent at once.
 
 use std::collections::BTreeSet;
 

@@ -57,7 +57,8 @@ pub(super) fn region(
 }
 
 /// Returns the last index in the region leader's log as of its last report, or 0 if unknown. It is
-/// unknown for a healthy region, which is reported on state changes and not on every write.
+/// unknown for a healthy region, because stores report replication progress only while a replica
+/// lags, is unreachable or is not a plain voter.
 fn last_entry(leader: &Leader, state: &ClusterState, info: &RegionStatus, now: Instant) -> u64 {
     let is_reported = !info.progress.is_empty() && leader.group(state, info, now).leader.is_some();
     if is_reported { info.last_index.0.max(info.stats.commit.0) } else { 0 }
