@@ -27,8 +27,8 @@ use crate::{lane::Lane, stores::StoreDirectory};
 
 /// Interval between checks for progress on a lane (a connection to a store).
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout and number of attempts of a health check. The second attempt covers the case that the
-/// client itself was paused.
+/// Timeout and number of attempts of a health check. There are two attempts because the first also
+/// times out if the client process itself was paused.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_ATTEMPTS: usize = 2;
 

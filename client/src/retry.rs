@@ -103,8 +103,8 @@ impl Inner {
             RegionError::NotLeader(hint) => {
                 // Without a leader, another replica may still be fresh enough for a stale read.
                 attempt.replicas_tried += usize::from(hint.is_none());
-                // Reconnect to a store marked as down, so that the hint is trusted once that store
-                // is up again.
+                // The router ignores a hint that names a store marked as down. Connect to that
+                // store, which clears the mark if the store is up again.
                 hint.iter().for_each(|hint| drop(self.stores.lane(hint.store, 0)));
                 self.routers.for_mode(attempt.key_mode()).write().not_leader(id, peer, hint)
             }
@@ -197,8 +197,8 @@ impl Inner {
             let is_other_reachable_peer =
                 |leader: &Peer| leader.id != peer.id && !unreachable_stores.contains(&leader.store);
             if !leader.is_some_and(|leader| is_other_reachable_peer(&leader)) {
-                // Avoid stores that are known to be unreachable: a write sent there could end with
-                // an unknown outcome.
+                // Retry on the store that responded: a write sent to an unreachable store could end
+                // with an unknown outcome.
                 router.try_first(route.region.id, peer.store);
             }
         }
@@ -309,7 +309,8 @@ impl Inner {
     ) -> BoxFuture<'a, Result<Arc<Route>>> {
         Box::pin(async move {
             loop {
-                // Limit concurrent lookups. Waiters often find the result in the cache.
+                // Limit concurrent lookups. Check the cache again after the wait, because another
+                // lookup has often fetched the route by then.
                 let _permit =
                     tokio::time::timeout_at(attempt.deadline.into(), self.lookup_permits.acquire())
                         .await

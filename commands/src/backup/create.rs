@@ -184,7 +184,8 @@ impl<'a> BackupJob<'a> {
                         "not resuming backup {name}: it is older than the change log"
                     ));
                 } else if earlier.idle_for(now) > HOLD_TTL {
-                    // A scheduled run must not present an earlier run's data as current.
+                    // A resumed backup keeps its old timestamp, so a periodic job would get old
+                    // data instead of a current backup.
                     output::note(&format!(
                         "starting over: backup {name} was abandoned too long ago"
                     ));

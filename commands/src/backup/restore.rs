@@ -259,8 +259,8 @@ async fn plan_replay<'a>(
 impl RestoreJob<'_> {
     /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
     async fn begin(&self, manifest: &BackupManifest) -> CliResult<RestoreCheckpoint> {
-        // The hash includes the time of `--at`, so that an older release cannot resume this restore
-        // without replaying the change log.
+        // The hash includes the time of `--at`, so that a release without `--at` computes a
+        // different hash. It would otherwise resume this restore and skip the change log.
         let mut target = manifest.encode();
         target.extend(self.plan.iter().flat_map(|plan| plan.target_ts.0.to_be_bytes()));
         let (backup, manifest_sha256) = (manifest.name(), sha256(&target));
@@ -399,7 +399,8 @@ impl RestoreJob<'_> {
     /// Restores a span; returns how many of its keys have expired.
     async fn restore_span(&self, span: &[ChunkEntry]) -> CliResult<usize> {
         let bytes: u64 = span.iter().map(|chunk| chunk.bytes).sum();
-        // Only ordinary writes respect the locks and snapshots of clients that use existing keys.
+        // Do not ingest over existing data: clients may be using it, and ingestion ignores their
+        // locks and snapshots.
         if self.overwrites.get() || bytes < MIN_INGEST_BYTES {
             return self.write(span).await;
         }
@@ -484,7 +485,8 @@ impl RestoreJob<'_> {
         }
     }
 
-    /// Writes the checkpoint by compare-and-swap, so that a delayed write cannot recreate the key.
+    /// Writes the checkpoint by compare-and-swap, so that a delayed write cannot recreate the key
+    /// after the finished restore has deleted it.
     async fn write_checkpoint(
         &self,
         before: Option<Bytes>,

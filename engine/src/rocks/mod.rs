@@ -103,7 +103,7 @@ struct RocksShared {
     /// True on the real file system, where files can be hard-linked and read directly. False if a
     /// test has injected another one ([`RocksOptions::env`]).
     can_link: bool,
-    /// Number of the next segment (one SST file of a staged file).
+    /// Number of the next segment (one of the SST files that make up a staged file).
     next_segment: AtomicU64,
     /// Finished staged files whose segments this process wrote or has checked.
     verified: Mutex<BTreeSet<String>>,

@@ -158,8 +158,8 @@ impl RequestToken {
         }
     }
 
-    /// Completes the request. Returns the inbox that the caller must wake, unless it is already
-    /// awake.
+    /// Completes the request. Returns the inbox that the caller must wake, unless an earlier result
+    /// is still queued, whose sender wakes it.
     pub(crate) fn complete_without_wake(mut self, outcome: WaitOutcome) -> Option<Arc<Inbox>> {
         self.deliver(outcome)
     }

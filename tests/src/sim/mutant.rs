@@ -6,7 +6,7 @@
 //! Some bugs of other systems cannot be reproduced, because the design excludes their cause
 //! (`docs/adr/0045`):
 //! - Rollback records are stored apart from commit records (tikv #8349).
-//! - A commit timestamp follows its start timestamp, which is rejected below the safe point
+//! - Start timestamps below the safe point are rejected, and a commit timestamp is always later
 //!   (tikv #9526).
 //! - Reads do not push commit timestamps (tidb #25680, #57769; a mutant imitates their effect).
 //! - A client's clock cannot set a safe point ahead of placement's clock (juicefs #6217). It can
@@ -57,8 +57,8 @@ mutants! {
     LeaseBeforeApplied,
     /// The leader lease is longer than the time for which followers withhold their votes.
     LeaseOutlivesPromise,
-    /// A leader ignores the epochs of node-level leases (`StoreSupport`), so one that was
-    /// withdrawn revives its leader lease.
+    /// A leader ignores the epochs of node-level leases (`StoreSupport`), so a withdrawn node-level
+    /// lease makes its leader lease valid again.
     SupportEpochIgnored,
     /// A leader serves lease reads after starting a leader transfer.
     LeaseThroughTransfer,

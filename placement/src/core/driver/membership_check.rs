@@ -7,9 +7,9 @@
 //!
 //! There may be no leader, because all members were stopped and this one is needed for an election.
 //! The member may then start if it forms a majority together with the voters that confirm its
-//! address. An address change is committed by a majority that excludes this member, so one of those
-//! voters would have the change in its log. That voter may not have applied it yet, so the member
-//! keeps checking until there is a leader.
+//! address. An address change is committed by a majority that excludes this member, and any two
+//! majorities intersect, so one of those voters would have the change in its log. That voter may
+//! not have applied it yet, so the member keeps checking until there is a leader.
 //!
 //! Later, a member repeats the check whenever it has no leader. That is the only way for it to
 //! learn that it was removed while it was down.
@@ -151,7 +151,8 @@ impl LeaderSearch {
         let newest = groups.chain([own]).max_by_key(|group| group.version).unwrap_or(own);
         let is_from_voter = |follower: &FollowerResponse| match follower.group {
             Some(group) if group.version >= own.version => group.is_voter,
-            // A member that has not yet applied its own promotion still votes.
+            // The follower's view is older or missing, so use the local one: a follower that has
+            // not yet applied its own promotion is a voter nevertheless.
             Some(_) | None => voters.iter().any(|voter| voter.address == follower.address),
         };
         let confirmations = self
@@ -203,7 +204,8 @@ pub enum MembershipStatus {
     Unchecked,
     /// Confirmed by enough voters, but not yet by a leader.
     ConfirmedByVoters,
-    /// No check is needed, because the member has never had another address.
+    /// No check is needed, because the member has never had another address, or there is no other
+    /// voter to ask.
     NoCheckNeeded,
     /// Confirmed by the leader as of this commit index.
     Confirmed(LogIndex),
@@ -237,7 +239,8 @@ impl PlacementDriver {
         let view = &self.local.view;
         let needs_check = match self.membership_check.membership {
             MembershipStatus::Unchecked => true,
-            // A removed member never learns of a leader through Raft.
+            // Keep asking until a leader confirms this member. Do not wait for Raft to report a
+            // leader first: if this member was removed, that never happens.
             MembershipStatus::ConfirmedByVoters => !view.is_leader(),
             MembershipStatus::NoCheckNeeded | MembershipStatus::Confirmed(_) => {
                 view.leader().is_none() || view.unresponsive_since().is_some()

@@ -64,8 +64,8 @@ impl Agent {
     }
 }
 
-/// Picks a new leader for each locally led region: the remote voter with the fewest transfers so
-/// far. Ties rotate with `round`, in case a voter is down.
+/// Picks a new leader for each locally led region: the remote voter whose store has been picked
+/// least often in this call. Ties rotate with `round`, in case a voter is down.
 fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)> {
     let local_store = directory.store();
     let mut transfers: BTreeMap<StoreId, usize> = BTreeMap::new();

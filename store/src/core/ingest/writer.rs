@@ -189,7 +189,8 @@ impl IngestWriter {
     /// # Errors
     /// The files cannot be written.
     pub fn finish(mut self) -> Result<IngestFiles, IngestError> {
-        // Make the epoch durable first, or the files would be removed as stale after a crash.
+        // Make the region's current epoch durable first. Otherwise a crash could revert it, and
+        // `remove_stale_files` would delete the files because their epoch does not match.
         self.engine.sync()?;
         while let Some((_, stage)) = self.stages.pop_first() {
             let file = stage.finish()?;

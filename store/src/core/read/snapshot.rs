@@ -36,8 +36,8 @@ impl ReadPath {
     /// rechecked `permit`.
     pub(in crate::core) fn snapshot(&self, permit: &AdmittedRead) -> RegionSnapshot {
         let reader = self.engine.snapshot();
-        // Load the safe point after the snapshot, so that it covers every version already
-        // collected.
+        // Load the safe point after the snapshot, so that it is at least as high as that of any GC
+        // whose deletions the snapshot reflects.
         let safe_point = permit.admitted.local.safe_point();
         RegionSnapshot { reader, permit: permit.clone().limited_to(usize::MAX), safe_point }
     }

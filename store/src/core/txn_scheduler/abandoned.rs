@@ -20,8 +20,8 @@ const MIN_LOCK_TTL_MS: u64 = 3_000;
 
 /// Runs [`mvcc::check_txn_status`] but never returns `TxnNotFound`, which makes reads fail in
 /// TiKV's Rust clients. An unknown transaction younger than [`MIN_LOCK_TTL_MS`] is reported as
-/// alive. An older one is rolled back, unless `may_wait` is set: then `None` is returned, and the
-/// caller waits for the transaction's prewrite.
+/// alive. An older one is rolled back, unless `may_wait` is set and `current_ts` is not the
+/// maximum: then `None` is returned, and the caller waits for the transaction's prewrite.
 pub(super) fn check_status(
     view: &MvccReader<'_>,
     req: &CheckTxnStatus,
@@ -59,7 +59,7 @@ pub(super) fn abandoned_primary<'a>(
 ) -> Option<&'a LockInfo> {
     if let TxnCommand::CheckStatus(req) = req {
         // The Rust client's `gc` uses the maximum timestamp and would decide from the secondaries
-        // alone: it could commit earlier than the primary allows, or despite a missing lock. So
+        // alone: it could commit below the primary's `min_commit_ts`, or despite a missing lock. So
         // judge the lock's expiry by the request's timestamp too, which makes the store resolve the
         // transaction first.
         now_ms = now_ms.max(req.current_ts.physical_ms());

@@ -130,7 +130,7 @@ pub fn key_error(error: MvccError) -> KeyError {
             KeyError { primary_mismatch: Some(mismatch), ..KeyError::default() }
         }
         MvccError::Deadlock { start_ts, lock_ts, key, wait_chain } => {
-            // The client's own key, which closes the cycle, is the last one in the chain.
+            // The last wait in the chain is for a key that the requesting transaction has locked.
             let deadlock_key = wait_chain.last().map_or(key.clone(), |wait| wait.key.clone());
             let own = WaitFor { waiter: start_ts, holder: lock_ts, key: key.clone() };
             let entry = |wait: WaitFor| kvrpcpb::WaitForEntry {
@@ -203,7 +203,8 @@ fn pairs(
     match rows {
         Ok(rows) => (rows.into_iter().map(pair).collect(), None),
         Err(error) => {
-            // TiKV's Rust client ignores the response-level error and would see an empty range.
+            // TiKV's Rust client ignores the response-level error and would see an empty range, so
+            // also return the error in a pair.
             let error = key_error(error);
             (
                 vec![KvPair { error: Some(Box::new(error.clone())), ..KvPair::default() }],
