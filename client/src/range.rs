@@ -60,7 +60,8 @@ fn between<K: AsRef<[u8]>>(start: Bound<&K>, end: Bound<&K>) -> KeyRange {
         Bound::Unbounded => "".into(),
     };
     let end = match end {
-        // `..""` contains no key, but an empty end key would mean unbounded.
+        // `..""` contains no key, but an empty end key would mean unbounded. It gets the end `"\0"`
+        // instead, which includes only the empty key.
         Bound::Excluded(key) if !key.as_ref().is_empty() => only(key).start,
         Bound::Excluded(key) | Bound::Included(key) => only(key).end,
         Bound::Unbounded => "".into(),

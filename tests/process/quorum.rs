@@ -17,7 +17,7 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_succeed() {
     let client = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
     client.put("k", "1").await.unwrap();
     let ids = cluster.store_ids();
-    // The leader has the write; the followers may not yet.
+    // Keep the leader alive: the stale reads below need the write, which a follower may lack.
     let leader_store = client.locate("k").await.unwrap().leader.store;
     let (survivors, killed): (Vec<usize>, Vec<usize>) =
         (0..3).partition(|index| ids[*index] == leader_store);

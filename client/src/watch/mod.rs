@@ -95,8 +95,8 @@ pub struct Watcher {
     client: Client,
     cluster_id: u64,
     cursors: Cursors,
-    /// Polls run as tasks. A future that a slow consumer does not poll would hold resources that
-    /// other calls need.
+    /// Long polls run as tasks, so that they finish even if the consumer is slow. As plain futures
+    /// they would stall while holding shared resources, such as the client's `poll_permits`.
     polls: JoinSet<(Cursor, Result<WatchResponse>)>,
     has_failed: bool,
 }

@@ -97,8 +97,8 @@ type HostedGroup<'a, T> = (&'a mut RaftGroup<T>, GroupContext<'a>, &'a mut Effec
 
 impl<T> MultiRaft<T> {
     /// Creates a worker without groups. `incarnation` must differ from that of every earlier run.
-    /// `now` is the start time. No vote is granted for [`RaftOptions::vote_promise_ms`] after it,
-    /// because the previous run may have promised a leader not to vote.
+    /// No vote is granted for [`RaftOptions::vote_promise_ms`] after the start time `now`, because
+    /// a leader's lease may still rely on the previous run's promise not to vote.
     pub fn new(
         options: RaftOptions,
         engine: Arc<dyn Engine>,
@@ -407,8 +407,9 @@ impl<T> MultiRaft<T> {
     }
 }
 
-/// Returns true for a granted vote, or an acknowledgement of entries after `durable`. A newly
-/// elected leader may still acknowledge entries that it had already persisted.
+/// Returns true for a granted vote, or an acknowledgement of entries after `durable`. Earlier
+/// entries are exempt: a leader sends without waiting for its write, and a newly elected one may
+/// still have acknowledgements queued from when it was a follower.
 fn acknowledges_unpersisted(message: &OutgoingMessage, durable: u64) -> bool {
     let Envelope { kind, index, reject, .. } = message.envelope;
     let is_vote = kind == MessageType::MsgRequestVoteResponse as u32;

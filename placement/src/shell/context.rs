@@ -329,8 +329,9 @@ impl ServiceContext {
         *self.leader_term.borrow()
     }
 
-    /// Resolves once this member is no longer leader in `term`. The channel is not exposed: it is
-    /// written under the driver lock, so calling the driver while borrowing it would deadlock.
+    /// Resolves once this member is no longer leader in `term`. The `leader_term` channel is
+    /// private: it is written under the driver lock, so calling the driver while borrowing it would
+    /// deadlock.
     pub(crate) async fn leadership_lost(&self, term: Term) {
         let _ = self.leader_term.subscribe().wait_for(|current| *current != term).await;
     }

@@ -32,8 +32,8 @@ use crate::core::replicated::command::{CLUSTER_VERSION, PlacementMember};
 use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
-/// Time to wait for the membership check before starting a temporary server. Other members may be
-/// waiting for this one to respond to their own checks.
+/// Time to wait for the membership check before starting a temporary server. Without that server,
+/// members that restart together could wait forever for each other to respond.
 const QUICK_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The identity and state that a member starts with.

@@ -157,8 +157,8 @@ async fn a_connection_with_plain_keys_gets_exact_boundaries() {
     };
     assert_eq!(region.0, exact.id);
 
-    // A store's report of a raw request corrects placement's guess of the key encoding, unless a
-    // client on the connection uses timestamps.
+    // A store's report of a raw request corrects placement's guess of the key encoding, unless the
+    // connection also requests timestamps, which indicates a transactional client.
     let mut routes = RoutesClient::new(channel(&member.address));
     routes.report_raw_client(RawClientReport { connection }).await.unwrap();
     let corrected = transactional.get_region(at(&encoded_key)).await.unwrap().into_inner().region;

@@ -66,7 +66,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.change_feed.ChangeFeed", "Watch") => Reader,
         ("quorate.change_feed.FeedSource", "Read" | "Wait") => Reader,
         ("grpc.health.v1.Health", "Check" | "Watch") => Connected,
-        // These need no role: clients retry them after any error, and they reveal no keys.
+        // These need no role: they reveal no keys, and clients would retry a denial instead of
+        // reporting it.
         (
             "pdpb.PD",
             "GetMembers" | "Tso" | "GetMinTS" | "GetStore" | "GetAllStores" | "GetGCState",
@@ -83,7 +84,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("pdpb.PD", "ScatterRegion") => WriteAll,
         // Safe points determine which MVCC versions all clients can still read.
         ("pdpb.PD", "UpdateGCSafePoint" | "AdvanceTxnSafePoint" | "AdvanceGCSafePoint") => WriteAll,
-        // Placement also checks the request with `authorize_hold`.
+        // Placement's `authorize_hold` requires `WriteAll`, except for a backup's short-lived safe
+        // point.
         ("pdpb.PD", "UpdateServiceGCSafePoint") => Reader,
         ("quorate.peer.Peer", "Stream" | "Snapshot") => Node,
         ("quorate.placement.Founding", "Compare") => Node,

@@ -51,7 +51,7 @@ pub fn chain_expiry(chain: &[ParsedCertificate], authorities: &[ParsedCertificat
 struct PathSearch<'a> {
     intermediates: &'a [ParsedCertificate],
     authorities: &'a [ParsedCertificate],
-    /// The issuers on the current path; cross-signed authorities form cycles.
+    /// The issuers on the current path, to detect the cycles that cross-signed authorities form.
     path: Vec<&'a ParsedCertificate>,
     signature_checks_left: usize,
 }

@@ -245,8 +245,8 @@ pub(super) fn explain_alert(text: &str) -> Option<&'static str> {
              is missing from the certificate file"
         }
         "DecryptError" => {
-            "the server cannot verify the signature on this client's certificate: its authority of \
-             that name has a different key, or an unsupported algorithm"
+            "the server cannot verify the signature on this client's certificate: the server's \
+             authority with the issuer's name has a different key, or an unsupported algorithm"
         }
         "CertificateExpired" => {
             "by the server's clock, this client's certificate or an intermediate has expired or is \

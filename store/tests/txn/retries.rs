@@ -97,7 +97,7 @@ fn a_prewrite_repeated_after_the_commit_succeeds_and_does_nothing() {
     }
 }
 
-/// The `is_retry_request` flag may be missing, because the network can duplicate requests too.
+/// The `is_retry_request` flag cannot be relied on: a duplicate made by the network lacks it.
 #[test]
 fn a_pessimistic_prewrite_repeated_after_the_commit_does_nothing() {
     let world = World::default();
@@ -137,7 +137,8 @@ fn own_rollback_record_is_not_mistaken_for_a_commit() {
     assert_eq!(world.rollback(10, "k"), Ok(()), "a repeated rollback must succeed");
 }
 
-/// Guards against TiKV bug #9884: the client would have considered the transaction committed.
+/// Guards against TiKV bug #9884: if a retry reported async commit after a fallback to 2PC, the
+/// client would wrongly consider the transaction committed.
 #[test]
 fn retry_after_fallback_stays_2pc() {
     let world = World::default();

@@ -285,7 +285,8 @@ async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop
     let found = replica.store.kv_scan(scan).await.unwrap().into_inner();
     assert_eq!(keys(found.pairs), ["news/z", "shop/u", "shop/z"]);
 
-    // A client's leader probe gets a region error, because the region is checked before the role.
+    // A client may probe for the leader by reading a key that it lacks the role for. It still gets
+    // a region error, because the region is checked before the role.
     let context = Some(wire::Context { region_epoch: None, ..replica.raw });
     let probe = wire::RawGetRequest { context, key: "bank/1".into(), cf: String::new() };
     assert!(replica.store.raw_get(probe).await.unwrap().get_ref().region_error.is_some());

@@ -29,7 +29,8 @@ pub fn select(
     match check_requested_target(view, info, from, requested, best.as_ref().ok()) {
         Err(_) => best,
         Ok(Some(why)) => Err(vec![(requested, why)]),
-        // If a store with better isolation is busy, wait for it, as any other move does.
+        // `best` is an error if a store that would spread the replicas better over failure domains
+        // is busy. Wait for that store, as any other move does.
         Ok(None) => best.map(|_| requested),
     }
 }

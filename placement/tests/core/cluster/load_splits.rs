@@ -132,7 +132,8 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     cluster.serve(10 * MINUTE);
     assert!(cluster.load_split_status().ends_with("its store is not overloaded"));
     cluster.failover();
-    // Omit the load from region reports: real ones are too rare to show a moderate load in time.
+    // Omit the load from region reports: real stores send them too rarely for a moderate load to
+    // show there before the regions are merged.
     cluster.regions.values_mut().for_each(|hosted| hosted.write_rate = 0);
     cluster.run_seconds(10 * MINUTE);
     assert_eq!(cluster.executed, done);

@@ -203,7 +203,7 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
         }
     }
     // Without tags no store detects a wrong guess, so a connection with a raw client gets exact
-    // keys.
+    // region boundaries.
     let old = KeyEncoding::Guessed(EncodingHints { supports_route_tags: false, ..mixed });
     assert_eq!(look_up(&mut node, get_region(&encode(b"a")), old).region.unwrap().start_key, "a");
 }

@@ -97,7 +97,8 @@ pub struct Applier {
 /// Writes and responses that one call of [`Applier::apply`] has accumulated but not yet written.
 struct ApplyBatch<T> {
     batch: WriteBatch,
-    /// Length of the prefix of `batch` whose writes are covered by an applied index in the batch.
+    /// Length of the prefix of `batch` that is safe to write on its own, because it also updates
+    /// the applied index of each region that it changes.
     saved_ops: usize,
     overlay: Overlay,
     /// True if the batch deletes most of a region's keys as expired, which triggers a compaction.
@@ -213,8 +214,8 @@ impl Applier {
     }
 
     /// Takes a region's apply state out of `slots`. Returns `None` for a region that another store
-    /// reported as merged: it must apply nothing more, so that decisions about its range remain
-    /// valid.
+    /// reported as merged: its replica may be destroyed, or replaced by a snapshot of the merge
+    /// target, based on its current range, which further entries could change.
     fn take_region(&mut self, region: RegionId) -> Option<AppliedRegion> {
         let slot = self.slots.remove(&region)?;
         if slot.local.known_merged().is_none() {

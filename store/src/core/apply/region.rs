@@ -36,8 +36,9 @@ pub(in crate::core) struct AppliedRegion {
     /// The lock and commit records in the pending batch, for change feeds. They are collected even
     /// without a feed, because a feed may subscribe before the batch is written.
     pub(super) unpublished: Vec<AppliedWrite>,
-    /// The totals of the pending batch. They are added to the region's statistics only after the
-    /// batch is written, or a concurrent size measurement could miss the data and reset the count.
+    /// The write counters of the pending batch. They are added to the region's statistics only
+    /// after the batch is written, or a concurrent size measurement could miss the data and reset
+    /// the count.
     pub(super) uncounted: RegionWrites,
     /// The engine key of its [`ApplyState`].
     key: Bytes,

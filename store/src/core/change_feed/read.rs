@@ -33,7 +33,8 @@ const TOO_MANY_FEEDS: &str = "too many change feeds read from this store";
 pub struct FeedRead {
     request: ReadRequest,
     from: Position,
-    /// The page ends below this timestamp: after `to_ts`, or earlier at a commit in flight.
+    /// Exclusive upper bound of the page's commit timestamps: `to_ts + 1`, or the lowest timestamp
+    /// that a commit in flight can get, if that is lower.
     end_ts: Tso,
     feed: Arc<CachedFeed>,
     regions: BTreeMap<RegionId, ReadRegion>,
@@ -93,7 +94,8 @@ impl FeedRead {
             let reason = format!("the leader or epoch of {} is changing", RegionId(*id));
             return Some(ReadResult::Retry(Retry { reason, region_ids }));
         }
-        // Read the history gaps first, because one is dropped once the safe point has passed it.
+        // Read the history gaps before the safe point. A gap is dropped once the safe point reaches
+        // its end, so the opposite order could miss both the gap and the new safe point.
         let regions = || self.regions.values();
         let gap = regions()
             .filter_map(|it| gaps::newest(&it.admitted.local.history_gaps(), &it.range))
@@ -145,7 +147,8 @@ impl ChangeFeeds {
             let in_flight = transactions.first_commit_in_flight(id, leadership, &range, to_ts);
             end_ts = end_ts.min(in_flight.unwrap_or(Tso::MAX));
             // After a proposal with an unknown outcome, the scheduler discards the region's table
-            // of latches. A memory lock that remains without a table belongs to such a proposal.
+            // of latches. A memory lock that remains without a table belongs to such a proposal,
+            // and holds back `end_ts` until a barrier resolves it.
             let needs_barrier =
                 lease.is_none() || (in_flight.is_some() && !transactions.has_latch_table(id));
             let barrier =

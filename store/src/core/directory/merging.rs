@@ -134,7 +134,8 @@ impl RegionDirectory {
                 .and_then(|target| target.state().region().cloned())
                 .is_some_and(|target| target.epoch.version <= source.epoch.version)
         });
-        // If a local target still needs the replica, the target's log or snapshot removes it later.
+        // A local target that is behind needs the source replica to apply the merge. The source is
+        // removed when the target applies the merge or installs a later snapshot.
         (!reported_target_is_behind && !pending_target_is_behind).then_some(local)
     }
 

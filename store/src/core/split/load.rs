@@ -64,7 +64,7 @@ fn quantiles(sorted: &[SampledKey], parts: u64) -> Vec<Bytes> {
     let min_weight = (total / parts / MIN_SHARE_DIVISOR).max(1);
     let (mut keys, mut taken) = (Vec::new(), 0_u64);
     for remaining in (2..=parts).rev() {
-        // Divide what is left, since a frequent key may have made the last part too large.
+        // Divide what is left, since a frequent key may have made the previous part too large.
         let target = taken + (total - taken) / remaining;
         let allowed = boundaries
             .iter()
