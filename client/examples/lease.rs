@@ -12,7 +12,8 @@ use quorate_client::{Client, ClientOptions, RawKv, Result, Swap, only};
 /// The lease duration. It is short so that the example shows an expiry. In production, use several
 /// times the longest pause that a holder may suffer.
 const TTL: Duration = Duration::from_secs(2);
-/// The value of a released lease. Releasing with a delete could remove a successor's lease.
+/// The value of a released lease. A delete is unconditional, so releasing an expired lease with one
+/// could remove the next holder's lease.
 const FREE: Bytes = Bytes::new();
 
 struct Lease<K> {

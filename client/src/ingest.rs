@@ -17,7 +17,8 @@ use tonic::{Code, Status};
 use crate::{Client, Error, Result, bulk::BulkRecord};
 
 const OPERATION: &str = "ingest";
-/// Approximate message size. It is small enough to stay in the CPU cache between copies.
+/// Approximate message size. A message of this size stays in the CPU cache while it is copied from
+/// buffer to buffer.
 const CHUNK_BYTES: usize = 128 * 1024;
 /// Timeout of each step of an upload. It exceeds the store's own timeouts.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);

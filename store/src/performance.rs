@@ -17,8 +17,8 @@ use crate::placement::AgentDriver;
 use crate::service::RequestHandler;
 use crate::status_pages;
 
-/// Request kinds that the charts omit. A watch is a long poll, so its duration is not a latency,
-/// and the console itself sends lock scans.
+/// Request kinds that the charts omit. A watch is a long poll, so its duration is not a latency.
+/// Lock scans would show the console's own requests as client traffic.
 const OMITTED: [RequestKind; 2] = [RequestKind::Watch, RequestKind::ScanLock];
 
 /// Reads the store's counters. It does not use the engine, so it responds even if the disk hangs.

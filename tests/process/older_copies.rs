@@ -1,4 +1,5 @@
-//! A data directory that was restored from an older copy is refused, regardless of the leader.
+//! A data directory that was restored from an older copy is refused, even if no Raft leader remains
+//! to detect the lost entries.
 //!
 //! A *witness* is a process that has seen the restored process in a later state than the copy.
 
@@ -48,7 +49,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
         if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
 
-    // Stop the witnesses too, so that no leader remains and detection relies on persisted state.
+    // Restart the witnesses, so that no leader remains and detection relies on persisted state.
     for (processes, copy) in [&mut cluster.stores, &mut cluster.placements].into_iter().zip(&copies)
     {
         let [stale, witness, _] = &mut processes[..] else { panic!("expected 3 processes") };
@@ -103,7 +104,8 @@ async fn a_replica_whose_writes_an_older_copy_has_undone_is_reported_and_rebuilt
         cluster.stores[1..].iter_mut().for_each(TestProcess::kill);
     }
 
-    // Nothing commits until the first store accepts entries again.
+    // The second store stays down, so nothing commits until the first store's diverged replica is
+    // rebuilt and accepts entries again.
     cluster.stores[0].start();
     cluster.stores[2].start();
     await_event(&cluster, "log-diverged", &["acknowledged writes may be lost"]).await;

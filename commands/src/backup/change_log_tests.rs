@@ -35,7 +35,8 @@ enum LogMutant {
 struct LogModel {
     files: Model,
     mutant: Option<LogMutant>,
-    /// Every change, in order. All but the range deletions apply to both kinds of keys.
+    /// Every change, in order. Range deletions apply only to raw keys; other changes apply to both
+    /// raw and transactional keys.
     history: RefCell<Vec<LoggedChange>>,
     /// The raw keys of each full backup.
     scans: RefCell<BTreeMap<Tso, Contents>>,

@@ -49,8 +49,9 @@ impl KeyKind {
     pub(super) async fn hint(self, client: &Client, key: Bytes) -> Option<&'static str> {
         let client = client.with_deadline(HINT_TIMEOUT);
         match self {
-            // This read waits for no lock. It also needs no timestamp, which would start MVCC
-            // garbage collection in a cluster that has only raw keys.
+            // This read waits for no lock. It also requests no timestamp: placement starts MVCC
+            // garbage collection once it has issued one, which would needlessly wake the regions of
+            // a cluster that has only raw keys.
             Self::Raw => {
                 let newest = client.key_versions(key, 1).await.ok()?.pop();
                 newest.map(|_| "it exists as a transactional key: add --txn")

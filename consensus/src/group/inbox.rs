@@ -108,8 +108,8 @@ impl<T> RaftGroup<T> {
         if self.is_installing() || self.check_for_divergence(&message) {
             return;
         }
-        // Drop the request: with a single voter, raft-rs would confirm the read immediately, even
-        // though this leader is not that voter.
+        // A leader that is no longer a voter drops ReadIndex requests. If the group has a single
+        // voter, raft-rs assumes that it is the leader and confirms the read without a heartbeat.
         if kind == MessageType::MsgReadIndex && self.is_leader() && !self.is_voter() {
             return;
         }
@@ -166,7 +166,9 @@ fn check_against_state(message: &Message, raft: &Raft<GroupLog>) -> Result<(), E
         MessageType::MsgAppendResponse if message.index > last && message.term >= raft.term => {
             Err(EnvelopeError::BeyondLocalLog { last, claimed: message.index })
         }
-        // A vote request is sent only after the log is persisted, so this response is unsolicited.
+        // A candidate persists its log before it requests votes, and appends nothing while it
+        // campaigns, so this response is late or unsolicited. raft-rs panics if it wins an election
+        // with unpersisted entries.
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
             if log.persisted != last =>
         {

@@ -146,8 +146,8 @@ pub(super) fn is_response(kind: u32) -> bool {
 
 /// Returns true for the responses that carry a *support epoch*, which identifies the period during
 /// which the sender has promised its leader not to vote (see `support.rs`). The `Envelope` format
-/// cannot gain fields (`docs/adr/0057`), so they use `merged_into`, which older releases leave at
-/// 0.
+/// cannot gain fields (`docs/adr/0057`), so the epoch is sent in `merged_into`, which older
+/// releases leave at 0.
 fn carries_support(kind: u32) -> bool {
     is_response(kind) || kind == HIBERNATE_ACK
 }
@@ -195,7 +195,8 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, EnvelopeError> {
     {
         return Err(EnvelopeError::InvalidTermOrIndex);
     }
-    // No peer sets `request_snapshot`, and raft-rs would keep sending snapshots in response.
+    // No correct peer sets `request_snapshot`. If it were accepted, raft-rs would keep sending
+    // snapshots to the sender.
     if envelope.request_snapshot != 0 {
         return Err(EnvelopeError::InvalidTermOrIndex);
     }

@@ -13,8 +13,9 @@ use thiserror::Error;
 /// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 7;
 /// Maximum lag in entries, in replication or in apply, of a member that counts as caught up. Only
-/// such a member is promoted or given leadership. The lag must be recoverable within an election
-/// timeout, in which a follower applies about ten thousand small entries.
+/// such a member is promoted or given leadership. A member must be able to catch up this many
+/// entries within one election timeout; a follower applies about ten thousand small entries in that
+/// time.
 pub const MAX_BEHIND: u64 = 1_024;
 
 /// One member of a group: its peer id, node and role.

@@ -37,7 +37,8 @@ pub(super) fn examine(engine: &RocksEngine, suspects: BlobSuspects) -> Result<()
     }
     // With an injected file system, the files cannot be read directly.
     for file in blob::list_all(shared)?.iter().filter(|_| shared.can_link()) {
-        // A failed read may be the first of many, if a whole file is lost.
+        // After a failed read, also examine each file that cannot be opened, so that all of its
+        // keys are found now instead of one failed read at a time.
         if suspects.files.contains(&file.number)
             || (!suspects.reads.is_empty() && BlobVerifier::open(file).is_err())
         {
@@ -99,13 +100,15 @@ fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineErr
         }
     };
     let mut keys = Keys::new();
-    // Compactions move references meanwhile, so repeat until every live file has been searched.
+    // A concurrent compaction may delete a listed SST file and move its blob references to a new
+    // one. So if a file cannot be searched, list the files again and search the new ones.
     let mut searched = BTreeSet::new();
     loop {
         let (referrers, live) = (blob::list(shared, file.cf)?.referrers, live_files(shared)?);
         let mut is_complete = true;
         for number in referrers.into_iter().filter(|number| searched.insert(*number)) {
-            // Damage to the SST file itself is detected by the background scrub or by reads.
+            // An unreadable SST file is not retried or reported here. The background scrub or a
+            // read detects its damage.
             is_complete &= live
                 .get(&number)
                 .is_some_and(|sst| find_references(sst, file.number, &offsets, &mut keys).is_ok());

@@ -135,7 +135,8 @@ fn reclaim_family(
         let gain: u64 = spans.iter().map(|span| span.reclaimable_bytes).sum();
         let cost: u64 = overlapping(&files, &first.start, end).map(|file| file.size as u64).sum();
         let is_worthwhile = gain >= MIN_GAIN_BYTES && cost / MAX_COST_RATIO <= gain;
-        // A quarter of the free space is left for the WAL.
+        // A compaction needs at most `STEP_BYTES` of extra space at a time. A quarter of the free
+        // space is left for the WAL.
         if is_worthwhile && cost.min(STEP_BYTES) <= free_bytes() / 4 * 3 {
             tracing::debug!(family = cf.name(), gain, cost, "compacting deleted data");
             shared.database().compact_range_cf(shared.family(cf), Some(&first.start), Some(end));

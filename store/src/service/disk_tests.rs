@@ -46,7 +46,8 @@ async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile
     drop(engine);
     let engine = open();
     let store = TestStore::on(Arc::new(engine.clone()), StoreLimitsConfig::default());
-    // Simulate a slow disk. About a thousand fast reads would reset the latency estimate.
+    // Simulate a slow disk. The latency estimate stays high for about a thousand fast reads, more
+    // than a test performs.
     store.handler.disk_latency.record(Duration::from_secs(1), 1);
     (store, engine, dir)
 }

@@ -106,7 +106,7 @@ fn check_write(done: Option<Result<(), String>>) -> CliResult {
         .map_err(|message| CliFailure::error(format!("loading stopped: {message}")))
 }
 
-/// Waits until the stores' leader counts differ by at most a tenth of their mean.
+/// Waits until the stores' leader counts differ by at most a tenth of their mean, or by one.
 ///
 /// # Errors
 /// The leaders are not balanced within the timeout.

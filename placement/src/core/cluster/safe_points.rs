@@ -1,11 +1,11 @@
 //! Safe points for MVCC garbage collection.
 //!
 //! There are two timestamps, and neither ever decreases. Reads below the **transaction safe point**
-//! are refused, so the locks of older transactions can be resolved. The **GC safe point** never
-//! exceeds the transaction safe point; versions that no read at or after it needs may be removed.
-//! A service such as a backup keeps both from advancing by registering its oldest read timestamp
-//! with an expiry time. Each change carries the current time, so all placement members agree on
-//! which registrations have expired; expiry is permanent.
+//! are refused, so transactions that started before it cannot continue reading and GC can resolve
+//! their locks. The **GC safe point** never exceeds the transaction safe point; versions that no
+//! read at or after it needs may be removed. A service such as a backup keeps both from advancing
+//! by registering its oldest read timestamp with an expiry time. Each change carries the current
+//! time, so all placement members agree on which registrations have expired; expiry is permanent.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,8 @@
 //!
 //! It uses three signals: the end of a store's report stream (a killed process), missing reports (a
 //! paused process or machine), and the peers that each store cannot reach (a partition or a hung
-//! disk). Times are measured in *running time*, which excludes pauses of the placement leader.
+//! disk). Times, except for replica lag, are measured in *running time*, which excludes pauses of
+//! the placement leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::core::cluster::tree::RegionStatus;
 pub const SILENT_AFTER: Duration = Duration::from_millis(2_500);
 /// The shorter limit that replaces [`SILENT_AFTER`] if another store cannot reach the store either.
 const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);
-/// Time for which a peer must be unreachable before the link counts as broken: two regular reports.
+/// Time for which a peer must be unreachable before the link counts as broken. It is just under the
+/// report interval of one second, so two consecutive regular reports suffice.
 const BROKEN_LINK_AFTER: Duration = Duration::from_millis(900);
 /// Time without a Raft response after which a member of a group counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
@@ -160,7 +162,8 @@ impl FailureDetector {
     }
 
     /// Returns whether a region has uncommitted entries and has not committed any for a while. A
-    /// leader with such entries reports whenever its commit index changes.
+    /// leader with such entries reports whenever its commit index changes, so the absence of a
+    /// report also means that nothing was committed.
     pub fn is_commit_stuck(&self, region: RegionId, now: Instant) -> bool {
         let uncommitted = self.uncommitted.get(&region);
         uncommitted.is_some_and(|(_, since)| self.running_time(now) >= *since + STUCK_AFTER)

@@ -1,8 +1,9 @@
 //! The latest read timestamps of keys on this store: a fixed-size form of CockroachDB's timestamp
 //! cache.
 //!
-//! Keys share slots, and a scan counts for its whole region. So a result may be too high, which
-//! costs a commit one timestamp request to placement, but is never too low.
+//! Keys share slots, and a scan counts for its whole region. So a result may be too high, but is
+//! never too low. A commit timestamp that a client proposes is accepted only if it exceeds the
+//! result; otherwise the store requests one from placement.
 
 use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_proto::{RegionId, Tso};
 use rustc_hash::FxBuildHasher;
 
-/// Number of slots, far more than the reads that arrive while one commit is in transit.
+/// Number of slots. A collision matters only if the read arrives after the client has obtained its
+/// proposed commit timestamp and before the store checks it. There are far fewer such reads than
+/// slots.
 const SLOTS: usize = 4_096;
 
 /// The timestamp cache. Accesses are relaxed, so callers must order updates and lookups with a

@@ -84,7 +84,8 @@ impl World {
     pub(super) fn perform(&mut self, fault: Fault) {
         // Joins and shutdowns complete even after the fault phase.
         let runs_after_fault_phase = match fault {
-            // Skip a store that was stopped twice and has already restarted.
+            // After the fault phase, do not kill a store that has already restarted, for example
+            // because an earlier `End` completed its shutdown.
             Fault::End { node, .. } => self.store(node).is_none_or(|store| store.is_stopping),
             _ => matches!(fault, Fault::JoinStore | Fault::JoinMember { .. } | Fault::Administer),
         };
@@ -170,7 +171,8 @@ impl World {
     fn attack(&mut self, attack: VotePromiseAttack) {
         let now = self.cx.now();
         let (before, last) = self.cx.campaigns.last_two(attack.group, attack.candidate);
-        // The gap before the first campaign is not representative, so assume the default.
+        // Predict the next campaign from the interval between the last two. Until the candidate has
+        // campaigned twice during this attack, assume 600 ms.
         let period = if before >= attack.since { last - before } else { 600 * MS };
         if last < attack.since || now < last + period.saturating_sub(KILL_LEAD_TIME) {
             if now < attack.since + CAMPAIGN_TIMEOUT {

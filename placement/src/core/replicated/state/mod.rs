@@ -57,7 +57,7 @@ pub struct ClusterCounters {
     pub last_id: u64,
     /// No timestamp at or above this was issued. Milliseconds since the Unix epoch.
     pub time_ceiling_ms: u64,
-    /// The GC safe point: versions below it may be collected.
+    /// The GC safe point: versions that no read at or after it needs may be collected.
     pub safe_point: u64,
     /// Number of membership changes of the placement group so far.
     pub members_version: u64,

@@ -1,8 +1,8 @@
 //! Converts the messages of TiKV's clients to MVCC requests, and results to their responses.
 //!
 //! This module upholds the conventions that those clients rely on beyond the protobuf schema;
-//! otherwise some crash or see an empty range. Engine errors never get here: they become region
-//! errors earlier.
+//! otherwise some clients crash or see an empty range. Engine errors never get here: they become
+//! region errors earlier.
 
 mod requests;
 mod responses;
