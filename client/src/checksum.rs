@@ -41,7 +41,8 @@ impl Client {
             sum += Checksum { crc64: part.checksum, keys: part.total_kvs, bytes: part.total_bytes };
             Some(())
         };
-        // Reading a whole region can be slow, and a retry would not be faster.
+        // Give each attempt half of the deadline: reading a whole region can be slow, and a retry
+        // would not be faster.
         let client =
             self.clone_with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
         client

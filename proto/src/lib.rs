@@ -34,9 +34,9 @@ pub use ids::{LogIndex, NodeId, PeerId, RegionId, StoreId, Term};
 pub use region::{Epoch, InvalidRegion, KeyRange, Peer, Region, Role};
 pub use timestamp::Tso;
 
-/// The SDK's user agent. Placement returns exact region boundaries to it, because the SDK sends raw
-/// and transactional lookups on one connection and itself rounds boundaries up to valid
-/// memcomparable keys.
+/// The SDK's user agent. Placement returns exact region boundaries to the SDK instead of inferring
+/// a key encoding for the connection, because the SDK sends raw and transactional lookups on one
+/// connection. The SDK itself rounds boundaries up to valid memcomparable keys.
 pub const USER_AGENT: &str = "quorate-client";
 
 /// Returns true if the value of a `user-agent` header belongs to Quorate's own SDK.

@@ -35,9 +35,9 @@ pub struct Peer {
 /// The version of a region descriptor. Neither counter ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Epoch {
-    /// Counts configuration changes.
+    /// Increases with every configuration change, and with `PrepareMerge`.
     pub conf_ver: u64,
-    /// Counts splits and merges.
+    /// Increases with every split, merge step and SST ingestion, possibly by more than one.
     pub version: u64,
 }
 

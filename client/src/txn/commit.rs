@@ -10,7 +10,8 @@
 //! With 1PC and async commit, any prewrite whose response is lost may have committed the
 //! transaction. With 2PC, this is true only of the request that commits the primary. In those cases
 //! the client checks the primary's status, which rolls the transaction back unless it has committed
-//! ([`CommitStep::DetermineOutcome`]). A reported failure is therefore final.
+//! ([`CommitStep::DetermineOutcome`]). Any error other than `Undetermined` therefore means that the
+//! transaction will never commit.
 
 use std::collections::BTreeSet;
 
@@ -123,8 +124,8 @@ impl Committer {
     }
 
     /// Proposes a commit timestamp for 1PC. The store fetches its own only if the keys were read at
-    /// a later timestamp. This saves the store a round trip to the TSO; the client's own TSO
-    /// requests are batched.
+    /// a later timestamp. This moves a TSO request from the store to the client, which batches it
+    /// with its other TSO requests.
     pub(super) fn propose_commit_ts(&mut self, at: Tso) {
         self.proposed_commit_ts = Some(at);
     }

@@ -39,7 +39,8 @@ impl<T> RaftGroup<T> {
         if self.diverged_in == Some(message.term) {
             return true;
         }
-        // Compare with the applied entry, not the committed one, because its term is in memory.
+        // Compare with the applied entry, not the committed one, because the applied entry's term
+        // is always in memory.
         let applied = self.raw_node.store().applied_index();
         let Ok(term @ 1..) = self.raw_node.store().term(applied) else { return false };
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
@@ -61,8 +62,9 @@ impl<T> RaftGroup<T> {
     }
 
     /// Leader only: prepares to send a snapshot to a diverged member whose log ends at `end`.
-    /// Commit and applied indexes never decrease, so the snapshot must reach that far. If the
-    /// leader's log is shorter, it is padded with empty entries.
+    /// The member may have committed up to `end`, and its commit and applied indexes must not
+    /// decrease, so the snapshot's index must be at least `end`. If the leader's log is shorter, it
+    /// is padded with empty entries.
     pub(super) fn rebuild_diverged(&mut self, peer: u64, end: u64) {
         let missing = end.saturating_sub(self.raw_node.raft.raft_log.last_index());
         for _ in 0..missing.min(MAX_PADDING) {

@@ -4,7 +4,8 @@
 //!
 //! * Outgoing votes and append responses, until all earlier writes are durable.
 //! * A follower's acknowledgement of entries that the leader has not fsynced yet. The leader cannot
-//!   apply them before that, and committing them earlier would block its lease reads meanwhile.
+//!   apply them before that, so committing them earlier would block its lease reads, which require
+//!   all committed entries to be applied.
 //! * A leadership transfer to this peer, because raft-rs does not campaign with an unapplied
 //!   membership change, and a sole voter must not become leader with entries that are not durable.
 //! * Committed entries, until the previous ones are applied. Those may remove this peer.

@@ -155,8 +155,8 @@ impl Links {
     }
 }
 
-/// Opens a connection to a process. Data flows to the server, so the server's HTTP/2 flow control
-/// window applies.
+/// Opens a connection to a process. It sets no HTTP/2 window size: data flows to the server, so
+/// only the server's receive window matters.
 pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
     let endpoint =
         endpoint(address).map_err(|error| error.to_string())?.connect_timeout(CONNECT_TIMEOUT);

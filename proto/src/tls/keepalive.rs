@@ -53,7 +53,8 @@ impl LinkActivity {
     fn drain_backlog(&self, elapsed: Duration) {
         let delivered = SLOWEST_LINK_BYTES_PER_SEC * elapsed.as_millis() as u64 / 1_000;
         let backlog = self.backlog.load(Relaxed);
-        // Flow control allows no more than one window in transit.
+        // Cap the estimate at one stream window, which is all that flow control lets a single
+        // upload have in transit.
         let left = backlog.min(STREAM_WINDOW_BYTES.into()).saturating_sub(delivered);
         self.backlog.fetch_sub(backlog - left, Relaxed);
     }

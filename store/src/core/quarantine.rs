@@ -194,8 +194,8 @@ impl Applier {
         put_first_marker(self.engine.as_ref(), batch, local.id())
     }
 
-    /// Ingests a snapshot's file. An installation cannot be undone, so overlapping damage is
-    /// excised at once.
+    /// Ingests a snapshot's file. An installation cannot be abandoned once it has begun, so damage
+    /// that makes the ingestion fail is excised at once, and the ingestion is retried.
     pub(super) fn ingest_despite_damage(
         &mut self,
         name: &str,

@@ -170,8 +170,8 @@ fn build_report(
     at: Instant,
 ) -> Option<(ReportedRegion, Option<RegionReport>)> {
     let view = local.view();
-    // Read the term first. A concurrent election is then reported with the old term, which
-    // triggers another report later.
+    // Read the term before the role. If this peer wins an election in between, it reports the old
+    // term, and the changed term triggers another report later.
     let term = view.term();
     if !view.is_leader() {
         return None;

@@ -172,7 +172,8 @@ fn old_versions_are_collected_once_every_region_has_resolved_its_locks() {
 
 #[test]
 fn apparently_empty_region_advances_its_safe_point_through_the_log() {
-    // The leader may not have applied everything, or may have been deposed.
+    // The region may only look empty: its leader may not have applied everything, or may have been
+    // deposed.
     let mut store = Store::new();
     store.deliver_safe_points(28, 28);
     assert_eq!(

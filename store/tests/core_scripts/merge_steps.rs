@@ -152,7 +152,8 @@ fn commit_requires_a_local_source_frozen_for_this_target<D: Disk>() {
     ] {
         assert!(matches!(commit(&world, step), Err(MergeError::Rule { .. })));
     }
-    // A replica of the target that has no data may still get a snapshot from before the merge.
+    // `CommitMerge` must wait while a replica of the target has no data, because that replica may
+    // still get a snapshot from before the merge.
     let view = std::sync::Arc::clone(world.local(2).view());
     view.set_lowest_match(LogIndex(0));
     let step = || commit_step(&target, &frozen_source, frozen);
@@ -201,7 +202,7 @@ fn frozen_source_is_reported_until_the_merge_ends<D: Disk>() {
         report.merging.map(|merging| (merging.target_id, merging.frozen_index, merging.everywhere))
     };
     assert_eq!(merging(), Some((2, frozen.0, false)));
-    assert_eq!(merging(), Some((2, frozen.0, false)), "repeated until fully replicated");
+    assert_eq!(merging(), Some((2, frozen.0, false)), "a pending merge is in every report");
     local.view().set_lowest_match(frozen);
     assert_eq!(merging(), Some((2, frozen.0, true)));
     assert!(reporter.has_sent(&local));

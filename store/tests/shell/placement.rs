@@ -95,7 +95,7 @@ impl FakePlacement {
         }
     }
 
-    /// Stops the server and closes all connections.
+    /// Stops accepting connections. Open connections run in their own tasks and are not closed.
     pub(crate) async fn kill(self) {
         self.server.abort();
         assert!(self.server.await.unwrap_err().is_cancelled());

@@ -85,7 +85,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let unpaired: Vec<String> =
         data_region_ids.difference(&pairs).map(|region| region.to_string()).collect();
     outcome.check(unpaired.is_empty(), format!("not promoted as a pair: {}", unpaired.join(", ")));
-    // Each event reports a configuration that was applied.
+    // Polling can miss a short-lived configuration, so also check those in the promotion events.
     let even_promotions = promoted.iter().filter(|promotion| promotion.voters % 2 == 0);
     observer.even_voter_sets.extend(
         even_promotions

@@ -48,7 +48,8 @@ impl Leader {
         self.scan_cursor = last.unwrap_or(RegionId(0));
         if regions.len() < self.tree.len() {
             // Always include the regions with a member in transition (`MemberRecord`) or a pending
-            // merge, because timeouts depend on their current state.
+            // merge. Otherwise a finished change could appear stuck until the cursor reaches its
+            // region.
             let changing =
                 self.lifecycles.groups(|_| true).chain(self.change_detector.frozen_regions());
             regions.extend(changing.filter_map(|region| self.tree.get(region)));

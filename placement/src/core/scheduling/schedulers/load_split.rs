@@ -397,7 +397,8 @@ impl Attempt {
             let work = |store: &StoreId| store_work.get(store).copied().unwrap_or_default();
             let targets = round.leading_stores().filter(|to| info.can_lead_on(*to));
             let Some(to) = targets.min_by(|a, b| work(a).total_cmp(&work(b))) else { continue };
-            // This is hot-region's condition for a move, so that it does not move the leader back.
+            // Use the same condition as the hot-region scheduler, which could otherwise move the
+            // leader back.
             if (work(&from) - work(&to)) * (1.0 - view.policy.hot.margin) < share {
                 continue;
             }
