@@ -286,7 +286,7 @@ fn threads_or_default(setting: usize) -> usize {
     if setting > 0 { setting } else { (*CORES / 4).max(1) }
 }
 
-/// Returns the `HOST:PORT` of a placement address in any form that clients accept, such as a URL.
+/// Returns the `HOST:PORT` of a placement address that may be written as an `http://` URL.
 pub(crate) fn without_scheme(address: &str) -> &str {
     address.trim().trim_start_matches("http://").trim_end_matches('/')
 }

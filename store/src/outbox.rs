@@ -76,7 +76,8 @@ pub(crate) struct StreamReservation {
 
 impl StreamedResponse {
     /// Queues the response: under a request id, or in place of the response of a unary call. Must
-    /// be called while the body is polled, or before it exists.
+    /// be called while the body is polled, or before it exists, because queuing does not wake the
+    /// task that polls the HTTP body.
     pub(crate) fn send(self: Box<Self>, request_id: Option<u64>) {
         if let Some(outbox) = self.outbox.upgrade() {
             let mut queue = outbox.queue.lock();

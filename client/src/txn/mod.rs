@@ -63,8 +63,8 @@ use crate::{
 /// whose response was lost, and for retrying a failed transaction.
 const DEADLINE_MULTIPLIER: u32 = 3;
 /// Number of extra timestamps reserved after the start timestamp. The last can be proposed as the
-/// commit timestamp. `start + 1` cannot be used for that, because other clients send it as
-/// `min_commit_ts` without having reserved it.
+/// commit timestamp. `start + 1` cannot be proposed: the proposal is sent in `min_commit_ts`, where
+/// stores ignore that value because other clients send it without having reserved it.
 const RESERVED_TIMESTAMPS: u8 = 2;
 /// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
@@ -108,7 +108,8 @@ impl Client {
     /// # Errors
     /// [`TxnError::Failed`] if placement returns no timestamp within the deadline.
     pub async fn begin(&self) -> TxnResult<Transaction> {
-        // Read the clock first, so that lock TTLs err on the long side.
+        // Lock TTLs include the time elapsed since `at`. Read the clock before fetching the start
+        // timestamp, so that they err on the long side.
         let at = Instant::now();
         let start = self
             .placement()
@@ -181,7 +182,8 @@ impl Client {
         let reserved = Tso(transaction.start().as_u64() + u64::from(RESERVED_TIMESTAMPS));
         let mut body = pin!(body(transaction.clone()));
         // A body that suspends may be waiting for another transaction and must commit after it, so
-        // it cannot use the reserved timestamp.
+        // it cannot use the reserved timestamp, which may be below that transaction's commit
+        // timestamp.
         let (value, offer) = match futures::poll!(&mut body) {
             Poll::Ready(value) => (value?, Some(reserved)),
             Poll::Pending => (body.await?, None),
@@ -220,8 +222,8 @@ impl Transaction {
     /// for the current holder if necessary. Use it to reduce retries on contended keys, and to
     /// prevent write skew (two transactions each reading what the other writes).
     ///
-    /// Call it before any other read if possible, so that waiting for the lock causes no write
-    /// conflict.
+    /// Call it before any other read if possible. The start timestamp can then still advance past
+    /// the previous holder's commit, which avoids a write conflict.
     ///
     /// # Errors
     /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after the transaction

@@ -105,7 +105,7 @@ impl BucketService {
         let status = response.status();
         if status == StatusCode::NOT_IMPLEMENTED {
             // Servers without conditional PUT return this; object_store would retry it like any
-            // 5xx.
+            // 5xx. Report it as a `Decode` error, which `call` treats as final.
             let error = io::Error::other(format!("the server responded with {status}"));
             return Err(HttpError::new(HttpErrorKind::Decode, error));
         }

@@ -76,7 +76,8 @@ pub(super) async fn mark_encrypted(
         return Err(root.error("is being created by another command: run this one again"));
     }
     // In older releases, `backup create` skips unreadable manifests, including the marker. It does
-    // fail if it cannot open or resume its checkpoint, `pending/CLUSTER`.
+    // fail if it cannot open or resume its checkpoint, `pending/CLUSTER`. So put a regular file in
+    // place of the `pending` directory if possible, and otherwise write an unresumable checkpoint.
     if root.local_dir().is_some_and(|dir| !dir.join("pending").is_dir()) {
         let text = "This file keeps older releases from writing to this encrypted repository.\n";
         root.put_new("pending", text).await.map(drop)

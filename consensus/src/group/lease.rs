@@ -3,8 +3,9 @@
 //! The lease runs from the time the leader *sent* something that a quorum then acknowledged: a
 //! ReadIndex round, or entries of this term that have committed. Each acknowledging follower grants
 //! no votes for [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after that contact.
-//! The promise is 1.5 times the lease, which tolerates a clock that runs up to a third too slow.
-//! Process pauses are safe too, because readers check the lease again after reading.
+//! The promise is at least 1.5 times the lease, which tolerates a leader's clock that runs up to a
+//! third slower than the follower's. Process pauses are safe too, because readers check the lease
+//! again after reading.
 //!
 //! Membership changes do not affect the lease. Any quorums of two consecutive configurations
 //! intersect, so a leader elected under the next one needs the vote of a peer that has promised.
@@ -16,7 +17,8 @@
 //!
 //! The lease is suspended while a command that changes the region (a split or merge) is in flight,
 //! because a new leader elsewhere may apply the change first. It is forfeited for the rest of the
-//! term once a leadership transfer starts, because the target does not wait for the promise.
+//! term once a leadership transfer sends `MsgTimeoutNow`, because peers vote for the transfer's
+//! target despite their promise.
 //!
 //! The liveness heartbeats between nodes (*store support*) normally extend the lease without any
 //! message of the group (see `support.rs`). The group renews the lease itself only if that support

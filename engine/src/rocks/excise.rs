@@ -137,8 +137,9 @@ fn remove(
         && !rewrite(shared, file.number)?
         && matches!(damaged.part, DamagedPart::Whole(_))
     {
-        // RocksDB may still have the old file open. All keys of the range are deleted, so the files
-        // inside it can be dropped. RocksDB drops no files of level 0.
+        // The rewrite may have failed because RocksDB still has the damaged original open. All keys
+        // in the file's range are deleted, so drop the SST files within that range instead. This
+        // has no effect on files of level 0.
         let (database, family) = (shared.database(), file.family(shared));
         let drop_files = || database.delete_file_in_range_cf(family, &file.smallest, &file.largest);
         let result = shared.row_cache.clear(drop_files);

@@ -29,7 +29,8 @@ pub(super) fn ingest(
     shared.row_cache.clear(|| {
         for (cf, KeyRange { start, end }) in replaced {
             // Delete only up to the last existing key, because `end` may be unbounded. If the range
-            // is empty (the usual case), delete nothing, so that the file goes to the last level.
+            // has no keys (the usual case), write no tombstone: it would overlap the ingested file
+            // and keep it out of the last level.
             if let Some(mut last) = read::last_key(shared, *cf, start, end, ReadTier::All)? {
                 last.push(0);
                 clear(shared, name, *cf, (start, &last))?;

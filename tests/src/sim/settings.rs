@@ -2,8 +2,8 @@
 //!
 //! Each setting is drawn from its own named random number stream, so adding one does not change the
 //! others. Each default reproduces the behaviour from before the setting existed, so that saved
-//! regression cases (`tests/pinned/`) still replay. Those files store the field names, so rename a
-//! field there too.
+//! regression cases (`tests/pinned/`) still replay. Those files store the field names, so a renamed
+//! field must be renamed in them too.
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
@@ -388,7 +388,8 @@ impl SimSettings {
         self.moves.1 > 0
     }
 
-    /// Returns false if placement's timeout for a down store outlasts the run.
+    /// Returns whether a lost store's replicas get replaced. They do not if that is left to
+    /// placement's schedulers and the timeout for a down store outlasts the run.
     pub(crate) fn replaces_stores(&self) -> bool {
         !self.schedulers_run || self.down_ms > 0
     }

@@ -98,7 +98,8 @@ pub struct AddressCheck {
     pub is_alone: bool,
     /// The configured `advertise` address, if it differs from the registered one.
     pub advertised: Option<String>,
-    /// The listen address, unless a member list or a host name determines the member's address.
+    /// The listen address, if it may replace the registered one. `None` if `members` or `advertise`
+    /// is configured, or if the registered address is a host name.
     pub listen_address: Option<String>,
 }
 

@@ -274,8 +274,8 @@ impl<W: Clone> TxnScheduler<W> {
         self.release(handle, true, to_wake);
     }
 
-    /// Registers `waker` to be woken by the next change in the region. Returns false if there is
-    /// no table, in which case no change is coming.
+    /// Registers `waker` to be woken by the next change in the region. Returns false if the region
+    /// has no latch table, because nothing would then wake the request.
     pub(super) fn watch(&mut self, region: RegionId, waker: W) -> bool {
         let table = self.tables.get_mut(&region);
         table.map(|table| table.watchers.push(waker)).is_some()

@@ -38,7 +38,7 @@ impl World {
             return self.run_disaster();
         }
         self.heal();
-        // Late packets from cut links can delay elections.
+        // Wait until the delayed packets of cut links have arrived, since they can delay elections.
         self.run_for(self.cx.net.late_until.saturating_sub(self.cx.now()));
         if !self.check_progress() {
             return;

@@ -56,8 +56,8 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             (None, None) => continue,
         };
         // Skip the sentinel (the empty last region) unless the store is slow. A leaving store loses
-        // that leader when the replica is moved, and a stopping store transfers it by itself.
-        // Nothing else would move it off a slow store.
+        // the sentinel's leadership when that replica is moved, and a stopping store transfers the
+        // leadership by itself, but only this scheduler moves it off a slow store.
         let led = view.tree().led_by(*from);
         for info in led.filter(|info| !info.is_sentinel() || store.slow.is_some()) {
             if round.transfers_left(MAX_EVICTIONS) == 0 {
