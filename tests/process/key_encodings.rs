@@ -14,7 +14,7 @@ use tikv_client::{RawClient, TransactionClient};
 
 use crate::RECOVERY_TIMEOUT;
 
-/// The keys 248, 504, 760 and so on happen to be valid memcomparable encodings.
+/// The keys 248 to 254 happen to be valid memcomparable encodings.
 fn key(number: u64) -> Vec<u8> {
     [&b"p"[..], &number.to_be_bytes()].concat()
 }
@@ -41,7 +41,8 @@ fn boundaries(regions: &[metapb::Region]) -> Vec<Vec<u8>> {
 async fn a_wrong_guess_of_the_key_encoding_loses_no_keys() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let addresses = cluster.placement_addresses();
-    // Each new connection starts with a memcomparable key, so placement guesses wrong.
+    // If a new connection first looks up key 248, placement wrongly guesses that its client uses
+    // memcomparable keys.
     let connect = || async { RawClient::new(addresses.clone()).await.unwrap() };
     let sdk = cluster.client().await;
     connect().await.batch_put((0..2_000).map(|number| (key(number), "v"))).await.unwrap();

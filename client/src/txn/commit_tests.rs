@@ -79,7 +79,8 @@ fn split_during_1pc_falls_back_to_2pc() {
     let (all, mut commit) = (puts(3), committer(3, 1));
     let request = commit.prewrite(&all[..2], &all);
     assert!(!request.try_one_pc && !request.use_async_commit);
-    // The first attempt, with all keys, was lost. If it committed, the primary reports that.
+    // The 1PC attempt with all keys got no response. If it committed, the response to the primary's
+    // commit carries its commit timestamp.
     commit.on_prewrite_result(2, true, prewrite_ok(0, 0));
     commit.on_prewrite_result(1, false, prewrite_ok(0, 0));
     assert!(matches!(commit.next(), CommitStep::CommitPrimary));

@@ -137,7 +137,7 @@ async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
     Ok(created)
 }
 
-/// Returns the id after the highest one. After the largest possible id, returns the lowest unused
+/// Returns the id after the highest one. If the highest is [`MAX_ID`], returns the lowest unused
 /// one.
 fn next_id(all: &[KeyspaceEntry]) -> Option<u32> {
     let next = all.last().map_or(1, |last| last.id.saturating_add(1));

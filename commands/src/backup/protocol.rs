@@ -229,8 +229,9 @@ impl Inventory {
     }
 
     /// Returns the unreadable and unfinished backups. They block garbage collection, because their
-    /// full set of chunks is unknown: an unfinished backup uses more chunks than its last
-    /// checkpoint lists, and older releases write no claim.
+    /// full set of chunks is unknown: an unfinished backup may have written chunks since its last
+    /// checkpoint. If those were deleted, the backup would have to scan their keys again, and an
+    /// older release, which writes no claim, could publish a manifest with missing chunks.
     pub(super) fn blockers(&self) -> Vec<StoredBackup> {
         let blocks = |backup: &&StoredBackup| {
             backup.summary.is_err()
@@ -266,8 +267,8 @@ fn summarize(file: ListedFile, manifest: CliResult<BackupManifest>) -> StoredBac
     StoredBackup { file, name, summary }
 }
 
-/// Deletes manifest files, which must be in the order of [`Inventory::backups`]. After an
-/// interruption, a complete backup is then either gone or still complete.
+/// Deletes manifest files, which must be in the order of [`Inventory::backups`]. The published
+/// manifest is then deleted last, so an interruption cannot make a complete backup look unfinished.
 pub(super) async fn delete_backups(
     files: &impl SharedFiles,
     backups: &[StoredBackup],

@@ -94,7 +94,7 @@ pub(crate) async fn check_address(
     Ok(start)
 }
 
-/// Returns true if `address` can only refer to this process, which has bound its port.
+/// Returns true if `address` resolves to at least one socket address that this process has bound.
 fn is_own_address(address: &str, bound: SocketAddr) -> bool {
     let is_ours = |candidate: &SocketAddr| {
         candidate.port() == bound.port()
@@ -105,7 +105,7 @@ fn is_own_address(address: &str, bound: SocketAddr) -> bool {
 }
 
 /// Returns true if another instance of this member responds at the registered address. If that
-/// address forwards to this process, there is no response, because it is not serving yet.
+/// address forwards to this process, there is no response, because this process is not serving yet.
 async fn is_duplicate_running(start: &StartState, dialer: &Dialer) -> bool {
     match timeout(RPC_TIMEOUT, bootstrap::call(dialer, &start.me, start.me.id)).await {
         Ok(Ok(response)) => {
@@ -117,8 +117,8 @@ async fn is_duplicate_running(start: &StartState, dialer: &Dialer) -> bool {
     }
 }
 
-/// Persists the new address of a group's only member, whose directory is the only copy of the
-/// state.
+/// Persists the new address of a group's only member. This bypasses Raft, which is safe because
+/// there is no other replica to diverge from.
 fn move_sole_member(
     engine: &Arc<dyn Engine>,
     start: &mut StartState,

@@ -49,8 +49,8 @@ impl Keyspaces for KeyspaceService {
         let begins_removal = request.get_ref().state() == State::Removing;
         let mut response = self.0.administer(request, |change| change).await?;
         if begins_removal {
-            // Push the revoked roles now: the caller deletes the keyspace's data next, and by then
-            // the stores must reject its writers.
+            // The change has revoked the keyspace's grants. Push the new rules to the stores now,
+            // so that they reject its writers before the caller deletes its data.
             let rules = self.0.execute(RolesRequest {}).await?;
             if !rules.bindings.is_empty() {
                 response.get_mut().behind_store_ids = self.0.distribute_roles(&rules).await;

@@ -16,8 +16,8 @@
 //! changed metadata.
 //!
 //! A snapshot is admitted before its first chunk is accepted ([`RegionDirectory::admit_snapshot`]),
-//! because a group cannot undo accepting one. Admission reserves its key range. Installation
-//! repeats the check for overlapping replicas as an invariant.
+//! because Raft cannot undo the restore of a snapshot. Admission reserves its key range.
+//! Installation repeats the check for overlapping replicas as an invariant.
 //!
 //! [`RegionDirectory::admit_snapshot`]: super::directory::RegionDirectory::admit_snapshot
 

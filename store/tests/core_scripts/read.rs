@@ -252,7 +252,7 @@ fn oversized_response_is_refused_and_never_truncated() {
     let refused = scan(&world, 1, &forward("", "", 100)).unwrap_err();
     assert!(matches!(refused, RegionError::ResponseTooLarge { .. }));
     let wire = refused.to_wire();
-    assert!(wire.raft_entry_too_large.is_some(), "shown to users, not retried");
+    assert!(wire.raft_entry_too_large.is_some(), "expected an error that clients do not retry");
     assert!(wire.message.contains("request fewer keys"), "{}", wire.message);
     assert_eq!(scan(&world, 1, &forward("", "", 7)).unwrap().len(), 7);
     let keys_only = RawScan { key_only: true, ..forward("", "", 100) };

@@ -105,8 +105,8 @@ fn readers_push_min_commit_ts() {
     assert_eq!(pushed(check(&world, &status_request(10, "p", 60))), (false, ts(50).next()));
 }
 
-/// An old client, which sets no `min_commit_ts`, would commit below the timestamp promised to
-/// readers.
+/// An old client, which sets no `min_commit_ts`, would not retry with a later commit timestamp
+/// after a push.
 #[test]
 fn lock_without_min_commit_ts_is_not_pushed() {
     let world = World::default();
@@ -128,7 +128,8 @@ fn async_commit_transaction_is_neither_rolled_back_nor_pushed() {
 }
 
 /// Guards against client-rust bug #561: a client that encounters an expired pessimistic lock
-/// releases all of the transaction's locks in the region.
+/// releases all of the transaction's locks in the region. If the transaction could continue, it
+/// might lose prewritten keys that way and still commit the others.
 #[test]
 fn expired_pessimistic_primary_rolls_the_transaction_back() {
     let world = World::default();
@@ -154,7 +155,8 @@ fn status_check_of_a_secondary_decides_nothing() {
     assert!(
         matches!(mismatch, Err(MvccError::PrimaryMismatch(info)) if info.lock.primary == key("p"))
     );
-    // A pessimistic lock with another primary is stale: prewritten locks name the true primary.
+    // Prewritten locks name the final primary. If the caller found one that names `l`, a
+    // pessimistic lock on `l` that names another primary is stale, and is removed.
     let leftover = PessimisticLock { primary: key("p"), ..request(20, "l", 20) };
     world.apply(pessimistic_lock(&world.view(), &leftover)).unwrap();
     let pessimistic =

@@ -33,7 +33,8 @@ impl<T> ApplyBatch<T> {
             return Err(RegionError::EpochNotMatch { current: vec![Arc::clone(&slot.region)] });
         }
         let after = Arc::new(region_after(&slot.region, change)?);
-        // The quorums must intersect; otherwise each configuration could elect a leader.
+        // Without a common voter, the old and new quorums cannot intersect, and each configuration
+        // could elect a leader.
         let stays_voter = |old: &Peer| {
             old.role != Role::Learner
                 && after.peer(old.id).is_some_and(|it| it.role != Role::Learner)

@@ -20,8 +20,8 @@ use super::keyspace::API_V2;
 /// Removes the tag from the region id. `is_memcomparable` is true if the request's keys are stored
 /// in their memcomparable form.
 ///
-/// If the tag does not match the request, the epoch is removed too. No region has version 0, so
-/// the epoch check then fails with `epoch_not_match`.
+/// If the tag does not match the request, the epoch is removed too. A missing epoch counts as
+/// version 0, which no region has, so the epoch check then fails with `epoch_not_match`.
 pub(in crate::core) fn resolve(context: Context, is_memcomparable: bool) -> Context {
     let (region, tag) = RouteTag::detach(context.region_id);
     let fits = match tag {

@@ -186,9 +186,9 @@ fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFai
     let op = ReadOp::Transactional(read);
     op.check().map_err(CommandError::from)?;
     let mut context = region_context(context);
-    // The timestamp determines the result, so a stale read is treated as a replica read. Unlike a
-    // raw read, it must first ask the leader to record its timestamp and wait for commits in
-    // flight, which only the leader knows about.
+    // A read at a timestamp must see every commit up to it, so a stale read is treated as a replica
+    // read. Unlike for a raw read, the follower must first ask the leader to record the timestamp
+    // and to wait for commits in flight, which only the leader knows about.
     let follower = match context.replica_read || context.stale_read {
         true => FollowerRead::Allowed,
         false => FollowerRead::Forbidden,

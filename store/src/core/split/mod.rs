@@ -132,8 +132,8 @@ pub fn check(
     }
     if plan.split_keys.is_empty() {
         stats.set_measured(plan.bytes, plan.keys);
-        // The scan has missed data that arrived meanwhile. The last region (the sentinel) must be
-        // split even for a single key.
+        // Measure again if the region changed during the scan. Writes that the scan missed matter
+        // only for the last region (the sentinel), which must be split even for a single key.
         let is_replaced = local.region().is_none_or(|current| !Arc::ptr_eq(&current, &region));
         if is_replaced || (is_sentinel && stats.written_keys() != written_before) {
             stats.invalidate_measurement();

@@ -1,7 +1,8 @@
 //! Picks split keys: scans a region once, samples its keys and divides it into equal parts.
 //!
-//! All column families count. A region with transactional data is split only at memcomparable keys,
-//! so that raw and transactional clients see the same boundary.
+//! All column families count. A region with transactional data is split at memcomparable keys
+//! (unless they exceed the key size limit), so that raw and transactional clients see the same
+//! boundary.
 
 use std::ops::ControlFlow;
 
@@ -18,7 +19,7 @@ pub const MAX_PARTS: u64 = 64;
 /// last part and is split later.
 const MAX_SCAN_FACTOR: u64 = 16;
 /// Maximum number of sampled keys. When it is reached, every second sample is dropped. At least
-/// half remain, so parts are equal to within half a percent.
+/// half remain, so for small pairs, parts are equal to within half a percent of the scanned bytes.
 const MAX_SAMPLES: usize = 1024;
 
 /// A region's measured size and its split keys.
@@ -68,8 +69,8 @@ pub fn plan_split(
     Ok(plan)
 }
 
-/// Plans a split into two halves by size. The plan has no split key if the region has fewer than
-/// two keys.
+/// Plans a split into two halves by size. The plan has no split key if the region has no key above
+/// its start key.
 ///
 /// # Errors
 /// The engine failed.
@@ -115,7 +116,8 @@ fn merge_samples(mut all: Vec<(KeySample, Cf)>) -> Vec<KeySample> {
             Cf::Data => Bytes::from(memcomparable::up(&sample.key)),
             cf => sample.key.slice(..key_of(*cf, &sample.key).len()),
         };
-        // An encoded key can be too long for a boundary, but any prefix of it is a valid one.
+        // An encoded key can be too long for a boundary. Its prefix is not memcomparable, but any
+        // byte string can be a boundary: transactional clients see it rounded up.
         sample.key.truncate(quorate_proto::limits::MAX_KEY_BYTES);
     }
     all.sort_by(|(left, _), (right, _)| left.key.cmp(&right.key));

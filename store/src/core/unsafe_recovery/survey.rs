@@ -73,7 +73,8 @@ pub(super) fn survey_replica(
         pending_merges: Vec::new(),
         merged_regions: state.taken_in,
     };
-    // Of the commands that change the region at one epoch, only the first applies.
+    // If several epoch-changing commands were proposed at the same epoch, only the first applies;
+    // the others then fail the epoch check.
     let mut min_epoch = (epoch.version, epoch.conf_ver);
     let last = last_entry(reader, id)?.unwrap_or_default();
     while replica.last_index < last.0 {

@@ -59,12 +59,13 @@ pub const MERGE_TIMEOUT: Duration = Duration::from_secs(4);
 /// takes longer continues, but raises a critical event.
 pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum total duration of a membership change, even with progress. It allows for a large region
-/// behind a long snapshot queue, and stops a learner that is slower than the writes.
+/// behind a long snapshot queue, but ends a change whose learner keeps advancing without ever
+/// catching up.
 pub const MAX_CHANGE_DURATION: Duration = Duration::from_secs(2 * 3_600);
 /// How long a region is not scheduled after one of its operators failed.
 pub const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
-/// The backoff after a failed leader eviction. It is shorter than [`FAILURE_BACKOFF`] because
-/// requests are delayed until the leader has moved.
+/// The backoff after a failed leader eviction. It is shorter than [`FAILURE_BACKOFF`] because a
+/// leader on a slow or stopping store delays the region's requests.
 pub const EVICTION_BACKOFF: Duration = Duration::from_secs(2);
 /// A step is resent if it has shown no effect after this long.
 pub const RESEND_AFTER: Duration = Duration::from_secs(2);
@@ -354,8 +355,8 @@ impl OperatorController {
         running.waits_for = waits_for;
     }
 
-    /// Turns a merge operator into its rollback. `frozen_for` is the target for which the region is
-    /// reported as frozen, if any, and overrides the operator's target. Returns false and changes
+    /// Turns a merge operator into its rollback. If the region is reported as frozen, `frozen_for`
+    /// is the reported merge target, which overrides the operator's. Returns false and changes
     /// nothing if there is nothing to roll back: no step was sent and the region is not frozen.
     pub fn convert_to_rollback(
         &mut self,

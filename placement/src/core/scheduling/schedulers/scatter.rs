@@ -225,7 +225,7 @@ fn move_replica(
     counts: &Counts,
 ) -> NextAction {
     let (view, role) = (round.view, RuleRole::Voters);
-    // Finish if a replica is down. The checkers repair it only after the store's down timeout
+    // Move no replica if one is down. The checkers replace it only after the store's down timeout
     // (30 minutes by default), and the client should not wait that long.
     if !view.may_move || !info.down.is_empty() {
         return NextAction::Done;
