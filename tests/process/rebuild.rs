@@ -34,7 +34,8 @@ async fn start_with_data(stores: usize) -> Cluster {
     cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
     cluster.client().await.batch_put(pairs()).await.unwrap();
     cluster.quorate(&["region", "split", "b"]).with_code(0);
-    // A store that is stopped before it has the data could get it as a snapshot of either region.
+    // Otherwise a store that a test stops could lack the data, and catch up by a snapshot that is
+    // unrelated to the damage.
     until("all replicas have the data", TIMEOUT, || {
         let output = cluster.quorate(&["region", "check", "all"]);
         if output.code == 0 { Ok(()) } else { Err(output.stdout + &output.stderr) }
@@ -122,7 +123,8 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
     cluster.wait_healthy().await;
     for store in 0..2 {
         read_all_from(&cluster, store).await;
-        // A request sent during the transfer, or a leader change, can cause a second snapshot.
+        // A rebuild request repeated during the transfer, or a leader change, can cause a second
+        // snapshot.
         assert!(metric(&cluster.stores[store], "quorate_raft_snapshots_received_total") >= 1);
     }
     assert_eq!(pids, cluster.stores.iter().map(TestProcess::pid).collect::<Vec<_>>());

@@ -157,8 +157,8 @@ impl Client {
             };
             let response = self.inner.call_one(attempt, &primary, request).await?;
             // A faulty client can leave a primary lock that points to yet another key as the
-            // primary. To end its transaction anyway, follow the chain. In a cycle, treat the first
-            // key that is reached twice as the primary.
+            // primary. If the caller forces the transaction to end (`now` is `Tso::MAX`), follow
+            // the chain. In a cycle, treat the first key that is reached twice as the primary.
             if now.is_max()
                 && !is_pessimistic(lock)
                 && let Some(next_primary) = mismatched_primary(&response)
@@ -275,8 +275,9 @@ impl Client {
                 .await
             {
                 Ok(TxnOutcome::RolledBack) => {
-                    // A garbage-collected commit also looks rolled back. In that case, a read at
-                    // the start timestamp fails.
+                    // A garbage-collected commit also looks rolled back. In that case, the start
+                    // timestamp is below the GC safe point, so this read fails and no rollback is
+                    // reported.
                     let resolved_locks = &ResolvedLocks::default();
                     TxnSnapshot { client: self, read_ts: start, resolved_locks }
                         .get(primary)
@@ -319,7 +320,8 @@ fn unlock(locks: &[LockInfo], commit_version: u64, context: Context) -> RequestC
             PessimisticRollbackRequest { start_version, for_update_ts, keys, context: None };
         return request.command(context);
     }
-    // Signals that the commit timestamp came from the primary, so that the store accepts it.
+    // Signals that the commit timestamp came from the primary, so that the store accepts it even if
+    // it lies in the future: the secondaries of a committed transaction must commit too.
     let committed_locks = Vec::from_iter((commit_version != 0).then_some(start_version));
     let request = ResolveLockRequest {
         context: Some(TxnContext { committed_locks, ..TxnContext::default() }),

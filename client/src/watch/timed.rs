@@ -127,7 +127,8 @@ impl Client {
         let is_current = is_current || end.is_some_and(has_reached);
         let complete_until = match is_current {
             true => poll_ts,
-            // The times in a feed never decrease.
+            // The times in a feed never decrease, so all changes before the last one's millisecond
+            // are delivered. More may follow within that millisecond.
             false => Tso::of_ms(last_ms.unwrap_or(0)).prev().min(poll_ts),
         };
         // Replace each unknown time with the next known one, so that no change is dated too early.
@@ -211,7 +212,8 @@ impl TimedWatcher {
                 expires_ms: (expires_ms != 0).then_some(expires_ms),
             });
         }
-        // After a region merge, the cursors may leave the last changes for a later poll.
+        // After a region merge, `handle_response` may drop the page's last changes, which a later
+        // poll reads again. `complete_until` holds only if none were dropped.
         if events.len() == count {
             self.progress.advance(&polled, complete_until);
         }

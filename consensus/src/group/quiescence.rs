@@ -201,9 +201,7 @@ impl<T> RaftGroup<T> {
 
     /// Handles a member's acknowledgement. It proves that there is no other leader only during the
     /// member's vote promise (the time after leader contact in which it grants no vote), so a late
-    /// acknowledgement is ignored. [`StoreLiveness`] relies on that proof.
-    ///
-    /// [`StoreLiveness`]: crate::liveness::StoreLiveness
+    /// acknowledgement is ignored.
     pub(super) fn on_quiescence_ack(&mut self, envelope: Envelope, context: &GroupContext<'_>) {
         let at = (envelope.term, envelope.index);
         if let Quiescence::AwaitingAcks { since, .. } = &self.quiescence

@@ -80,8 +80,8 @@ pub struct NodeOptions {
     pub workers: usize,
     /// Maximum bytes of commands queued for one worker, and likewise of messages with entries.
     /// Beyond it, commands are rejected as busy and such messages are dropped (Raft resends them).
-    /// Messages without entries are accepted up to twice this value. The batch being processed no
-    /// longer counts against these limits, so the worst case is six times this value.
+    /// Messages without entries are accepted up to twice this value. A queue thus holds up to three
+    /// times this value, and the batch that the worker has taken from it can hold as much again.
     pub mailbox_bytes: usize,
     /// See [`DiskLimits::hang_timeout`].
     pub hang_timeout: Duration,

@@ -109,7 +109,8 @@ impl Default for RocksOptions {
 
 impl RocksEngine {
     /// Maximum factor by which the block cache can grow after opening. RocksDB sizes its hash table
-    /// at that time for 450-byte entries, and our blocks have 4 KiB.
+    /// at that time for 450-byte entries, so the table has about nine times as many entries as our
+    /// 4 KiB blocks need.
     pub const CACHE_GROWTH: u64 = 6;
 
     /// Changes [`RocksOptions::block_cache_bytes`]. Excess blocks are evicted as new ones arrive.
@@ -219,7 +220,8 @@ impl RocksOptions {
     }
 
     /// Returns the target size of the first level below level 0. Each compaction of level 0
-    /// rewrites that level, so it is no larger than the four flushes that are merged into it.
+    /// rewrites that level, so the target equals the four flushes that are merged into it (half of
+    /// `memtable_bytes` each), but is at least [`MIN_LEVEL_BASE_BYTES`].
     pub(super) fn level_base_bytes(&self) -> u64 {
         (self.memtable_bytes as u64).saturating_mul(2).max(MIN_LEVEL_BASE_BYTES)
     }
@@ -287,8 +289,8 @@ impl RocksOptions {
     }
 
     /// Options for metadata: a few hundred bytes per region, constantly overwritten. The memtable
-    /// is still full-sized, because every write adds an applied index, and one full memtable
-    /// flushes all column families.
+    /// is still full-sized, because every write adds an applied index, so a small memtable would
+    /// fill first and force an early flush of all column families.
     fn metadata_options(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));

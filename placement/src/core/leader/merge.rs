@@ -291,7 +291,8 @@ impl Leader {
         self.lifecycles.of(region).iter().any(|record| record.has_pending_change())
     }
 
-    /// Describes the merge checker's finding for a region; `None` if it is too large to merge.
+    /// Describes the merge checker's finding for a region; `None` if it is too large to merge,
+    /// merges are unsupported, or no operator can start on it.
     pub fn describe_merge_check(
         &self,
         state: &ClusterState,

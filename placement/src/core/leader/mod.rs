@@ -35,8 +35,8 @@
 //! The other submodules each define one type of leader state, such as the timestamp [`oracle`].
 //!
 //! Store liveness and planning intervals use the monotonic clock. Deadlines and lifecycles outlive
-//! a leader, so they use placement time, which each leader starts at a value that no previous
-//! leader has reached ([`Leader::time_ms`]).
+//! a leader, so they use placement time, which each leader starts at or above the previous leader's
+//! timestamp ceiling ([`Leader::time_ms`]).
 //!
 //! [`MemberChange`]: crate::core::changes::lifecycle::MemberChange
 //! [`MemberRecord`]: crate::core::changes::lifecycle::MemberRecord
@@ -176,7 +176,8 @@ impl Leader {
     }
 
     fn empty(term: Term, state: &ClusterState, now: Instant) -> Self {
-        // Start placement time at a value that no previous leader has reached.
+        // This leader has just raised the timestamp ceiling to `CEILING_AHEAD_MS` above the later
+        // of the previous ceiling and its wall clock. Placement time starts at that later value.
         let now_ms = state.counters().time_ceiling_ms.saturating_sub(CEILING_AHEAD_MS);
         Self {
             term,
@@ -261,8 +262,9 @@ impl Leader {
     pub fn loads(&self) -> &Loads {
         &self.loads
     }
-    /// Returns placement time, which deadlines use: milliseconds that never go backwards, even
-    /// across leaders.
+    /// Returns placement time, which deadlines use: milliseconds that never go backwards within a
+    /// term. A failover usually moves it forward, but can move it back if it has overtaken the
+    /// timestamp ceiling, which advances more slowly while the oracle is ahead of the wall clock.
     pub fn time_ms(&self, now: Instant) -> u64 {
         let (at, at_ms) = self.started;
         at_ms + u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX)
@@ -386,8 +388,8 @@ impl Leader {
     ///
     /// A replica's lifecycle record is dropped once its region lists the replica, so a new leader
     /// with the plan but an older route would not know of the replica at all. And a merged region
-    /// stops reporting, so only its saved configuration can show that an uninitialized replica was
-    /// removed.
+    /// stops reporting, so a new leader has only its saved configuration to tell that a leftover
+    /// uninitialized replica was removed from it and must be destroyed.
     fn routes_of(&self, plan: &Plan, state: &ClusterState) -> Vec<Command> {
         let saved = |region| state.saved_regions().get(region).map(|info| info.region.epoch);
         let merges = plan.operators.iter().filter(|it| it.goal.merge_target().is_some());

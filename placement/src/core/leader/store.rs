@@ -442,7 +442,7 @@ impl Leader {
     /// That is ruled out once the region has had a leader and a quorum for `join_ms` (the timeout
     /// for adding a replica), and its leader has reported since. Without a quorum, the change can
     /// stay in the region's log indefinitely. A new placement leader counts only time in its own
-    /// term, because placement's clock jumps forward at a failover.
+    /// term, because placement's clock can jump forward at a failover.
     fn addition_may_still_apply(
         &self,
         state: &ClusterState,

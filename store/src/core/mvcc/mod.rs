@@ -26,8 +26,8 @@
 //! * A rollback record is kept until its transaction is older than the GC safe point.
 //!
 //! Deliberately absent:
-//! * Read timestamps are not passed on to a new leader, because a fresh timestamp is greater than
-//!   all of them.
+//! * Read timestamps are not passed on to a new leader, because it can get a fresh timestamp from
+//!   placement, which is greater than all of them.
 //! * Rollback records are not in the write column family, so commits cannot hide or overwrite them.
 //! * No function here waits for a lock; the transaction scheduler does that.
 

@@ -262,9 +262,10 @@ impl PendingPrewrite {
     }
 
     /// Returns the commit timestamp that the client proposes in `min_commit_ts`, as the SDK does to
-    /// save a round trip. Only an optimistic 1PC transaction can propose one, because all commits
-    /// of its keys are then known to be earlier. The value from the Go client, which is recognized
-    /// by its `max_commit_ts`, is ignored: placement may not have allocated that timestamp yet.
+    /// save a round trip. Only an optimistic 1PC transaction can propose one, because its conflict
+    /// check has shown that no commit of its keys is later than `start_ts`. The value from the Go
+    /// client, which is recognized by its `max_commit_ts`, is ignored: placement may not have
+    /// allocated that timestamp yet.
     pub(in crate::core) fn proposed_commit_ts(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
         let is_unbounded_1pc = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
