@@ -117,7 +117,7 @@ fn bad_records_do_not_stop_the_rest() {
     let seen = [read("-", &csv[..]), read("-", &json[..])].concat();
     let wanted = [
         "2 3 fields expected, not 1",
-        "3 the encoding",
+        "3 the `encoding` field",
         "4 3 fields expected, not 4",
         "5 key or value is not base64",
         "6 an empty key",
