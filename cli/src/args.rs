@@ -86,7 +86,7 @@ fish, in config.fish:             quorate completions fish | source")]
     /// Write a man page for each command
     Man {
         /// Output directory, such as ~/.local/share/man/man1
-        #[arg(value_hint = clap::ValueHint::DirPath)]
+        #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
         folder: std::path::PathBuf,
     },
 }

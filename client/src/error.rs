@@ -76,7 +76,7 @@ pub enum Error {
         reason: String,
     },
     /// Only some parts of a batch were applied. Batches are not atomic across regions.
-    #[error("{operation}: {done} of {total} done, the rest failed: {first}")]
+    #[error("{operation}: {done} of {total} done, the rest failed or are undetermined: {first}")]
     Partial {
         /// The name of the operation.
         operation: &'static str,

@@ -30,7 +30,8 @@ use crate::{
 
 /// A write with a user-chosen idempotency key, such as an order id. If any client repeats it within
 /// 20 minutes, it changes nothing and returns the original result. A name identifies one write: a
-/// region rejects a different write with a name that it already knows.
+/// region rejects a different write with a name that it already knows. Each region records names
+/// separately, so reusing a name for a key in another region may go undetected.
 ///
 /// The write methods and their errors are the same as those of [`Client`].
 #[derive(Clone)]
@@ -50,7 +51,7 @@ pub enum OperationStatus {
     /// The write is in the logs of a quorum, but is not applied yet.
     Replicated,
     /// The write was applied without effect: a compare-and-swap found another value, or an
-    /// increment found no number.
+    /// increment overflowed or found a value that is not a decimal integer.
     Failed,
     /// The write was applied.
     Committed,
@@ -217,7 +218,7 @@ impl Operation {
         match self.name.len() {
             1..=MAX_OPERATION_NAME_BYTES => Ok(&self.name),
             bytes => Err(Error::InvalidArgument(format!(
-                "the operation id has {bytes} bytes; it must have 1 to {MAX_OPERATION_NAME_BYTES}"
+                "the operation name has {bytes} bytes; it must have 1 to {MAX_OPERATION_NAME_BYTES}"
             ))),
         }
     }

@@ -21,6 +21,7 @@ fn heartbeats_carry_only_nonzero_pressure() {
     assert_eq!((&heartbeat, Pressure::reported_by(&heartbeat)), (&plain, Pressure::NONE));
     Pressure(40).attach(&mut heartbeat);
     assert_eq!(Pressure::reported_by(&heartbeat), Pressure(40));
+    // The pressure is sent in the `time_ms` field of an extra entry. Excessive values are capped.
     heartbeat.vouches[1].time_ms = u64::MAX;
     assert_eq!(Pressure::reported_by(&heartbeat), Pressure::MAX);
 }

@@ -36,7 +36,8 @@ use crate::service::{ClusterServices, RequestHandler};
 
 /// Maximum time that a stream may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout and poll interval while a follower waits to apply a split that its leader has applied.
+/// Timeout and poll interval for starting to stage an upload. A follower may first have to apply a
+/// split that its leader has already applied.
 const SPLIT_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(10));
 /// Interval between sweeps for leftover staged files.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
@@ -246,7 +247,9 @@ impl Ingest for IngestService {
                 Ok(Response::new(IngestResponse {}))
             }
             Err(RequestFailure::Region(error)) => Err(refused(error)),
-            Err(_) => Err(Status::unknown(format!("{region} has lost its leader"))),
+            Err(_) => Err(Status::unknown(format!(
+                "outcome unknown: {region} may have ingested the files"
+            ))),
         }
     }
 

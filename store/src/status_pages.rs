@@ -205,7 +205,7 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
         ("quorate_store_regions", "Regions with data on this store.", regions),
         ("quorate_store_leaders", "Regions that this store leads.", leaders),
         ("quorate_store_regions_asleep", "Regions whose Raft group is quiescent.", quiescent),
-        ("quorate_store_regions_merging", "Source regions paused for a merge.", merging as u64),
+        ("quorate_store_regions_merging", "Source regions frozen for a merge.", merging as u64),
         ("quorate_store_connections", "Open connections.", connections as u64),
         ("quorate_store_requests_waiting", "In-flight requests.", budget.requests() as u64),
         ("quorate_store_write_bytes_waiting", "Bytes of in-flight writes.", budget.bytes()),

@@ -68,7 +68,8 @@ pub(crate) struct FakeRaft {
     /// Number of requested lease renewals.
     pub(crate) renewals: AtomicUsize,
     pub(crate) pressures: Mutex<NodePressures>,
-    /// Number of entries that count as applied by followers on this store.
+    /// The value that `applied_entries` returns. Tests raise it to simulate writes that this store
+    /// applies as a follower.
     pub(crate) follower_entries: AtomicU64,
 }
 

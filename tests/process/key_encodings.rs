@@ -123,7 +123,8 @@ async fn tikv_clients_split_regions_through_a_store() {
     let (address, before) = route(cluster, b"a").await;
     let raw = split(&[b"t", b"c", b"t"], true, 0).await;
     assert_eq!(boundaries(&raw.regions), [&b""[..], b"c", b"t", last]);
-    assert_eq!(raw.regions[2].id, before.region_id, "the Go client scatters all but the last");
+    // The Go client treats all returned regions except the last as new, and scatters them.
+    assert_eq!(raw.regions[2].id, before.region_id, "the last region must keep the original id");
     // This request's region id is tagged with the guessed key encoding. The response rounds
     // boundaries to memcomparable form.
     let transactional = split(&[b"m"], false, 0).await;

@@ -20,7 +20,7 @@ use crate::output;
 pub(crate) enum Level {
     /// No problem is known.
     Healthy,
-    /// All keys are served, but with reduced fault tolerance.
+    /// All regions are available, but there is a problem, such as a failed store or a full disk.
     Degraded,
     /// Not all stores have reported to the new placement leader yet. No key is known to be
     /// unavailable, but health cannot be confirmed either. Retry in a second.

@@ -67,7 +67,7 @@ pub struct MemberArgs {
     /// The member: r7/s4 or placement/4
     #[arg(value_parser = parse_member)]
     member: MemberId,
-    /// Allow fewer voters than the configured number; quorum safety checks still apply
+    /// Let remove or demote leave fewer voters than configured; quorum checks still apply
     #[arg(long)]
     force: bool,
     #[command(flatten)]

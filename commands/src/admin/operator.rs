@@ -102,7 +102,7 @@ fn state(operator: &OperatorStatus) -> String {
     } else if operator.waits_for.is_empty() {
         "under way".to_owned()
     } else {
-        format!("waits for {}", operator.waits_for)
+        format!("waiting: {}", operator.waits_for)
     }
 }
 
@@ -127,7 +127,7 @@ pub(super) fn format_steps(operator: &OperatorStatus, now: SystemTime) -> String
         };
         let mut step = step.clone();
         if current && !operator.waits_for.is_empty() {
-            let _ = write!(step, " (waits for {})", operator.waits_for);
+            let _ = write!(step, " (waiting: {})", operator.waits_for);
         }
         let _ = writeln!(text, "{}", output::wrapped_after_label(&format!("  {mark} "), &step));
     }
@@ -201,7 +201,7 @@ mod tests {
         };
         assert_eq!(
             plain(&operator),
-            "3\tr7\tadd-replica\t1 of 2\t0 µs\twaits for a partner\trequest\n"
+            "3\tr7\tadd-replica\t1 of 2\t0 µs\twaiting: a partner\trequest\n"
         );
         operator.ended = "cancelled".to_owned();
         assert!(plain(&operator).contains("\tcancelled\t"));

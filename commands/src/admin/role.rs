@@ -70,7 +70,7 @@ impl GrantArgs {
                 let prefix = [outer, binding.prefix.clone()].concat().into();
                 let inner = RoleGrant::try_from(RoleBinding { prefix, ..binding.clone() });
                 expanded.push(inner.map_err(|reason| {
-                    CliFailure::error(format!("{grant} cannot have --keyspace: {reason}"))
+                    CliFailure::error(format!("{grant} is invalid with --keyspace: {reason}"))
                 })?);
             }
         }

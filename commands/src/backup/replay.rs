@@ -76,9 +76,9 @@ impl ReplayBatch {
         let longest = self.raw.keys().chain(self.transactional.keys()).map(Bytes::len).max();
         let Some(longest) = longest.filter(|bytes| *bytes > MAX_KEY_BYTES) else { return Ok(()) };
         Err(CliFailure::error(format!(
-            "a key in the change log leaves {} bytes for a prefix, so this restore cannot finish: \
-             delete the raw and transactional keys under the prefix, then restore with a shorter \
-             --into-prefix or into an empty cluster",
+            "the prefix makes a key in the change log too long (the key leaves {} bytes for a \
+             prefix), so this restore cannot finish: delete the raw and transactional keys under \
+             the prefix, then restore with a shorter --into-prefix or into an empty cluster",
             MAX_KEY_BYTES.saturating_sub(longest - prefix.len())
         )))
     }

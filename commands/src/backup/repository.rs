@@ -110,7 +110,7 @@ impl RepositoryArgs {
     }
 
     fn open_error(&self, why: impl Display) -> CliFailure {
-        CliFailure::error(format!("{} cannot be used: {why}", self.repository))
+        CliFailure::error(format!("backup repository {} cannot be used: {why}", self.repository))
     }
 }
 

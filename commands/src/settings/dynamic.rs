@@ -114,9 +114,9 @@ impl RunningSettings {
         let (cache, max) = (cache_mib(&settings), self.max_cache_mib);
         if cache != cache_mib(&before) && !(1..=max).contains(&cache) {
             return Err(CliFailure::error(format!(
-                "{CACHE_KEY} would be {cache}; the running process accepts 1 to {max}, {} times \
-                 its size at startup. For a larger cache, restart with --{} after removing the \
-                 setting from {}",
+                "{CACHE_KEY} would be {cache}; the running process accepts 1 to {max} ({} times \
+                 the cache's size at startup). For a larger cache, restart with --{} after \
+                 removing the setting from {}",
                 RocksEngine::CACHE_GROWTH,
                 flag(CACHE_KEY),
                 node.dir().join(FILE).display()

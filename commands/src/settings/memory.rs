@@ -40,7 +40,7 @@ pub(super) fn derive<S: Settings>(
         Ok(_) | Err(_) => {
             let origin = origins.get(KEY).unwrap_or(&Origin::Default);
             return Err(CliFailure::error(format!(
-                "{KEY} is {given} ({origin}); write {MIN_MEMORY_MIB} to {TEBIBYTE_MIB}, or 0 for \
+                "{KEY} is {given} ({origin}); use {MIN_MEMORY_MIB} to {TEBIBYTE_MIB}, or 0 for \
                  the default"
             )));
         }

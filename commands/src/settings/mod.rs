@@ -290,7 +290,7 @@ impl Layers {
         let invalid = |error: toml::de::Error| {
             let message = error.to_string().trim().replace('\n', " ");
             CliFailure::error(format!(
-                "the settings are not valid: {message}; see --help for bounds"
+                "the settings are not valid: {message}; docs/settings.md lists the bounds"
             ))
         };
         let log = table.remove("log").unwrap_or_else(|| Value::Table(Table::new()));

@@ -148,7 +148,8 @@ pub(crate) struct RaftGroup<T> {
     election_ticks: (usize, usize),
     /// This peer's election timeout, in ticks.
     election_timeout_ticks: usize,
-    /// The target of a leadership transfer that waits for the target to learn the membership.
+    /// The target of a postponed leadership transfer. The transfer starts once the target knows
+    /// that the last membership change is committed.
     pending_transfer: Option<NodeId>,
     /// Whether some member's node was down when the group became quiescent.
     quiesced_with_member_down: bool,
@@ -161,9 +162,10 @@ pub(crate) struct RaftGroup<T> {
     /// The index of each snapshot in flight, by receiver.
     snapshots_in_flight: BTreeMap<u64, u64>,
     io: PendingIo<T>,
-    /// The highest read index returned to a follower. Appends never round the commit index down
-    /// below it: if the response overtakes the entries, the follower's reads wait until an append
-    /// tells it that this index is committed.
+    /// The highest read index returned to a follower. The leader rounds the commit index in appends
+    /// down so that followers apply in batches (see `ready.rs`), but never below this index. If a
+    /// ReadIndex response reaches a follower before the entries do, the follower's reads wait until
+    /// an append tells it that this index is committed.
     max_read_index_sent: u64,
     /// Whether appends carry the exact commit index instead of one that is rounded down (see
     /// `ready.rs`). Set if the last tick skipped the heartbeat that would have carried it.
@@ -388,7 +390,7 @@ impl<T> RaftGroup<T> {
         self.reads.push(token, context.now);
     }
 
-    /// Renews a lease that is in use and about to expire.
+    /// Requests the renewal of a lease that is in use and about to expire.
     pub(crate) fn renew_lease(&mut self) {
         if self.is_leader() {
             self.wake();

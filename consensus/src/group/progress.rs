@@ -1,6 +1,6 @@
-//! Publishes the state of a group that is not fully healthy to other threads, in its `GroupView`. A
-//! leader publishes its members' replication progress, and a follower the time since which its
-//! leader is unresponsive.
+//! Publishes a group's health problems in its `GroupView`, where other threads can read them. A
+//! leader publishes its members' replication progress. A follower publishes since when its leader
+//! has been unresponsive.
 //!
 //! The state is updated once per tick. Quiescent groups do not tick, but their last published state
 //! stays valid. No progress is published if all other members are responsive voters that do not

@@ -157,7 +157,7 @@ async fn the_handshake_is_validated_and_announces_an_address() {
     client.stream(announce("nowhere")).await.unwrap();
     assert_eq!(cluster.address(9), "elsewhere:1");
     let status = client.stream(tokio_stream::iter([Frame::default()])).await.unwrap_err();
-    assert!(status.message().contains("hello"), "{}", status.message());
+    assert!(status.message().contains("no Hello handshake"), "{}", status.message());
     cluster.stop().await;
 }
 

@@ -71,7 +71,7 @@ pub(super) fn add(engine: &RocksEngine, mut added: Vec<Damage>) -> Result<(), En
     store(engine, [ranges, added].concat())
 }
 
-/// Deletes the lost keys inside `damage`, which makes them readable again.
+/// Deletes the lost keys inside `damage`, so that reads of them find no value instead of failing.
 pub(super) fn delete(engine: &RocksEngine, damage: &Damage) -> Result<(), EngineError> {
     let ranges = engine.shared.damage.lost.list();
     let parts = ranges.iter().filter_map(|range| range.intersection(damage.cf, &damage.range()));

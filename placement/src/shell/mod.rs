@@ -254,7 +254,7 @@ async fn run_member(
             engine.sync()?;
         }
         // Acknowledged writes are durable, so the process can exit with the worker still running.
-        Err(_) => tracing::warn!("the raft worker did not stop within shutdown_secs"),
+        Err(_) => tracing::warn!("the Raft worker did not stop within half of shutdown_secs"),
     }
     result
 }

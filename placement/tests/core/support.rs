@@ -92,17 +92,17 @@ pub fn initialize(cluster_id: u64, initial_stores: u32) -> Command {
     }
 }
 
-/// Adds a replica that is meant to vote.
+/// Returns a change that adds a replica, which is to become a voter.
 pub fn adds(to: u64) -> MemberChange {
     MemberChange::Add { to: NodeId(to), role: ReplicaRole::Standard }
 }
 
-/// Moves a replica.
+/// Returns a change that moves a replica.
 pub fn moves(from: u64, to: u64) -> MemberChange {
     MemberChange::Move { from: NodeId(from), to: NodeId(to) }
 }
 
-/// Removes a replica.
+/// Returns a change that removes a replica.
 pub fn removes(from: u64) -> MemberChange {
     MemberChange::Remove { from: NodeId(from) }
 }

@@ -23,7 +23,10 @@ pub const HELP: &[(&str, &str)] = &[
         "queue limit of each Raft worker in MiB, for commands and for messages; above it, writes are rejected as busy",
     ),
     ("shutdown_secs", "timeout of a graceful shutdown, in seconds"),
-    ("report_interval_ms", "milliseconds between reports to placement"),
+    (
+        "report_interval_ms",
+        "milliseconds between reports to placement; keep it below 2000, or placement misses load and considers the store silent",
+    ),
     ("split.region_bytes", "size in bytes above which a region is split"),
     ("split.region_keys", "number of keys above which a region is split"),
     ("split.check_interval_ms", "milliseconds between checks for regions to split"),

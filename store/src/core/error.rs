@@ -35,7 +35,7 @@ pub enum RegionError {
     #[error("{0} has no data on this store yet: try another replica")]
     NotInitialized(RegionId),
     /// The region was split or merged since the client looked it up.
-    #[error("{} is at version {} now: look it up again", current[0].id, current[0].epoch.version)]
+    #[error("{} has epoch version {}: refresh the route", current[0].id, current[0].epoch.version)]
     EpochNotMatch {
         /// The current region, then the regions split off since. Never empty.
         current: Vec<Arc<Region>>,

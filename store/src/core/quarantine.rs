@@ -1,9 +1,9 @@
 //! Replicas whose data is damaged or differs from that of the other replicas.
 //!
 //! A quarantined replica serves no request and sends no snapshot. It stays in its Raft group and
-//! applies splits, merges and membership changes, but no data. Regions that split off it or absorb
-//! it are quarantined too. Installing a snapshot ends the quarantine; the group asks for one by
-//! itself (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
+//! applies splits, merges and membership changes, but no data writes. Replicas that are split from
+//! it, or into which it is merged, are quarantined too. It requests a snapshot, whose installation
+//! ends the quarantine (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
 //!
 //! Damage is handled in two steps. It is *contained* by quarantining the affected replicas, and
 //! then *excised*: the engine drops the damaged range from its files.
@@ -22,8 +22,8 @@ use super::apply::{AppliedRegion, Applier};
 use super::directory::{LocalRegion, RegionDirectory};
 use super::keys;
 
-/// The first data directory format with quarantine markers. Older binaries would ignore the marker
-/// and serve the replica.
+/// The first `StoreIdent::format` with quarantine markers. It is a cluster version, not the number
+/// in the `FORMAT` file. Older binaries would ignore the marker and serve the replica.
 const MARKER_SINCE: u32 = 11;
 
 /// Maximum number of [`DamageFinding`]s queued for reporting. Further ones are only logged.

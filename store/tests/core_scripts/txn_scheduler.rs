@@ -110,8 +110,8 @@ impl Store {
         transaction.on_proposal_done(&self.scheduler, result, &mut self.woken)
     }
 
-    /// Applies the empty barrier command that must be applied before the region grants latches, and
-    /// advances the task.
+    /// Applies the no-op Raft command (a barrier) that the scheduler waits for before it grants
+    /// latches in a region, and advances the task.
     pub(super) fn open(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
         let step = self.advance(transaction, name);
         let step = self.replicate(transaction, step);

@@ -30,7 +30,7 @@ pub(super) enum WatchShape {
     Key,
     /// An equal share of all keys, so that every write is delivered once
     Share,
-    /// Like share, but the last watcher also watches the keys beyond --keys, which stay idle
+    /// Like share, plus the idle keys beyond --keys, to measure the cost of idle regions
     All,
 }
 

@@ -1,4 +1,4 @@
-//! Split demo: real data is loaded, and regions split while clients write and read.
+//! Split demo: records are imported, and regions split while clients write and read.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

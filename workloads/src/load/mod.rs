@@ -39,7 +39,7 @@ const MAX_VIOLATIONS: usize = 5;
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The load's thread or runtime could not be started.
-    #[error("the load cannot be started: {0}")]
+    #[error("cannot start the load generator: {0}")]
     Start(#[from] std::io::Error),
     /// A client call failed while connecting or reading the keys back.
     #[error(transparent)]

@@ -55,7 +55,8 @@ impl StoreSampler {
         sampler
     }
 
-    /// Replaces the list of stores. Stores do not serve before the cluster is bootstrapped.
+    /// Replaces the list of stores to sample. The list is empty until the cluster is bootstrapped,
+    /// because stores do not serve before then.
     pub(super) fn set_stores(&self, status: &StatusResponse) {
         let stores =
             status.stores.iter().filter(|it| status.bootstrapped && it.state != store_state::LEFT);

@@ -154,7 +154,7 @@ async fn check_group(
             }
         };
         let call = async {
-            let address = address.ok_or_else(|| tonic::Status::unavailable("it has no leader"))?;
+            let address = address.ok_or_else(|| tonic::Status::unavailable("no known leader"))?;
             connect(dialer, &address).await?.check(CheckRequest { region_id: group.0 }).await
         };
         let status = match call.await {

@@ -175,7 +175,7 @@ mod tests {
             "last entry -\n",
             "operator 12 move-replica: balance-region: s1 has 200, s4 none",
             "✔ add learner on s4",
-            "→ promote s4, demote s1 (waits for s4 to catch up)",
+            "→ promote s4, demote s1 (waiting: s4 to catch up)",
             "1970-01-01T00:00:01Z  balance-region  s1→s4",
         ] {
             assert!(text.contains(message), "{message:?} is not in\n{text}");

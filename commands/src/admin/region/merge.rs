@@ -116,7 +116,7 @@ fn step(status: &OperatorStatus) -> String {
     let number = status.done as usize;
     let waits = match status.waits_for.is_empty() {
         true => String::new(),
-        false => format!(" (waits for {})", status.waits_for),
+        false => format!(" (waiting: {})", status.waits_for),
     };
     match status.steps.get(number) {
         Some(step) => format!("step {} of {}: {step}{waits}", number + 1, status.steps.len()),
@@ -152,6 +152,6 @@ mod tests {
         };
         assert_eq!(step(&status), "step 2 of 2: every replica of r7 has its log");
         status.waits_for = "s3".to_owned();
-        assert_eq!(step(&status), "step 2 of 2: every replica of r7 has its log (waits for s3)");
+        assert_eq!(step(&status), "step 2 of 2: every replica of r7 has its log (waiting: s3)");
     }
 }

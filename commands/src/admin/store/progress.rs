@@ -89,7 +89,7 @@ pub(super) fn longest_wait(operators: &[&OperatorStatus]) -> Option<String> {
     waits.min_by_key(|operator| operator.began_ms).map(|operator| {
         let (done, all) = (operator.done, operator.steps.len());
         format!(
-            "r{} waits for {} ({}, step {} of {all})",
+            "r{} is waiting: {} ({}, step {} of {all})",
             operator.region_id,
             operator.waits_for,
             operator.kind,
@@ -142,7 +142,7 @@ mod tests {
         let all: Vec<&OperatorStatus> = operators.iter().collect();
         assert_eq!(
             longest_wait(&all).as_deref(),
-            Some("r8 waits for a free slot (move-replica, step 2 of 6)")
+            Some("r8 is waiting: a free slot (move-replica, step 2 of 6)")
         );
         assert_eq!(longest_wait(&[]), None);
     }

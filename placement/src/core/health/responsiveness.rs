@@ -2,7 +2,7 @@
 //! not commit.
 //!
 //! This is the fast failure detector used by `quorate status`, the metrics and `quorate may-stop`:
-//! it reacts within three seconds, as clients do. Scheduling uses the slow one in
+//! it reacts within three seconds. Scheduling uses the slow one in
 //! [`stores`](crate::core::cluster::stores), so that a restart moves no data.
 //!
 //! It uses three signals: the end of a store's report stream (a killed process), missing reports (a
@@ -18,7 +18,7 @@ use quorate_proto::{LogIndex, Peer, PeerId, RegionId, StoreId};
 
 use crate::core::cluster::tree::RegionStatus;
 
-/// Time without a report after which a store is silent. Stores report at least once a second.
+/// Time without a report after which a store is silent. By default, stores report once a second.
 pub const SILENT_AFTER: Duration = Duration::from_millis(2_500);
 /// The shorter limit that replaces [`SILENT_AFTER`] if another store cannot reach the store either.
 const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);

@@ -101,7 +101,8 @@ impl Leader {
         }
     }
 
-    /// Asserts that regions never overlap: a source is either merged completely or rolled back.
+    /// Asserts the preconditions of `CommitMerge` and `RollbackMerge`, which keep regions from
+    /// overlapping: a source is either merged completely or rolled back.
     fn check_merge_step(&self, operator: &Operator, at: RegionId, step: &OperatorStep) {
         let region = operator.region;
         let frozen_merge = self.tree.get(region).and_then(|info| info.merging);

@@ -400,13 +400,15 @@ impl Leader {
                 return None;
             }
             match (record.state, record.intent) {
-                (MemberState::Removed, _) => self.addition_may_still_apply(state, region, record, now).then(|| {
-                    format!(
-                        "adding a replica of {region} there was rolled back, but its leader may \
-                         have started the change; this is known within a minute, or once the \
-                         region has a quorum"
-                    )
-                }),
+                (MemberState::Removed, _) => {
+                    self.addition_may_still_apply(state, region, record, now).then(|| {
+                        format!(
+                            "adding a replica of {region} there was rolled back, but the region's \
+                         leader may already have proposed the addition; waiting until it is \
+                         applied or the region has had a quorum for lifecycle.join_ms"
+                        )
+                    })
+                }
                 (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => {
                     Some(format!("a replica of {region} is being added there"))
                 }

@@ -70,8 +70,8 @@ fn removal_moves_leaders_first_and_rejoining_is_refused() {
     let leaders = cluster.executed.iter().filter(|step| step.contains("leader")).count();
     let before_first_add =
         cluster.executed[..first_add].iter().filter(|step| step.contains("leader")).count();
-    // The third transfer is that of the sentinel (the empty last region): its leader is not
-    // evicted, but moves with its replica.
+    // The third transfer is that of the sentinel (the empty last region). The evict-leader
+    // scheduler skips it, so its leadership is transferred only when its replica is moved.
     assert_eq!((leaders, before_first_add), (3, 2), "executed steps: {:?}", cluster.executed);
     assert_eq!(state(&cluster, 1), StoreState::Left);
     assert_eq!(cluster.stores[&1].destroyed.len(), 7);
@@ -161,8 +161,9 @@ fn removal_waits_while_a_rolled_back_join_may_still_apply() {
         assert_eq!(state(&cluster, 4), StoreState::Leaving);
         assert_eq!(
             removal_blocker(&cluster, 4),
-            "adding a replica of r100 there was rolled back, but its leader may have started the \
-             change; this is known within a minute, or once the region has a quorum"
+            "adding a replica of r100 there was rolled back, but the region's leader may already \
+             have proposed the addition; waiting until it is applied or the region has had a \
+             quorum for lifecycle.join_ms"
         );
         let model = cluster.stores.get_mut(&1).unwrap();
         model.delays_all_orders = false;

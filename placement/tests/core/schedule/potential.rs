@@ -39,7 +39,8 @@ impl ExpectedRegion {
 type Plan = BTreeMap<RegionId, ExpectedRegion>;
 
 /// The potential: hot load imbalance (Φ), and the imbalance of replica counts (U), bytes (B) and
-/// leader counts (L). The leaders to evict (E) are omitted, since the model evicts no store.
+/// leader counts (L). The number of leaders to evict (E) is omitted, because the model never
+/// evicts a store's leaders.
 type Potential = (f64, f64, f64, f64);
 
 fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potential {

@@ -42,7 +42,7 @@ impl Agent {
         self.drain = Some(LeaderDrain { deadline, round: 0, next_round: now, next_check: now });
     }
 
-    /// Advances the drain. Regions whose only voter is on this store are skipped.
+    /// Advances the drain. Skips regions that have no other reachable, caught-up voter.
     pub(super) fn drain_leaders(&mut self, now: Instant) {
         let Some(drain) = self.drain.as_mut().filter(|drain| now >= drain.next_check) else {
             return;

@@ -26,7 +26,7 @@ use crate::core::mvcc::{
     PessimisticLock, Prewrite, PrewriteStep, ReadTimestamps, TxnEffect, TxnFailure, WaitFor,
 };
 
-/// Maximum number of locks released by one command.
+/// Maximum number of locks in one page of a command that releases all locks of a range.
 const LOCK_PAGE_SIZE: usize = 256;
 
 /// A transactional command and its arguments.
@@ -132,8 +132,9 @@ pub(super) enum Evaluation {
     Delete(KeyRange, ResponseCmd),
     /// Raise the region's safe point, then respond.
     RaiseSafePoint(Tso, ResponseCmd),
-    /// Fetch a timestamp, record it as the end of the region's changes outside MVCC (`HistoryGap`s,
-    /// such as range deletions) that have no end yet, then respond.
+    /// Fetch a timestamp, make it the end timestamp of the region's open history gaps, then
+    /// respond. A `HistoryGap` is a key range that was changed outside MVCC, such as by a range
+    /// deletion, which change feeds cannot report. It is open until it has an end timestamp.
     CloseHistoryGaps,
     /// A 1PC or async-commit prewrite needs a timestamp.
     NeedsTimestamp(PendingPrewrite),

@@ -42,7 +42,7 @@ impl ConcurrencyManager {
         (*known == leadership && !locks.is_empty()).then(|| inspect(locks))
     }
 
-    /// Records a read at the maximum timestamp. Call it before checking the locks.
+    /// Records a read of the newest version (at `Tso::MAX`). Call it before checking the locks.
     pub(in crate::core) fn record_newest_read(&self, region: RegionId) {
         if let Some((_, locks)) = self.regions.read().get(&region) {
             locks.record_newest_read();
@@ -69,8 +69,9 @@ impl ConcurrencyManager {
         let mut added = None;
         self.change(region, leadership, |locks| {
             let memory_lock = locks.add(prewrite);
-            // `floor` is above the reads that `self.reads` lacks: those under earlier leaders, and
-            // those at `Tso::MAX`, each of which counts as a read at the time when it ran.
+            // `self.reads` does not record reads that earlier leaders served, or reads of the
+            // newest version (`Tso::MAX`), which are equivalent to reads at a fresh timestamp.
+            // `floor` was fetched after all those reads, so it is an upper bound for them.
             let accepted = prewrite.proposed_commit_ts().filter(|at| {
                 locks.floor().is_some_and(|floor| *at > floor)
                     && *at > self.reads.latest(region, prewrite.user_keys())

@@ -226,7 +226,7 @@ impl<W: Clone> TxnScheduler<W> {
     /// in-memory locks.
     pub(super) fn on_opened(&mut self, handle: LatchHandle, to_wake: &mut Vec<W>) {
         if let Some(table) = self.holder_table(handle) {
-            // Internal tasks without latches do not wait for the barrier command.
+            // Tasks that latch no keys, such as GC, do not wait for the barrier command.
             let mut others = table.holders.iter().filter(|ticket| **ticket != handle.ticket);
             let hold_no_keys = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
             assert!(hold_no_keys, "keys were latched before the barrier command was applied");

@@ -68,7 +68,7 @@ struct ParsedOrder {
 impl ParsedOrder {
     fn parse(order: &RecoveryOrder, store: StoreId) -> Result<Self, String> {
         if order.store_id != store.0 {
-            return Err(format!("it is for s{}, but this store is {store}", order.store_id));
+            return Err(format!("addressed to s{}, but this store is {store}", order.store_id));
         }
         let create = order.create.iter().cloned().map(Region::try_from);
         let create: Vec<_> = create.collect::<Result<_, _>>().map_err(|error| error.to_string())?;

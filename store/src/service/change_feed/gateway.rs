@@ -52,7 +52,7 @@ impl ChangeFeed for FeedGateway {
         authorize(&mut permissions, &range)?;
         let permit = Arc::clone(&self.stream_permits).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(
-                "this store serves one feed per MiB of `limits.answer_bytes`, and all are in use: \
+                "too many change feeds on this store (one per MiB of `limits.answer_bytes`): \
                  call another store, or raise that setting",
             )
         })?;

@@ -30,7 +30,7 @@ pub(crate) struct Host<'a> {
     pub(crate) liveness: &'a StoreLiveness,
     /// Events to post to this process's Raft groups.
     pub(crate) raft_events: Vec<multi_raft::RaftEvent<SimToken>>,
-    /// If nonzero, the process is paused for this long.
+    /// If nonzero, the process is paused for this many nanoseconds.
     pub(crate) pause: u64,
 }
 

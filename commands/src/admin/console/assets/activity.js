@@ -42,7 +42,7 @@ export function operatorList(operators) {
         index < done ? "li.done" : "li",
         { "aria-current": index === done && "step" },
         text,
-        index === done && waits_for && muted(` – waits for ${waits_for}`),
+        index === done && waits_for && muted(` – waiting: ${waits_for}`),
       );
     const outcome = ended && badge(ended === "done" ? "good" : "warn", ended);
     const title = [h("strong", kind), regionLink(region), muted(`operator ${operator}`), outcome];

@@ -41,8 +41,8 @@ impl LeaderRequest for wire::JoinPlacementRequest {
             && self.known_address != *address
         {
             let message = format!(
-                "placement-{} has moved to {address}, with its data directory: this directory, from when it \
-                 was at {}, is an old copy and must not be used again; move it away",
+                "placement-{} has moved to {address}; this data directory is an old copy from its \
+                 former address {} and must not be used again: move it away",
                 id.0, self.known_address
             );
             return Err(PlacementRefusal::new(RefusalKind::NotFound, message));

@@ -46,7 +46,7 @@ impl LeaderRequest for pdpb::ScatterRegionRequest {
         failed.retain(|id| !ctx.leader.scatter(region_of(*id), &self.group, ctx.at.now));
         if failed.len() > unknown {
             // The Go client ignores `failed_regions_id`, but retries after an error.
-            let message = format!("{MAX_REGIONS} regions are being scattered; retry later");
+            let message = format!("scatter queue is full ({MAX_REGIONS} regions); retry later");
             return Err(PlacementRefusal::new(RefusalKind::ResourceExhausted, message));
         }
         let header = match is_single && unknown > 0 {

@@ -75,7 +75,7 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         "lifecycle.catch_up_ms",
         "600",
         MILLIS,
-        "maximum milliseconds that a ready learner may need to catch up at its measured rate",
+        "maximum estimated catch-up time, in milliseconds, for a learner to be ready for promotion",
     ),
     setting(
         "lifecycle.max_lag",
@@ -86,13 +86,13 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
     timeout(
         "lifecycle.contact_ms",
         "5000",
-        "maximum milliseconds since the last contact with a ready learner",
+        "maximum milliseconds without contact for a learner to be ready for promotion",
     ),
     setting(
         "lifecycle.stable_ms",
         "2000",
         SettingKind::Number(0, DAY),
-        "milliseconds for which a learner must meet all conditions before it counts as ready",
+        "milliseconds that a learner must stay caught up and reachable to be ready for promotion",
     ),
     timeout(
         "store.suspect_ms",

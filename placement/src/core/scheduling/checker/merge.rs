@@ -60,7 +60,8 @@ pub struct MergeContext<'a> {
     pub load_split: &'a LoadSplit,
     /// Returns whether a region has a replica change in progress.
     pub has_pending_change: &'a dyn Fn(RegionId) -> bool,
-    /// The current placement time (the leader's failover-safe clock).
+    /// The current time in milliseconds, from `Leader::time_ms`. It is monotonic within the
+    /// placement leader's term.
     pub now_ms: u64,
 }
 
@@ -275,7 +276,7 @@ fn find_colocating_move(
         }
     }
     Err(format!(
-        "{target_id} is on other stores, and every move there would unbalance the stores or reduce \
-         replica isolation"
+        "{target_id} is on other stores, and store balance, placement rules, replica isolation, \
+         store limits or a store's state prevent every move there"
     ))
 }
