@@ -297,8 +297,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
         false
     }
 
-    /// Returns the counter of WAL syncs as it was before the engine was opened and as it is now,
-    /// without blocking. Both values are zero for an engine without a data directory.
+    /// Returns the sequence numbers of the last WAL sync before the engine was opened and of the
+    /// latest completed one. Does not block. Both are zero for an engine without a data directory.
     fn sync_numbers(&self) -> SyncNumbers {
         SyncNumbers::default()
     }

@@ -15,9 +15,11 @@ pub enum Role {
     Voter,
     /// Replicates without a vote.
     Learner,
-    /// In a joint configuration: becomes a voter when the group leaves joint consensus.
+    /// Votes only in the incoming half of a joint configuration. Becomes a plain voter when the
+    /// group leaves joint consensus.
     IncomingVoter,
-    /// In a joint configuration: becomes a learner when the group leaves joint consensus.
+    /// Votes only in the outgoing half of a joint configuration. Becomes a learner when the group
+    /// leaves joint consensus.
     DemotingVoter,
 }
 
@@ -157,7 +159,7 @@ pub struct Region {
 
 impl Region {
     /// Returns true for the sentinel, the cluster's last region, which is kept empty. It is
-    /// excluded from balancing, merging and region counts.
+    /// excluded from balancing, merging and the schedulers' region counts.
     pub fn is_sentinel(&self) -> bool {
         self.range.end.is_empty() && self.range.start.as_ref() >= SENTINEL_START
     }

@@ -83,8 +83,8 @@ pub enum StoreError {
     Server(String),
     /// A task panicked, which indicates a bug.
     #[error(
-        "a store task panicked: {0}; no acknowledged data is lost: start it again, and report this \
-         line as a bug"
+        "a store task panicked: {0}; no acknowledged data is lost: restart the store, and report \
+         this line as a bug"
     )]
     Panicked(String),
 }

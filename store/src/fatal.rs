@@ -73,6 +73,6 @@ mod tests {
         let fatal = FatalErrors::default();
         fatal.spawn(async { panic!("injected panic") });
         let error = fatal.wait().await.to_string();
-        assert!(error.contains("injected panic") && error.contains("start it again"), "{error}");
+        assert!(error.contains("injected panic") && error.contains("restart the"), "{error}");
     }
 }

@@ -275,7 +275,7 @@ fn write_engine(page: &mut Exposition, engine: &dyn Engine) {
     let debt = engine.write_debt();
     let help = "Level-0 files of the column family that is closest to a write stall.";
     page.gauge("quorate_engine_level0_files", help, debt.level0_files.current);
-    let help = "Memtables that wait for a flush, in the family that is closest to a write stall.";
+    let help = "Memtables awaiting a flush, in the column family closest to a write stall.";
     page.gauge("quorate_engine_immutable_memtables", help, debt.immutable_memtables.current);
     page.gauge("quorate_engine_snapshots", "Open engine snapshots.", stats.snapshots);
 }

@@ -165,7 +165,7 @@ fn syncs(nodes: &[TestProcess]) -> (f64, f64) {
     (sum("quorate_raft_log_nanoseconds_total"), sum("quorate_raft_log_syncs_total"))
 }
 
-/// Mean microseconds of a sync between two readings.
+/// Returns the microseconds of Raft log writes per fsync between two results of [`syncs`].
 fn mean_sync(from: (f64, f64), to: (f64, f64)) -> f64 {
     (to.0 - from.0) / (to.1 - from.1).max(1.0) / 1_000.0
 }

@@ -141,7 +141,7 @@ async fn settings_take_units_have_limits_and_can_be_reset() {
         ("settings set gc.retention_ms=10MiB", "a duration such as"),
         ("config set s1 split.region_bytes=96", "4096 or more"),
         ("config set s1 snapshot.send_mib_per_sec=17592186044416", "or less"),
-        ("bench --seconds 1e19", "at most"),
+        ("bench --seconds 1e19", "exceeds"),
     ] {
         run(&cluster, line).assert_fails(1, &[reason]);
     }

@@ -1,7 +1,7 @@
 //! `quorate events`: lists or follows cluster events.
 //!
 //! Placement retains the most recent events. If the stream breaks, `--follow` resumes at the next
-//! leader after the last sequence number received, so no event is lost or duplicated.
+//! leader after the last sequence number received, so no retained event is missed or duplicated.
 
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ pub async fn follow(
         let end_reason = loop {
             match stream.message().await {
                 Ok(Some(event)) => {
-                    // Skip duplicates, and keepalives, which have sequence number 0.
+                    // Skip events that were already received.
                     if event.sequence <= request.after {
                         continue;
                     }

@@ -253,7 +253,7 @@ impl<'a> BackupJob<'a> {
                         return Ok((other, written));
                     }
                     return Err(CliFailure::error(format!(
-                        "another backup is called {name}: run the command again"
+                        "a different backup named {name} already exists: run the command again"
                     )));
                 }
                 Publication::LostChunk(index) => {

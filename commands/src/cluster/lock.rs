@@ -1,4 +1,4 @@
-//! File locks that serialize the management of a data directory, and the choice of ports.
+//! File locks that let only one command at a time manage a data directory or choose ports.
 
 use std::fs::File;
 use std::io;

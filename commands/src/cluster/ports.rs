@@ -54,7 +54,7 @@ pub(crate) fn choose_additional(base: u16, taken: &[u16]) -> Option<u16> {
 /// Returns the first port for each of `count` processes, starting exactly at `base`.
 ///
 /// # Errors
-/// Returns the holder of a required port, or `None` if the ports would exceed 65535.
+/// `Some(holder)` if a required port is in use, or `None` if the ports would exceed 65535.
 pub(crate) fn fixed(base: u16, count: u16) -> Result<Vec<u16>, Option<PortHolder>> {
     let ports = port_sequence(base, count).ok_or(None)?;
     match ports.iter().find_map(|port| first_taken(*port)) {

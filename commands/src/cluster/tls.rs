@@ -132,7 +132,7 @@ pub(super) fn prepare(cluster: &mut ClusterDescription, dir: &Path, wanted: bool
     if wanted && cluster.certificate_dir().is_none() {
         if cluster.members.iter().any(|member| member.running_process().is_some()) {
             return Err(CliFailure::error(
-                "this cluster runs without TLS: stop it with `quorate down` first",
+                "this cluster runs without TLS; to enable TLS, stop it with `quorate down` first",
             ));
         }
         cluster.use_tls(dir);

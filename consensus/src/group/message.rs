@@ -30,7 +30,7 @@ pub(crate) enum EnvelopeError {
     Kind(u32),
     #[error("unknown entry kind {0}")]
     EntryKind(u32),
-    #[error("a snapshot message without a snapshot")]
+    #[error("snapshot metadata or its membership configuration is missing")]
     NoSnapshot,
     #[error("entries are not contiguous or are invalid for this message type")]
     Entries,

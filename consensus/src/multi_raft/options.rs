@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct RaftOptions {
     /// Length of a tick, in milliseconds. Elections and heartbeats count in ticks.
     pub tick_ms: u64,
-    /// Ticks between heartbeats of a group that is awake.
+    /// Ticks between heartbeats of a group that is not quiescent (hibernated).
     pub heartbeat_ticks: usize,
     /// Ticks without a leader after which the first voter campaigns.
     pub election_ticks: usize,
@@ -24,7 +24,8 @@ pub struct RaftOptions {
     pub vote_promise_ms: u64,
     /// Idle ticks after which a group becomes quiescent; 0 disables quiescence.
     pub sleep_after_ticks: u32,
-    /// Liveness heartbeat timeout. After it, the quiescent groups that the node led elect leaders.
+    /// Milliseconds without a liveness heartbeat after which a node counts as unreachable. The
+    /// quiescent groups that it led then elect new leaders.
     pub node_silence_ms: u64,
     /// Maximum number of quiescent groups woken in one tick.
     pub wakes_per_tick: usize,
@@ -38,9 +39,9 @@ pub struct RaftOptions {
     pub max_pending: usize,
     /// Maximum bytes of small commands that are batched into one log entry. Capped at 8 MiB.
     pub entry_bytes: usize,
-    /// Truncate the log once this many entries are applied and known to all members.
+    /// Truncate the log once this many entries are applied and replicated to all members.
     pub truncate_entries: u64,
-    /// Truncate earlier once the log has this many bytes.
+    /// Log size in bytes above which truncation does not wait for `truncate_entries` entries.
     pub truncate_bytes: u64,
     /// For a member that lags, keep up to this many entries (then it gets a snapshot).
     pub max_log_entries: u64,

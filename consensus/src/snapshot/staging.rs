@@ -32,7 +32,8 @@ pub enum ChunkOutcome {
 
 impl ChunkWriter {
     /// Opens a transfer's staged file. If `expected` is past the start, resumes at the checkpoint
-    /// found on disk, which takes precedence. Takes a checkpoint every `checkpoint_bytes`.
+    /// on disk, even if that differs from `expected`, and starts over if there is none. The writer
+    /// takes a checkpoint every `checkpoint_bytes`.
     ///
     /// # Errors
     /// The file can be neither read nor created.
@@ -89,7 +90,7 @@ impl ChunkWriter {
         while !data.is_empty() {
             let record = take_record(&mut data);
             let (cf, key, value) =
-                record.ok_or_else(|| ReceiveOutcome::Failed("truncated record".to_owned()))?;
+                record.ok_or_else(|| ReceiveOutcome::Failed("malformed record".to_owned()))?;
             self.stage.add(cf, &key, &value).map_err(failed)?;
             records += 1;
         }

@@ -139,7 +139,7 @@ fn a_digest_mismatch_fails_the_transfer() {
         ..SnapshotChunk::default()
     };
     let outcome = open(&engine, TransferPosition::default()).write_chunk(cut_off);
-    assert_eq!(outcome, Err(ReceiveOutcome::Failed("truncated record".to_owned())));
+    assert_eq!(outcome, Err(ReceiveOutcome::Failed("malformed record".to_owned())));
 }
 
 /// Every column family of a region is transferred, and a transfer can resume inside any of them.

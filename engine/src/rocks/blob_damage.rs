@@ -120,7 +120,12 @@ fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineErr
     rewrite_readable(engine, file, &keys)?;
     if !record_unreadable(engine, file.cf, &keys, &format!("{path}: {error}"))? && !keys.is_empty()
     {
-        warn!(%path, %error, "a blob file is damaged, but no newly unreadable key was found");
+        warn!(
+            %path,
+            %error,
+            "a blob file is damaged, but the affected keys are still readable or already recorded \
+             as lost; check the disk"
+        );
     }
     Ok(keys)
 }

@@ -15,7 +15,7 @@ use crate::core::cluster::stores::StoreState;
 use crate::core::leader::RaftProgress;
 use crate::core::leader::availability::SILENT;
 
-/// Event kinds used by alerts. They are exported at 0, so that the first event shows as an
+/// Event kinds that are worth an alert. They are exported at 0, so that the first event shows as an
 /// increase.
 const ALERT_EVENT_KINDS: [&str; 7] = [
     "damage-found",

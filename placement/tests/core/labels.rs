@@ -55,7 +55,7 @@ fn a_wider_level_outweighs_narrower_ones() {
         Isolation::among(&stores.iter().map(|store| places[*store]).collect::<Vec<_>>())
     };
     assert!(group(&[0, 2, 4]) > group(&[0, 1, 2]), "three zones are better than two");
-    assert!(group(&[0, 1, 2]) > group(&[0, 1, 1]), "two zones are better than two hosts");
+    assert!(group(&[0, 1, 2]) > group(&[0, 1, 1]), "two zones are better than one");
     assert_eq!(group(&[0, 1, 2]).worse_at(&group(&[0, 2, 4])), Some(0));
     assert_eq!(group(&[0, 2, 4]).worse_at(&group(&[0, 1, 2])), None);
     // Five replicas in three zones: 2 + 2 + 1 is better than 3 + 1 + 1.
@@ -64,7 +64,7 @@ fn a_wider_level_outweighs_narrower_ones() {
 
 proptest! {
     /// Adding a replica raises a group's isolation (its number of replica pairs in different
-    /// failure domains) exactly if the replica is in such a pair.
+    /// failure domains) if and only if the replica is in such a pair.
     #[test]
     fn a_groups_isolation_is_the_sum_of_its_pairs(
         stores in proptest::collection::vec((0u8..3, 0u8..3, 0u8..3), 1..7),

@@ -1,4 +1,4 @@
-//! Golden scripts and property tests of placement's core.
+//! Scenario and property tests of placement's core.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub)]
 
 mod applied;

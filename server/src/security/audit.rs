@@ -60,7 +60,7 @@ impl Security {
         }
     }
 
-    /// Records an authorized administrative call, at most once a minute.
+    /// Records an authorized administrative call, at most once a minute for each caller and RPC.
     pub(super) fn record_call(&self, caller: &Caller, call: &str) {
         if self.audit.calls.lock().is_new(format!("{call} {caller}"), usize::MAX) {
             self.record(caller, call);

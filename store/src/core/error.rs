@@ -133,7 +133,7 @@ pub enum RegionError {
     #[error("{}", quorate_proto::limits::OutOfBounds::EmptyKey)]
     EmptyKey,
     /// A scan or batch asks for more items than allowed.
-    #[error("{items} items in one request exceed the limit of {limit}: request fewer")]
+    #[error("{items} items in one request exceed the limit of {limit}: split the request")]
     TooManyItems {
         /// The requested region.
         region: RegionId,

@@ -231,8 +231,8 @@ async fn delete_range_removes_all_versions() {
 #[tokio::test]
 async fn a_read_behind_a_commit_in_flight_records_a_lock_wait() {
     let store = TestStore::new(StoreLimitsConfig::default());
-    // A leader's first transactional write may be preceded by a barrier proposal. Write once first,
-    // so that the held proposal is the commit itself.
+    // A leader may propose an empty command as a barrier before its first transactional write.
+    // Write once first, so that the proposal that `hold` delays is the commit, not the barrier.
     call!(store, Prewrite prewrite(5, vec![put("b", "2")]));
     store.raft.hold();
     let request = PrewriteRequest { try_one_pc: true, ..prewrite(10, vec![put("a", "1")]) };

@@ -31,7 +31,7 @@ struct Pair<D: Disk> {
     logs: BTreeMap<u64, Vec<Bytes>>,
 }
 
-/// Writes a region's log into the engine as its group does.
+/// Writes a region's Raft log to the engine in its on-disk format, from index 6 and with term 6.
 pub(crate) fn write_log(world: &World<impl Disk>, id: u64, log: &[Bytes]) {
     let mut batch = WriteBatch::new();
     for (index, data) in (6u64..).zip(log) {

@@ -48,7 +48,7 @@ pub enum LoadError {
     #[error("timed out stopping the load and reading its keys back")]
     TimedOut,
     /// The load's thread panicked.
-    #[error("the load's thread panicked")]
+    #[error("the load generator's thread panicked")]
     Panicked,
 }
 

@@ -108,7 +108,7 @@ impl ConsistencyService {
 
 async fn receive(session: &mut Result<CheckSession, String>) -> Result<StateChecksum, String> {
     let checksums = &mut session.as_mut().map_err(|why| why.clone())?.checksums;
-    let ended = || Err(Status::aborted("the replica ended the check"));
+    let ended = || Err(Status::aborted("the replica closed the stream without a checksum"));
     with_timeout(CHECK_TIMEOUT, async { checksums.next().await.unwrap_or_else(ended) }).await
 }
 

@@ -44,7 +44,7 @@ pub(crate) enum StoredRecord {
     Candidate(MemberCandidate),
     Store(StoreInfo),
     Region(SavedRegion),
-    /// The last known state of a region that no longer exists. An older version reads it as a stale
+    /// The last known state of a region that no longer exists. An older release reads it as a stale
     /// route and drops it.
     FormerRegion(SavedRegion),
     Operator(Operator),

@@ -21,7 +21,8 @@ use crate::core::quarantine::DamageFinding;
 
 /// A store's [`Applier`], shared between threads.
 pub struct SharedApplier {
-    /// The read lock is held while regions are detached, and the mutex while they are moved.
+    /// A worker holds the read lock for as long as its regions are detached. It takes the mutex
+    /// only to detach and attach them.
     applier: RwLock<Mutex<Applier>>,
 }
 

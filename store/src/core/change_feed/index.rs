@@ -99,9 +99,9 @@ impl Drop for MemoryShare {
 /// The state of one region in an index.
 #[derive(Debug)]
 struct IndexedRegion {
-    /// The entries are valid only in this term and region version, because the index sees only
-    /// applied writes, and not a snapshot installation, split or merge. `None` once they are known
-    /// to be invalid.
+    /// The term and region version in which the region's entries are valid, or `None` once they are
+    /// known to be invalid. The index sees only applied writes, so it would miss a snapshot
+    /// installation, split or merge.
     leadership: Option<Leadership>,
     /// The next step of the scan, or `None` if it is complete.
     scan: Option<ScanCursor>,

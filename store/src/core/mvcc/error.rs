@@ -165,7 +165,7 @@ pub enum MvccError {
     #[error("{} is not the primary of transaction {}", key::display(&.0.key), .0.lock.start_ts)]
     PrimaryMismatch(LockInfo),
     /// Waiting for the lock would close a wait-for cycle.
-    #[error("deadlock: transaction {start_ts} waits for {lock_ts}, which waits for it")]
+    #[error("deadlock: transaction {start_ts} waits for transaction {lock_ts} in a wait-for cycle")]
     Deadlock {
         /// The transaction's start timestamp.
         start_ts: Tso,

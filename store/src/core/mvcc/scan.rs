@@ -267,9 +267,11 @@ struct VersionRun<'a> {
     reverse: bool,
     limit: usize,
     found: &'a mut Vec<(Key, Version)>,
-    /// The current key; `seen` counts its records, and `value` is its visible version so far.
+    /// The current key.
     key: Option<Key>,
+    /// Number of the key's write records visited so far.
     seen: usize,
+    /// The key's visible version so far; `Some(None)` if that is a delete.
     value: Option<Option<Version>>,
 }
 

@@ -152,8 +152,9 @@ impl ReadPath {
         Ok(response)
     }
 
-    /// Records the read's timestamp, so that later one-phase and async commits choose a higher one,
-    /// and checks for memory locks. Must precede any engine read.
+    /// Records the read's timestamp, so that a later one-phase commit accepts a client's proposed
+    /// commit timestamp only if it is higher. Also checks for in-memory locks. Must precede any
+    /// engine read.
     pub(in crate::core) fn record_read_ts(
         &self,
         permit: &AdmittedRead,

@@ -1,7 +1,8 @@
 //! Responses to the unsupported commands of a `BatchCommands` stream.
 //!
 //! The Go client treats an empty response as a broken connection and retries until its deadline. So
-//! each command that applications can send through it gets an error, in the matching response type.
+//! each unsupported command that an application can send with that client gets an error, in the
+//! matching response type.
 
 use quorate_wire::kvrpcpb::{UnsupportedCoprocessorResponse, UnsupportedResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -28,9 +29,7 @@ pub fn refuse_unsupported(cmd: &RequestCmd) -> Option<ResponseCmd> {
     let error = |what: &str| Some(final_error(format!("Quorate does not support {what}")));
     let refusal = |what| UnsupportedResponse { region_error: error(what) };
     Some(match cmd {
-        RequestCmd::Gc(_) => {
-            ResponseCmd::Gc(refusal("KvGC: stores collect old versions by themselves"))
-        }
+        RequestCmd::Gc(_) => ResponseCmd::Gc(refusal("KvGC: stores run MVCC GC automatically")),
         RequestCmd::Coprocessor(_) => ResponseCmd::Coprocessor(UnsupportedCoprocessorResponse {
             region_error: error("the coprocessor"),
         }),

@@ -15,7 +15,7 @@ use crate::sim::event_queue::MS;
 const CAPACITY: u64 = 1 << 30;
 const RESERVE: u64 = 1 << 20;
 
-/// Detects a full or stalled local disk, and tracks which peers' disks are full.
+/// Detects a full or stalled local disk, and tracks each node's full disk and write pressure.
 pub(crate) struct SimMonitor {
     pub(crate) detector: FaultDetector,
     pub(crate) full: FullDisks,

@@ -17,7 +17,8 @@ use crate::sim::process::role::Host;
 type ReadResult = Result<RequestOutput, ReadError>;
 
 impl StoreRole {
-    /// Calls [`ReadRequest::next`]. A mutant hides committed entries that are not yet applied.
+    /// Calls [`ReadRequest::next`]. A mutant lowers the commit index to the applied index, so that
+    /// a lease read is served before all committed entries are applied.
     pub(super) fn next_read_step(&self, read: &ReadRequest, host: &Host<'_>) -> ReadStep {
         let local = self.directory.get(read.region());
         let Some(local) = local.filter(|_| host.cx.has_mutant(Mutant::LeaseBeforeApplied)) else {

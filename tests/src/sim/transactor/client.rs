@@ -129,7 +129,8 @@ impl TxnClient {
 
     /// Checks that the total balance in a snapshot is unchanged. Returns false if the read failed.
     async fn check_total(&self, mut txn: OpenTxn) -> bool {
-        // The final read must also resolve the locks on index keys, which `read_all` skips.
+        // The final read must resolve all locks, so it cannot use `read_all`, which skips the keys
+        // that imitate secondary index entries (`index_key`).
         let is_final_read = self.sim.0.borrow().stopped;
         let read = match self.sim.random_below(3) {
             0 if !is_final_read => self.read_all(&mut txn).await,

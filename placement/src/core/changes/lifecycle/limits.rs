@@ -12,7 +12,7 @@ pub struct LifecycleLimits {
     /// How long a ready learner waits for promotion before it becomes a standby learner, which
     /// keeps replicating until a voter is needed.
     pub promotion_ms: u64,
-    /// A lagging learner counts as stalled after this long without progress. Each snapshot chunk
+    /// A lagging learner becomes a standby after this long without progress. Each snapshot chunk
     /// counts as progress, so the total time allowed for a snapshot scales with its size and rate.
     pub stall_ms: u64,
     /// A learner is removed after this long without contact.

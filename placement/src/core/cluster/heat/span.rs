@@ -92,7 +92,8 @@ impl HeatSpan {
     }
 }
 
-/// Keeps the hottest regions unchanged and sums the rest into one span per row.
+/// Keeps the spans of the hottest regions, [`HOTTEST`] for each metric, and sums the rest into one
+/// span per row of the heat map.
 pub(super) fn compact(spans: Vec<HeatSpan>, rows: &[Bytes]) -> Vec<HeatSpan> {
     let (mut regions, sums): (Vec<_>, Vec<_>) =
         spans.into_iter().partition(|span| span.region.is_some());

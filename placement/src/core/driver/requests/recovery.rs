@@ -1,5 +1,5 @@
 //! The placement leader's part in unsafe recovery: providing routes and ids, fencing stores, and
-//! events.
+//! recording events.
 
 use quorate_proto::StoreId;
 use quorate_proto::wire::recovery as wire;
@@ -128,8 +128,8 @@ impl LeaderRequest for wire::AnnounceRequest {
             }
             let empty = self.ranges.iter().filter(|range| range.survivor.is_none()).count();
             let text = format!(
-                "recovered on {}, writes may be lost: {empty} of {} key ranges had no surviving \
-                 replica",
+                "unsafe recovery finished on {}, and writes may be lost; {empty} of {} key ranges \
+                 had no surviving replica",
                 self.ranges[0].store(),
                 self.ranges.len()
             );

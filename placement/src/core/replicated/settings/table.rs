@@ -64,7 +64,7 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
     timeout(
         "lifecycle.stall_ms",
         "60000",
-        "milliseconds without progress after which a lagging learner is marked stale",
+        "milliseconds without progress after which a lagging learner becomes a standby",
     ),
     timeout(
         "lifecycle.zombie_ms",
