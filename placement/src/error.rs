@@ -28,14 +28,15 @@ pub enum PlacementError {
     OtherMember { folder: String, found: u64, configured: u64 },
     #[error(
         "this member was first started with members {first}, its group is now {present}, and \
-         members is set to {now}; editing members does not change a running group: remove that \
-         setting, and add new members with --join"
+         the `members` setting is {now}; that setting cannot change a running group: remove it, \
+         and add new members with --join"
     )]
     MembersChanged { first: String, present: String, now: String },
     #[error(
-        "{by} reports that this group was already bootstrapped, without data directory {folder}: \
-         this member may have lost its Raft log and votes; start it with --join and an empty data \
-         directory, then run `quorate member replace placement/{member} --with` its new id"
+        "{by} reports that this group was already bootstrapped, and {folder} is not one of its \
+         original data directories: this member may have lost its Raft log and votes; start it \
+         with --join and an empty data directory, then run \
+         `quorate member replace placement/{member} --with` its new id"
     )]
     FoundedAlready { by: String, member: u64, folder: String },
     #[error(

@@ -131,7 +131,7 @@ impl ChangeCapture {
                 Some(Ok(event)) => self.add_transactional(event),
                 Some(Err(error)) if error.is_retryable() => self.back_off(error.to_string()).await,
                 Some(Err(error)) => self.feed_error = Some(error.into()),
-                None => return Err(CliFailure::error("the change feed has ended").into()),
+                None => return Err(CliFailure::error("the change feed closed unexpectedly").into()),
             },
             events = self.watcher.next_events() => match events {
                 Ok(events) => events.into_iter().try_for_each(|event| self.add_raw(event))?,

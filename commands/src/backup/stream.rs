@@ -117,8 +117,8 @@ impl StreamJob<'_> {
             };
             if !self.args.new_window {
                 return Err(CliFailure::error(format!(
-                    "{gap}; run this command with --new-window to start a new window and keep the \
-                     existing ones"
+                    "{gap}; run this command with --new-window to take a full backup and start a \
+                     new window of restorable times; earlier windows are kept"
                 )));
             }
             output::note(&format!("error: {gap}; starting a new window"));

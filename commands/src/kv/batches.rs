@@ -46,7 +46,7 @@ impl std::fmt::Display for Dialect {
         write!(
             f,
             "read as {}{unquote}{no_header}",
-            self.format.map_or("it looks", FileFormat::name)
+            self.format.map_or("the detected format", FileFormat::name)
         )
     }
 }

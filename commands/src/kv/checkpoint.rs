@@ -45,7 +45,10 @@ impl FileCheckpoint {
             return Ok(None);
         }
         let text = self.path.as_ref().and_then(|path| fs::read(path).ok());
-        match text.and_then(|text| serde_json::from_slice::<(String, T)>(&text).ok()) {
+        let saved = text.and_then(|text| serde_json::from_slice::<(String, T)>(&text).ok());
+        // Older releases stored another wording for an import without `--format`.
+        let reword = |job: String| job.replace("read as it looks", "read as the detected format");
+        match saved.map(|(job, progress)| (reword(job), progress)) {
             Some((job, progress)) if job == self.job => Ok(Some(progress)),
             Some((job, _)) => Err(CliFailure::error(format!(
                 "cannot resume: the earlier run had {job}, this one has {}; omit --resume to \
@@ -85,5 +88,20 @@ impl FileCheckpoint {
     pub(super) fn remove(&self) {
         // Usually the file does not exist.
         let _ = self.path.as_ref().map(fs::remove_file);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::kv::batches::Dialect;
+
+    #[test]
+    fn a_checkpoint_of_an_older_release_is_resumed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, r#"["read as it looks", 7]"#).unwrap();
+        let (path, job) = (Some(file.path().into()), Dialect::default().to_string());
+        assert_eq!(FileCheckpoint { path, job, saved_at: None }.begin(true), Ok(Some(7)));
     }
 }

@@ -156,7 +156,7 @@ impl SnapshotSender {
         let (snapshot, outcome) = tokio::select! {
             biased;
             _ = stopped => {
-                tracing::info!(%group, %to, "stopped sending a snapshot");
+                tracing::info!(%group, %to, "snapshot transfer cancelled");
                 return;
             }
             result = snapshot_attempt::run(&self, ticket, &request, snapshot) => result,

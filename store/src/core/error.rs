@@ -24,7 +24,7 @@ pub enum RegionError {
     #[error("{0} is not on this store: look it up again")]
     RegionNotFound(RegionId),
     /// The local peer is not the requested one.
-    #[error("{requested} is not on this store, {actual} is: look the region up again")]
+    #[error("this store has peer {actual}, not {requested}: look the region up again")]
     MismatchPeer {
         /// The requested peer.
         requested: PeerId,

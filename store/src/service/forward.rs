@@ -159,7 +159,7 @@ impl CallRelay {
                 let channel = self.channel(caller, &target)?;
                 Ok(Some((target, channel)))
             }
-            (Some(_), Some(_)) => Err(Status::invalid_argument("call was already forwarded")),
+            (Some(_), Some(_)) => Err(Status::invalid_argument("cannot forward a call twice")),
         }
     }
 

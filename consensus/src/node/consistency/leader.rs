@@ -39,7 +39,7 @@ impl ConsistencyService {
         let name = CheckHistory::group_name(group);
         let Some(members) = self.host.led_members(group) else {
             return Err(Status::unavailable(format!(
-                "{name} has another leader, or is being merged"
+                "{name} is not led by this node, or is being merged"
             )));
         };
         match self.host.cluster_version() {

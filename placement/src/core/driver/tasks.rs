@@ -229,7 +229,7 @@ impl LeaderContext<'_> {
             }
             (LeaderProposal::Active(store), Ok(_)) => tracing::info!(%store, "store is up"),
             (LeaderProposal::OwnAddress, Ok(CommandOutcome::MemberJoined(_))) => {
-                tracing::info!(address = self.local.me.address, "moved to its new address");
+                tracing::info!(address = self.local.me.address, "recorded this member's address");
             }
             (LeaderProposal::OwnAddress, Ok(CommandOutcome::MemberRefused(refusal))) => {
                 let exit_reason = ExitReason::WrongAddress(refusal.to_string());
