@@ -17,7 +17,7 @@ struct World {
     liveness: Vec<StoreLiveness>,
     quiescent: Vec<QuiescentGroups>,
     marks: Vec<QuiescentMark>,
-    /// The quiescence period in each node's view of the group.
+    /// For each node, the latest period in which its replica of the group was quiescent.
     periods: Vec<QuiescentPeriod>,
 }
 
@@ -221,6 +221,7 @@ fn a_node_without_groups_responds_to_announced_quiescent_groups() {
     world.liveness[1].on_heartbeat(NODES[0], &sent[0].1, at(1), &world.quiescent[1]);
     let mut recipients = |now| -> Vec<NodeId> {
         let heartbeats = world.liveness[1].heartbeats(&[], 0, at(now), &world.quiescent[1]);
+        // `sleepers` is the digest (hash) of the quiescent groups that the sender leads.
         assert!(heartbeats.iter().all(|(_, beat)| beat.sleepers == 0), "expected an empty digest");
         heartbeats.into_iter().map(|(node, _)| node).collect()
     };

@@ -10,10 +10,11 @@
 //! Each heartbeat from node B to node A echoes the last one that B received from A, with the epoch
 //! that it extended. If A sent that heartbeat at time `t`, B received it later, so B cannot
 //! withdraw the epoch before `t` plus the lease duration, which is shorter than the vote promise.
-//! That margin tolerates clock drift. As with a group's own lease, no clocks are compared. Nothing
-//! is persisted, because a restarted process grants no votes for the duration of the vote promise.
+//! That margin tolerates clock drift. Each node measures durations on its own clock, so the clocks
+//! need not be synchronized. Nothing is persisted, because a restarted process grants no votes for
+//! the duration of the vote promise.
 //!
-//! A follower *ties its vote* to an epoch: it promises not to elect another leader while the epoch
+//! A follower *pledges* its vote for an epoch: it promises to elect no other leader while the epoch
 //! lasts, and its leader derives a lease from that (for the exceptions, see `group/support.rs` and
 //! `docs/adr/0067`). Older releases send no echo, so they neither give nor get support.
 
@@ -77,14 +78,14 @@ pub(crate) struct ReceivedSupport {
     until: AtomicU64,
 }
 
-/// The epochs to which a group's other voters have tied their votes.
+/// The support epochs for which a group's other voters have pledged their votes to its leader.
 #[derive(Debug)]
 pub(crate) struct SupportQuorum {
     pub(crate) supporters: Vec<Arc<ReceivedSupport>>,
     /// Number of supporters that form a majority with the leader.
     pub(crate) needed: usize,
-    /// If the support ends within this time, heartbeats are late, and the group renews its own
-    /// lease.
+    /// The remaining support time at which liveness heartbeats count as late. A read then asks the
+    /// leader to renew its lease through the group's Raft messages instead.
     pub(crate) margin: Duration,
 }
 

@@ -68,7 +68,7 @@ pub enum PlacementError {
     Left(String),
     #[error(
         "this cluster was set up to start with {}, which cannot be changed; \
-         remove initial_stores (now {now}): further stores can join without it",
+         remove initial_stores (now {now}) from the settings: it is not needed to add stores",
         plural(*.first, "store")
     )]
     InitialStoresChanged { first: u32, now: u32 },

@@ -17,7 +17,8 @@ fn value(text: &str) -> Value {
 
 /// Parses a line such as `T1 10-20 r:x=1 w:y=2`: a name, the start and commit timestamps (`?` for
 /// an unknown outcome, `!` if aborted), reads at the start timestamp, and writes. The two
-/// timestamps also serve as the real times at which the transaction began and ended.
+/// timestamps also serve as the real times at which the transaction began and ended. The value `-`
+/// means absent or deleted, and `newest:x=1` is a read at the maximum timestamp.
 fn transaction(line: &str) -> Transaction {
     let mut words = line.split_whitespace();
     let name = words.next().unwrap().to_owned();

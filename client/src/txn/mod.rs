@@ -130,8 +130,9 @@ impl Client {
     /// ([`TxnError::is_retryable`]), it runs `body` again in a new transaction, for up to three
     /// times the operation deadline ([`ClientOptions::deadline`](crate::ClientOptions::deadline)).
     /// `body` should therefore have no side effects outside its transaction. The commit takes
-    /// effect at some point during this call: if `body` only writes, the commit timestamp may be
-    /// one that was reserved before `body` ran, which saves a round trip to placement.
+    /// effect at some point during this call: if `body` never suspends, as when it only writes, the
+    /// commit timestamp may be one that was reserved before `body` ran, which saves a round trip to
+    /// placement.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {

@@ -363,8 +363,8 @@ impl<'a> BackupJob<'a> {
         }
     }
 
-    /// Holds the GC safe point at the backup's timestamp. Returns false if the safe point is
-    /// already past that timestamp.
+    /// Holds the GC safe point at the backup's timestamp for `ttl`; a zero `ttl` releases the hold.
+    /// Returns false if the safe point is already past that timestamp.
     async fn hold_safe_point(&self, manifest: &BackupManifest, ttl: Duration) -> CliResult<bool> {
         let (service, at) =
             (format!("{BACKUP_SERVICE}{}", manifest.name()), manifest.snapshot_ts());

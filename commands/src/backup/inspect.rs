@@ -164,7 +164,8 @@ async fn verify_log(repository: &Repository, table: &mut Table) -> CliResult<boo
     let mut reads = stream::iter(reads).buffered(MAX_TRANSFERS);
     while let Some((name, read)) = reads.next().await {
         let Err(failure) = read? else { continue };
-        // A concurrent prune may have deleted the segment.
+        // A concurrent prune may have deleted the segment. It first records a *floor*, the time up
+        // to which it deletes segments.
         let floors = change_log::floors(repository).await?;
         if !floors.iter().any(|(id, floor)| *id == name.cluster_id && name.sealed_ts <= *floor) {
             problems.push(failure.message);

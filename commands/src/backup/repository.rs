@@ -288,8 +288,8 @@ impl Repository {
         self.load(path).await?.transpose()
     }
 
-    /// Reads a file if it exists. The inner error is a failed decryption, phrased to follow the
-    /// file's name.
+    /// Reads a file if it exists. If decryption fails, the inner error is a message to append to
+    /// the file's name ("is damaged ...").
     pub(super) async fn read_decrypted(
         &self,
         path: &str,

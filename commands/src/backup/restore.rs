@@ -285,7 +285,7 @@ impl RestoreJob<'_> {
             }
             Some(other) => {
                 return Err(CliFailure::error(format!(
-                    "the restore of {} into this cluster is unfinished: resume that, or {}",
+                    "the restore of {} into this cluster is unfinished: rerun it to resume, or {}",
                     key::display(other.backup.as_bytes()),
                     if self.plan.is_some() { "delete its keys" } else { "pass --overwrite" }
                 )));

@@ -147,7 +147,7 @@ pub enum MembersRefusal {
     #[error("{0} is unreachable and cannot be promoted")]
     Unreachable(PeerId),
     /// The learner needs a snapshot, so it would delay commits.
-    #[error("{0} has not received its first snapshot and cannot be promoted")]
+    #[error("{0} needs a snapshot or has not acknowledged any entry, so it cannot be promoted")]
     NoData(PeerId),
     /// The learner's log lags, so it would delay commits.
     #[error("{peer} is {behind} entries behind, too far to be promoted")]

@@ -205,7 +205,8 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
     // The sender counts a delivery slightly after the receiver has it.
     eventually("all snapshots are delivered", || counters.snapshots_sent.get() == 3).await;
     assert!(counters.snapshots_postponed.get() >= 1, "no transfer was postponed");
-    // Allow for the 100 ms burst, and for the last chunk, whose duration is not awaited.
+    // The transfer may beat the rate limit slightly: the limiter allows a burst of 100 ms, and each
+    // chunk delays only the next one, so the last chunk adds no delay.
     let bytes = counters.snapshot_bytes_sent.get();
     let min = Duration::from_secs_f64(bytes as f64 / f64::from(8 << 20));
     assert!(took + Duration::from_millis(250) >= min, "{bytes} bytes in {took:?}");

@@ -177,6 +177,7 @@ fn run(cluster: &mut Cluster, step: Step) {
         // The state machine rejects the change because `conf_ver` is not 99, so only snapshots
         // change the members.
         Step::Change(joint) => {
+            // Peer ids; the suffix `d` marks a demoting voter, and `l` a learner.
             let wanted = if joint { "1,2d,3d" } else { "1,2,3,4l" };
             cluster.change_members(1, 1, wanted, Some(99));
         }

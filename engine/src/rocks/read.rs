@@ -18,7 +18,8 @@ const SWEEP_READAHEAD: usize = 1 << 20;
 /// Maximum number of tombstones or overwritten entries that a non-blocking scan skips to reach the
 /// next live one. Each costs a fraction of a microsecond.
 const MAX_NONBLOCKING_SKIPS: u64 = 256;
-/// A consistent view that keeps the database open.
+
+/// A RocksDB snapshot. It keeps the database open until it is dropped.
 pub(super) struct RocksSnapshot {
     // Released before the database it belongs to: fields drop in this order.
     options: ReadOptions,

@@ -6,8 +6,9 @@
 //! block layer, with the files dropped from the page cache).
 //!
 //! Large writes leave large folios (groups of pages) in the page cache. After each fsync, a small
-//! write dirties a whole folio again, which the kernel walks and counts as written. Prefetching
-//! creates single pages, so a file is dropped from the page cache before it is first prefetched.
+//! write dirties a whole folio again, so the kernel traverses all of it and counts it as written.
+//! This module therefore drops a file from the page cache before first prefetching it: prefetching
+//! then reloads the file as single pages.
 //!
 //! RocksDB exposes neither the current WAL file nor the write position. This module assumes that
 //! the file with the highest number is current, and estimates the position as the bytes logged

@@ -93,7 +93,7 @@ pub enum RegionError {
     /// unknown, or this store needs placement's time to check the id's age.
     #[error(
         "cannot check the operation id, because cluster_version is too low or this store is \
-         waiting for placement: send the write without an id"
+         waiting for placement's time: send the write without an id"
     )]
     NoOperationIds,
     /// A resource limit was reached (backpressure).

@@ -15,7 +15,7 @@ pub(crate) enum Stage {
     Execute,
     /// Delayed by admission control.
     Admission,
-    /// Waiting for a Raft worker to take its command, or for its task to start.
+    /// Waiting for a Raft worker to take its command, or for its transactional task to start.
     Queue,
     /// Waiting for the latches of its keys.
     Latch,
@@ -36,7 +36,9 @@ pub(crate) enum Stage {
     DiskRead,
     /// Waiting for a network thread to process the outcome of another stage.
     Resume,
-    /// Timed out while another thread had its timeline, or proposed but not applied.
+    /// Time that cannot be attributed to a stage. This is the whole latency of a request that timed
+    /// out, because the thread that is still processing it owns its [`Timeline`]. It is also the
+    /// time since the proposal, if the proposal was refused or dropped before it was applied.
     Unknown,
 }
 

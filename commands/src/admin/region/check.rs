@@ -123,7 +123,8 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
     match (unavailable, degraded) {
         (0, 0) => Ok(()),
         (0, _) => {
-            let message = format!("{degraded} of {total} checks did not find all replicas equal");
+            let message =
+                format!("{degraded} of {total} checks found differences or were incomplete");
             Err(CliFailure::new(Code::Degraded, message))
         }
         _ => Err(CliFailure::unavailable(format!(

@@ -21,8 +21,8 @@ const MAX_CLOCK_READ_GAP: Duration = Duration::from_millis(50);
 /// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full
 /// disk.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
-/// File descriptors are counted only every this many samples, because on older kernels that
-/// requires listing them.
+/// Number of samples per count of the open file descriptors. Counting is expensive on older
+/// kernels, where it requires listing them.
 const DESCRIPTOR_SAMPLE_RATIO: u64 = 4;
 
 impl<T> Node<T> {

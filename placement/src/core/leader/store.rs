@@ -33,7 +33,7 @@ const REMOVAL_APPROVAL_TTL: Duration = Duration::from_secs(10);
 pub enum RemoveRefusal {
     #[error("{0} is not known to this cluster; `quorate store list` shows the known stores")]
     Unknown(StoreId),
-    #[error("{0} has left already")]
+    #[error("{0} was already removed")]
     Left(StoreId),
     #[error("{0} is not leaving: there is nothing to cancel")]
     NotLeaving(StoreId),

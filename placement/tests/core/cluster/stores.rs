@@ -86,7 +86,7 @@ fn removal_moves_leaders_first_and_rejoining_is_refused() {
     assert!(
         refused.unwrap_err().to_string().contains("start the store with an empty data directory")
     );
-    assert_eq!(remove(&mut cluster, 1, true, false), Err("s1 has left already".to_owned()));
+    assert_eq!(remove(&mut cluster, 1, true, false), Err("s1 was already removed".to_owned()));
 }
 
 #[test]

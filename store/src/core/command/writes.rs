@@ -11,7 +11,7 @@ use crate::core::keys::PLAIN;
 /// The field number of `Command.operation`.
 const OPERATION: u32 = 14;
 
-/// Tags of the fields that are encoded by hand: number shifted by three, plus the wire type.
+/// Protobuf tags of the fields that are encoded by hand: `(field number << 3) | wire type`.
 mod tag {
     pub(super) const VERSION: u8 = 1 << 3;
     pub(super) const CONF_VER: u8 = 2 << 3;

@@ -1,5 +1,6 @@
 //! The *journal*, a region's recent history of raw writes: applied [`operations`], for
-//! deduplication, and the change [`feed`], for watchers (`docs/adr/0046`).
+//! deduplication, and a [`feed`] of changed keys, for watchers (`docs/adr/0046`). This feed is
+//! separate from the change feed of transactional keys.
 //!
 //! Both are replicated state, identical on all replicas at each index. A small part is stored with
 //! the applied index. The rest is stored in [`Cf::Journal`] under the region's start key, so that
@@ -50,7 +51,7 @@ impl RegionJournal {
         }
     }
 
-    /// Returns the part that is stored with the applied index.
+    /// Returns the journal's metadata, which is persisted together with the applied index.
     pub(super) fn state(&self) -> Option<RawState> {
         let (operations, feed, has_ttl) =
             (self.operations.state(), self.feed.state(), self.has_ttl);

@@ -51,7 +51,7 @@ pub enum ReturnMode {
 pub struct LockedKey {
     /// Whether the key exists. Valid only if requested or if `conflict_ts` is set.
     pub exists: bool,
-    /// The newest value, if requested.
+    /// The newest value, if requested or if `conflict_ts` is set.
     pub value: Option<Bytes>,
     /// The timestamp of a commit after `for_update_ts`. The lock was taken at that timestamp.
     pub conflict_ts: Option<Tso>,
@@ -94,7 +94,7 @@ pub fn pessimistic_lock(
     Ok(TxnEffect { writes, output })
 }
 
-/// One key of a request.
+/// Checks and locks one key of a [`PessimisticLock`] request.
 struct KeyLocker<'a> {
     view: &'a MvccReader<'a>,
     request: &'a PessimisticLock,
@@ -145,8 +145,8 @@ impl KeyLocker<'_> {
         Ok((locked, self.lock(held, conflict_ts)))
     }
 
-    /// Rejects a finished transaction or a write conflict. In force mode, returns the conflicting
-    /// transaction's start and commit timestamps instead.
+    /// Rejects a finished transaction or a write conflict. In force mode, a write conflict is not
+    /// an error: the result is the conflicting transaction's start and commit timestamps.
     fn check_history(&self) -> Result<Option<(Tso, Tso)>, TxnFailure> {
         let PessimisticLock { start_ts, for_update_ts, force, .. } = *self.request;
         let since = self.view.commits_since(&self.key, start_ts)?;

@@ -14,7 +14,7 @@ use crate::sim::messages::PdRequest;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
-/// Mutates a proposal of the leader.
+/// Empties the leader's `SaveRegions` proposals for the mutants that do not persist routes.
 pub(super) fn mutate_proposal(command: Bytes, cx: &SimContext) -> Bytes {
     let is_mutated = cx.has_mutant(Mutant::RemovalIgnoresUnknownRegions)
         || cx.has_mutant(Mutant::ReplicaRemovalNotAwaited);
@@ -42,7 +42,8 @@ impl MemberRole {
         }
     }
 
-    /// Mutates another member's response to the query whether this process is still a member.
+    /// Injects [`Mutant::LaggingMemberTrusted`]: when this process asks another placement member
+    /// whether it still belongs to the group, an outdated response is made to look current.
     pub(super) fn mutate_membership_error(
         &self,
         mut refusal: PlacementRefusal,
@@ -69,7 +70,8 @@ impl MemberRole {
         }
     }
 
-    /// Returns whether only the condition that the mutant ignores blocks the store's removal.
+    /// Returns whether the enabled mutant considers a leaving store drained. The mutant skips or
+    /// weakens the real leader's checks that the store has no replicas left.
     fn is_drained_for_mutant(&self, store: &StoreInfo, host: &Host<'_>) -> bool {
         let Some(leader) = self.driver.leader_state() else { return false };
         let (cx, tree) = (&host.cx, leader.tree());

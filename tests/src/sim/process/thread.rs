@@ -24,13 +24,14 @@ pub(super) struct Thread {
     mail: Vec<WorkerMsg<SimToken>>,
     /// Whether it is idle until the next message or tick.
     is_idle: bool,
-    /// The number of the event that resumes it. Events with older numbers are ignored.
+    /// The sequence number of the latest [`SimEvent::Turn`] scheduled for this thread. Events with
+    /// older numbers are ignored.
     event: u64,
     /// The running disk job of each [`Lane`].
     jobs: [Option<RunningJob>; 2],
     /// The outcomes of finished jobs, which the worker receives before its next turn.
     outcomes: Vec<JobOutcome>,
-    /// When the fsync of the write that has just run completes.
+    /// The time at which the latest log write's fsync will complete.
     pub(super) synced_at: Option<u64>,
     /// When it last began a turn.
     pub(super) last_turn: u64,

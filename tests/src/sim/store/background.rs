@@ -43,7 +43,7 @@ pub(super) enum RequestPurpose {
     SplitIds(RegionId),
     /// A commit timestamp for the transaction task with this number.
     Timestamp(u64),
-    /// The current time, for the read with this token.
+    /// A fresh timestamp, to check that the read with this token is not in the future.
     Time(u64),
     /// Deadlock detection for the transaction task with this number.
     Deadlock(u64),

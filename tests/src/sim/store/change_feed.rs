@@ -1,4 +1,5 @@
-//! Serves the reads of change feeds in a simulated store, one event per step.
+//! Serves change feed reads in a simulated store. A read is validated and executed in separate
+//! simulator events, so that other events can occur in between.
 
 use std::sync::Arc;
 

@@ -140,7 +140,7 @@ impl BankWorkload {
         }
         let failures = self.shared.failures.lock();
         let message: Vec<&str> = failures.keys().map(String::as_str).collect();
-        Err(CliFailure::error(format!("the bank stopped unexpectedly: {}", message.join("; "))))
+        Err(CliFailure::error(format!("the bank workload stopped early: {}", message.join("; "))))
     }
 
     /// Stops the workload and checks the final state.
@@ -159,7 +159,7 @@ impl BankWorkload {
         }
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(report)) => report,
-            Some(Err(_)) | None => Err(CliFailure::error("the bank's thread panicked".to_owned())),
+            Some(Err(_)) | None => Err(CliFailure::error("the bank workload panicked".to_owned())),
         }
     }
 }

@@ -50,6 +50,6 @@ impl Default for LifecycleLimits {
 /// in applying ([`quorate_consensus::multi_raft::MAX_BEHIND`]), so no such learner counts as ready.
 pub const MAX_LAG: u64 = quorate_consensus::multi_raft::MAX_BEHIND;
 
-/// How long a removed member's record is kept, so that a late configuration change that adds it
-/// back is detected and undone.
+/// Minimum time for which a removed member's record is kept, so that a late configuration change
+/// that adds the member back is detected and undone.
 pub(super) const REMOVED_RETENTION_MS: u64 = 600_000;

@@ -37,7 +37,7 @@ const VERSION_GAP: u64 = 1 << 20;
 #[derive(Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum RecoveryRefusal {
-    #[error("no store is left: start a new one, which will host the empty regions")]
+    #[error("no store is left: start a new one, on which the lost regions are recreated empty")]
     NoStore,
     #[error(
         "{0} has a majority, and its replica on {1} is still catching up with a split or a merge: \

@@ -203,8 +203,7 @@ impl LeaderRequest for wire::AskSplitRequest {
         ctx.check_cluster(self.cluster_id)?;
         let known = ctx.leader.tree().get(region.id);
         if known.is_some_and(|known| region.epoch.is_stale_against(known.region.epoch)) {
-            let message =
-                format!("{} has a newer epoch: another store is now its leader", region.id);
+            let message = format!("the split request for {} has a stale region epoch", region.id);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         let (ids_per_region, count) = (1 + region.peers.len() as u64, u64::from(self.count));

@@ -107,8 +107,9 @@ impl<'a> RoundState<'a> {
         store.is_some_and(|store| store.is_eligible() && !self.no_leader_stores.contains(&id))
     }
 
-    /// Returns whether a replica may be moved off `from`: that store passes `filter_source`, the
-    /// region passes `is_settled`, and the leader's store can send another snapshot.
+    /// Returns whether a replica may be moved off `from`: that store is up and within its removal
+    /// limit ([`filter_source`]), the region is healthy ([`is_settled`]), and the leader's store
+    /// can send another snapshot.
     pub(super) fn may_leave(&self, info: &RegionStatus, from: StoreId) -> bool {
         let view = self.view;
         let source_allows = view.stores.get(&from).is_some_and(|store| {
