@@ -88,7 +88,13 @@ async fn timeout_names_the_missing_leader() {
     let client = cluster.client_with(short_deadline(2_000)).await;
     client.put("k", "1").await.unwrap();
     cluster.set_leader(1, None);
-    let error = client.put("k", "2").await.unwrap_err();
+    let mut error = client.put("k", "2").await.unwrap_err();
+    // If the deadline happens to pass while an attempt is in flight, the outcome is unknown.
+    for _ in 0..4 {
+        if error.is_undetermined() {
+            error = client.put("k", "2").await.unwrap_err();
+        }
+    }
     assert!(matches!(error, Error::Timeout { .. }) && error.is_retryable(), "{error}");
     assert!(error.to_string().contains("no leader"), "{error}");
     let options =
