@@ -196,7 +196,8 @@ impl Lane {
                     Ok(()) => return outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
                     Err(again) => refused = again,
                 }
-                if timeout_at(deadline.into(), queue_space).await.is_err() {
+                let is_full = matches!(refused, NotQueued::Full(_));
+                if is_full && timeout_at(deadline.into(), queue_space).await.is_err() {
                     return Outcome::Expired { sent: false };
                 }
             }

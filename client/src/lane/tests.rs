@@ -3,7 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
+
 use super::queue::{AttemptDeadline, LaneLimits, LaneQueue, LaneRequest, NotQueued, SendState};
+use super::{ClientOptions, Lane, Outcome, RequestCmd};
 
 const LIMITS: LaneLimits =
     LaneLimits { max_queued: 4, in_flight: 3, max_batch_requests: 2, bytes: 100 };
@@ -141,4 +144,18 @@ fn responses_with_old_or_unknown_ids_are_ignored() {
         assert_eq!(script.lane.complete(unknown), None, "{unknown:#x}");
     }
     assert_eq!(script.lane.complete(id), Some("second"));
+}
+
+#[tokio::test]
+async fn a_request_that_waits_for_queue_space_fails_as_soon_as_the_lane_closes() {
+    let lane = Lane::new(&ClientOptions { max_queued: 1, ..ClientOptions::default() }, 1);
+    let attempt = Instant::now() + Duration::from_secs(3_600);
+    let deadline = AttemptDeadline { attempt, operation: attempt };
+    let send = || lane.send(RequestCmd::Empty(Default::default()), 1, deadline);
+    let _queued = send().ok().unwrap();
+    let mut waiting = lane.send_later(send().unwrap_err());
+    assert!((&mut waiting).now_or_never().is_none());
+    lane.close("connection reset");
+    let outcome = waiting.now_or_never();
+    assert!(matches!(outcome, Some(Outcome::NotSent(_))), "{outcome:?}");
 }
