@@ -38,7 +38,8 @@ pub enum Error {
     /// An argument is invalid, such as an empty or oversized key.
     #[error("invalid argument: {0}")]
     InvalidArgument(String),
-    /// A server was unreachable. Nothing was applied.
+    /// A server was unreachable. No key was written, but an administrative change may have been
+    /// applied if only placement's response was lost.
     #[error("{what} unreachable: {last}; check that it runs and that the addresses are right")]
     Unavailable {
         /// The server, such as `placement at 127.0.0.1:2379` or `s2 at …`.

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::{
     Peer, Region, Role,
-    access::AccessDenial,
     wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
 };
 
@@ -144,14 +143,10 @@ impl RetryState {
         }
     }
 
-    /// Converts a store's error message to an [`Error`]. Most errors prove that a write was not
-    /// applied, because a retry with the same operation id gets the result of the first attempt. A
-    /// permission error does not: an earlier attempt whose response was lost may have been applied
-    /// before the permission was revoked.
+    /// Converts a store's error message to an [`Error`]. The refusal of a retry does not prove that
+    /// an earlier attempt failed too: a role may have been revoked since, or a new leader may not
+    /// know the current cluster version yet.
     fn store_error(&mut self, reason: String) -> Error {
-        if !AccessDenial::is_denial_message(&reason) {
-            return Error::Refused { operation: self.operation, reason };
-        }
         self.last_error.clone_from(&reason);
         self.final_error(Error::Refused { operation: self.operation, reason })
     }
