@@ -83,7 +83,7 @@ impl Client {
                 value: response.value,
             });
             // Without a commit timestamp in the response, the previous version cannot be requested.
-            if committed.is_zero() || committed >= at {
+            if committed.is_zero() || committed > at {
                 break;
             }
             at = committed.prev();

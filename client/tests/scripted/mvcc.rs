@@ -114,6 +114,12 @@ impl Key {
 }
 
 impl Mvcc {
+    /// Adds a committed version of `key`.
+    pub(crate) fn add_version(&mut self, key: &'static str, commit_ts: u64) {
+        let version = (commit_ts - 1, Op::Put, Bytes::from("value"));
+        self.keys.entry(key.into()).or_default().commits.insert(commit_ts, version);
+    }
+
     fn key(&mut self, key: &Bytes) -> &mut Key {
         self.keys.entry(key.clone()).or_default()
     }

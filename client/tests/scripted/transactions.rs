@@ -372,3 +372,13 @@ async fn transaction_validates_arguments_and_ends_once() {
     assert_eq!(stopped.await.unwrap_err().to_string(), "no more seats");
     assert_eq!(read(&client, "k").await, None);
 }
+
+#[tokio::test]
+async fn versions_with_adjacent_commit_timestamps_are_all_listed() {
+    let cluster = MockCluster::new(&[]);
+    for commit_ts in [5, 9, 10] {
+        cluster.state().mvcc.add_version("a", commit_ts);
+    }
+    let versions = cluster.client().await.key_versions("a", 100).await.unwrap();
+    assert_eq!(Vec::from_iter(versions.iter().map(|it| it.committed.as_u64())), [10, 9, 5]);
+}
