@@ -224,9 +224,13 @@ pub(super) fn names(dir: &Path, extension: &str) -> io::Result<Vec<String>> {
 pub(super) fn remove_unlisted(dir: &Path, name: &str) -> io::Result<()> {
     let mut listed = Vec::new();
     for path in [open_path(dir, name), done_path(dir, name)] {
-        // The segments of a damaged list are unusable, so they are removed.
-        if let Ok(Some(list)) = SegmentList::read(&path) {
-            listed.extend(list.segments().map(|segment| segment.number));
+        match SegmentList::read(&path) {
+            Ok(Some(list)) => listed.extend(list.segments().map(|segment| segment.number)),
+            Ok(None) => {}
+            // The segments of a damaged list are unusable, so they are removed.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
+            // The list may be intact and name any of the segments. A later call cleans up.
+            Err(_) => return Ok(()),
         }
     }
     for entry in fs::read_dir(dir)? {
@@ -317,5 +321,20 @@ mod tests {
         assert_eq!(parse_segment("r1-p2.17.seg"), Some(("r1-p2", 17)));
         assert_eq!(parse_segment("r1-p2.x.seg"), None);
         assert_eq!(parse_segment("r1-p2.17.link"), None);
+    }
+
+    #[test]
+    fn segments_are_removed_if_their_list_is_damaged_but_not_after_an_io_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let (segment, list) = (segment_path(dir.path(), "file", 1), done_path(dir.path(), "file"));
+        fs::write(&segment, "data").unwrap();
+        // Reading a directory fails with an IO error.
+        fs::create_dir(&list).unwrap();
+        remove_unlisted(dir.path(), "file").unwrap();
+        assert!(segment.exists());
+        fs::remove_dir(&list).unwrap();
+        fs::write(&list, "damaged").unwrap();
+        remove_unlisted(dir.path(), "file").unwrap();
+        assert!(!segment.exists());
     }
 }
