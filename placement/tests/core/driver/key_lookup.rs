@@ -207,3 +207,23 @@ fn a_route_is_tagged_if_a_wrong_guess_of_the_key_encoding_could_go_unnoticed() {
     let old = KeyEncoding::Guessed(EncodingHints { supports_route_tags: false, ..mixed });
     assert_eq!(look_up(&mut node, get_region(&encode(b"a")), old).region.unwrap().start_key, "a");
 }
+
+#[test]
+fn a_batch_scan_with_a_limit_skips_no_region() {
+    let mut node = with_boundaries(&[b"c".to_vec(), b"d".to_vec(), b"e".to_vec()]);
+    // The first two ranges share r100.
+    let ranges = [("a", "aa"), ("b", "dd"), ("e", "f")]
+        .map(|(start, end)| pdpb::KeyRange { start_key: start.into(), end_key: end.into() });
+    for limit in 1..=4 {
+        let batch = pdpb::BatchScanRegionsRequest {
+            ranges: ranges.to_vec(),
+            limit,
+            contain_all_key_range: true,
+            ..Default::default()
+        };
+        let found =
+            pdpb::BatchScanRegionsResponse::from(look_up(&mut node, batch, KeyEncoding::Plain));
+        let ids: Vec<u64> = found.regions.into_iter().map(|it| it.region.unwrap().id).collect();
+        assert_eq!(ids, [100, 101, 102, 103][..limit as usize]);
+    }
+}

@@ -278,15 +278,18 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
                 break;
             }
             let range = KeyRange::new(range.start_key.clone(), range.end_key.clone());
-            let within = self.scan(ctx.leader.tree(), &range, left);
-            if within.len() < left {
-                hole = hole.or_else(|| first_hole(&range, &within));
-            }
+            // Fetch one more, because the first region may be listed already.
+            let within = self.scan(ctx.leader.tree(), &range, left + 1);
+            let hole_in_range = first_hole(&range, &within);
             for info in within {
                 // A region that extends into the next range is listed once.
                 if regions.last().is_none_or(|last| last.region.id != info.region.id) {
                     regions.push(info);
                 }
+            }
+            regions.truncate(limit);
+            if regions.len() < limit {
+                hole = hole.or(hole_in_range);
             }
         }
         let mut error_header = ctx.check_region_request(request.header.as_ref());
