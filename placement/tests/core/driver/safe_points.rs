@@ -122,6 +122,8 @@ fn an_older_cluster_version_keeps_a_single_safe_point() {
     node.elect(6);
     node.advance(10_000);
     assert_eq!(node.state.safe_points().txn, Tso::ZERO);
+    let future = pdpb::UpdateGcSafePointRequest { header: None, safe_point: u64::MAX };
+    assert!(refusal(node.request(future).unwrap().header).contains("ahead of placement's clock"));
     let update = pdpb::UpdateGcSafePointRequest { header: None, safe_point: at(1_000) };
     assert_eq!(node.request(update).unwrap().new_safe_point, at(1_000));
     let state = node.request(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();

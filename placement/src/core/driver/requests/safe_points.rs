@@ -36,8 +36,7 @@ impl LeaderContext<'_> {
 
     /// Returns an error header if the safe point may not be set to `to`. Ignores the cluster id.
     fn refuse_change(&mut self, to: u64) -> Option<pdpb::ResponseHeader> {
-        let ahead = Tso(to).physical_ms() > self.clock_ms();
-        let message = if ahead {
+        let message = if self.is_in_future(to) {
             format!("{to} is ahead of placement's clock: use a timestamp that placement has issued")
         } else if !self.state.has_safe_points() {
             format!(
@@ -48,6 +47,10 @@ impl LeaderContext<'_> {
             return None;
         };
         Some(error(self.state, pdpb::ErrorType::Unknown, message))
+    }
+
+    fn is_in_future(&mut self, timestamp: u64) -> bool {
+        Tso(timestamp).physical_ms() > self.clock_ms()
     }
 
     fn raise_command(&mut self, txn: Tso, gc: Tso) -> Command {
@@ -76,7 +79,7 @@ impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
         let new_safe_point = ctx.state.safe_points().gc.0;
         let mut error_header = ctx.check_header(self.header.as_ref());
         if error_header.is_none() && self.safe_point > new_safe_point {
-            if !ctx.state.has_safe_points() {
+            if !ctx.state.has_safe_points() && !ctx.is_in_future(self.safe_point) {
                 return Ok(RequestStep::Propose(Command::RaiseSafePoint(self.safe_point)));
             }
             error_header = ctx.refuse_change(self.safe_point);
