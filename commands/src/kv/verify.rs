@@ -32,14 +32,9 @@ pub(super) async fn verify(
     let mut mismatches = Mismatches::default();
     let mut reads = FuturesOrdered::new();
     loop {
-        let event = if reads.len() < CONCURRENCY { events.recv().await } else { None };
-        match event {
-            Some(ImportEvent::Batch(pairs, position)) => {
-                reads.push_back(read(client.clone(), kind, pairs, position));
-            }
-            // The import has already reported the bad lines and warnings. A read error is the last
-            // event, so the rest of the file is not verified.
-            Some(ImportEvent::Bad(..) | ImportEvent::Warning(..) | ImportEvent::ReadError(_)) => {}
+        let batch = if reads.len() < CONCURRENCY { next_batch(&mut events).await? } else { None };
+        match batch {
+            Some((pairs, position)) => reads.push_back(read(client.clone(), kind, pairs, position)),
             None => {
                 let Some(done) = reads.next().await else { break };
                 let (pairs, found, position) = done?;
@@ -51,6 +46,25 @@ pub(super) async fn verify(
     let records = progress.records();
     drop(progress);
     mismatches.result(records)
+}
+
+/// Returns the file's next records and the offset after them, or `None` at its end.
+async fn next_batch(
+    events: &mut mpsc::Receiver<ImportEvent>,
+) -> CliResult<Option<(Vec<KvPair>, u64)>> {
+    while let Some(event) = events.recv().await {
+        match event {
+            ImportEvent::Batch(pairs, position) => return Ok(Some((pairs, position))),
+            // The import has already reported these.
+            ImportEvent::Bad(..) | ImportEvent::Warning(..) => {}
+            ImportEvent::ReadError(error) => {
+                return Err(CliFailure::error(format!(
+                    "the records were imported, but rereading the file to verify them failed: {error}"
+                )));
+            }
+        }
+    }
+    Ok(None)
 }
 
 type ReadBack = (Vec<KvPair>, Vec<(Bytes, Option<Bytes>)>, u64);
@@ -146,5 +160,13 @@ mod tests {
         lost.compare(&[pair("a", "old")], &[found("a", Some("old"))]).unwrap();
         lost.compare(&[pair("a", "new")], &[found("a", Some("old"))]).unwrap();
         assert!(lost.result(2).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_read_error_is_not_taken_for_the_end_of_the_file() {
+        let (sender, mut events) = mpsc::channel(1);
+        sender.try_send(ImportEvent::ReadError(std::io::Error::other("bad sector"))).unwrap();
+        drop(sender);
+        assert!(next_batch(&mut events).await.unwrap_err().message.contains("bad sector"));
     }
 }
