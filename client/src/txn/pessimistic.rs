@@ -182,9 +182,10 @@ impl TxnShared {
 }
 
 /// Converts a store's rejection to `RolledBack`, because the rejection affects the whole
-/// transaction.
+/// transaction. A missing role stays a refusal, because a retry would not help.
 fn into_rollback(error: TxnError) -> TxnError {
     match error {
+        TxnError::Failed(error) if error.is_permission_denied() => TxnError::Failed(error),
         TxnError::Failed(Error::Refused { reason, .. }) => TxnError::RolledBack { reason },
         error => error,
     }
@@ -196,5 +197,22 @@ impl Drop for TxnShared {
             let start = self.txn_start.get_mut().start;
             self.release_locks(start, pending.locks.keys);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::access::AccessDenial;
+
+    use super::*;
+
+    #[test]
+    fn a_missing_role_is_not_reported_as_a_retryable_rollback() {
+        let refused = |reason| {
+            into_rollback(TxnError::Failed(Error::Refused { operation: "get_for_update", reason }))
+        };
+        let denial = AccessDenial::Forbidden("shop lacks the role write".to_owned());
+        assert!(matches!(refused(denial.to_string()), TxnError::Failed(Error::Refused { .. })));
+        assert!(matches!(refused("already rolled back".to_owned()), TxnError::RolledBack { .. }));
     }
 }
