@@ -75,8 +75,8 @@ impl RegionError {
             Self::DataIsNotReady => "the replica is too stale for the read".to_owned(),
             Self::WrongStore => "the address now belongs to another store".to_owned(),
             Self::OperationIdOutOfWindow(_) => {
-                "the operation id is too old or already acknowledged, or the client's clock is \
-                 wrong"
+                "the operation id is too old, the client has already acknowledged the response, \
+                 or the client's clock is wrong"
                     .to_owned()
             }
             Self::NoOperationIds => "the store cannot check the operation id, because \

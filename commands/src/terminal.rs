@@ -75,7 +75,7 @@ pub(crate) async fn confirm(question: &str) -> CliResult<bool> {
     Ok(matches!(&answer[..], b"y" | b"yes"))
 }
 
-/// Returns false if `NO_COLOR` is set.
+/// Returns false if `NO_COLOR` is set and not empty.
 pub(crate) fn has_colours() -> bool {
     env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }

@@ -36,7 +36,7 @@ pub enum PlacementError {
         "{by} reports that this group was already bootstrapped, and {folder} is not one of its \
          original data directories: this member may have lost its Raft log and votes; start it \
          with --join and an empty data directory, then run \
-         `quorate member replace placement/{member} --with` its new id"
+         `quorate member replace placement/{member} --with placement/NEW_ID`"
     )]
     FoundedAlready { by: String, member: u64, folder: String },
     #[error(

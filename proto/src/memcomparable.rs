@@ -24,7 +24,7 @@ const MORE: u8 = 0xff;
 /// The error for bytes that are not a valid memcomparable encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "not the memcomparable form of a key: groups of 8 bytes, each with its marker, are expected"
+    "not the memcomparable form of a key: expected 8-byte groups, each followed by a marker byte"
 )]
 pub struct NotMemcomparable;
 

@@ -336,7 +336,7 @@ fn replay() {
         Ok(name) => {
             let mutant = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
             case.with_mutant(
-                mutant.unwrap_or_else(|| panic!("{name} is none of {:?}", Mutant::ALL)),
+                mutant.unwrap_or_else(|| panic!("no mutant {name} in {:?}", Mutant::ALL)),
             )
         }
         Err(_) => case,
@@ -364,9 +364,10 @@ const RARELY_DETECTED: [Mutant; 8] = [
     Mutant::StaleEmptyReportTrusted,
     Mutant::LeavingStoreNeverLeads,
     Mutant::DemotedLeaderKeepsLeading,
-    // Needs a membership check to reach a placement member that has not yet applied a promotion.
+    // Detected only if a placement member asks another whether it still belongs to the group, and
+    // the other member has not yet applied a promotion.
     Mutant::LaggingMemberTrusted,
-    // Masked by any later write to the region, which wakes the readers.
+    // Masked by any later write to the region, which wakes the reads that the bug left waiting.
     Mutant::ReadersNotWoken,
 ];
 

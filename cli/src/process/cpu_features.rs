@@ -5,7 +5,7 @@ use quorate_commands::exit::CliResult;
 /// Checks that the CPU has the features that the engine was compiled for.
 ///
 /// # Errors
-/// The CPU predates 2010, or is emulated as such a model.
+/// The CPU lacks SSE 4.2 or PCLMULQDQ, as models from before 2010 and some virtual CPUs do.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn check() -> CliResult {
     use std::arch::is_x86_feature_detected;

@@ -298,7 +298,7 @@ impl FeedDriver {
         let region_ids = request.regions.iter().map(|region| region.id).collect();
         let call = async {
             let response = connect(&self.client, store).await?.read(request).await?.into_inner();
-            response.result.ok_or_else(|| Status::unknown("the response is of an unknown kind"))
+            response.result.ok_or_else(|| Status::unknown("unrecognized change feed response"))
         };
         let status = match timeout(self.read_timeout, call).await {
             Ok(Ok(result)) => return (store, result),

@@ -80,9 +80,9 @@ impl LeaderClient {
     }
 
     /// Queries all members and adopts the first reported leader that differs from the cached one.
-    /// Keeps the cached one only if no member names another. Waits `confirmation_wait` for late
-    /// responses. After the initial discovery, that wait is zero and members of other clusters are
-    /// ignored.
+    /// Keeps the cached one only if no member names another. After adopting a leader, waits up to
+    /// `confirmation_wait` to check the cluster ids of the remaining members. Except in the initial
+    /// discovery, that wait is zero and members of other clusters are ignored.
     async fn query_members(&self, deadline: Instant, confirmation_wait: Duration) -> Result<()> {
         let cached_leader = self.leader();
         let knows_cluster_id = self.cluster_id() != 0;

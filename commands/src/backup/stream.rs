@@ -95,7 +95,7 @@ pub(super) async fn stream(args: &BackupStreamArgs) -> CliResult {
     };
     tokio::select! {
         result = job.run() => result,
-        () = stop_timeout => Err(CliFailure::error("stopped before the last changes were stored")),
+        () = stop_timeout => Err(CliFailure::error("timed out storing the last changes at exit")),
     }
 }
 

@@ -83,7 +83,7 @@ impl LocalCluster {
             .members
             .iter()
             .find(|member| member.name() == name)
-            .ok_or_else(|| CliFailure::error(format!("the cluster has no {name}")))
+            .ok_or_else(|| CliFailure::error(format!("the cluster has no process named {name}")))
     }
 
     fn launch_context(&self) -> Launch<'_> {

@@ -12,7 +12,7 @@ use crate::output::{self, Format, Table};
 /// Maximum characters of a value shown in a table.
 const MAX_VALUE_CHARS: usize = 1_000;
 
-/// Lists pairs.
+/// Arguments of `quorate kv scan`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ScanArgs {
     #[command(flatten)]

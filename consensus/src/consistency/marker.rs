@@ -1,4 +1,5 @@
-//! The marker of a consistency check: the log entry at which all replicas take their snapshots.
+//! The marker of a consistency check: the log entry at which each replica takes the engine snapshot
+//! that it checksums.
 
 use bytes::Bytes;
 use prost::Message as _;

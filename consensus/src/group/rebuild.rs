@@ -157,7 +157,12 @@ impl<T> RaftGroup<T> {
         }
         if !self.has_lost_entries() {
             let acknowledged = message.commit;
-            tracing::error!(group = %self.id, last, acknowledged, "the log has lost acknowledged entries");
+            tracing::error!(
+                group = %self.id,
+                last,
+                acknowledged,
+                "the log has lost acknowledged entries; check that the disk honours fsync"
+            );
         }
         self.rebuilds.lost_index = self.rebuilds.lost_index.max(message.commit);
         message.commit = committed;

@@ -146,7 +146,7 @@ pub enum MembersRefusal {
     /// The learner's node is unreachable, so it would delay commits.
     #[error("{0} is unreachable and cannot be promoted")]
     Unreachable(PeerId),
-    /// The learner needs a snapshot, so it would delay commits.
+    /// The learner needs a snapshot or has acknowledged no entry, so it would delay commits.
     #[error("{0} needs a snapshot or has not acknowledged any entry, so it cannot be promoted")]
     NoData(PeerId),
     /// The learner's log lags, so it would delay commits.

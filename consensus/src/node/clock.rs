@@ -11,6 +11,7 @@ pub fn now() -> Instant {
     // SAFETY: the pointer is to a valid timespec that outlives the call.
     let status = unsafe { libc::clock_gettime(CLOCK, &mut time) };
     assert_eq!(status, 0, "clock_gettime failed for the monotonic clock");
+    // Add 1 because `Instant(0)` is reserved for "never".
     Instant((time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64 + 1)
 }
 

@@ -208,7 +208,7 @@ impl<T: 'static> Mailboxes<T> {
         &self.workers[self.worker_of(group)]
     }
 
-    /// Queues a request, or rejects it if the mailbox is full.
+    /// Queues a request, or rejects it as busy if the mailbox is full or closed.
     pub(super) fn request(&self, group: RegionId, event: RaftEvent<T>) {
         if let Err(msg) = self.for_group(group).push(WorkerMsg::Event(event), false) {
             self.counters.mailbox_refused.add(1);

@@ -39,7 +39,8 @@ pub enum DiskJob<T> {
 
 /// The result of a [`DiskJob`], for [`Worker::finish_job`](super::Worker::finish_job).
 pub enum JobOutcome {
-    /// All log writes up to this number are durable.
+    /// All log writes up to this [`PersistTask::number`] are complete, and fsynced if they had to
+    /// be.
     Written(u64),
     /// The entries of these groups were passed to the state machine.
     Applied(Vec<RegionId>, ApplyOutcome),

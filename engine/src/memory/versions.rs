@@ -79,7 +79,7 @@ impl Versions {
         }
     }
 
-    /// Returns up to `limit` entries of `[start, end)` that are visible at `number`.
+    /// Returns up to `limit` entries within the bounds that are visible as of batch `number`.
     pub(super) fn page(
         &self,
         start: Bound<&[u8]>,
@@ -101,7 +101,7 @@ impl Versions {
         }
     }
 
-    /// Returns the size in bytes of the latest keys and values in `[start, end)`.
+    /// Returns the size in bytes of the latest keys and values within the bounds.
     pub(super) fn bytes(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> u64 {
         if is_empty(start, end) {
             return 0;

@@ -43,11 +43,11 @@ pub(super) struct LiveBlob {
     pub(super) path: PathBuf,
     /// Bytes of all records.
     pub(super) bytes: u64,
-    /// Bytes of the records whose references compactions have dropped.
+    /// Bytes of garbage: records that are unreferenced because compactions dropped their keys.
     pub(super) garbage: u64,
 }
 
-/// The blob files of a family.
+/// The blob files of a column family.
 #[derive(Default)]
 pub(super) struct FamilyBlobs {
     /// Oldest first.

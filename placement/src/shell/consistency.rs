@@ -89,7 +89,10 @@ impl MemberChecks {
         if let Ok(Err(error)) =
             tokio::task::spawn_blocking(move || engine.write_synced(batch)).await
         {
-            tracing::error!(%error, "cannot record that this member diverged");
+            tracing::error!(
+                %error,
+                "cannot record that this member diverged; do not restart it on this data directory"
+            );
         }
         diverged(reason)
     }

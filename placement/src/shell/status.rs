@@ -67,8 +67,8 @@ struct MemberProbe {
     build: Option<wire::ProcessBuild>,
 }
 
-/// Adds the health of the other members' processes, and the state of TLS. Returns the members'
-/// versions.
+/// Adds the other members' health, and the TLS status of members and stores, to `status`. Returns
+/// the members' versions.
 async fn probe_members(
     context: &ServiceContext,
     status: &mut wire::StatusResponse,

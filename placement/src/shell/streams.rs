@@ -40,7 +40,8 @@ impl Streams {
     }
 
     /// Sends orders to a store. Returns false if the stream is full or closed. Operator steps are
-    /// then resent later, but orders to destroy a replica are dropped.
+    /// then resent later. An order to destroy a replica is dropped; the store learns of the removal
+    /// by querying placement, or when it next lists that replica in a report.
     pub(crate) fn push(&self, store: StoreId, orders: wire::StoreOrders) -> bool {
         let streams = self.0.lock();
         streams.get(&store).is_some_and(|(_, sender)| sender.try_send(Ok(orders)).is_ok())

@@ -199,6 +199,7 @@ fn ten_thousand_regions_are_filtered_sorted_and_paged() {
     assert_eq!(list(|req| req.limit = u32::MAX).1.len(), 200);
 }
 
+/// The usual peak is the rate of the hottest row under ordinary load.
 #[test]
 fn the_usual_peak_ignores_an_import_and_idle_time() {
     // Each phase is a number of columns and the rate of their hottest row.

@@ -47,7 +47,7 @@ fn check_limit(limit: u64, connections: u64, files: u64) -> Result<(), String> {
     };
     Err(format!(
         "limits.connections {connections} with {files} engine files needs {needed} open \
-         files, the system allows this process {limit}; raise its hard limit (ulimit -Hn, \
+         files, but the system allows this process {limit}; raise its hard limit (ulimit -Hn, \
          LimitNOFILE of systemd){lower_limit_hint}"
     ))
 }

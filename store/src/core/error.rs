@@ -21,7 +21,7 @@ pub enum RegionError {
         actual: StoreId,
     },
     /// This store has no replica of the region.
-    #[error("{0} is not on this store: look it up again")]
+    #[error("{0} is not on this store: refresh its route and retry")]
     RegionNotFound(RegionId),
     /// The local peer is not the requested one.
     #[error("this store has peer {actual}, not {requested}: look the region up again")]
@@ -84,7 +84,10 @@ pub enum RegionError {
     StaleCommand,
     /// The operation id is outside the deduplication window, or its client has already acknowledged
     /// the response. Its record may be gone, so a retry could be applied twice.
-    #[error("the operation id is too old or already acknowledged, or its client's clock is wrong")]
+    #[error(
+        "the operation id is too old, its client has already acknowledged the response, or its \
+         client's clock is wrong"
+    )]
     OperationIdOutOfWindow {
         /// The region's clock: the time of its last applied command, in milliseconds.
         time_ms: u64,

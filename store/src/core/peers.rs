@@ -95,7 +95,7 @@ fn role(role: Role) -> &'static str {
 /// Returns the action that the leader of `admitted` takes for a membership step.
 ///
 /// # Errors
-/// Returns the failed precondition; nothing must be proposed.
+/// Returns the failed precondition. The caller must not propose the step.
 pub fn plan(
     admitted: &AdmittedRegion,
     step: &ConfChange,
@@ -233,8 +233,8 @@ fn change_role(
     Ok(())
 }
 
-/// Returns the `conf_ver` known to the local replica, or `None` for a tombstone. An uninitialized
-/// replica knows the one for which it was created.
+/// Returns the `conf_ver` known to the local replica, or `None` for a tombstone. For an
+/// uninitialized replica, returns the `conf_ver` of the epoch for which it was created.
 pub fn known_conf_ver(local: &LocalRegion) -> Option<u64> {
     match &*local.state() {
         ReplicaState::Uninitialized { since, .. } => Some(since.conf_ver),

@@ -123,7 +123,8 @@ fn retry_after_commit_ignores_max_commit_ts() {
     assert!(world.lock("k").is_none());
 }
 
-/// Guards against TiKV bug #10468, #10551, #10552.
+/// Guards against TiKV bug #10468, #10551, #10552. A retry must not take its transaction's rollback
+/// record for a commit record and succeed.
 #[test]
 fn own_rollback_record_is_not_mistaken_for_a_commit() {
     let world = World::default();

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::{TestProcess, preload};
 
-/// Source of the library. The offset file holds seconds ahead and seconds suspended, in native byte
-/// order.
+/// C source of the library. The offset file holds two native-endian `i64` values, in seconds: the
+/// wall clock's offset and the duration of the simulated suspend.
 const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

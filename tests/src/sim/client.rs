@@ -69,6 +69,7 @@ struct CurrentOp {
     pending: Option<PendingOp<KeyedInput, KvOutput>>,
     /// The attempt in flight.
     in_flight: Option<SimAttempt>,
+    /// Whether a read may be served by any replica, as a follower read or a stale read.
     follower: bool,
     /// The staleness bound of a get, or zero if it is linearizable.
     stale_ms: u64,
@@ -254,7 +255,8 @@ impl SimClient {
         let kv_output = match output {
             OpOutput::Done => KvOutput::Done,
             OpOutput::Value(value) => KvOutput::Value(value.map(|value| value.to_vec())),
-            // Checked as a linearizable get that was invoked at `since`.
+            // The value must be at least as fresh as `since`, so check it as a linearizable get
+            // invoked at `since`, or at its real start if that is earlier.
             OpOutput::Stale(value, since) => {
                 let input = KeyedInput::new(current.operation.key().to_vec(), KvInput::Get);
                 let output = Some(KvOutput::Value(value.map(|value| value.to_vec())));

@@ -173,7 +173,7 @@ pub(crate) enum Body {
         call: u64,
         request: Box<PdRequest>,
     },
-    /// A response from placement. Call 0 is an unsolicited push.
+    /// A response from placement. `call` is the request's id, or 0 for an unsolicited message.
     PdResponse {
         call: u64,
         reply: PdReply,
@@ -309,7 +309,7 @@ impl ClientOp {
 pub(crate) enum OpOutput {
     Done,
     Value(Option<Bytes>),
-    /// A value at least as fresh as the given virtual time.
+    /// The result of a stale read: a value at least as fresh as the given virtual time.
     Stale(Option<Bytes>, u64),
     /// All pairs of a range.
     Pairs(KeyRange, Vec<(Bytes, Bytes)>),

@@ -97,11 +97,12 @@ pub struct BenchArgs {
     /// The keys that each watcher watches
     #[arg(long, value_enum, default_value_t = WatchShape::Share, requires = "watchers")]
     watch: WatchShape,
-    /// Number of connection sets, assigned to clients round-robin
+    /// Number of SDK instances, each with its own connections (for etcd: connections per endpoint),
+    /// assigned to clients round-robin
     #[arg(long, value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     connections: u16,
-    /// Split the keys into this many regions first
+    /// Split the keys into this many regions first (ignored for etcd)
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     regions: Option<u64>,
     /// Write every key once before the run
@@ -115,7 +116,8 @@ pub struct BenchArgs {
     /// With --load, write this many extra keys after each key, with a TTL of five seconds
     #[arg(long, value_name = "COUNT", default_value_t = 0, requires = "load")]
     expiring: u16,
-    /// Wait until the stores' leader counts are within 10 % of each other
+    /// Wait until the stores' leader counts differ by at most 10 % of their mean, or by one
+    /// (ignored for etcd)
     #[arg(long)]
     balanced: bool,
     /// Only prepare (--regions, --load, --balanced), without measuring

@@ -22,7 +22,7 @@ pub(super) struct EventFollower {
 }
 
 impl EventFollower {
-    /// Starts following new events.
+    /// Starts following events, beginning with the latest one that placement has retained.
     pub(super) fn listen(placement: &PlacementClient) -> Self {
         let (sender, events) = unbounded_channel();
         let placement = placement.clone();
@@ -48,7 +48,7 @@ impl EventFollower {
         }
     }
 
-    /// Returns all promotions so far.
+    /// Returns the promotions that [`Self::print_events`] has recorded so far.
     pub(super) fn promotions(&self) -> &[Promotion] {
         &self.promotions
     }

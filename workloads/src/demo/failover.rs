@@ -156,11 +156,11 @@ async fn led_ranges(
 ) -> CliResult<BTreeSet<usize>> {
     let ids = cluster.local.store_ids(cluster.deadline).await?;
     let store = ids.get(name).copied().map(StoreId);
-    let store = store.ok_or_else(|| CliFailure::error(format!("{name} has no id")))?;
+    let store = store.ok_or_else(|| CliFailure::error(format!("{name} has no store id")))?;
     Ok(led_by(store, &cluster.regions().await?, load.ranges()))
 }
 
-/// Waits until every key range has had enough acknowledged writes.
+/// Waits until every key range under load has had `MIN_WRITES` more acknowledged writes.
 async fn wait_until_served(cluster: &mut DemoCluster, load: &CheckedLoad, what: &str) -> CliResult {
     let since = load.elapsed();
     loop {

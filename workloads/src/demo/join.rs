@@ -176,9 +176,9 @@ impl JoinObserver {
             if standby_count >= regions && self.events.has_printed("member-standby") {
                 return Ok(standby_count);
             }
-            let row = format!("{standby_count} of {regions} lone learners stand by");
+            let row = format!("{standby_count} of {regions} unpaired learners are on standby");
             cluster.screen.set_rows(vec![row, load.progress_line()]);
-            cluster.check_deadline("lone learners stand by")?;
+            cluster.check_deadline("every unpaired learner is on standby")?;
             cluster.pause().await;
         }
     }

@@ -21,7 +21,7 @@ const MAX_CLOCK_READ_GAP: Duration = Duration::from_millis(50);
 /// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full
 /// disk.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
-/// Number of samples per count of the open file descriptors. Counting is expensive on older
+/// Open file descriptors are counted only once in this many samples. Counting is expensive on older
 /// kernels, where it requires listing them.
 const DESCRIPTOR_SAMPLE_RATIO: u64 = 4;
 
@@ -32,7 +32,8 @@ impl<T> Node<T> {
     }
 
     /// Monitors the host for as long as the workers run. `reserve` is the number of bytes to keep
-    /// free on the disk of the engine's directory. Call it once, in a Tokio runtime.
+    /// free on the disk of the engine's directory. Also starts the scrub and the engine's periodic
+    /// maintenance. Call it once, in a Tokio runtime.
     ///
     /// # Errors
     /// A thread cannot be started.

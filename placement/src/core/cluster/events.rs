@@ -43,8 +43,7 @@ impl Severity {
 /// An event that has no sequence number yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingEvent {
-    /// When the event occurred, in placement time: milliseconds that never go backwards, even
-    /// across placement leaders.
+    /// When the event occurred, in milliseconds of placement time (see `Leader::time_ms`).
     pub at_ms: u64,
     /// The event's severity.
     pub severity: Severity,

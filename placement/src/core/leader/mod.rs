@@ -35,8 +35,8 @@
 //! The other submodules each define one type of leader state, such as the timestamp [`oracle`].
 //!
 //! Store liveness and planning intervals use the monotonic clock. Deadlines and lifecycles outlive
-//! a leader, so they use placement time, which each leader starts at or above the previous leader's
-//! timestamp ceiling ([`Leader::time_ms`]).
+//! a leader, so they use *placement time* ([`Leader::time_ms`]), a clock that each leader starts at
+//! or above the previous leader's *timestamp ceiling* (the replicated upper bound of timestamps).
 //!
 //! [`MemberChange`]: crate::core::changes::lifecycle::MemberChange
 //! [`MemberRecord`]: crate::core::changes::lifecycle::MemberRecord
@@ -262,9 +262,13 @@ impl Leader {
     pub fn loads(&self) -> &Loads {
         &self.loads
     }
-    /// Returns placement time, which deadlines use: milliseconds that never go backwards within a
-    /// term. A failover usually moves it forward, but can move it back if it has overtaken the
-    /// timestamp ceiling, which advances more slowly while the oracle is ahead of the wall clock.
+    /// Returns *placement time*, the clock for deadlines, in milliseconds: the timestamp oracle's
+    /// time at the start of this term, plus the monotonic time since then.
+    ///
+    /// This is not the oracle's clock (the docs' "placement's clock"), which runs slower than real
+    /// time while it is ahead of the wall clock. Placement time never goes backwards within a term.
+    /// A failover restarts it from the oracle's time, which is usually a step forward, but is a
+    /// step back if the oracle has run slow for long enough.
     pub fn time_ms(&self, now: Instant) -> u64 {
         let (at, at_ms) = self.started;
         at_ms + u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX)
@@ -386,10 +390,11 @@ impl Leader {
 
     /// Returns the `SaveRegions` commands that must precede a [`Plan`] in the log, for two reasons.
     ///
-    /// A replica's lifecycle record is dropped once its region lists the replica, so a new leader
-    /// with the plan but an older route would not know of the replica at all. And a merged region
-    /// stops reporting, so a new leader has only its saved configuration to tell that a leftover
-    /// uninitialized replica was removed from it and must be destroyed.
+    /// - A replica's lifecycle record is dropped once its region lists the replica, so a new
+    ///   placement leader with the plan but an older route would not know of the replica at all.
+    /// - A store may still hold an uninitialized replica that was removed from the source region of
+    ///   a merge. After the merge the source sends no reports, so a new placement leader needs the
+    ///   source's saved peer list to recognize that replica as stale and have it destroyed.
     fn routes_of(&self, plan: &Plan, state: &ClusterState) -> Vec<Command> {
         let saved = |region| state.saved_regions().get(region).map(|info| info.region.epoch);
         let merges = plan.operators.iter().filter(|it| it.goal.merge_target().is_some());

@@ -81,7 +81,8 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
     (phi, uneven, squares(1), squares(2))
 }
 
-/// Asserts that each operator lowers the potential and does not reduce its region's isolation.
+/// Asserts that each operator lowers the potential and does not reduce its region's isolation (the
+/// spread of its replicas over failure domains).
 pub fn assert_decreases(model: &Model, view: &ClusterView, candidates: &[OperatorCandidate]) {
     if candidates.is_empty() {
         return;
@@ -90,7 +91,7 @@ pub fn assert_decreases(model: &Model, view: &ClusterView, candidates: &[Operato
     let eligible: BTreeSet<StoreId> = stores.map(|(id, _)| *id).collect();
     let mut plan = model.expected();
     let mut before = potential(model, &plan, &eligible);
-    // A swap is one step made of two operators.
+    // A swap of a large replica for a small one takes two operators, which are checked together.
     for step in candidates.chunk_by(|first, _| first.reason.contains("swapped")) {
         for candidate in step {
             let expected = plan.get_mut(&candidate.region).unwrap();

@@ -36,7 +36,8 @@ pub enum IngestError {
     Engine(#[from] EngineError),
 }
 
-/// The leader's plan: the header for each replica, and the command to propose afterwards.
+/// The leader's plan for an SST ingestion: the header to send to each replica, and the command to
+/// propose once all replicas have staged their files.
 pub struct IngestPlan {
     admitted: AdmittedRegion,
     term: Term,

@@ -41,7 +41,8 @@ impl Default for GcLimits {
 pub struct GcCursor {
     /// True once the pass has finished the write records and is scanning the rollback records.
     in_rollbacks: bool,
-    /// The next key to visit in that column family; empty for its start.
+    /// The next engine key to visit in the column family being scanned; empty for the range's
+    /// start.
     from: Bytes,
     /// Set if the pass stopped within the records of one key.
     key: Option<KeyProgress>,
@@ -53,8 +54,8 @@ struct KeyProgress {
     key: Key,
     /// The newest version up to the safe point was found, so all older ones are obsolete.
     found_newest: bool,
-    /// The engine key of that version, if it is a deletion. It is removed last, or an older value
-    /// would reappear.
+    /// The engine key of the newest version up to the safe point, if that version is a deletion. It
+    /// is removed last, or an older value would reappear.
     delete_record: Option<Bytes>,
 }
 
@@ -152,7 +153,8 @@ impl GcPass {
     }
 }
 
-/// Deletes obsolete rollback records.
+/// Returns the next page of deletions of obsolete rollback records, and the position to resume
+/// from, or `None` at the end.
 fn collect_rollbacks(
     view: &MvccReader<'_>,
     rest: &KeyRange,

@@ -5,8 +5,8 @@
 //! (the time of its last applied command) has reached its expiry. Otherwise a new leader with a
 //! lower estimate, or a compare-and-swap in flight that carries an earlier time, could still see
 //! the key. If a key has expired by the estimate but not by the log time, a leader first advances
-//! the log time, and other replicas redirect the reader to the leader. Stale reads guarantee no
-//! order and simply hide the key.
+//! the log time, and other replicas redirect the reader to the leader. Stale reads need not be
+//! linearizable, so they report the key as absent at once.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;

@@ -189,7 +189,7 @@ impl World {
             }
             match region_hash(&process.disk, &replica) {
                 Ok(hash) if *first.get_or_insert(hash) == hash => {}
-                Ok(_) => return Some(format!("{id} differs on {store} from its first replica")),
+                Ok(_) => return Some(format!("{id} on {store} differs from another replica")),
                 Err(error) => return Some(format!("{store}: {error}")),
             }
         }

@@ -38,7 +38,7 @@ impl World {
         Some(&self.processes.get(&leader)?.member()?.state)
     }
 
-    /// Returns the live stores that are being removed.
+    /// Returns the stores that are being removed and have not been declared dead.
     pub(super) fn leaving_stores(&self) -> Vec<StoreId> {
         let stores = self.placement_state().into_iter().flat_map(|state| state.stores().values());
         let leaving = stores.filter(|store| match store.persisted_state {

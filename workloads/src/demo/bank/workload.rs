@@ -314,8 +314,10 @@ async fn final_check(shared: &Shared, client: &Client) -> CliResult<Report> {
         report.undetermined += maybe_committed;
         report.lost += committed.saturating_sub(counted);
         if counted > committed + maybe_committed {
-            let message =
-                format!("teller {teller} made {committed} transfers, but its counter is {counted}");
+            let message = format!(
+                "the database records {counted} transfers by client {teller}, but only \
+                 {committed} were acknowledged and {maybe_committed} had an unknown outcome"
+            );
             shared.violations.lock().push(message);
         }
     }

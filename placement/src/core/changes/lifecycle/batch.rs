@@ -14,8 +14,9 @@ pub fn safe_batch(voters: usize, candidates: usize, target: usize) -> usize {
     (1..=max).rev().find(|batch| (voters + batch) % 2 == 1).unwrap_or(0)
 }
 
-/// Returns the best `count` candidates. Prefers those that add the most new failure domains, then
-/// those that joined first.
+/// Returns the best `count` candidates. Prefers those with the most labels that no voter or
+/// already chosen candidate has, to spread voters over failure domains, then those that joined
+/// first.
 pub fn choose<'a>(
     group: &'a Group,
     mut candidates: Vec<(&'a MemberRecord, &'a MemberStatus)>,

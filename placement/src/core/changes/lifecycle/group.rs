@@ -32,7 +32,8 @@ pub struct MemberStatus {
     pub is_leaving: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.
     pub leader_count: usize,
-    /// Its failure domain labels, widest first.
+    /// All labels of its store as `key=value`, whether or not they are in `placement.levels`. A
+    /// placement member has only `host=HOST`.
     pub domain: Vec<String>,
 }
 

@@ -23,8 +23,8 @@ use crate::core::replicated::command::{Command, PlacementMember, labels_from_wir
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::state::{ClusterCounters, ClusterInfo, ClusterState};
 
-/// Number of ids that the rebuilt group skips: as many as ten thousand successive placement leaders
-/// would reserve.
+/// Number of ids that the rebuilt group skips, in case the old group allocated ids that no survivor
+/// has seen. It covers the id batches that ten thousand successive placement leaders would reserve.
 pub const ID_MARGIN: u64 = 10_000_000;
 /// Milliseconds that the rebuilt group's timestamps skip: ten times the maximum by which issued
 /// timestamps can exceed the last clock reading that the leader sent to the stores.
@@ -187,8 +187,8 @@ impl SurvivingState {
     }
 }
 
-/// Returns the records that remain valid: all but the old group's members and candidates,
-/// operators, and membership changes in progress.
+/// Returns the records that remain valid after the rebuild. Omits the old placement group's current
+/// and former members, requests to join that group, operators, and membership changes in progress.
 fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
     use StoredRecord as R;
     let mut kept = Vec::new();

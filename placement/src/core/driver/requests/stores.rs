@@ -154,7 +154,7 @@ impl LeaderRequest for Heartbeat {
         };
         if report.incarnation != known.incarnation {
             let message =
-                format!("{store} has been restarted since this process joined; join again");
+                format!("another process has since joined as {store}; join the cluster again");
             return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
         }
         self.begin(report, ctx)?;

@@ -7,7 +7,8 @@
 //! A requested region moves one replica at a time, and then its leader. A move requires that the
 //! source store has at least two more of the group's replicas (or leaders) than the target. Each
 //! step lowers the group's sum of squared counts, so scattering ends, and a group that is already
-//! balanced does not move. Placement rules, isolation and store limits apply as for balancing.
+//! balanced does not move. Placement rules, failure-domain isolation and store limits apply as for
+//! balancing.
 //!
 //! Requests are not replicated. After a placement failover the running operators complete, and
 //! regions that were still waiting stay where they are.
@@ -61,7 +62,8 @@ pub enum ScatterStatus {
     Ended(OperatorOutcome),
 }
 
-/// Each store's voters and leaders within one group, once the running steps are done.
+/// Each store's number of voters and leaders among the regions of one scatter group, as they will
+/// be once the running steps are done.
 #[derive(Debug, Default)]
 struct GroupCounts {
     voters: Counts,
