@@ -2,7 +2,7 @@
 //!
 //! - 0: healthy, or done.
 //! - 1: error, including usage errors.
-//! - 2: degraded, or health unknown because placement has a new leader.
+//! - 2: degraded, partly done, or not known yet (such as health after a placement failover).
 //! - 3: unavailable; the cluster does not respond.
 //! - 4: mismatch in `kv cas`.
 
@@ -16,7 +16,8 @@ pub enum Code {
     Done,
     /// Invalid input, a problem with the environment, or a rejected request.
     Error,
-    /// The cluster works with reduced redundancy, or its health is not known yet.
+    /// The cluster is degraded, the command succeeded only in part, or the result is not known yet.
+    /// `quorate may-stop` also uses this code for "no".
     Degraded,
     /// The cluster does not respond.
     Unavailable,

@@ -40,9 +40,10 @@ pub struct GroupView {
     staleness: Mutex<(ClosedTimestamp, QuiescentPeriod)>,
     /// Since when the leader has been unresponsive; 0 if it is responsive.
     unresponsive_since: AtomicU64,
-    /// Read only when a request is being rejected anyway.
+    /// Set while the quorum is lost. Read only when a request is being rejected anyway.
     lost_quorum: Mutex<Option<Arc<LostQuorum>>>,
-    /// Locked about once per tick by the worker, and occasionally by readers.
+    /// The other members' progress. Locked about once per tick by the worker, and occasionally by
+    /// readers.
     replication: Mutex<Option<Box<ReplicationStatus>>>,
 }
 
@@ -107,10 +108,11 @@ pub struct ClosedTimestamp {
     pub received_at: Instant,
 }
 
-/// A peer's latest period of quiescence, in comparison rounds of the process's
-/// [`QuiescentGroups`](crate::quiescence::QuiescentGroups). Nodes compare hashes of their quiescent
-/// groups through node-level heartbeats, to confirm that those groups are unchanged. A round begins
-/// each time the process reads its hashes for such a heartbeat.
+/// A peer's latest period of quiescence.
+///
+/// Nodes compare hashes of their [`QuiescentGroups`](crate::quiescence::QuiescentGroups) through
+/// node-level heartbeats, to confirm that those groups are unchanged. The process numbers each read
+/// of its hashes (a *comparison round*), and the period is a range of those numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct QuiescentPeriod {
     /// The leader's node during the period.
@@ -164,7 +166,7 @@ impl GroupView {
             replication: Mutex::new(None),
         })
     }
-    /// Returns the group.
+    /// Returns the id of the Raft group.
     pub fn group(&self) -> RegionId {
         self.group
     }

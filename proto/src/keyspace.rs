@@ -6,8 +6,8 @@ use bytes::Bytes;
 pub const DEFAULT_NAME: &str = "DEFAULT";
 /// The largest keyspace id. With ids up to this one, a keyspace's prefix and its exclusive end
 /// begin with `r\x00` or `x\x00`, which textual API V1 keys never do. The stores' role-based access
-/// check relies on that: any other API V2 raw key could collide with a V1 key, so it requires a
-/// role on all keys.
+/// check relies on that: an API V2 raw key that does not begin with `r\x00` could collide with a V1
+/// key, so a caller needs a role on all keys to access it.
 pub const MAX_ID: u32 = 0xfffe;
 /// Maximum number of keyspaces, so that a list of them fits in any client's response.
 pub const MAX_KEYSPACES: usize = 10_000;

@@ -20,7 +20,8 @@ const RECORDS: usize = 3_500;
 /// Starts a cluster and imports transactional keys under `f/`. Also returns them as TSV.
 async fn start() -> (Cluster, Client, String) {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    // No transactional key can lie between the first two boundaries.
+    // No memcomparable key lies between the first two boundaries, so that region can hold no
+    // transactional key.
     let boundaries = ["f/0300", "f/0300\0", "f/2000 and more", "f/3490"].map(Bytes::from);
     cluster.split(&cluster.placement().await, boundaries.into()).await;
     let records: String = (0..RECORDS).map(|n| format!("f/{n:04}\t\\xff{n:0200}\n")).collect();

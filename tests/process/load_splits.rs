@@ -15,8 +15,8 @@ use crate::{retried, run_cli};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Reads at most 100 random keys per second. All readers together stay below placement's general
-/// traffic limit for merges, so the test exercises the lower limit that is derived from
+/// Reads at most 100 random keys per second. All readers together stay below the merge checker's
+/// `MAX_SOURCE_LOAD`, so the test exercises that checker's lower load limit, a quarter of
 /// `hot.split_load`.
 async fn read(client: Client, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed);

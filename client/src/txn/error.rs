@@ -31,7 +31,8 @@ pub enum TxnError {
         /// The start timestamp of the transaction that holds the lock.
         by: Timestamp,
     },
-    /// Another transaction holds the key's lock, and waits for a lock that this transaction holds.
+    /// Another transaction holds the key's lock and waits, directly or through other transactions,
+    /// for a lock that this transaction holds.
     #[error(
         "deadlock: the holder of the lock on {} is waiting for this transaction; run it again",
         display(key)

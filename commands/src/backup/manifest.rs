@@ -114,6 +114,7 @@ pub(super) struct ChunkEntry {
     pub(super) first_key: Vec<u8>,
     #[serde(serialize_with = "write_key", deserialize_with = "read_key")]
     pub(super) last_key: Vec<u8>,
+    /// Length of the longest key, in bytes.
     pub(super) longest_key: usize,
     pub(super) keys: u64,
     /// Total size of the keys and values.
@@ -157,8 +158,8 @@ impl BackupManifest {
         Timestamp::from_u64(self.timestamp)
     }
 
-    /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort by
-    /// age.
+    /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort
+    /// oldest first.
     pub(super) fn name(&self) -> String {
         let time = UNIX_EPOCH + Duration::from_millis(self.snapshot_ts().physical_ms);
         humantime::format_rfc3339_millis(time).to_string().replace(['-', ':'], "")

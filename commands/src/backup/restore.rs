@@ -92,8 +92,9 @@ struct RestoreCheckpoint {
 /// The target and progress of a restore with `--at`.
 #[derive(Serialize, Deserialize)]
 struct ReplayCheckpoint {
-    /// The value of `--at`, by which a repeated command with a relative time is recognized.
+    /// The `--at` argument as text. A rerun with the same text, such as `5m`, reuses `at`.
     argument: String,
+    /// The timestamp to which the first run resolved `argument`.
     at: u64,
     /// The `sealed_ts` that identifies the last replayed log segment, or 0.
     replayed: u64,

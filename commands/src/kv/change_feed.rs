@@ -16,7 +16,7 @@ use crate::terminal;
 /// The flags that only a watch of transactional keys has.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct FeedArgs {
-    /// With --txn: start after this timestamp, RFC 3339 time or duration ago, instead of now
+    /// With --txn, start after a past time: a duration ago (5m), an RFC 3339 time, or a timestamp
     #[arg(long, value_name = "TIME", requires = "txn", allow_hyphen_values = true)]
     after: Option<AsOf>,
     /// With --txn: also print the value that each key had before
@@ -161,7 +161,7 @@ impl FeedPrinter {
     }
 }
 
-/// Timestamps are strings in JSON, because many parsers round numbers above 2⁵³.
+/// Formats a timestamp as a decimal string, because many JSON parsers round numbers above 2⁵³.
 fn decimal(timestamp: Timestamp) -> String {
     timestamp.as_u64().to_string()
 }

@@ -44,7 +44,7 @@ pub(crate) enum EnvelopeError {
         "response acknowledges index {claimed}, but the local log ends at {last}; if this repeats, the log has lost entries: replace this store"
     )]
     BeyondLocalLog { last: u64, claimed: u64 },
-    #[error("p{claims} claims to lead term {term}, but its leader is p{leader}")]
+    #[error("p{claims} claims to lead term {term}, but the leader of that term is p{leader}")]
     SecondLeader { term: u64, leader: u64, claims: u64 },
     #[error("unsolicited vote response")]
     UnsolicitedVote,

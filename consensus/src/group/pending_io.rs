@@ -6,8 +6,9 @@
 //! * A follower's acknowledgement of entries that the leader has not fsynced yet. The leader cannot
 //!   apply them before that, so committing them earlier would block its lease reads, which require
 //!   all committed entries to be applied.
-//! * A leadership transfer to this peer, because raft-rs does not campaign with an unapplied
-//!   membership change, and a sole voter must not become leader with entries that are not durable.
+//! * A leadership transfer to this peer (`MsgTimeoutNow`), until its log writes and applies have
+//!   finished. raft-rs does not campaign with an unapplied membership change, and a sole voter must
+//!   not become leader with entries that are not durable.
 //! * Committed entries, until the previous ones are applied. Those may remove this peer.
 
 use std::collections::VecDeque;
@@ -90,8 +91,9 @@ impl<T> RaftGroup<T> {
         self.io.is_applying || !self.io.to_apply.is_empty()
     }
 
-    /// Returns true if a follower must drop appends, which its leader resends. Entries stay in memory
-    /// until they are applied, and the log may be written faster than it is applied.
+    /// Returns true if the apply backlog exceeds its memory limit. A follower then drops appends,
+    /// which its leader resends. The limit is needed because entries stay in memory until they are
+    /// applied, and the log may be written faster than it is applied.
     pub(super) fn is_far_behind_in_apply(&self, context: &GroupContext<'_>) -> bool {
         let max = context.options.max_uncommitted_bytes.max(2 * context.options.max_apply_bytes());
         self.is_applying() && self.raw_node.store().tail_bytes() as u64 > max

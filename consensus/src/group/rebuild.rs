@@ -133,8 +133,8 @@ impl<T> RaftGroup<T> {
             return;
         }
         progress.pending_request_snapshot = if progress.pending_request_snapshot > applied {
-            // The requested snapshot must cover an index that is not applied yet and may not commit
-            // without this member, so resume replication until its next rebuild request.
+            // The snapshot must cover an index that the leader has not applied yet. Committing it
+            // may need this member, so resume replication until the member's next rebuild request.
             INVALID_INDEX
         } else {
             let sent = progress.matched.max(progress.next_idx.saturating_sub(1));

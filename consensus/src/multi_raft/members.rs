@@ -168,7 +168,7 @@ pub enum MembersRefusal {
         behind: u64,
     },
     /// raft-rs turned the change into an empty entry.
-    #[error("Raft dropped the change: try again")]
+    #[error("Raft dropped the membership change: try again")]
     Dropped,
 }
 

@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::time::Instant;
 
-/// Returns the monotonic time, including time spent suspended: a lease must expire while a virtual
-/// machine is suspended.
+/// Returns the monotonic time. On Linux it includes time spent suspended (`CLOCK_BOOTTIME`),
+/// because a lease must expire while the machine is suspended.
 pub fn now() -> Instant {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a valid timespec that outlives the call.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// Concurrency and rate limits of snapshot transfers. The defaults suit a small machine under load.
-/// The main cost is disk IO, for which writes of received snapshot files compete with Raft log
-/// fsyncs (`scripts/snapshot-impact.sh` measures it).
+/// The main cost is disk IO: writes of received snapshot files compete with fsyncs of the Raft
+/// log (`scripts/snapshot-impact.sh` measures it).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SnapshotOptions {

@@ -126,8 +126,8 @@ fn a_rejected_job_keeps_its_place_in_the_queue() {
     sender.end(3, &DeliveryOutcome::Delivered, 1_200);
     assert_eq!(sender.work(1_500), "r3 delivered", "node 4 was still busy at 1100 ms");
     assert_eq!(sender.queue.next_time(), Some(at(1_600)));
-    // The first job is still first, although others were queued since. The receiver has none of
-    // the first snapshot, so it gets a newer one.
+    // The first job is still first, although others were queued since. The receiver has no chunk of
+    // the first snapshot, so there is nothing to resume and the sender takes a new snapshot.
     sender.queue.enqueue(request(5, 5, 6));
     sender.end(4, &DeliveryOutcome::Delivered, 1_600);
     assert_eq!(sender.work(1_600), "r4 delivered, r1 #5, r2 #6");

@@ -75,7 +75,8 @@ pub struct RocksEngine {
     shared: Arc<RocksShared>,
 }
 
-/// State shared by handles, snapshots and the writers of staged files (SST files to be ingested).
+/// State shared by handles, snapshots and the writers of staged files. A *staged file* is a named
+/// set of SST files that are ingested together.
 struct RocksShared {
     /// Handles that point into `database`, indexed by [`Cf::index`].
     families: [&'static ColumnFamily; Cf::ALL.len()],
@@ -138,7 +139,7 @@ impl RocksEngine {
     ///
     /// # Errors
     /// [`EngineError::Locked`], [`EngineError::NewerFormat`], [`EngineError::LostWrites`],
-    /// [`EngineError::Corrupt`]; otherwise the directory cannot be used.
+    /// [`EngineError::Corrupt`], or another error if the directory cannot be read or written.
     pub fn open(path: impl AsRef<Path>, options: &RocksOptions) -> Result<Self, EngineError> {
         let opened = open::open(path.as_ref(), options)?;
         let database = Box::new(opened.database);

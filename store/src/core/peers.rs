@@ -47,7 +47,7 @@ pub enum PeersError {
         peer: PeerId,
     },
     /// The peer has the wrong role: only learners can be promoted or removed, only voters demoted.
-    #[error("{peer} of {region} is {}, which is the wrong role for this step", role(*.is))]
+    #[error("{peer} of {region} is {}: wrong role for this membership change", role(*.is))]
     Role {
         /// The peer's region.
         region: RegionId,

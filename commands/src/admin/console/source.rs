@@ -90,7 +90,7 @@ impl ConsoleSource {
         if cached.last_fetch.is_none_or(|at| at.elapsed() >= max_age) {
             // The event stream has no deadline of its own.
             let result = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
-            let timed_out = |_| Err(CliFailure::unavailable("the leader stopped responding"));
+            let timed_out = |_| Err(CliFailure::unavailable("placement's leader did not respond"));
             match result.unwrap_or_else(timed_out) {
                 Ok(cluster) => {
                     (cached.last_success, cached.error) = (Some((Instant::now(), cluster)), None)

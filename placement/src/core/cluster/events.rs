@@ -150,7 +150,7 @@ impl EventLog {
         (added, dropped)
     }
 
-    /// Returns the events after `sequence`, oldest first; only the last `limit` unless that is 0.
+    /// Returns the newest `limit` events after `sequence`, oldest first. A `limit` of 0 means all.
     pub fn after(&self, sequence: u64, limit: usize) -> Vec<ClusterEvent> {
         let later = self.by_sequence.range(sequence.saturating_add(1)..).map(|(_, event)| event);
         let skip = match limit {

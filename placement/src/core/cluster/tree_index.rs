@@ -92,7 +92,8 @@ impl TreeIndex {
         }
         for peer in info.region.peers.iter().filter(|_| !info.is_sentinel()) {
             let bytes = &mut self.stores.entry(peer.store).or_default().bytes;
-            // Wrapping keeps the sum exact once an absurd reported size is removed again.
+            // Wrap instead of saturating: if a bogus reported size overflows the sum, subtracting
+            // that size later restores the exact value.
             *bytes = match update {
                 Update::Add => bytes.wrapping_add(info.stats.bytes),
                 Update::Remove => bytes.wrapping_sub(info.stats.bytes),

@@ -85,7 +85,8 @@ impl Lifecycles {
         }
     }
 
-    /// Returns whether a group's replicated records equal the working copy.
+    /// Returns whether a group's replicated records equal the working copy, in the fields that
+    /// [`MemberRecord::is_same`] compares.
     pub fn is_durable(&self, region: RegionId, state: &ClusterState) -> bool {
         let stored = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
         is_same(self.of(region), stored)

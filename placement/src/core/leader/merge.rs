@@ -76,8 +76,10 @@ impl Leader {
             MergeStep::Wait(why) => self.operators.set_step(region, None, why),
             MergeStep::Order { at, epoch, step } => {
                 self.check_merge_step(operator, at, &step);
-                // Check the region's persisted metadata too: it is proposed before the operator,
-                // but its proposal may have been rejected.
+                // Send the step only once the operator is in placement's replicated state.
+                // `PrepareMerge` also needs the source's current peer list to be there (`routes_of`
+                // says why). That list is proposed before the operator, but separately, so its
+                // proposal may have been rejected even though the operator's was applied.
                 let saved = state.saved_regions().get(region).map(|info| info.region.epoch);
                 let is_prepare_merge = matches!(step, OperatorStep::PrepareMerge { .. });
                 let is_durable = state.operators().get(&operator.id) == self.operators.of(region)
@@ -85,16 +87,17 @@ impl Leader {
                         || saved.is_some_and(|saved| saved.conf_ver >= epoch.conf_ver));
                 let (step, wait_reason) = match is_durable {
                     true => (Some((step, epoch)), String::new()),
-                    false => (None, "the plan to be replicated".to_owned()),
+                    false => (None, "placement to persist the operator".to_owned()),
                 };
                 self.operators.set_step_at(region, at, step, wait_reason);
             }
         }
-        // Only a rollback can still be running at the deadline.
+        // Only a rollback gets here after its deadline: an overdue merge was aborted above.
         if now_ms >= operator.deadline_ms {
             self.operators.extend_deadline(region, now_ms);
             let text = format!(
-                "{region} missed the deadline to {}: it resumes once both regions' leaders respond",
+                "{region} missed the deadline to {}: it serves again once both regions' leaders \
+                 respond",
                 operator.goal
             );
             self.emit(Severity::Critical, "merge-stuck", text, region, now_ms);

@@ -72,7 +72,8 @@ impl Cluster {
         self.writes = all.map(|key| (key, rate)).collect();
     }
 
-    /// Runs for `seconds`, with region reports that carry the load too.
+    /// Runs for `seconds`, and keeps the write rate in each region's report up to date.
+    /// `run_seconds` alone reports the load only as traffic counts in store heartbeats.
     fn serve(&mut self, seconds: u64) {
         for _ in 0..seconds {
             let rates: Vec<u64> =
@@ -132,8 +133,9 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     cluster.serve(10 * MINUTE);
     assert!(cluster.load_split_status().ends_with("its store is not overloaded"));
     cluster.failover();
-    // Omit the load from region reports: real stores send them too rarely for a moderate load to
-    // show there before the regions are merged.
+    // Zero the write rates in region reports, so that only the traffic counts in store heartbeats
+    // can prevent a merge. Real stores send region reports too rarely for a new placement leader
+    // to learn of a moderate load from them in time.
     cluster.regions.values_mut().for_each(|hosted| hosted.write_rate = 0);
     cluster.run_seconds(10 * MINUTE);
     assert_eq!(cluster.executed, done);

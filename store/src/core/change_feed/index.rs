@@ -1,9 +1,9 @@
 //! One feed's unread commits and locks in the regions that this store leads, ordered by position:
 //! by commit timestamp, then by key.
 //!
-//! Invariant: once a region is scanned, the index has all of its commits from `retained_from` up to
-//! the region's `evicted_from`, and all of its locks below `evicted_from`. A lock's position is the
-//! lowest at which it can commit.
+//! Invariant: once a region is scanned, the index has all of its commits from the lowest position
+//! still needed (`retained_from`) up to the region's lowest evicted position (`evicted_from`), and
+//! all of its locks below `evicted_from`. A lock's position is the lowest at which it can commit.
 //!
 //! If memory is short, the highest entries are evicted. Their region is scanned again when the feed
 //! reaches them.
@@ -119,8 +119,8 @@ pub(super) struct FeedIndex {
     locks_by_key: BTreeMap<Bytes, PendingChange>,
     /// While a page of locks is being scanned: the keys whose locks have changed meanwhile.
     changed_locks: Option<BTreeSet<Bytes>>,
-    /// The `min_commit_ts` to which the client has raised (*pushed*) the primary locks of running
-    /// transactions, by start timestamp.
+    /// The `min_commit_ts` to which the feed's client has raised (*pushed*) the primary locks of
+    /// running transactions, keyed by start timestamp.
     pushed: BTreeMap<Tso, Tso>,
     /// The timestamp of the feed's last read.
     read_ts: Tso,
@@ -144,7 +144,8 @@ impl FeedIndex {
         }
     }
 
-    /// Drops the entries that a read of `regions` from `from` cannot use or no longer needs.
+    /// Prepares a read of `regions` that starts at position `from`: drops the entries that are
+    /// invalid or no longer needed, and records the request's read timestamp.
     /// Returns false if the store's indexes would have too many regions.
     pub(super) fn begin_read(
         &mut self,

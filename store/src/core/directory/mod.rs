@@ -99,7 +99,7 @@ pub enum RegionConflict {
         peer: PeerId,
     },
     /// The received metadata is older than the local one.
-    #[error("{region} is newer on this store than the metadata received")]
+    #[error("received stale metadata of {region}: this store has a newer epoch")]
     Stale {
         /// The region that the metadata describes.
         region: RegionId,

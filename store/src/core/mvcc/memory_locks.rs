@@ -43,7 +43,7 @@ struct LockedKeys {
 }
 
 impl MemoryLocks {
-    /// Makes a prewrite's keys visible to readers. Fetch its timestamp only afterwards.
+    /// Adds memory locks on a prewrite's keys. Fetch its timestamp only afterwards.
     pub fn add(&mut self, prewrite: &PendingPrewrite) -> MemoryLockId {
         let id = MemoryLockId(self.next);
         self.next += 1;

@@ -93,7 +93,8 @@ impl ClientRequest {
     /// Starts a request that arrived at `now`. `full_stores` lists the stores whose disks are full.
     ///
     /// # Errors
-    /// The request is rejected immediately.
+    /// Fails if the request has the wrong cluster id, needs space on a full disk, or is a write
+    /// that fails its checks before it is proposed.
     #[inline]
     pub fn begin(
         self,

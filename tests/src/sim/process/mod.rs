@@ -310,8 +310,9 @@ impl Process {
             if cx.has_mutant(Mutant::ClosedTimestampBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
-            // `merged_into` holds the epoch of the node-level lease (`StoreSupport`), except in
-            // merge notifications, which are the messages that set `region`.
+            // Make all epochs of the node-level lease (`StoreSupport`) look equal. Responses reuse
+            // the field `merged_into` for that epoch. Skip merge notifications (the messages that
+            // set `region`), in which the field is a region id.
             if cx.has_mutant(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
                 envelope.merged_into = envelope.merged_into.min(1);
             }

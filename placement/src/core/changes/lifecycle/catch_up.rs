@@ -26,7 +26,7 @@ pub struct CatchUpProgress {
     sampled_ms: u64,
     /// The catch-up rate, in log entries per millisecond.
     rate: f64,
-    /// When progress was last seen; initially the time of joining.
+    /// When progress was last seen; initially the start of the measurement.
     progressed_ms: u64,
     /// When the learner last made progress or was fully caught up; the stall timer runs from here.
     /// A caught-up learner cannot make progress, but is not stalled.
@@ -65,7 +65,8 @@ impl CatchUpProgress {
         self.progressed_ms
     }
 
-    /// Restarts the stall timer, because the member is required to catch up from now on.
+    /// Restarts the stall timer. Called when an existing learner, such as a standby, becomes a
+    /// candidate for promotion.
     pub(super) fn restart(&mut self, now_ms: u64) {
         self.progressed_ms = now_ms;
         self.active_ms = now_ms;

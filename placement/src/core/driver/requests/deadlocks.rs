@@ -11,8 +11,8 @@ impl LeaderRequest for wire::DetectDeadlockRequest {
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
         let (now, detector) = (ctx.at.now, &mut ctx.leader.deadlocks);
-        // If the request has a lock wait, return the rest of the cycle that it would close, if any.
-        // Otherwise list all waits.
+        // Add the request's edge to the wait-for graph. If it would close a cycle, return the
+        // cycle's other edges instead. A request without an edge lists the whole graph.
         let chain = match &self.wait {
             Some(wait) => detector.add_wait(wait, now),
             None => detector.waits(now),

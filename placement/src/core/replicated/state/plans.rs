@@ -1,5 +1,5 @@
 //! Applies changes of settings, and `Plan`s: batches of updates to operators, to the states of
-//! joining and leaving members, and to the event log.
+//! joining and leaving members, to the list of slow stores, and to the event log.
 
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;

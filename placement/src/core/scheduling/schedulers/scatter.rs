@@ -4,7 +4,7 @@
 //! balance schedulers count all regions, so they may leave the new regions together. Scatter counts
 //! only the regions that were requested under one group name.
 //!
-//! A requested region moves one replica at a time, and then its leader. A move requires that the
+//! Scatter moves a region's replicas one at a time, and then its leader. A move requires that the
 //! source store has at least two more of the group's replicas (or leaders) than the target. Each
 //! step lowers the group's sum of squared counts, so scattering ends, and a group that is already
 //! balanced does not move. Placement rules, failure-domain isolation and store limits apply as for
