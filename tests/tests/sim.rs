@@ -1,6 +1,6 @@
 //! Seed sweeps of the deterministic simulator.
 //!
-//! `QUORATE_SEEDS=1000` sets the number of seeds (default 50 for the main sweep, 30 for most
+//! `QUORATE_SEEDS=1000` sets the number of seeds (default 150 for the main sweep, 30 for most
 //! others) and `QUORATE_FIRST=5000` the first one. A failing seed prints the command that replays
 //! it. To pin a seed (save it as a regression test), replay it with `QUORATE_PIN=name
 //! QUORATE_STORY='What the bug was.'`.
@@ -195,7 +195,7 @@ fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
 #[test]
 fn seeds_violate_no_invariant() {
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
-    let count = from_environment("QUORATE_SEEDS").unwrap_or(50);
+    let count = from_environment("QUORATE_SEEDS").unwrap_or(150);
     let only_transactions = from_environment("QUORATE_TRANSACTIONS").is_some();
     let only_raw = from_environment("QUORATE_RAW").is_some();
     let is_wanted = |seed: &u64| {
@@ -243,7 +243,7 @@ fn seeds_violate_no_invariant() {
         ("processes lost", sum(|outcome| outcome.lost_processes), count / 20),
     ] {
         println!("{what}: {seen} in {count} seeds");
-        if count >= 50 && !only_raw && seen < min {
+        if count >= 150 && !only_raw && seen < min {
             rare.push(what);
         }
     }
