@@ -187,7 +187,9 @@ fn check_store_removal(cluster: &Cluster) {
         .quorate(&["store", "remove", other])
         .assert_fails(1, &["cannot leave", "add a store first"]);
     cluster.quorate(&["store", "remove", other, "--cancel"]).assert_fails(1, &["not leaving"]);
-    cluster.quorate(&["store", "remove", &follower, "--cancel"]).assert_fails(1, &["has left"]);
+    cluster
+        .quorate(&["store", "remove", &follower, "--cancel"])
+        .assert_fails(1, &["already removed"]);
 }
 
 /// Joins a store with only placement's address, as on another machine.

@@ -136,7 +136,8 @@ async fn recovery_from_one_of_three_stores_fences_the_others() {
             .count(),
         1
     );
-    run_cli(&cluster, &format!("store remove {} --cancel", ids[1])).assert_fails(1, &["has left"]);
+    run_cli(&cluster, &format!("store remove {} --cancel", ids[1]))
+        .assert_fails(1, &["already removed"]);
 
     // The survivor rejects the fenced (declared lost) store while placement is down, and later
     // placement does too.
