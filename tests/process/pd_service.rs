@@ -198,3 +198,30 @@ async fn scatter_spreads_regions_and_stores_accept_gzip() {
     let explained = cluster.quorate(&["region", "explain", &format!("r{}", regions_id[0])]).stdout;
     assert!(explained.contains("scatter-region"), "{explained}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_pre_split_through_placement() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let mut pd = PdClient::new(dial(&cluster.placement_addresses()[0]).await);
+    // More keys than one split of a region takes.
+    let keys: Vec<bytes::Bytes> = (0..150).map(|number| format!("k{number:03}").into()).collect();
+    let request = pdpb::SplitRegionsRequest { header: None, split_keys: keys.clone() };
+    let response = pd.split_regions(request).await.unwrap().into_inner();
+    assert_eq!((response.finished_percentage, response.regions_id.len()), (100, keys.len()));
+    let placement = cluster.placement().await;
+    for (key, id) in keys.iter().zip(response.regions_id) {
+        let region = placement.get_region(key.clone()).await.unwrap().region;
+        assert_eq!((&region.range.start, region.id.0), (key, id));
+    }
+
+    let split_keys = vec![keys[0].clone(), "z".into()];
+    let request = pdpb::SplitAndScatterRegionsRequest { split_keys, ..Default::default() };
+    let response = pd.split_and_scatter_regions(request).await.unwrap().into_inner();
+    assert_eq!(
+        [response.split_finished_percentage, response.scatter_finished_percentage],
+        [100; 2]
+    );
+    let [region_id] = response.regions_id[..] else { panic!("{response:?}") };
+    let operator = pd.get_operator(pdpb::GetOperatorRequest { header: None, region_id }).await;
+    assert_eq!(operator.unwrap().get_ref().desc, "scatter-region");
+}

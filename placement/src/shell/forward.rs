@@ -87,6 +87,8 @@ fn mode(path: &str) -> Option<Mode> {
         | "BatchScanRegions"
         | "GetStore"
         | "GetAllStores"
+        | "SplitRegions"
+        | "SplitAndScatterRegions"
         | "ScatterRegion"
         | "GetOperator"
         | "GetGCSafePoint"

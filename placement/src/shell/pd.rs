@@ -23,6 +23,7 @@ use super::key_encodings::{is_sdk, key_encoding, mark_as_decoding_client};
 use super::server::shutdown_signal;
 use crate::core::driver::PlacementRefusal;
 use crate::core::driver::requests::key_lookup::{ByKey, Lookup};
+use crate::core::driver::requests::pre_split::PreSplit;
 use crate::core::driver::requests::routes::Previous;
 use crate::core::driver::requests::tso::Timestamps;
 
@@ -134,6 +135,25 @@ impl Pd for PdService {
             Ok(response.map(|response| (response, state)))
         });
         Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn split_regions(
+        &self,
+        request: Request<pdpb::SplitRegionsRequest>,
+    ) -> GrpcResult<pdpb::SplitRegionsResponse> {
+        let response = self.0.handle(request.map(PreSplit::from)).await?;
+        Ok(response.map(|split| pdpb::SplitRegionsResponse {
+            header: split.header,
+            finished_percentage: split.split_finished_percentage,
+            regions_id: split.regions_id,
+        }))
+    }
+
+    async fn split_and_scatter_regions(
+        &self,
+        request: Request<pdpb::SplitAndScatterRegionsRequest>,
+    ) -> GrpcResult<pdpb::SplitAndScatterRegionsResponse> {
+        self.0.handle(request.map(PreSplit::from)).await
     }
 
     async fn scatter_region(

@@ -82,6 +82,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("pdpb.PD", "QueryRegion" | "GetOperator") => AnyRole,
         // Scattering moves regions regardless of the caller's key ranges.
         ("pdpb.PD", "ScatterRegion") => WriteAll,
+        ("pdpb.PD", "SplitRegions" | "SplitAndScatterRegions") => Admin,
         // Safe points determine which MVCC versions all clients can still read.
         ("pdpb.PD", "UpdateGCSafePoint" | "AdvanceTxnSafePoint" | "AdvanceGCSafePoint") => WriteAll,
         // Placement's `authorize_hold` requires `WriteAll`, except for a backup's short-lived safe

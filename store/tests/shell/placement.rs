@@ -273,6 +273,8 @@ impl_pd_with_unsupported_calls! {
     get_min_ts(GetMinTsRequest) -> GetMinTsResponse,
     query_region(Streaming<pdpb::QueryRegionRequest>) -> ResponseStream<pdpb::QueryRegionResponse>,
     get_gc_safe_point(pdpb::GetGcSafePointRequest) -> pdpb::GetGcSafePointResponse,
+    split_regions(pdpb::SplitRegionsRequest) -> pdpb::SplitRegionsResponse,
+    split_and_scatter_regions(pdpb::SplitAndScatterRegionsRequest) -> pdpb::SplitAndScatterRegionsResponse,
     scatter_region(pdpb::ScatterRegionRequest) -> pdpb::ScatterRegionResponse,
     get_operator(pdpb::GetOperatorRequest) -> pdpb::GetOperatorResponse,
 }

@@ -1,6 +1,7 @@
 //! Tests of manual splits, and of lookups while only one half of a split has been reported.
 
 use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
+use quorate_placement::core::driver::requests::pre_split::PreSplit;
 use quorate_placement::core::driver::requests::regions::SplitRegions;
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
@@ -121,4 +122,34 @@ fn a_split_request_completes_when_both_halves_are_reported() {
     let request = wire::SplitRegionRequest { keys: vec!["m".into()], region_id: 0 };
     let (response, waited) = between_reports(1, SplitRegions::from(request));
     assert_eq!((response.regions[0].id, waited), (100, true));
+}
+
+fn pre_split(keys: &[&str]) -> PreSplit {
+    let split_keys = keys.iter().map(|key| key.to_string().into()).collect();
+    pdpb::SplitRegionsRequest { header: None, split_keys }.into()
+}
+
+#[test]
+fn a_pre_split_waits_for_both_halves_in_either_order() {
+    for first in [0, 1] {
+        let (response, waited) = between_reports(first, pre_split(&["m", "", "m"]));
+        assert_eq!((response.split_finished_percentage, response.regions_id), (100, vec![100]));
+        assert!(waited);
+    }
+}
+
+#[test]
+fn a_pre_split_that_times_out_reports_its_progress() {
+    let mut node = with_boundaries(&[]);
+    HALVES.into_iter().for_each(|half| report_half(&mut node, half));
+    let response = node.request(pre_split(&["m", "t"])).unwrap();
+    assert_eq!((response.split_finished_percentage, response.regions_id), (50, vec![]));
+}
+
+#[test]
+fn a_pre_split_over_the_limits_is_refused() {
+    let mut node = with_boundaries(&[]);
+    for request in [pre_split(&["a", &"k".repeat(8_193)]), pre_split(&vec!["k"; 16_385])] {
+        assert_eq!(node.request(request).unwrap_err().kind, RefusalKind::InvalidArgument);
+    }
 }

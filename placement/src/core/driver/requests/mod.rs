@@ -14,6 +14,7 @@ mod explain;
 pub mod group;
 pub mod key_lookup;
 mod keyspaces;
+pub mod pre_split;
 pub mod query;
 mod recovery;
 pub mod regions;

@@ -15,7 +15,7 @@ use crate::core::driver::{
 use crate::core::scheduling::schedulers::scatter::{self, MAX_REGIONS, ScatterStatus};
 
 /// Maximum length of a group name, in bytes.
-const MAX_GROUP_BYTES: usize = 256;
+pub(super) const MAX_GROUP_BYTES: usize = 256;
 /// How long a request waits for an unknown region to be reported. Clients scatter right after a
 /// split, possibly before the new regions have reported. The wait must be shorter than the Go
 /// client's timeout of three seconds.
