@@ -8,11 +8,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
+use tokio::task::JoinHandle;
 use tonic::Code;
 
 use crate::{
+    NEVER,
     cluster::{Fault, MockCluster},
+    completed,
     proxy::Proxy,
+    until,
 };
 
 fn error(set: impl FnOnce(&mut errorpb::Error)) -> Fault {
@@ -23,6 +27,20 @@ fn error(set: impl FnOnce(&mut errorpb::Error)) -> Fault {
 
 fn short_deadline(deadline_ms: u64) -> ClientOptions {
     ClientOptions { deadline: Duration::from_millis(deadline_ms), ..ClientOptions::default() }
+}
+
+/// Elects `store` after `writer` has been refused many times, and checks that the write then needs
+/// only a few attempts. Unit tests bound the delay between attempts.
+async fn elect_during<T>(cluster: &MockCluster, store: u64, writer: JoinHandle<T>) -> T {
+    let at_start = cluster.state().requests;
+    until(|| cluster.state().requests >= at_start + 8 || writer.is_finished()).await;
+    assert!(!writer.is_finished());
+    cluster.set_leader(1, Some(store));
+    let at_election = cluster.state().requests;
+    let result = writer.await.unwrap();
+    let attempts = cluster.state().requests - at_election;
+    assert!(attempts <= 3, "{attempts} attempts after the election");
+    result
 }
 
 #[tokio::test]
@@ -46,14 +64,9 @@ async fn client_finds_the_new_leader_soon_after_an_election() {
     cluster.set_leader(1, None);
     let writer = tokio::spawn({
         let client = client.clone();
-        async move { client.put("k", "2").await.map(|()| Instant::now()) }
+        async move { client.put("k", "2").await }
     });
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(!writer.is_finished());
-    let elected = Instant::now();
-    cluster.set_leader(1, Some(2));
-    let delay = writer.await.unwrap().unwrap() - elected;
-    assert!(delay < Duration::from_millis(100), "write completed {delay:?} after the election");
+    elect_during(&cluster, 2, writer).await.unwrap();
     assert_eq!(cluster.state().applied, 2, "rejected requests must not be applied");
 }
 
@@ -263,13 +276,21 @@ async fn reads_are_retried_after_any_transient_failure() {
 #[tokio::test]
 async fn write_without_a_response_is_undetermined_at_its_deadline() {
     let cluster = MockCluster::new(&[]);
-    let client = cluster.client_with(short_deadline(200)).await;
+    let options = ClientOptions { keepalive: NEVER, ..ClientOptions::default() };
+    let deadline = options.deadline;
+    let client = cluster.client_with(options).await;
     client.put("k", "0").await.unwrap();
     cluster.inject(1, [Fault::NoResponse]);
-    let started_at = Instant::now();
-    let error = client.put("k", "1").await.unwrap_err();
+    let (result, paused_at) = tokio::join!(async { client.put("k", "1").await }, async {
+        until(|| cluster.state().faults[&StoreId(1)].is_empty()).await;
+        // The rest of the wait passes in virtual time.
+        tokio::time::pause();
+        tokio::time::Instant::now()
+    });
+    let (error, waited) = (result.unwrap_err(), paused_at.elapsed());
+    tokio::time::resume();
     assert!(error.is_undetermined(), "{error}");
-    assert!(started_at.elapsed() < Duration::from_millis(500));
+    assert!(waited < deadline + Duration::from_millis(300), "{waited:?}");
     client.put("k", "2").await.unwrap();
 }
 
@@ -285,19 +306,14 @@ async fn writes_fail_over_after_the_leader_is_killed() {
         async move {
             loop {
                 match client.put("k", "1").await {
-                    Ok(()) => return Instant::now(),
+                    Ok(()) => return,
                     // This write was in flight when the connection broke.
                     Err(error) => assert!(error.is_undetermined(), "{error}"),
                 }
             }
         }
     });
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(!writer.is_finished());
-    let elected = Instant::now();
-    cluster.set_leader(1, Some(3));
-    let delay = writer.await.unwrap() - elected;
-    assert!(delay < Duration::from_millis(100), "write completed {delay:?} after the election");
+    elect_during(&cluster, 3, writer).await;
     let values = client.batch_get(vec![Bytes::from("k")]).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("1")));
     let value = client.get_with("k", ReadOptions::follower()).await.unwrap();
@@ -310,6 +326,7 @@ async fn a_half_open_connection_is_detected() {
     let proxy = Proxy::start(cluster.stores[&StoreId(1)].address.to_string()).await;
     cluster.state().addresses.insert(StoreId(1), proxy.address.clone());
     let options = ClientOptions {
+        deadline: NEVER,
         keepalive: Duration::from_millis(200),
         read_attempt: Duration::from_millis(200),
         ..ClientOptions::default()
@@ -321,18 +338,15 @@ async fn a_half_open_connection_is_detected() {
         let client = client.clone();
         async move { client.put("k", "1").await }
     });
-    let started_at = Instant::now();
     let read = tokio::spawn({
         let client = client.clone();
         async move { client.get("k").await }
     });
     tokio::time::sleep(Duration::from_millis(50)).await;
     cluster.set_leader(1, Some(2));
-    assert_eq!(read.await.unwrap().unwrap(), Some(Bytes::from("0")));
-    assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());
-    let error = write.await.unwrap().unwrap_err();
+    assert_eq!(completed(read).await.unwrap().unwrap(), Some(Bytes::from("0")));
+    let error = completed(write).await.unwrap().unwrap_err();
     assert!(error.is_undetermined(), "{error}");
-    assert!(started_at.elapsed() < Duration::from_secs(3), "{:?}", started_at.elapsed());
     client.put("k", "2").await.unwrap();
 }
 

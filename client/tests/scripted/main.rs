@@ -16,3 +16,23 @@ mod stale;
 mod store;
 mod transactions;
 mod unresponsive;
+
+use std::time::Duration;
+
+/// A client timeout that no test outlasts, which shows that a result did not wait for it.
+const NEVER: Duration = Duration::from_secs(3_600);
+
+/// Awaits `future`, and fails the test if it hangs.
+async fn completed<F: IntoFuture>(future: F) -> F::Output {
+    tokio::time::timeout(Duration::from_secs(60), future).await.expect("the operation hangs")
+}
+
+/// Waits until `condition` holds.
+async fn until(condition: impl Fn() -> bool) {
+    completed(async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    })
+    .await;
+}

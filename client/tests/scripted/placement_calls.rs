@@ -1,14 +1,12 @@
 //! Tests of the placement client: leader discovery and failover.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use quorate_client::{Error, PlacementClient, PlacementOptions};
 use quorate_proto::{RegionId, StoreId, wire::placement as wire};
 
+use crate::{NEVER, completed};
 use crate::{
     cluster::{CLUSTER, MockCluster, Server, Shared},
     placement,
@@ -78,7 +76,8 @@ async fn leader_is_found_by_hint_and_by_discovery() {
     // Only a follower's address is configured. The others are discovered.
     cluster.state().leader_index = 2;
     let one = &cluster.endpoints()[..1];
-    let placement = PlacementClient::connect(one, PlacementOptions::default()).await.unwrap();
+    let options = PlacementOptions { deadline: NEVER, connect_timeout: NEVER, keepalive: NEVER };
+    let placement = PlacementClient::connect(one, options).await.unwrap();
     assert_eq!(placement.leader_address().unwrap(), cluster.endpoints()[2]);
     assert_eq!(placement.endpoints().len(), 3);
     // After a transfer, the old leader returns a hint.
@@ -88,9 +87,7 @@ async fn leader_is_found_by_hint_and_by_discovery() {
     // After a kill, there is no hint.
     cluster.members[1].kill();
     cluster.state().leader_index = 0;
-    let started_at = Instant::now();
-    placement.status().await.unwrap();
-    assert!(started_at.elapsed() < Duration::from_secs(1), "{:?}", started_at.elapsed());
+    completed(placement.status()).await.unwrap();
     assert_eq!(placement.leader_address().unwrap(), cluster.endpoints()[0]);
 }
 

@@ -1,14 +1,12 @@
 //! Tests of regions that have lost their quorum: the client retries once, then fails quickly.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorate_client::{Client, Error, ReadOptions};
+use quorate_client::{Client, ClientOptions, Error, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
 
 use crate::cluster::{Fault, MockCluster};
-
-/// Far less than the deadline of an operation, which is ten seconds.
-const FAIL_FAST_LIMIT: Duration = Duration::from_secs(4);
+use crate::{NEVER, completed};
 
 /// Returns the error of a store that cannot reach the stores in `silent`.
 fn no_quorum_fault(silent: &[u64]) -> Fault {
@@ -22,21 +20,18 @@ fn no_quorum_fault(silent: &[u64]) -> Fault {
     })
 }
 
-async fn put_fails_fast(client: &Client) -> Error {
-    let started_at = Instant::now();
-    let error = client.put("k", "2").await.unwrap_err();
-    assert!(started_at.elapsed() < FAIL_FAST_LIMIT, "{error} after {:?}", started_at.elapsed());
-    error
+async fn client_without_deadline(cluster: &MockCluster) -> Client {
+    cluster.client_with(ClientOptions { deadline: NEVER, ..ClientOptions::default() }).await
 }
 
 #[tokio::test]
 async fn lost_quorum_fails_after_one_retry() {
     let cluster = MockCluster::new(&[]);
-    let client = cluster.client().await;
+    let client = client_without_deadline(&cluster).await;
     client.put("k", "1").await.unwrap();
     let lookups = cluster.state().region_lookups;
     cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
-    let error = put_fails_fast(&client).await;
+    let error = completed(client.put("k", "2")).await.unwrap_err();
     assert!(matches!(error, Error::NoQuorum { .. }) && error.is_retryable(), "{error}");
     assert!(!error.is_undetermined(), "the write must be reported as not applied");
     assert!(error.to_string().contains("start s2 and s3 again"), "{error}");
@@ -49,12 +44,12 @@ async fn write_avoids_a_store_reported_as_unreachable() {
     // Placement still names s2 as the leader, but s2 never responds, so a write sent there would
     // have an unknown outcome.
     let cluster = MockCluster::new(&[]);
-    let client = cluster.client().await;
+    let client = client_without_deadline(&cluster).await;
     client.put("k", "1").await.unwrap();
     cluster.state().regions[0].leader = Some(StoreId(2));
     cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
     cluster.inject(2, [Fault::NoResponse]);
-    let error = put_fails_fast(&client).await;
+    let error = completed(client.put("k", "2")).await.unwrap_err();
     assert!(matches!(error, Error::NoQuorum { .. }), "{error}");
     assert_eq!(cluster.state().faults[&StoreId(2)].len(), 1);
 }
