@@ -86,15 +86,14 @@ fn host_names_are_accepted() {
     let home = tempfile::tempdir().unwrap();
     match FakeDns::new(home.path()) {
         Ok(dns) => serves_at("db-1.quorate.test", Some(&dns)),
-        Err(error) => println!("skipped: {error}"),
+        Err(error) => crate::skip(error),
     }
 }
 
 #[test]
 fn ipv6_addresses_are_accepted() {
     if TcpListener::bind("[::1]:0").is_err() {
-        println!("skipped: this machine has no IPv6");
-        return;
+        return crate::skip("this machine has no IPv6");
     }
     serves_at("[::1]", None);
 }

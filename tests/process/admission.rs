@@ -18,7 +18,7 @@ async fn a_follower_with_compaction_debt_throttles_its_leader() {
     let home = cluster.home().to_owned();
     let disk = match StuckDisk::install(&mut cluster.stores[2], &home) {
         Ok(disk) => disk,
-        Err(error) => return println!("skipped: {error}"),
+        Err(error) => return crate::skip(error),
     };
     cluster.stores[2].kill();
     cluster.stores[2].replace_flag("--engine-memtable-mib=2");

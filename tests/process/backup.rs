@@ -380,6 +380,7 @@ fn s3_server() -> (BackgroundCommand, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server: scripts/test.sh --ci"]
 async fn s3_backup_resolves_locks_of_crashed_clients() {
     let (cluster, client) = start(1, &tempfile::tempdir().unwrap()).await;
     for crash_point in ["locked", "committed"] {

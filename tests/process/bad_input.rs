@@ -174,8 +174,7 @@ async fn unwritable_log_does_not_stop_a_store() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
     let full = std::path::Path::new("/dev/full");
     if !full.exists() {
-        eprintln!("skipped: this system has no /dev/full");
-        return;
+        return crate::skip("this system has no /dev/full");
     }
     let store = &mut cluster.stores[0];
     store.terminate();

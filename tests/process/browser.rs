@@ -44,7 +44,7 @@ impl Browser {
             command.env(variable, home.path());
         }
         let driver =
-            spawner::spawn(command).expect("chromedriver on the PATH; scripts/test.sh installs it");
+            spawner::spawn(command).expect("chromedriver on the PATH; see docs/testing.md");
         // Another test may have installed the crypto provider already.
         #[allow(deprecated, reason = "reqwest wants a provider even for plain HTTP")]
         let _ = rustls::crypto::ring::default_provider().install_default();

@@ -53,10 +53,7 @@ async fn timestamps_stay_monotonic_when_a_fast_wall_clock_is_corrected() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let clock = match WallClock::new(cluster.home()) {
         Ok(clock) => clock,
-        Err(error) => {
-            println!("skipped: {error}");
-            return;
-        }
+        Err(error) => return crate::skip(error),
     };
     // Give one member the fake clock, and later make it the leader.
     let skewed_member = (cluster.placement_leader().await + 1) % 3;

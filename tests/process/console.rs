@@ -29,6 +29,7 @@ fn longest_key() -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a browser: scripts/test.sh --ci"]
 async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);

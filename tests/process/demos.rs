@@ -93,8 +93,8 @@ fn split_generates_its_records_and_runs_no_script_from_a_parent_directory() {
 
 #[test]
 fn failover() {
-    // A loose limit, since other tests run concurrently.
-    let output = demo_with("failover", 20_000, &["--within", "10000"]);
+    // The simulator asserts the length of a failover, in virtual time.
+    let output = demo_with("failover", 20_000, &["--within", &LIMIT.as_millis().to_string()]);
     assert_passed(output, "failover", &["3 stores killed, longest gap", "(wanted: under"]);
 }
 

@@ -1,5 +1,7 @@
 //! A full disk: puts are rejected until space is freed, and no acknowledged write is lost.
 
+#![cfg(target_os = "linux")]
+
 use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -148,14 +150,12 @@ async fn only_puts_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: scripts/test.sh --ci"]
 async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let disk = match Disk::mount(&dir.path().join("disk")) {
         Ok(disk) => disk,
-        Err(error) => {
-            println!("skipped: cannot mount a tmpfs ({error}); that requires root");
-            return;
-        }
+        Err(error) => return crate::skip(format!("cannot mount a tmpfs without root: {error}")),
     };
     let shape = ClusterShape { placements: 1, ..ClusterShape::default() }
         .store_flag("--engine-memtable-mib=4")

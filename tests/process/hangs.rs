@@ -50,7 +50,7 @@ async fn clients_fail_over_from_a_hung_store() {
     load.wait_for_progress(&all, 20, RECOVERY_TIMEOUT).await;
     match disk {
         Ok(disk) => a_disk_hangs_and_then_fails(&mut cluster, &disk, &load).await,
-        Err(error) => println!("skipped the disk faults: {error}"),
+        Err(error) => crate::skip(format!("cannot inject disk faults: {error}")),
     }
     load.stop().await.check(500);
 }

@@ -112,9 +112,10 @@ impl Unit {
 }
 
 #[test]
+#[ignore = "needs Debian's packaging tools: scripts/test.sh --ci"]
 fn the_package_is_installed_serves_and_is_purged() {
     if Command::new("dpkg").arg("--version").output().is_err() {
-        return eprintln!("skipped: this system has no dpkg");
+        return crate::skip("this system has no dpkg");
     }
     let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let root = home.path();

@@ -22,6 +22,7 @@ const SECRET: &str = "a-secret-value";
 const FSYNC_MS: f64 = 400.0;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Prometheus: scripts/test.sh --ci"]
 async fn local_delays_show_in_histograms_the_log_and_the_dashboard() {
     let shape = ClusterShape::small()
         .store_flag("--engine-memtable-mib=1")

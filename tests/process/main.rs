@@ -1,7 +1,8 @@
 //! End-to-end tests on real processes: the CLI and the SDK as users run them, and the guarantees
 //! that must hold while processes are killed, paused and terminated.
 //!
-//! Build the binary first (`cargo build --release -p quorate-cli`); `scripts/test.sh` does so.
+//! A test that needs root or another program is marked `#[ignore]`; `scripts/test.sh --ci` runs
+//! those.
 
 #![allow(clippy::unwrap_used)]
 
@@ -80,7 +81,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_proto::StoreId;
 use quorate_tests::process::{
-    Cluster, CommandOutput, LoadOptions, TestLoad, eventually, key_prefixes,
+    Cluster, CommandOutput, LoadOptions, TestLoad, eventually, key_prefixes, skip,
 };
 
 /// A generous timeout for writes to resume after a fault.

@@ -36,8 +36,6 @@ async fn the_fake_behaves_like_a_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_run() {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    // Cargo builds them with all tests: target/debug/deps/process-0123 → target/debug/examples
-    let dir = std::env::current_exe().unwrap().with_file_name("../examples");
     for (name, expected) in [
         (
             "counter",
@@ -47,8 +45,7 @@ async fn the_examples_run() {
         ("configuration", "{b\"config/level\": b\"info\"}\n{b\"config/level\": b\"debug\"}\n{}\n"),
         ("transfer", "3 of 5 transfers done\nada 10, bob 90\n"),
     ] {
-        assert!(dir.join(name).is_file(), "run `cargo build --workspace --examples` first");
-        let mut example = Command::new(dir.join(name));
+        let mut example = Command::new(quorate_tests::process::example(name));
         example.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
         assert_eq!(
             quorate_tests::process::run_to_exit(&mut example, &[name]).with_code(0).stdout,

@@ -313,6 +313,7 @@ async fn pruned_segments_are_distinguished_from_lost_and_damaged_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server: scripts/test.sh --ci"]
 async fn an_encrypted_log_in_s3_is_restored_while_its_stream_runs() {
     let (cluster, client) = start(1, &tempfile::tempdir().unwrap()).await;
     let (_server, endpoint) = s3_server();

@@ -58,6 +58,7 @@ async fn check_lifecycle(client: &Client, run: impl Fn(&str, &str) -> CommandOut
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server: scripts/test.sh --ci"]
 async fn only_unused_chunks_are_deleted_in_every_kind_of_repository() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;

@@ -72,7 +72,7 @@ impl Cluster {
     /// # Panics
     /// If it is not healthy within a minute.
     pub async fn start(shape: ClusterShape) -> Cluster {
-        Cluster::start_program(shape, &program::program()).await
+        Cluster::start_program(shape, &program()).await
     }
 
     /// Like [`Cluster::start`], with another binary for all processes.

@@ -18,6 +18,7 @@
 //! Network faults and lost disk writes are deliberately left to the simulator.
 
 mod background;
+mod build;
 mod cluster;
 mod copy;
 mod fake_dns;
@@ -28,6 +29,7 @@ mod permit;
 mod ports;
 mod preload;
 mod program;
+mod skip;
 pub mod spawner;
 mod stuck_disk;
 pub mod tikv;
@@ -37,6 +39,7 @@ mod wait;
 mod wall_clock;
 
 pub use background::BackgroundCommand;
+pub use build::{example, program};
 pub use cluster::{Cluster, ClusterShape};
 pub use copy::copy_dir;
 pub use fake_dns::FakeDns;
@@ -45,7 +48,8 @@ pub use load_report::LoadReport;
 pub use node::{HttpPage, TestProcess};
 pub use permit::{ClusterPermit, MAX_CLUSTERS};
 pub use ports::{free_pair, free_port, free_ports};
-pub use program::{CommandOutput, finish_within, isolated, program, run, run_to_exit};
+pub use program::{CommandOutput, finish_within, isolated, run, run_to_exit};
+pub use skip::skip;
 pub use stuck_disk::StuckDisk;
 pub use up::UpCluster;
 pub use voter_monitor::{VoterMonitor, VoterReport};

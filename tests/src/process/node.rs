@@ -87,7 +87,7 @@ impl TestProcess {
             address,
             status_address,
             data,
-            program: program::program(),
+            program: program(),
             home,
             arguments,
             environment,

@@ -1,38 +1,17 @@
-//! Locates the binary under test and runs CLI commands.
+//! Runs CLI commands.
 
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use super::program;
 
 /// Default timeout of a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval at which a command is polled for its exit.
 const POLL: Duration = Duration::from_millis(5);
-
-/// Returns the path of the binary under test: `QUORATE_PROGRAM` if it is set, and otherwise the
-/// release build in this target directory.
-///
-/// # Panics
-/// If it was not built.
-pub fn program() -> PathBuf {
-    if let Some(named) = std::env::var_os("QUORATE_PROGRAM").filter(|name| !name.is_empty()) {
-        let path = PathBuf::from(named);
-        assert!(path.is_file(), "QUORATE_PROGRAM names {}, which is not a file", path.display());
-        return path;
-    }
-    let test_binary = std::env::current_exe().expect("cannot locate the test binary");
-    // target/debug/deps/process-0123 → target/release/quorate
-    let path = test_binary.ancestors().nth(3).map(|target| target.join("release/quorate"));
-    path.filter(|path| path.is_file()).unwrap_or_else(|| {
-        panic!(
-            "the program is not built: run `cargo build --release -p quorate-cli` first, \
-             or set QUORATE_PROGRAM to its path (searched the target directory of {})",
-            test_binary.display()
-        )
-    })
-}
 
 /// Returns a `quorate` command that inherits no settings and keeps its CLI state in `home`.
 pub(super) fn command(home: &Path) -> Command {
