@@ -53,6 +53,7 @@ mod client;
 mod command;
 mod error;
 mod execute;
+mod expired_locks;
 mod fake;
 mod health_check;
 pub mod idempotency;

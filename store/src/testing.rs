@@ -169,6 +169,10 @@ impl ClusterServices for FakeCluster {
         Box::pin(std::future::ready(()))
     }
 
+    fn resolve_expired(&self, _locks: Vec<LockInfo>) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     fn destroy_range(&self, _: Bytes, _: Bytes) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(std::future::ready(Err("the test store has no peers".to_owned())))
     }

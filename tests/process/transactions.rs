@@ -5,6 +5,7 @@ mod change_feed;
 mod checked;
 mod crashed_clients;
 mod edge_cases;
+mod missing_primary;
 
 use bytes::Bytes;
 use quorate_client::Transaction;

@@ -183,6 +183,15 @@ impl ClusterServices for PlacementHandle {
         })
     }
 
+    fn resolve_expired(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let resolved = async { self.stores().await?.resolve_expired(locks).await };
+            if let Err(error) = resolved.await {
+                tracing::debug!(%error, "failed to resolve expired locks");
+            }
+        })
+    }
+
     fn destroy_range(&self, start: Bytes, end: Bytes) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
             let destroyed = async { self.stores().await?.destroy_txn_range(start, end).await };

@@ -16,6 +16,8 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
     /// Commits or rolls back the transactions that own `locks`, and releases the locks. A lock that
     /// cannot be resolved is left for the next request that encounters it.
     fn end_transactions(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()>;
+    /// Releases those `locks` whose transactions have ended or expired, as far as possible.
+    fn resolve_expired(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()>;
     /// Deletes all transactional data in a range of user keys, through the leader of each region,
     /// so that a leader change cannot make it skip a region. After an error, some data may remain.
     fn destroy_range(&self, start: Bytes, end: Bytes) -> BoxFuture<'_, Result<(), String>>;

@@ -36,6 +36,7 @@ mod logged_key;
 mod placement_calls;
 mod read;
 mod response_accounting;
+mod rust_client;
 mod slow_log;
 mod stream;
 mod streamed;

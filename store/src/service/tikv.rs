@@ -13,6 +13,7 @@ use quorate_wire::tikvpb::tikv_server::Tikv;
 use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::RequestHandler;
+use super::rust_client::is_rust_client;
 use super::stream::BatchStream;
 use crate::budget::ResponseQuota;
 use crate::core::request::{RequestFailure, keyspace};
@@ -110,8 +111,13 @@ macro_rules! calls {
                 ) -> Result<Reply<$boxed_response>, Status> {
                     let quota = self.handler.response_quota(&request);
                     let caller_permissions = &mut permissions(&request)?;
+                    let (handler, is_rust_client) = (&self.handler, is_rust_client(&request));
                     let command = RequestCmd::$boxed_kind(Box::new(request.into_inner()));
-                    match self.handler.serve_unary(&quota, Some(caller_permissions), command).await {
+                    let response = match is_rust_client {
+                        true => handler.serve_rust_client(&quota, caller_permissions, command).await,
+                        false => handler.serve_unary(&quota, Some(caller_permissions), command).await,
+                    };
+                    match response {
                         ResponseCmd::$boxed_kind(response) => Ok(Reply::new(*response)),
                         _ => Err(Status::internal(
                             "response type does not match the request; report this as a bug",

@@ -96,6 +96,11 @@ async fn one_phase_and_async_commit_get_fresh_timestamps() {
     assert_eq!(call!(store, Prewrite one_phase), done, "a retry gets the same response");
     assert_eq!(call!(store, Get get("a", done.one_pc_commit_ts)).value, "1");
 
+    for (need_commit_ts, wanted) in [(false, 0), (true, done.one_pc_commit_ts)] {
+        let request = GetRequest { need_commit_ts, ..get("a", done.one_pc_commit_ts) };
+        assert_eq!(call!(store, Get request).commit_ts, wanted);
+    }
+
     let secondaries = vec!["c".into()];
     let first = prewrite(20, vec![put("b", "2")]);
     let locked =

@@ -130,8 +130,8 @@ impl RequestHandler {
                     let result = self.replicate_with_timeline(region, command, timeline).await;
                     transaction.on_proposal_done(&self.transactions, result, &mut to_wake)
                 }
-                TxnStep::ResolveTxn(primary) => {
-                    self.cluster.end_transactions(vec![*primary]).await;
+                TxnStep::ResolveTxn(locks) => {
+                    self.cluster.end_transactions(locks).await;
                     TxnStep::Continue
                 }
                 TxnStep::Respond(result) => {

@@ -15,7 +15,7 @@ use quorate_store::core::{ApplyResponse, ReadError, ReadMode, ReadPath, RegionEr
 use quorate_wire::kvrpcpb::{
     CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,
     PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
-    TxnContext,
+    ResolveLockRequest, TxnContext,
 };
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
@@ -416,9 +416,47 @@ fn status_check_resolves_an_expired_async_commit_transaction() {
         late.advance(&store.scheduler, (NOW, 3_001), ReadMode::Blocking, &"late", &mut store.woken)
     };
     let step = advance(&mut store);
-    assert!(matches!(&step, TxnStep::ResolveTxn(lock) if lock.lock_version == 10), "{step:?}");
+    assert!(matches!(&step, TxnStep::ResolveTxn(locks) if locks[0].lock_version == 10), "{step:?}");
     assert!(
         matches!(advance(&mut store), TxnStep::ConfirmLease(_)),
         "the status check must not try to resolve the transaction again"
     );
+}
+
+#[test]
+fn status_check_leaves_an_old_transaction_with_a_late_primary_alone() {
+    let mut store = Store::new();
+    let mut check = parse(RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
+        context: Some(store.context()),
+        primary_key: "a".into(),
+        lock_ts: 10,
+        current_ts: Tso::of_ms(60_000).0,
+        ..CheckTxnStatusRequest::default()
+    })));
+    assert!(matches!(store.open(&mut check, "check"), TxnStep::ConfirmLease(_)));
+    let step = check.on_lease_checked(&store.scheduler, (NOW, 0), &mut store.woken);
+    let ResponseCmd::CheckTxnStatus(status) = result(step) else { panic!() };
+    assert!(status.error.unwrap().txn_not_found.is_some());
+}
+
+#[test]
+fn region_wide_rollback_keeps_a_pessimistic_prewrite_whose_primary_is_unreachable() {
+    let mut store = Store::new();
+    let mut write = parse(RequestCmd::Prewrite(Box::new(PrewriteRequest {
+        context: Some(store.context()),
+        mutations: vec![Mutation { key: "b".into(), ..Mutation::default() }],
+        primary_lock: "p".into(),
+        start_version: 10,
+        for_update_ts: 10,
+        ..PrewriteRequest::default()
+    })));
+    let step = store.open(&mut write, "write");
+    store.replicate(&mut write, step);
+    let context = Some(store.context());
+    let request = ResolveLockRequest { context, start_version: 10, ..Default::default() };
+    let mut resolve = parse(RequestCmd::ResolveLock(request.into()));
+    let step = store.advance(&mut resolve, "resolve");
+    assert!(matches!(&step, TxnStep::ResolveTxn(locks) if locks[0].key == "b"), "{step:?}");
+    let step = store.advance(&mut resolve, "resolve");
+    assert!(matches!(step, TxnStep::ConfirmLease(_)), "nothing may be written: {step:?}");
 }

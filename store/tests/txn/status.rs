@@ -127,22 +127,68 @@ fn async_commit_transaction_is_neither_rolled_back_nor_pushed() {
     assert_eq!(check(&world, &forced), Ok(TxnStatus::TtlExpired));
 }
 
-/// Guards against client-rust bug #561: a client that encounters an expired pessimistic lock
-/// releases all of the transaction's locks in the region. If the transaction could continue, it
-/// might lose prewritten keys that way and still commit the others.
+/// Returns the check of a client that has met an expired pessimistic lock naming the primary `p`.
+fn pessimistic_check() -> CheckTxnStatus {
+    CheckTxnStatus {
+        resolving_pessimistic_lock: true,
+        rollback_if_not_exist: true,
+        ..status_request(10, "p", 999)
+    }
+}
+
 #[test]
-fn expired_pessimistic_primary_rolls_the_transaction_back() {
+fn an_expired_pessimistic_lock_can_be_taken_again_unless_that_is_unsafe() {
+    for (case, min_commit_ts, current_ts, may_continue) in [
+        ("Go client or SDK", ts(11), ts(999), true),
+        ("Rust client", Tso::ZERO, ts(999), false),
+        ("forced", ts(11), Tso::MAX, false),
+    ] {
+        let world = World::default();
+        let request = PessimisticLock { min_commit_ts, ..request(10, "p", 10) };
+        let lock = || world.apply(pessimistic_lock(&world.view(), &request));
+        lock().unwrap();
+        let req = CheckTxnStatus { current_ts, ..pessimistic_check() };
+        assert_eq!(check(&world, &req), Ok(TxnStatus::PessimisticLockExpired), "{case}");
+        assert!(world.lock("p").is_none(), "{case}");
+        assert_eq!(check(&world, &req), Ok(TxnStatus::NoPrimaryLock), "{case}");
+        assert_eq!(lock().is_ok(), may_continue, "{case}");
+        let prewrite = world.prewrite(&Txn::put(10, "p", "late").locked(10));
+        assert_eq!(prewrite.is_ok(), may_continue, "{case}");
+    }
+}
+
+#[test]
+fn a_former_primary_never_reports_a_rollback() {
     let world = World::default();
-    let lock = |key| world.apply(pessimistic_lock(&world.view(), &request(10, key, 10)));
-    lock("p").unwrap();
-    let pessimistic_check =
-        |key| CheckTxnStatus { resolving_pessimistic_lock: true, ..status_request(10, key, 999) };
-    assert_eq!(check(&world, &pessimistic_check("p")), Ok(TxnStatus::TtlExpired));
-    assert!(lock("p").is_err() && world.prewrite(&Txn::put(10, "p", "late")).is_err());
-    // If the primary is not locked yet, the rollback also prevents locking it later.
-    let rollback_check = CheckTxnStatus { rollback_if_not_exist: true, ..pessimistic_check("q") };
-    assert_eq!(check(&world, &rollback_check), Ok(TxnStatus::LockNotExistRolledBack));
-    assert!(lock("q").is_err());
+    assert_eq!(check(&world, &pessimistic_check()), Ok(TxnStatus::NoPrimaryLock));
+    assert!(world.record_counts().is_empty());
+    // The Java and Python clients leave a rollback record there.
+    world.apply(cleanup(&world.view(), ts(10), &key("p"), Tso::ZERO)).unwrap();
+    assert_eq!(check(&world, &pessimistic_check()), Ok(TxnStatus::NoPrimaryLock));
+
+    // It has become a secondary, and an old Go client does not ask for verification.
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "new", "v").and_put("p", "v").locked(10)).unwrap();
+    world.commit(10, "new", 20).unwrap();
+    let unverified = CheckTxnStatus { verify_is_primary: false, ..pessimistic_check() };
+    assert_eq!(check(&world, &unverified), Ok(TxnStatus::NoPrimaryLock));
+    let cleaned = world.apply(cleanup(&world.view(), ts(10), &key("p"), Tso::ZERO));
+    assert!(matches!(cleaned, Err(MvccError::PrimaryMismatch(_))), "{cleaned:?}");
+    assert_eq!(world.commit(10, "p", 20), Ok(20));
+}
+
+#[test]
+fn a_prewritten_lock_on_either_key_makes_an_expiry_final() {
+    let world = World::default();
+    let request = PessimisticLock { min_commit_ts: ts(11), ..request(10, "p", 10) };
+    world.apply(pessimistic_lock(&world.view(), &request)).unwrap();
+    assert_eq!(check(&world, &status_request(10, "p", 999)), Ok(TxnStatus::TtlExpired));
+    assert!(world.prewrite(&Txn::put(10, "p", "late").locked(10)).is_err());
+
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "p", "v").locked(10)).unwrap();
+    assert_eq!(check(&world, &pessimistic_check()), Ok(TxnStatus::TtlExpired));
+    assert!(world.commit(10, "p", 1_000).is_err());
 }
 
 /// Guards against TiDB bug #42937, #43243: the transaction had chosen a new primary, but its status

@@ -123,7 +123,8 @@ pub enum CleanupOutcome {
 /// then.
 ///
 /// # Errors
-/// [`MvccError::Locked`] if the lock has not expired.
+/// [`MvccError::Locked`] if the lock has not expired, and [`MvccError::PrimaryMismatch`] if the key
+/// may be a former primary that has become a secondary.
 pub fn cleanup(
     view: &MvccReader<'_>,
     start_ts: Tso,
@@ -136,6 +137,9 @@ pub fn cleanup(
         let info = || LockInfo { key: user_key.clone(), lock: Box::new(lock.clone()) };
         if !current_ts.is_zero() && !lock.is_expired(current_ts) {
             return Err(MvccError::Locked(info()).into());
+        }
+        if is_pessimistic_prewrite(lock) && lock.primary != user_key {
+            return Err(MvccError::PrimaryMismatch(info()).into());
         }
         if lock.async_commit.is_some() {
             return Ok(TxnEffect::without_writes(CleanupOutcome::Unknown(info())));
@@ -179,6 +183,36 @@ pub fn resolve_locks(
         }
     }
     Ok(TxnEffect { writes, output: () })
+}
+
+/// Splits the `keys` of a region-wide resolution into those that [`resolve_locks`] may take, and the
+/// locks that only their own primary may roll back: the prewritten ones of pessimistic transactions.
+///
+/// Some clients roll back a whole region after checking the primary of one pessimistic lock. That
+/// may be a former primary of a transaction that has committed since.
+///
+/// # Errors
+/// The engine failed.
+pub fn split_unverified_rollbacks(
+    view: &MvccReader<'_>,
+    outcomes: &BTreeMap<Tso, Option<Tso>>,
+    keys: &[Key],
+) -> Result<(Vec<Key>, Vec<LockInfo>), EngineError> {
+    let is_unverified =
+        |lock: &Lock| outcomes.get(&lock.start_ts) == Some(&None) && is_pessimistic_prewrite(lock);
+    let (mut safe, mut unverified) = (Vec::new(), Vec::new());
+    for key in keys {
+        match view.lock(key)?.filter(is_unverified) {
+            Some(lock) => unverified.push(LockInfo { key: key.user_key(), lock: Box::new(lock) }),
+            None => safe.push(key.clone()),
+        }
+    }
+    Ok((safe, unverified))
+}
+
+/// Returns true for a prewritten lock of a transaction that may have changed its primary.
+fn is_pessimistic_prewrite(lock: &Lock) -> bool {
+    !lock.for_update_ts.is_zero() && !lock.is_pessimistic()
 }
 
 /// Removes the pessimistic locks that a transaction took up to `for_update_ts`. No rollback record

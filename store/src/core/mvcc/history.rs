@@ -144,10 +144,12 @@ pub(in crate::core) fn read_change(
     Ok(Some(Change { key: at.key.clone(), value, previous, start_ts: start_ts.0 }))
 }
 
-/// Returns the lock on a user key.
+/// Returns the lock on a user key if it is a [`PendingChange`]. A pessimistic lock may name a former
+/// primary, and a push of that key's `min_commit_ts` would not bind the transaction.
 pub(in crate::core) fn read_lock(
     view: &MvccReader<'_>,
     key: Bytes,
 ) -> Result<Option<LockInfo>, EngineError> {
-    Ok(view.lock(&Key::new(&key))?.map(|lock| LockInfo { key, lock: Box::new(lock) }))
+    let lock = view.lock(&Key::new(&key))?.filter(|lock| PendingChange::of(lock).is_some());
+    Ok(lock.map(|lock| LockInfo { key, lock: Box::new(lock) }))
 }

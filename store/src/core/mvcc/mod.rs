@@ -23,6 +23,7 @@
 //! Invariants:
 //! * A command holds the latches of its keys from evaluation until it is applied or abandoned.
 //! * A request writes nothing unless the checks of all its keys pass.
+//! * Only a prewritten lock names the final primary; a pessimistic lock may name a former one.
 //! * A rollback record is kept until its transaction is older than the GC safe point.
 //!
 //! Deliberately absent:
@@ -56,6 +57,7 @@ pub use self::changes::TxnEffect;
 pub(super) use self::changes::commit_one_phase;
 pub use self::commit::{
     CleanupOutcome, batch_rollback, cleanup, commit, pessimistic_rollback, resolve_locks,
+    split_unverified_rollbacks,
 };
 pub use self::error::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure, WaitFor};
 pub use self::gc::{GcCursor, GcLimits, collect};

@@ -69,6 +69,12 @@ pub enum TxnStatus {
     TtlExpired,
     /// The transaction was not found, so this check rolled it back.
     LockNotExistRolledBack,
+    /// The key's pessimistic lock had expired, so this check removed it. The caller may release the
+    /// pessimistic lock that it met, but the transaction may still commit.
+    PessimisticLockExpired,
+    /// The key has no primary lock of the transaction. The caller may release the pessimistic lock
+    /// that it met, but the transaction may still commit.
+    NoPrimaryLock,
     /// The transaction is still running.
     Alive {
         /// The primary lock.
@@ -81,10 +87,9 @@ pub enum TxnStatus {
 /// Returns a transaction's status, and rolls it back if its lock has expired. An async commit is
 /// left unchanged, because [`check_secondary_locks`] determines its outcome.
 ///
-/// The rollback is permanent even if the transaction had only pessimistic locks, which TiKV would
-/// let it acquire again. The reason is that some clients, on learning of a rollback, release all
-/// the transaction's locks in a region. If the transaction could continue, it might lose keys that
-/// it prewrote in the meantime and still commit the others.
+/// Clients cache a rollback and apply it to all locks of the transaction. Only a prewritten lock
+/// names the final primary, because a client whose first lock request fails picks another one. So a
+/// check for a pessimistic lock reports a rollback only if it removes a prewritten primary lock.
 ///
 /// # Errors
 /// [`MvccError::TxnNotFound`], [`MvccError::PrimaryMismatch`].
@@ -107,6 +112,11 @@ pub fn check_txn_status(
         remove_lock(&mut writes, &key);
         return without_lock(view, req, &key, writes);
     }
+    if req.resolving_pessimistic_lock && lock.primary != req.primary {
+        // The former primary is now a secondary, possibly of a committed transaction. A client that
+        // does not ask for verification would not understand `PrimaryMismatch`.
+        return Ok(TxnEffect::without_writes(TxnStatus::NoPrimaryLock));
+    }
     with_lock(req, &key, lock)
 }
 
@@ -124,6 +134,9 @@ fn with_lock(
     }
     let mut writes = WriteBatch::new();
     if lock.is_expired(req.current_ts) {
+        if req.resolving_pessimistic_lock && lock.is_pessimistic() {
+            return Ok(expire_pessimistic_lock(req, key, &lock));
+        }
         roll_back(&mut writes, key, lock.start_ts, Some(&lock));
         return Ok(TxnEffect { writes, output: TxnStatus::TtlExpired });
     }
@@ -137,6 +150,20 @@ fn with_lock(
     Ok(TxnEffect { writes, output: alive(lock, pushed) })
 }
 
+/// Removes an expired pessimistic lock. The transaction may continue, because its prewrite detects
+/// a write to the key in the meantime.
+fn expire_pessimistic_lock(req: &CheckTxnStatus, key: &Key, lock: &Lock) -> TxnEffect<TxnStatus> {
+    let mut writes = WriteBatch::new();
+    // Two cases need a rollback record. A check at `Tso::MAX` is meant to end the transaction. And
+    // TiKV's Rust client, which sets no `min_commit_ts`, locks a key again when it writes it: that
+    // would hide the loss of the lock under which it read the key.
+    match req.current_ts.is_max() || lock.min_commit_ts.is_zero() {
+        true => roll_back(&mut writes, key, lock.start_ts, Some(lock)),
+        false => remove_lock(&mut writes, key),
+    }
+    TxnEffect { writes, output: TxnStatus::PessimisticLockExpired }
+}
+
 /// Returns the status if the primary has no lock. `writes` are to be applied with any result.
 fn without_lock(
     view: &MvccReader<'_>,
@@ -147,10 +174,16 @@ fn without_lock(
     let output = if let Some(commit_ts) = view.commits_since(key, req.start_ts)?.own_commit_ts {
         TxnStatus::Committed(commit_ts)
     } else if view.is_rolled_back(key, req.start_ts)? {
-        TxnStatus::RolledBack
+        // A rollback record on a former primary does not stop the transaction.
+        match req.resolving_pessimistic_lock {
+            true => TxnStatus::NoPrimaryLock,
+            false => TxnStatus::RolledBack,
+        }
     } else if !req.rollback_if_not_exist {
         let (start_ts, primary) = (req.start_ts, req.primary.clone());
         return Err(MvccError::TxnNotFound { start_ts, primary }.into());
+    } else if req.resolving_pessimistic_lock {
+        TxnStatus::NoPrimaryLock
     } else {
         roll_back(&mut writes, key, req.start_ts, None);
         TxnStatus::LockNotExistRolledBack

@@ -106,7 +106,9 @@ impl ReadPath {
                     }
                     found => found?,
                 };
-                ResponseCmd::Get(Box::new(get_response(found)))
+                // The SDK lists a key's versions by reads at `RC`, and cannot set `need_commit_ts`.
+                let with_commit_ts = at.needs_commit_ts || at.ignores_locks;
+                ResponseCmd::Get(Box::new(get_response(found, with_commit_ts)))
             }
             TxnRead::BatchGet(at, requested) => {
                 let keys: Vec<Key> = requested.iter().map(|key| Key::new(key)).collect();

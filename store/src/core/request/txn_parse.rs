@@ -88,14 +88,8 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
         }
         RequestCmd::CheckTxnStatus(mut req) => {
             let context = req.context.take();
-            (
-                RequestKind::CheckTxnStatus,
-                write_with_lock_wait(
-                    context,
-                    parse_check_txn_status(*req).map(TxnCommand::CheckStatus),
-                    MAX_LOCK_WAIT / 2,
-                ),
-            )
+            let check = parse_check_txn_status(*req).map(TxnCommand::CheckStatus);
+            (RequestKind::CheckTxnStatus, write(context, check))
         }
         RequestCmd::CheckSecondaryLocks(req) => {
             let req = *req;

@@ -13,7 +13,6 @@ use quorate_wire::kvrpcpb::{
 };
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::abandoned;
 use super::maintenance::{self, RunningMaintenance};
 use super::scheduler::LatchScope;
 use crate::core::mvcc::wire::{
@@ -140,9 +139,8 @@ pub(super) enum Evaluation {
     NeedsTimestamp(PendingPrewrite),
     /// Another transaction holds a lock that the command needs.
     Locked(WaitFor),
-    /// A status check found no record of the transaction on this primary key. Wait before rolling
-    /// it back, because its prewrite may still be in flight.
-    AwaitsPrewrite(Bytes),
+    /// These locks must be resolved through their primaries first.
+    NeedsResolution(Vec<LockInfo>),
     /// The response would exceed this many bytes.
     TooLarge(usize),
 }
@@ -268,11 +266,13 @@ impl TxnCommand {
         }
     }
 
-    /// Evaluates the command. The caller must hold the latches of all its keys.
+    /// Evaluates the command. The caller must hold the latches of all its keys. `may_wait`
+    /// allows [`Evaluation::Locked`], and `may_resolve` allows [`Evaluation::NeedsResolution`].
     pub(super) fn evaluate(
         &mut self,
         view: &MvccReader<'_>,
         may_wait: bool,
+        may_resolve: bool,
     ) -> Result<Evaluation, EngineError> {
         match self {
             TxnCommand::Prewrite(req) => match mvcc::prewrite(view, req.clone()) {
@@ -310,9 +310,7 @@ impl TxnCommand {
                 to_evaluation(effect, heart_beat_response, ResponseCmd::TxnHeartBeat)
             }
             TxnCommand::CheckStatus(req) => {
-                let Some(effect) = abandoned::check_status(view, req, may_wait) else {
-                    return Ok(Evaluation::AwaitsPrewrite(req.primary.clone()));
-                };
+                let effect = mvcc::check_txn_status(view, req);
                 to_evaluation(effect, check_txn_status_response, ResponseCmd::CheckTxnStatus)
             }
             TxnCommand::CheckSecondaries { start_ts, keys } => {
@@ -336,7 +334,17 @@ impl TxnCommand {
                     let error = it.err().map(key_error);
                     ResolveLockResponse { error, ..Default::default() }
                 };
-                let effect = mvcc::resolve_locks(view, outcomes, &locked.released());
+                let mut keys = locked.released();
+                if matches!(*locked, LockSelection::Range { .. }) {
+                    let (safe, unverified) =
+                        mvcc::split_unverified_rollbacks(view, outcomes, &keys)?;
+                    if may_resolve && !unverified.is_empty() {
+                        return Ok(Evaluation::NeedsResolution(unverified));
+                    }
+                    // A lock whose primary was unreachable stays for the client's next attempt.
+                    keys = safe.into();
+                }
+                let effect = mvcc::resolve_locks(view, outcomes, &keys);
                 to_evaluation(effect, reply, ResponseCmd::ResolveLock)
             }
             TxnCommand::Lock(req) => {

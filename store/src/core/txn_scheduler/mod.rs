@@ -74,9 +74,9 @@ pub enum TxnStep {
     ConfirmLease(Option<RegionId>),
     /// Propose this command to the region, and pass the result to [`TxnTask::on_proposal_done`].
     Propose(RegionId, Bytes),
-    /// Determine the outcome of the transaction with this primary lock and resolve all its locks.
+    /// End the transactions of these locks, each at its own primary, and release the locks by key.
     /// Then call [`TxnTask::advance`], even if that failed.
-    ResolveTxn(Box<LockInfo>),
+    ResolveTxn(Vec<LockInfo>),
     /// Send this result to the client.
     Respond(RequestResult),
 }

@@ -257,8 +257,8 @@ impl StoreRole {
                 (until, task.wait) = (Some(at), wait);
                 TaskWait::Wakeup
             }
-            TxnStep::ResolveTxn(primary) => {
-                host.cx.stale_locks.push(*primary);
+            TxnStep::ResolveTxn(locks) => {
+                host.cx.stale_locks.extend(locks);
                 until = Some(host.now + RESOLVE_WAIT);
                 TaskWait::Wakeup
             }

@@ -107,7 +107,8 @@ pub fn parse_prewrite(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
     let for_update_ts = Some(Tso(request.for_update_ts)).filter(|ts| !ts.is_zero());
     let mut mutations = Vec::with_capacity(request.mutations.len());
     for (at, mutation) in request.mutations.into_iter().enumerate() {
-        let pessimistic = match actions.get(at) {
+        // The actions have no meaning in an optimistic prewrite.
+        let pessimistic = match for_update_ts.and(actions.get(at)) {
             Some(prewrite_request::PessimisticAction::DoPessimisticCheck) => {
                 PessimisticAction::Locked
             }
@@ -286,7 +287,10 @@ pub fn parse_outcomes(
     request: &ResolveLockRequest,
 ) -> Result<BTreeMap<Tso, Option<Tso>>, MvccError> {
     let commit_ts = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
-    if request.txn_infos.is_empty() {
+    // The Go client's GC sends an empty batch for a region that had only pessimistic locks.
+    let is_batch =
+        request.start_version == 0 && (request.keys.is_empty() || !request.txn_infos.is_empty());
+    if !is_batch {
         let outcome = (parse_start_ts(request.start_version)?, commit_ts(request.commit_version));
         return Ok(BTreeMap::from([outcome]));
     }

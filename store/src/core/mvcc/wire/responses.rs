@@ -159,10 +159,14 @@ pub fn key_error(error: MvccError) -> KeyError {
 }
 
 /// Builds the response to `Get`.
-pub fn get_response(found: Result<Option<FoundValue>, MvccError>) -> GetResponse {
+pub fn get_response(
+    found: Result<Option<FoundValue>, MvccError>,
+    with_commit_ts: bool,
+) -> GetResponse {
     match found {
         Ok(Some(FoundValue { value, commit_ts })) => {
-            GetResponse { value, commit_ts: commit_ts.0, ..GetResponse::default() }
+            let commit_ts = if with_commit_ts { commit_ts.0 } else { 0 };
+            GetResponse { value, commit_ts, ..GetResponse::default() }
         }
         Ok(None) => GetResponse { not_found: true, ..GetResponse::default() },
         Err(error) => {
@@ -324,6 +328,8 @@ pub fn check_txn_status_response(result: Result<TxnStatus, MvccError>) -> CheckT
         Ok(TxnStatus::RolledBack) => Action::NoAction,
         Ok(TxnStatus::TtlExpired) => Action::TtlExpireRollback,
         Ok(TxnStatus::LockNotExistRolledBack) => Action::LockNotExistRollback,
+        Ok(TxnStatus::PessimisticLockExpired) => Action::TtlExpirePessimisticRollback,
+        Ok(TxnStatus::NoPrimaryLock) => Action::LockNotExistDoNothing,
         Ok(TxnStatus::Alive { lock, min_commit_ts_pushed }) => {
             response.lock_ttl = ttl(lock.lock.ttl_ms);
             response.lock_info = Some(lock_info(lock));

@@ -22,6 +22,7 @@ use super::{MaintenanceTask, TxnRuntime, TxnStep};
 use crate::core::command::{self, CommandError};
 use crate::core::directory::AdmittedRegion;
 use crate::core::error::RegionError;
+use crate::core::mvcc::wire::scan_lock_response;
 use crate::core::mvcc::{
     Key, MemoryLockId, MutationKind, MvccReader, PendingPrewrite, PrewriteOutcome, WaitFor,
 };
@@ -45,8 +46,8 @@ pub struct TxnTask {
     /// The lock holder's start timestamp and the start of the wait; `waiter` is the queue entry.
     blocked_by: Option<(Tso, Instant)>,
     waiter: Option<LockWaiter>,
-    /// Whether the request has already tried to resolve an async commit whose primary lock has
-    /// expired. It tries only once.
+    /// Whether the request has already returned [`TxnStep::ResolveTxn`]. It does so only once for
+    /// each page.
     has_tried_resolving: bool,
     /// The newest timestamp that the request would store: see [`future_ts`].
     max_stored_ts: Tso,
@@ -325,12 +326,8 @@ impl TxnTask {
         let safe_point = admission.admitted.local.safe_point();
         let wait_deadline = *self.wait_deadline.get_or_insert(now + self.lock_wait);
         self.cmd.record_reads(&runtime.concurrency.reads);
-        let evaluated = self.cmd.evaluate(&MvccReader { reader, safe_point }, now < wait_deadline);
-        let mut enqueue_waiter = |key: &[u8]| {
-            let mut scheduler = runtime.scheduler.lock();
-            self.waiter = scheduler.wait(handle, Key::new(key), self.waiter.take(), waker.clone());
-            scheduler.release(handle, false, to_wake);
-        };
+        let view = MvccReader { reader, safe_point };
+        let evaluated = self.cmd.evaluate(&view, now < wait_deadline, !self.has_tried_resolving);
         let (command, response) = match evaluated {
             Err(EngineError::Incomplete | EngineError::TooLarge) => {
                 self.phase = TxnPhase::Latching(admission, handle);
@@ -366,12 +363,15 @@ impl TxnTask {
                 let error = RegionError::ResponseTooLarge { region: self.region(), limit };
                 return self.fail(runtime, handle, error.into(), to_wake);
             }
-            Ok(Evaluation::AwaitsPrewrite(key)) => {
-                enqueue_waiter(&key);
-                return TxnStep::WaitUntil(wait_deadline, None);
+            Ok(Evaluation::NeedsResolution(locks)) => {
+                self.has_tried_resolving = true;
+                runtime.scheduler.lock().release(handle, false, to_wake);
+                return TxnStep::ResolveTxn(scan_lock_response(locks).locks);
             }
             Ok(Evaluation::Locked(wait)) => {
-                enqueue_waiter(&wait.key);
+                let (mut scheduler, key) = (runtime.scheduler.lock(), Key::new(&wait.key));
+                self.waiter = scheduler.wait(handle, key, self.waiter.take(), waker.clone());
+                scheduler.release(handle, false, to_wake);
                 return self.wait_for(wait, wait_deadline, now);
             }
             Ok(Evaluation::RaiseSafePoint(safe_point, response)) => (
@@ -384,7 +384,7 @@ impl TxnTask {
                 {
                     self.has_tried_resolving = true;
                     runtime.scheduler.lock().release(handle, false, to_wake);
-                    return TxnStep::ResolveTxn(Box::new(primary.clone()));
+                    return TxnStep::ResolveTxn(vec![primary.clone()]);
                 }
                 return self.confirm(admission, handle, lease, response, time_ms);
             }
@@ -605,6 +605,7 @@ impl TxnTask {
 
     fn respond(&mut self, response: ResponseCmd) -> TxnStep {
         if self.cmd.next_page(&response) {
+            self.has_tried_resolving = false;
             self.phase = TxnPhase::Start;
             return TxnStep::Continue;
         }
