@@ -242,7 +242,7 @@ func txnRegister(t *testing.T, client *txnkv.Client, api kvrpcpb.APIVersion, pes
 				t.Error(err)
 			}
 		}
-		switch info, err := commit(txn); {
+		switch info, err := commit(ctx, txn); {
 		case err == nil:
 			r.record(call, clock(), op{swap, seen, value})
 			r.count(info.TxnCommitMode, nil)

@@ -1,6 +1,7 @@
 package compat
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -33,7 +34,7 @@ func ignoreNotFound(err error) error {
 }
 
 // commit commits a transaction and returns the client's record of it.
-func commit(txn *txnkv.KVTxn) (info transaction.TxnInfo, err error) {
+func commit(ctx context.Context, txn *txnkv.KVTxn) (info transaction.TxnInfo, err error) {
 	txn.SetCommitCallback(func(text string, _ error) {
 		if err := json.Unmarshal([]byte(text), &info); err != nil {
 			panic(err)
@@ -50,7 +51,7 @@ func testCommitTS(t *testing.T, api kvrpcpb.APIVersion) {
 	for _, key := range keys {
 		check(t, txn.Set(key, key))
 	}
-	info, err := commit(txn)
+	info, err := commit(ctx, txn)
 	check(t, err)
 
 	entry, err := client.GetSnapshot(now(t, client)).Get(ctx, keys[1], kv.WithReturnCommitTS())
@@ -204,6 +205,14 @@ func testGC(t *testing.T) {
 	check(t, err)
 	committer.SetLockTTL(3600 * 1000)
 	check(t, committer.PrewriteAllMutations(ctx))
+
+	// For a region with only pessimistic locks, the client sends an empty list of transactions.
+	split(t, txnStored(v1, []byte("gc/p")), txnStored(v1, []byte("gc0")))
+	pessimistic, err := client.Begin()
+	check(t, err)
+	defer pessimistic.Rollback()
+	pessimistic.SetPessimistic(true)
+	check(t, pessimistic.LockKeysWithWaitTime(ctx, kv.LockNoWait, list("gc/p1", "gc/p2")...))
 
 	target := now(t, client)
 	for _, ts := range []uint64{target, old} {
