@@ -6,7 +6,6 @@
 //! - 3: unavailable; the cluster does not respond.
 //! - 4: mismatch in `kv cas`.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 /// The exit code of a command that ends early or fails.
@@ -74,8 +73,7 @@ impl CliFailure {
     /// Writes the message to stderr and returns the exit code.
     pub fn finish(self) -> ExitCode {
         if !self.message.is_empty() {
-            // If stderr is closed, there is nowhere to report that.
-            let _ = writeln!(std::io::stderr(), "quorate: {}", self.message);
+            crate::output::note(&format!("quorate: {}", self.message));
         }
         self.code.into()
     }

@@ -3,12 +3,16 @@
 //! There are three formats: `table` for users, `json` for programs, and `plain` (one record per
 //! line, tab-separated, no header) for pipes. The default is `plain` if stdout is not a terminal.
 //! Everything that is not data goes to stderr.
+//!
+//! Labels, names and errors come from other processes, so all output escapes control characters.
+//! Only line breaks and tabs are kept, and only outside of cells and wrapped lines.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, SystemTime};
 
 use quorate_proto::key;
 pub use quorate_proto::text::plural;
+use quorate_proto::text::printable;
 use serde_json::{Map, Value};
 use unicode_width::UnicodeWidthStr as _;
 
@@ -16,6 +20,8 @@ use crate::exit::{CliFailure, CliResult, Code};
 
 /// Maximum column width. A longer cell shifts only the rest of its own row.
 pub(crate) const MAX_WIDTH: usize = 72;
+/// The control characters that lay out the output.
+const LAYOUT: &[char] = &['\n', '\t'];
 
 /// The output format of the data on stdout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -215,7 +221,7 @@ fn terminal_width() -> Option<usize> {
 /// Wraps a line to the terminal's width. Breaks at ` · ` separators if possible, and otherwise
 /// between words. Never splits a word.
 pub(crate) fn fold_to_terminal(line: &str) -> String {
-    fold(line, terminal_width().unwrap_or(usize::MAX))
+    fold(&printable(line, &[]), terminal_width().unwrap_or(usize::MAX))
 }
 
 /// Like [`fold_to_terminal`], for a given width.
@@ -232,7 +238,7 @@ fn wrap(sentence: &str, columns: usize) -> String {
 
 /// Formats a label followed by text that is word-wrapped in the remaining width.
 pub(crate) fn wrapped_after_label(label: &str, text: &str) -> String {
-    wrap_after_label(label, text, terminal_width().unwrap_or(usize::MAX))
+    wrap_after_label(label, &printable(text, &[]), terminal_width().unwrap_or(usize::MAX))
 }
 
 fn wrap_after_label(label: &str, text: &str, columns: usize) -> String {
@@ -275,7 +281,7 @@ pub(crate) fn cell_text(cell: &Value) -> String {
     match cell {
         Value::Null => "-".to_owned(),
         Value::String(text) if text.is_empty() => "-".to_owned(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => printable(text, &[]).into_owned(),
         Value::Array(cells) if cells.is_empty() => "-".to_owned(),
         Value::Array(cells) => cells.iter().map(cell_text).collect::<Vec<_>>().join(","),
         Value::Bool(_) | Value::Number(_) | Value::Object(_) => cell.to_string(),
@@ -287,7 +293,7 @@ pub(crate) fn cell_text(cell: &Value) -> String {
 /// # Errors
 /// Stdout cannot be written.
 pub fn emit(text: &str) -> CliResult {
-    let mut stdout = io::stdout().lock();
+    let (mut stdout, text) = (io::stdout().lock(), printable(text, LAYOUT));
     stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(write_failure)
 }
 
@@ -302,7 +308,7 @@ pub(crate) fn write_failure(error: io::Error) -> CliFailure {
 /// Prints a line on stderr. For progress and warnings, never for data.
 pub fn note(text: &str) {
     // If stderr is closed, there is nowhere to report that.
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(io::stderr(), "{}", printable(text, LAYOUT));
 }
 
 /// Formats a size in human-readable units: `1.4 GiB`.

@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use quorate_proto::text::printable;
 
 use crate::output;
 
@@ -57,7 +58,7 @@ impl Screen {
         let line = format!("{:>5.1} s  {text}", self.started_at.elapsed().as_secs_f64());
         match &self.terminal {
             // Ignore terminal write errors.
-            Some(terminal) => drop(terminal.all.println(line)),
+            Some(terminal) => drop(terminal.all.println(printable(&line, &['\n']))),
             None => output::note(&line),
         }
     }
@@ -109,7 +110,7 @@ impl TerminalRows {
             self.rows.push(row);
         }
         for (row, text) in self.rows.iter().zip(rows) {
-            row.set_message(text.clone());
+            row.set_message(printable(text, &[]).into_owned());
             row.tick();
         }
     }

@@ -33,7 +33,7 @@ pub fn display(key: &[u8]) -> String {
 
 /// Returns true for characters that would mislead a reader or a line-based tool: control
 /// characters, Unicode line separators, bidirectional controls and the byte order mark.
-fn is_hidden(character: char) -> bool {
+pub(crate) fn is_hidden(character: char) -> bool {
     character.is_control()
         || matches!(
             character,
