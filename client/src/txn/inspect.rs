@@ -6,10 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::{
     Tso,
-    wire::kvrpcpb::{GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, TxnContext},
+    wire::kvrpcpb::{
+        CheckTxnStatusRequest, GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest,
+        TxnContext,
+    },
 };
 
-use super::{TxnResult, call::RegionResponse, error::from_key_error, lock::is_expired};
+use super::{TxnError, TxnResult, call::RegionResponse, error::from_key_error, lock::is_expired};
 use crate::{
     Client, Error, Timestamp,
     client::check_key,
@@ -110,15 +113,34 @@ impl Client {
         let mut primary_ttls = BTreeMap::new();
         for lock in locks.iter_mut().filter(|lock| lock.key != lock.primary_lock) {
             if let Entry::Vacant(entry) = primary_ttls.entry(lock.lock_version) {
-                let primary = self
-                    .scan_locks(lock.primary_lock.clone(), key_after(&lock.primary_lock), 1)
-                    .await?;
-                let own = primary.iter().find(|it| it.lock_version == lock.lock_version);
-                entry.insert(own.map_or(0, |it| it.lock_ttl));
+                entry.insert(self.primary_ttl(lock).await?);
             }
             lock.lock_ttl = lock.lock_ttl.max(primary_ttls[&lock.lock_version]);
         }
         Ok(locks.into_iter().map(|lock| to_txn_lock(lock, now)).collect())
+    }
+
+    /// Returns the TTL of the primary lock of `lock`'s transaction, or 0 if there is none.
+    async fn primary_ttl(&self, lock: &LockInfo) -> TxnResult<u64> {
+        let (key, lock_ts) = (&lock.primary_lock, lock.lock_version);
+        match self.scan_locks(key.clone(), key_after(key), 1).await {
+            Err(TxnError::Failed(error)) if error.is_permission_denied() => {}
+            found => {
+                let own = found?.into_iter().find(|it| it.lock_version == lock_ts);
+                return Ok(own.map_or(0, |it| it.lock_ttl));
+            }
+        }
+        // A reader of other keys may still check the status. Without a current timestamp and a
+        // caller's timestamp, the check neither expires the lock nor pushes it.
+        let request = CheckTxnStatusRequest {
+            primary_key: key.clone(),
+            lock_ts,
+            resolving_pessimistic_lock: true,
+            verify_is_primary: true,
+            ..CheckTxnStatusRequest::default()
+        };
+        let mut attempt = self.inner.txn_retry_state("txn_locks");
+        Ok(self.inner.call_one(&mut attempt, key, request).await?.lock_ttl)
     }
 
     pub(super) async fn scan_locks(
