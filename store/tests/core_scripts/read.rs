@@ -165,8 +165,8 @@ fn batch_get_returns_only_existing_keys() {
         refusal(reads.batch_get(&permit, &[Bytes::from_static(b"z")], ReadMode::Blocking));
     assert!(matches!(outside, RegionError::KeyNotInRegion { .. }));
     let many = vec![Bytes::from_static(b"a"); 10_241];
-    let refused = refusal(reads.batch_get(&permit, &many, ReadMode::Blocking));
-    assert!(matches!(refused, RegionError::TooManyItems { items: 10_241, .. }));
+    // TiKV's Rust client sends all keys of a region in one request.
+    assert_eq!(reads.batch_get(&permit, &many, ReadMode::Blocking).unwrap().len(), many.len());
 }
 
 fn format_pairs(pairs: &[KvPair]) -> Vec<String> {
@@ -319,7 +319,6 @@ fn batch_scan_concatenates_its_ranges() {
         .unwrap();
     assert_eq!(format_pairs(&pairs), ["c=ccc", "b=bbb", "a=aaa"]);
     let many = vec![forward("a", "b", 1); 10_241];
-    let refused =
-        refusal(world.read_path().batch_scan(&lease(&world, 1), &many, ReadMode::Blocking));
-    assert!(matches!(refused, RegionError::TooManyItems { .. }));
+    let pairs = world.read_path().batch_scan(&lease(&world, 1), &many, ReadMode::Blocking);
+    assert_eq!(pairs.unwrap().len(), many.len());
 }

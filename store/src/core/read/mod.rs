@@ -38,7 +38,7 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_engine::{Cf, Engine, EngineError};
 use quorate_proto::RegionId;
-use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS, MAX_READ_BYTES};
+use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_READ_BYTES};
 use quorate_wire::kvrpcpb::{Context, KvPair};
 use thiserror::Error;
 
@@ -282,16 +282,11 @@ impl ReadPath {
         keys: &[Bytes],
         mode: ReadMode,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let region = permit.region();
-        if keys.len() > MAX_BATCH_ITEMS {
-            let (items, limit) = (keys.len(), MAX_BATCH_ITEMS);
-            return Err(RegionError::TooManyItems { region, items, limit }.into());
-        }
         permit.admitted.check_keys(keys.iter().map(Bytes::as_ref))?;
         let snapshot =
             (mode == ReadMode::Blocking && keys.len() > 2).then(|| self.engine.snapshot());
         let mut size = collect::ResponseSize::new(permit);
-        let mut pairs = Vec::with_capacity(keys.len());
+        let mut pairs = Vec::with_capacity(keys.len().min(MAX_MULTI_GET_KEYS));
         // Fetch one key first; value sizes then determine how many to fetch at once.
         let mut chunk_len = if snapshot.is_some() { 1 } else { keys.len() };
         let (mut rest, mut largest) = (keys, 1);
@@ -352,18 +347,13 @@ impl ReadPath {
     /// Returns the concatenated results of several scans, from one snapshot.
     ///
     /// # Errors
-    /// As [`ReadPath::scan`], or too many ranges.
+    /// As [`ReadPath::scan`].
     pub fn batch_scan(
         &self,
         permit: &AdmittedRead,
         scans: &[RawScan],
         mode: ReadMode,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let region = permit.region();
-        if scans.len() > MAX_BATCH_ITEMS {
-            let (items, limit) = (scans.len(), MAX_BATCH_ITEMS);
-            return Err(RegionError::TooManyItems { region, items, limit }.into());
-        }
         let snapshot = self.engine.snapshot();
         let mut collector = Collector::new(permit);
         for scan in scans {

@@ -20,6 +20,9 @@ macro_rules! unsupported_command {
             | RequestCmd::PrepareFlashbackToVersion(_)
             | RequestCmd::Flush(_)
             | RequestCmd::BufferBatchGet(_)
+            | RequestCmd::Import(_)
+            | RequestCmd::GetHealthFeedback(_)
+            | RequestCmd::BroadcastTxnStatus(_)
     };
 }
 pub(super) use unsupported_command;
@@ -31,16 +34,28 @@ pub fn refuse_unsupported(cmd: &RequestCmd) -> Option<ResponseCmd> {
     Some(match cmd {
         RequestCmd::Gc(_) => ResponseCmd::Gc(refusal("KvGC: stores run MVCC GC automatically")),
         RequestCmd::Coprocessor(_) => ResponseCmd::Coprocessor(UnsupportedCoprocessorResponse {
-            region_error: error("the coprocessor"),
+            region_error: error("Coprocessor (the coprocessor)"),
         }),
-        RequestCmd::RawCoprocessor(_) => ResponseCmd::RawCoprocessor(refusal("the coprocessor")),
-        RequestCmd::FlashbackToVersion(_) => ResponseCmd::FlashbackToVersion(refusal("flashback")),
-        RequestCmd::PrepareFlashbackToVersion(_) => {
-            ResponseCmd::PrepareFlashbackToVersion(refusal("flashback"))
+        RequestCmd::RawCoprocessor(_) => {
+            ResponseCmd::RawCoprocessor(refusal("RawCoprocessor (the coprocessor)"))
         }
-        RequestCmd::Flush(_) => ResponseCmd::Flush(refusal("pipelined transactions")),
+        RequestCmd::FlashbackToVersion(_) => {
+            ResponseCmd::FlashbackToVersion(refusal("KvFlashbackToVersion (flashback)"))
+        }
+        RequestCmd::PrepareFlashbackToVersion(_) => ResponseCmd::PrepareFlashbackToVersion(
+            refusal("KvPrepareFlashbackToVersion (flashback)"),
+        ),
+        RequestCmd::Flush(_) => ResponseCmd::Flush(refusal("KvFlush (pipelined transactions)")),
         RequestCmd::BufferBatchGet(_) => {
-            ResponseCmd::BufferBatchGet(refusal("pipelined transactions"))
+            ResponseCmd::BufferBatchGet(refusal("KvBufferBatchGet (pipelined transactions)"))
+        }
+        RequestCmd::Import(_) => ResponseCmd::Import(refusal("KvImport")),
+        RequestCmd::GetHealthFeedback(_) => {
+            ResponseCmd::GetHealthFeedback(refusal("GetHealthFeedback"))
+        }
+        // TiKV's response has no error field, so clients skip this one. The request is only a hint.
+        RequestCmd::BroadcastTxnStatus(_) => {
+            ResponseCmd::BroadcastTxnStatus(refusal("BroadcastTxnStatus"))
         }
         _ => return None,
     })
