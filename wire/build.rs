@@ -3,6 +3,7 @@
 
 #[path = "../proto/codegen.rs"]
 mod codegen;
+mod shapes;
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -19,6 +20,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let extended = extended_types(&public, &full);
 
     let out = PathBuf::from(env::var("OUT_DIR")?);
+    fs::write(out.join("shapes.rs"), shapes::generate(&full, |path| within(&extended, path))?)?;
     let mut generator = codegen::generator("quorate_proto::codec::Messages");
     for (file, public_file) in full.file.iter_mut().zip(&public.file) {
         let package = file.package().to_owned();

@@ -35,6 +35,9 @@ enum ClientCommand {
         after_help = "To read and write transactional keys, use the kv commands with --txn."
     )]
     Txn(txn::Txn),
+    /// List and remove the holds that delay MVCC garbage collection
+    #[command(subcommand)]
+    GcHold(admin::GcHoldCommand),
     /// Create, stream, list, verify, restore and prune backups in a directory or an S3 bucket
     #[command(subcommand)]
     Backup(backup::BackupCommand),
@@ -188,6 +191,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
             ClientCommand::Cert(args) => cert::run(&args),
             ClientCommand::Role(command) => block_on(admin::role(command)),
             ClientCommand::Keyspace(command) => block_on(admin::keyspace(command)),
+            ClientCommand::GcHold(command) => block_on(admin::gc_hold(command)),
             ClientCommand::Txn(command) => block_on(txn::run(command)),
             ClientCommand::Backup(command) => block_on(backup::run(command)),
             ClientCommand::Status(args) => block_on(admin::status(&args)),

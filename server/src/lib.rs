@@ -2,14 +2,15 @@
 //! placement members.
 //!
 //! A connection is accepted in [`listen`], authenticated and authorized in [`security`], and then
-//! reaches the process's own gRPC services, the [`config`] service or the [`status`] pages. Stores
-//! and placement members plug in through the traits [`status::StatusPages`],
-//! [`config::ConfigTarget`] and [`EventSink`].
+//! reaches the process's own gRPC services, the [`config`] service or the [`status`] pages.
+//! [`inbound`] limits its messages. Stores and placement members plug in through the traits
+//! [`status::StatusPages`], [`config::ConfigTarget`] and [`EventSink`].
 
 pub mod background;
 pub mod build_info;
 pub mod config;
 mod events;
+pub mod inbound;
 pub mod listen;
 pub mod machine;
 pub mod metrics;

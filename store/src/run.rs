@@ -444,10 +444,12 @@ impl Store {
             .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
             .max_decoding_message_size(MAX_REQUEST_BYTES)
             .max_encoding_message_size(MAX_FRAME_BYTES);
+        // By default, this is half of `memory_mib`, from 256 MiB to 2 GiB.
+        let share_bytes = self.config.limits.write_bytes.saturating_mul(8) as usize;
         let server = listen::grpc_server(self.config.limits.streams_per_connection)
             .max_frame_size(MAX_HTTP2_FRAME_BYTES)
             .http2_max_header_list_size(MAX_HEADER_BYTES)
-            .layer(Authorized::layer())
+            .layer(Authorized::layer(share_bytes.max(2 * MAX_REQUEST_BYTES)))
             .add_service(Forwarding::new(
                 Delivery(tikv),
                 self.joiner.address.clone(),

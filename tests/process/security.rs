@@ -4,6 +4,7 @@
 mod foreign;
 mod forwarding;
 mod keyspaces;
+mod limits;
 mod procedures;
 mod rebuilt;
 mod revocation;

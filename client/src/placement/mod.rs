@@ -20,6 +20,7 @@ mod calls;
 mod classify;
 mod config;
 mod discovery;
+mod gc_holds;
 mod keyspaces;
 mod leader;
 mod recovery;

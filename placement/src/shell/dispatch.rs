@@ -24,6 +24,8 @@ use crate::core::driver::requests::routes::CountRegions;
 
 /// The path of PD's region list.
 const REGIONS: &str = "/pd/api/v1/regions";
+/// The memory that one caller's large requests may take at once.
+const SHARE_BYTES: usize = 64 << 20;
 
 /// The top-level service of the listen port: authorizes and dispatches requests.
 #[derive(Clone)]
@@ -34,7 +36,10 @@ pub(super) struct Dispatcher {
 
 impl Dispatcher {
     pub(super) fn new(routes: Routes, ctx: &Arc<ServiceContext>) -> Self {
-        Self { routes: Authorized(Forwarder::new(routes.prepare(), ctx)), ctx: Arc::clone(ctx) }
+        Self {
+            routes: Authorized::new(Forwarder::new(routes.prepare(), ctx), SHARE_BYTES),
+            ctx: Arc::clone(ctx),
+        }
     }
 }
 

@@ -19,6 +19,7 @@ mod disk;
 mod dispatch;
 mod event_stream;
 mod forward;
+mod gc_holds;
 mod grpc_errors;
 mod heartbeat;
 mod joining;

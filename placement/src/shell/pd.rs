@@ -7,10 +7,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
-use quorate_proto::access::{Requirement, authorize_hold};
+use quorate_proto::access::Requirement;
 use quorate_proto::wire::metapb;
+use quorate_server::inbound::RequestStream;
 use quorate_server::listen::Caller;
-use quorate_wire::pdpb::{self, pd_client::PdClient, pd_server::Pd};
+use quorate_wire::pdpb::{self, pd_server::Pd};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,7 +19,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
-use super::forward::Upstream;
 use super::key_encodings::{is_sdk, key_encoding, mark_as_decoding_client};
 use super::server::shutdown_signal;
 use crate::core::driver::PlacementRefusal;
@@ -67,7 +67,8 @@ impl Pd for PdService {
         let caller = Caller::of(request.extensions())?.clone();
         let (sender, receiver) = mpsc::channel(TSO_BATCH);
         tokio::spawn(async move {
-            let requests = request.into_inner();
+            let (_, extensions, requests) = request.into_parts();
+            let requests = RequestStream::new(&extensions, requests);
             if let Err(status) = serve_tso(&context, &caller, requests, &sender).await {
                 // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;
@@ -126,6 +127,7 @@ impl Pd for PdService {
     ) -> GrpcResult<Self::QueryRegionStream> {
         self.0.check_leader()?;
         let (metadata, extensions, requests) = request.into_parts();
+        let requests = RequestStream::new(&extensions, requests);
         let stream_head = Request::from_parts(metadata, extensions, ());
         // Driven by the response body, so a client that does not read gets backpressure.
         let state = (Arc::clone(&self.0), stream_head, requests);
@@ -213,20 +215,9 @@ impl Pd for PdService {
 
     async fn update_service_gc_safe_point(
         &self,
-        mut request: Request<pdpb::UpdateServiceGcSafePointRequest>,
+        request: Request<pdpb::UpdateServiceGcSafePointRequest>,
     ) -> GrpcResult<pdpb::UpdateServiceGcSafePointResponse> {
-        let caller = Caller::of(request.extensions())?.clone();
-        authorize_hold(&caller.permissions(), request.get_mut()).map_err(|denial| {
-            caller.security().record_denial(&caller, &denial);
-            Status::permission_denied(denial.to_string())
-        })?;
-        // Forward only after authorizing: the leader sees this member's permissions, not the
-        // caller's.
-        if let Some(upstream) = request.extensions().get::<Arc<Upstream>>() {
-            let mut leader = PdClient::new(upstream.channel.clone());
-            return leader.update_service_gc_safe_point(request.into_inner()).await;
-        }
-        self.0.handle(request).await
+        super::gc_holds::update(&self.0, request).await
     }
 
     async fn advance_txn_safe_point(
@@ -271,10 +262,10 @@ fn lookup<R: ByKey>(context: &ServiceContext, request: Request<R>) -> Request<Lo
 async fn next_query(
     context: &ServiceContext,
     stream_head: &Request<()>,
-    requests: &mut Streaming<pdpb::QueryRegionRequest>,
+    requests: &mut RequestStream<pdpb::QueryRegionRequest>,
 ) -> Result<Option<pdpb::QueryRegionResponse>, Status> {
     let query = tokio::select! {
-        query = requests.message() => query?,
+        query = requests.next() => query.transpose()?,
         () = shutdown_signal(context) => return Err(context.not_leader()),
     };
     let Some(query) = query else { return Ok(None) };
@@ -298,7 +289,7 @@ async fn next_query(
 async fn serve_tso(
     context: &ServiceContext,
     caller: &Caller,
-    requests: Streaming<pdpb::TsoRequest>,
+    requests: RequestStream<pdpb::TsoRequest>,
     sender: &mpsc::Sender<Result<pdpb::TsoResponse, Status>>,
 ) -> Result<(), Status> {
     let mut batches = std::pin::pin!(futures::StreamExt::ready_chunks(requests, TSO_BATCH));

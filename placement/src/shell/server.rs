@@ -11,6 +11,7 @@ use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::conditions_server::ConditionsServer;
 use quorate_proto::wire::placement::disk_latency_server::DiskLatencyServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
+use quorate_proto::wire::placement::gc_holds_server::GcHoldsServer;
 use quorate_proto::wire::placement::keyspaces_server::KeyspacesServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use quorate_proto::wire::placement::resilience_server::ResilienceServer;
@@ -28,6 +29,7 @@ use super::access::AccessService;
 use super::bootstrap::{BootstrapService, Sockets};
 use super::context::ServiceContext;
 use super::dispatch::Dispatcher;
+use super::gc_holds::GcHoldService;
 use super::key_encodings::RoutesService;
 use super::keyspaces::KeyspaceService;
 use super::pages::MemberPages;
@@ -65,6 +67,7 @@ pub(crate) fn routes(
             KeyspaceServer::new(KeyspaceService(Arc::clone(context))).accept_compressed(Gzip),
         )
         .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(context))))
+        .add_service(GcHoldsServer::new(GcHoldService(Arc::clone(context))))
         .add_service(placement)
         .add_service(admin)
         .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(context))))

@@ -262,7 +262,8 @@ mod random {
                 .prop_map(|(now_ms, txn, gc, service)| {
                     let service = service.map(|(name, safe_point, until_ms)| {
                         let safe_point = Tso(safe_point);
-                        (format!("s{name}"), ServiceSafePoint { safe_point, until_ms })
+                        let owner = (name % 2 == 0).then(|| "client".to_owned());
+                        (format!("s{name}"), ServiceSafePoint { safe_point, until_ms, owner })
                     });
                     let to = SafePoints { txn: Tso(txn), gc: Tso(gc) };
                     Command::ChangeSafePoints(SafePointChange { now_ms, to, service })

@@ -58,10 +58,10 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
             | "KvDeleteRange"
             | "UnsafeDestroyRange"
             | "BatchCommands",
-        ) => Authenticated,
+        ) => AnyRole,
         // The store itself requires `admin` and reports a denial in the response body, because
         // clients retry after a gRPC error status.
-        ("tikvpb.Tikv", "SplitRegion") => Authenticated,
+        ("tikvpb.Tikv", "SplitRegion") => AnyRole,
         // The store also checks the key range of each change feed.
         ("quorate.change_feed.ChangeFeed", "Watch") => Reader,
         ("quorate.change_feed.FeedSource", "Read" | "Wait") => Reader,
@@ -121,6 +121,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("keyspacepb.Keyspace", "GetAllKeyspaces") => AnyRole,
         ("quorate.placement.Keyspaces", "List") => AnyRole,
         ("quorate.placement.Keyspaces", "Change") => Admin,
+        ("quorate.placement.GcHolds", "List") => Monitor,
+        ("quorate.placement.GcHolds", "Remove") => Admin,
         ("quorate.access.Access", "Transport") => Node,
         ("quorate.access.Access", "Roles" | "ChangeRoles") => Admin,
         ("quorate.recovery.StoreRecovery", "Survey" | "Fence" | "Recover") => Admin,
@@ -137,8 +139,11 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
 /// services that audit their own calls, with the arguments.
 pub fn audited_as(path: &str) -> Option<&str> {
     let call = path.rsplit('.').next()?;
-    (!matches!(call.split_once('/')?.0, "Placement" | "Admin" | "Access" | "Config" | "Keyspaces"))
-        .then_some(call)
+    (!matches!(
+        call.split_once('/')?.0,
+        "Placement" | "Admin" | "Access" | "Config" | "Keyspaces" | "GcHolds"
+    ))
+    .then_some(call)
 }
 
 /// Returns the requirement of an HTTP page, or `None` if it is unlisted.

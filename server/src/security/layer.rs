@@ -1,71 +1,114 @@
-//! The authorization layer for all gRPC services and HTTP status pages. It runs before a request is
-//! decoded.
+//! The authorization layer for all gRPC services and HTTP status pages. It runs before a request's
+//! body is read.
 
-use std::future::{Ready, ready};
+use std::future::ready;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures::future::Either;
+use futures::future::BoxFuture;
 use quorate_proto::access::{
     AccessDenial, Requirement, audited_as, page_requirement, rpc_requirement,
 };
+use quorate_wire::footprint::request_type;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response, StatusCode};
-use tower::Service;
-use tower::layer::{LayerFn, layer_fn};
+use tower::layer::layer_fn;
+use tower::{Layer, Service};
 
+use crate::inbound::{InspectedBody, Inspector, MemoryShares};
 use crate::listen::Caller;
 
-/// Wraps gRPC services so that only authorized calls reach them.
+/// Wraps gRPC services so that only authorized calls reach them, and only messages within the
+/// [limits](crate::inbound).
 #[derive(Clone, Debug)]
-pub struct Authorized<S>(pub S);
+pub struct Authorized<S> {
+    services: S,
+    shares: Arc<MemoryShares>,
+}
 
 impl<S> Authorized<S> {
+    /// Wraps `services`. The large messages of one caller may take `share_bytes` of memory at once.
+    pub fn new(services: S, share_bytes: usize) -> Self {
+        Self { services, shares: Arc::new(MemoryShares::new(share_bytes)) }
+    }
+
     /// Returns the layer for a server builder.
-    pub fn layer() -> LayerFn<fn(S) -> Self> {
-        layer_fn(Self)
+    pub fn layer(share_bytes: usize) -> impl Layer<S, Service = Self> + Clone {
+        layer_fn(move |services| Self::new(services, share_bytes))
+    }
+
+    /// Authorizes a call, and returns the inspector for its messages.
+    fn admit(&self, request: &Request<Body>) -> Result<Inspector, Status> {
+        let (caller, path) = (Caller::of(request.extensions())?, request.uri().path());
+        // TiKV's clients try newer RPCs first, and fall back only on `UNIMPLEMENTED`.
+        let request = request_type(path).ok_or_else(|| unimplemented(path))?;
+        let requirement = rpc_requirement(path).unwrap_or(Requirement::Node);
+        require(caller, requirement)?;
+        if requirement == Requirement::Admin
+            && let Some(call) = audited_as(path)
+        {
+            caller.security().record_call(caller, call);
+        }
+        // Replication has its own flow control.
+        let shares = (requirement != Requirement::Node).then(|| Arc::clone(&self.shares));
+        Ok(Inspector::new(path, request, caller.clone(), shares))
     }
 }
 
-impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>>
-    for Authorized<S>
+impl<S> Service<Request<Body>> for Authorized<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error: Send, Future: Send> + 'static,
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
+    type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(cx)
+        self.services.poll_ready(cx)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        match authorize_call(&request) {
-            Ok(()) => Either::Left(self.0.call(request)),
-            Err(status) => Either::Right(ready(Ok(status.into_http()))),
-        }
+        let inspector = match self.admit(&request) {
+            Ok(inspector) => inspector,
+            Err(status) => return Box::pin(ready(Ok(status.into_http()))),
+        };
+        let (mut head, body) = request.into_parts();
+        let (uri, body) = (head.uri.clone(), InspectedBody::new(body, inspector));
+        head.extensions.insert(body.clone());
+        let response = self.services.call(Request::from_parts(head, Body::new(body.clone())));
+        Box::pin(async move {
+            let response = response.await?;
+            // A unary request stays in memory until here.
+            drop(body);
+            Ok(if is_unrouted(&response) {
+                unimplemented(uri.path()).into_http()
+            } else {
+                response
+            })
+        })
     }
 }
 
-fn authorize_call(request: &Request<Body>) -> Result<(), Status> {
-    let (caller, path) = (Caller::of(request.extensions())?, request.uri().path());
-    let Some(requirement) = rpc_requirement(path) else {
-        // TiKV's clients try newer RPCs first, and fall back only on `UNIMPLEMENTED`.
-        return caller
-            .permissions()
-            .check(Requirement::Node)
-            .map_err(|_| Status::unimplemented(""));
-    };
+/// Returns true for tonic's response to an RPC that this process lacks: `UNIMPLEMENTED` (12) without
+/// a message.
+fn is_unrouted(response: &Response<Body>) -> bool {
+    let headers = response.headers();
+    headers.get("grpc-status").is_some_and(|code| code == "12")
+        && !headers.contains_key("grpc-message")
+}
+
+fn unimplemented(path: &str) -> Status {
+    Status::unimplemented(format!("this Quorate server does not implement {path:.200}"))
+}
+
+/// Checks a requirement, and returns a denial as a gRPC status.
+pub(crate) fn require(caller: &Caller, requirement: Requirement) -> Result<(), Status> {
     check(caller, requirement).map_err(|denial| match denial {
         AccessDenial::Unauthenticated(message) => Status::unauthenticated(message),
         AccessDenial::Forbidden(_) => Status::permission_denied(denial.to_string()),
         AccessDenial::Pending => Status::unavailable(denial.to_string()),
-    })?;
-    if requirement == Requirement::Admin
-        && let Some(call) = audited_as(path)
-    {
-        caller.security().record_call(caller, call);
-    }
-    Ok(())
+    })
 }
 
 /// Checks that the caller may view the page at `path`.

@@ -16,6 +16,7 @@ use quorate_proto::tls::{CertificateInfo, Certificates, Dialer};
 use quorate_proto::wire::access::TransportStatus;
 
 pub use config::{ClientAuth, TLS_HELP, TlsConfig, TlsMode};
+pub(crate) use layer::require;
 pub use layer::{Authorized, authorize_page};
 
 use crate::metrics::{Counter, Exposition, Gauge};

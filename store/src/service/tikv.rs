@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_proto::access::AccessRole;
 use quorate_proto::limits::BACKGROUND_PERCENT;
+use quorate_server::inbound::RequestStream;
 use quorate_server::listen::{Caller, LivePermissions};
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::BatchCommandsRequest;
@@ -153,7 +154,9 @@ macro_rules! calls {
                 let quota = self.handler.response_quota(&request);
                 let caller_permissions = permissions(&request)?;
                 let percent = background_percent(&request)?;
-                let stream = BatchStream::new(Arc::clone(&self.handler), request.into_inner());
+                let (_, extensions, messages) = request.into_parts();
+                let messages = RequestStream::new(&extensions, messages);
+                let stream = BatchStream::new(Arc::clone(&self.handler), messages);
                 let stream = stream.with_quota(quota).with_permissions(caller_permissions);
                 Ok(Reply::new(stream.with_background_share(percent)))
             }

@@ -109,6 +109,9 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     assert!(ask("bank/1").await.contains("lacks the role read"));
     run("role revoke shop=write:shop/");
     assert!(ask("shop/4").await.contains("lacks the role read"));
+    let status = shop.raw_get(with_metadata(&to_target, get("shop/4"))).await.unwrap_err();
+    assert_eq!(status.code(), Code::PermissionDenied, "{status}");
+    run("role grant shop=write:shop/");
 
     // Placement is reachable and has a node's certificate, but it is not a store.
     let admin_name = r#"{"client":["admin"]}"#;

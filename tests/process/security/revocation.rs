@@ -19,17 +19,17 @@ use super::*;
 use crate::pd_service::forwarded;
 
 /// Placement members and one store with TLS, and the clients `admin` and `shop`.
-struct TlsCluster {
-    members: Vec<TestProcess>,
-    store: TestProcess,
-    admin: Client,
-    shop: Client,
+pub(super) struct TlsCluster {
+    pub(super) members: Vec<TestProcess>,
+    pub(super) store: TestProcess,
+    pub(super) admin: Client,
+    pub(super) shop: Client,
     home: TempDir,
     _permit: ClusterPermit,
 }
 
 impl TlsCluster {
-    async fn start(members: usize) -> Self {
+    pub(super) async fn start(members: usize) -> Self {
         let permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
         let home = tempfile::tempdir().unwrap();
         let certs = &home.path().join("certs");
@@ -55,10 +55,36 @@ impl TlsCluster {
         Self { members, store, admin, shop, home, _permit: permit }
     }
 
-    fn role(&self, line: &str) {
-        let tls = "--tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
-        let line = format!("role {line} --placement={} {tls}", self.members[0].address);
-        quorate(self.home.path(), &line).with_code(0);
+    /// Runs a command with the certificate `name`.
+    pub(super) fn run(&self, name: &str, line: &str) -> CommandOutput {
+        let tls =
+            format!("--tls-ca=certs/ca.crt --tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
+        quorate(self.home.path(), &format!("{line} --placement={} {tls}", self.members[0].address))
+    }
+
+    pub(super) fn role(&self, line: &str) {
+        self.run("admin", &format!("role {line}")).with_code(0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_stream_ends_with_its_role() {
+    let cluster = TlsCluster::start(1).await;
+    // The revocation meets the stream at a different step in each round.
+    for round in 1..=6 {
+        cluster.role("grant admin=admin shop=read");
+        std::thread::scope(|scope| {
+            let line = format!("backup stream repo{round} --interval 100ms");
+            let cluster = &cluster;
+            let stream = scope.spawn(move || cluster.run("shop", &line));
+            until("the stream writes segments", TIMEOUT, || {
+                let log = fs::read_dir(cluster.home.path().join(format!("repo{round}/log")));
+                let segments = log.map_or(0, Iterator::count);
+                if segments >= round { Ok(()) } else { Err(format!("{segments} segments")) }
+            });
+            cluster.role("revoke shop=read");
+            assert!(stream.join().unwrap().with_code(1).stderr.contains("permission denied"));
+        });
     }
 }
 
@@ -208,7 +234,10 @@ async fn a_forwarding_follower_enforces_the_callers_role() {
     };
     let refused = pd.update_service_gc_safe_point(hold("gc_worker")).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
-    pd.update_service_gc_safe_point(hold("backup 1")).await.unwrap();
+    let mut backup = hold("backup 1");
+    backup.get_mut().safe_point = cluster.admin.placement().timestamp().await.unwrap().as_u64();
+    pd.update_service_gc_safe_point(backup).await.unwrap();
+    assert_eq!(cluster.admin.placement().gc_holds().await.unwrap()[0].owner, "shop");
 
     // Open streams end when the role is revoked, at the leader and through a follower.
     let query = pdpb::QueryRegionRequest { keys: vec!["k".into()], ..Default::default() };

@@ -5,7 +5,7 @@ pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("proto", &[]),
     ("wire", &["proto"]),
     ("engine", &["proto"]),
-    ("server", &["proto"]),
+    ("server", &["proto", "wire"]),
     ("consensus", &["engine", "proto", "server"]),
     ("client", &["proto"]),
     ("placement", &["consensus", "engine", "proto", "server", "wire"]),

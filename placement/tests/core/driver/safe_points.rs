@@ -1,9 +1,13 @@
 //! Tests of the safe point requests of older clients (`UpdateGCSafePoint`) and newer clients
 //! (`AdvanceTxnSafePoint`, then `AdvanceGCSafePoint`).
 
-use quorate_placement::core::cluster::safe_points::MAX_SERVICES;
+use quorate_placement::core::cluster::safe_points::{
+    HOLD_OWNERS_SINCE, MAX_HOLDS_PER_OWNER, MAX_OWNED_HOLDS, MAX_SERVICES,
+};
 use quorate_placement::core::driver::MembershipStatus;
+use quorate_placement::core::driver::requests::gc_holds::OwnedHold;
 use quorate_proto::Tso;
+use quorate_proto::wire::placement::{ListGcHoldsRequest, RemoveGcHoldRequest};
 use quorate_wire::pdpb;
 
 use super::{START_MS, TestMember};
@@ -133,4 +137,60 @@ fn an_older_cluster_version_keeps_a_single_safe_point() {
     assert!(
         refusal(node.request(advance_txn(at(2_000))).unwrap().header).contains("cluster_version=7")
     );
+}
+
+fn leader_of_version(version: u32) -> TestMember {
+    let mut node = TestMember::of_version(version, MembershipStatus::NoCheckNeeded, 0);
+    node.elect(6);
+    node.advance(10_000);
+    node
+}
+
+fn owned(name: impl ToString, owner: impl ToString) -> OwnedHold {
+    OwnedHold { request: service(&name.to_string(), at(1_000), 60), owner: Some(owner.to_string()) }
+}
+
+#[test]
+fn clients_get_a_share_of_the_holds_and_leave_room_for_administrators() {
+    let mut node = leader_of_version(HOLD_OWNERS_SINCE);
+    for number in 0..MAX_OWNED_HOLDS {
+        node.request(owned(number, number / MAX_HOLDS_PER_OWNER)).unwrap();
+    }
+    node.request(service("backup", at(500), i64::MAX)).unwrap();
+    // A renewal takes no room, but taking over another's hold does.
+    node.request(owned(0, 0)).unwrap();
+    for name in ["new", "backup", "700"] {
+        assert!(node.request(owned(name, 0)).unwrap_err().message.contains("services of \"0\""));
+    }
+    assert!(node.request(owned("new", "late")).unwrap_err().message.contains("role admin"));
+    node.request(RemoveGcHoldRequest { name: "0".into() }).unwrap();
+    node.request(owned("new", 0)).unwrap();
+
+    node.advance(60_000);
+    let holds = node.request(ListGcHoldsRequest {}).unwrap().holds;
+    assert_eq!(
+        Vec::from_iter(holds.iter().map(|it| (&*it.name, it.expires_ms))),
+        [("backup", None)]
+    );
+    node.request(owned("after expiry", 0)).unwrap();
+}
+
+#[test]
+fn a_refused_hold_changes_nothing() {
+    let mut node = leader_of_version(HOLD_OWNERS_SINCE);
+    for number in 0..MAX_HOLDS_PER_OWNER {
+        node.request(owned(number, "shop")).unwrap();
+    }
+    node.request(service("expires", at(500), 1)).unwrap();
+    node.advance(2_000);
+    let stored = node.state.service_safe_points().clone();
+    node.request(owned("new", "shop")).unwrap_err();
+    assert_eq!(*node.state.service_safe_points(), stored);
+}
+
+#[test]
+fn an_older_cluster_version_records_no_owner() {
+    let mut node = leader_of_version(HOLD_OWNERS_SINCE - 1);
+    node.request(owned("backup", "shop")).unwrap();
+    assert_eq!(node.state.service_safe_points().0["backup"].owner, None);
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{DecodeContext, decode_key};
 use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
 use quorate_proto::limits::{self, CHANGE_FEED_SINCE, OutOfBounds, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::{Peer, StoreId, Term, Tso};
@@ -139,13 +140,20 @@ impl IngestWriter {
     ///
     /// # Errors
     /// Any [`IngestError`], after which the writer must be dropped.
-    pub fn add(&mut self, records: Bytes) -> Result<(), IngestError> {
+    pub fn add(&mut self, mut records: Bytes) -> Result<(), IngestError> {
         if !self.admitted.is_unchanged() {
             let current = Vec::from_iter(self.admitted.local.region());
             return Err(RegionError::EpochNotMatch { current }.into());
         }
         let timestamps = (Tso(self.header.start_ts), Tso(self.header.commit_ts));
-        for IngestRecord { key, value, expires_ms } in IngestRecords::decode(records)?.records {
+        // Decode one record at a time: the limits on messages do not look inside these bytes.
+        let mut decoded = IngestRecords::default();
+        while !records.is_empty() {
+            let (tag, wire_type) = decode_key(&mut records)?;
+            decoded.merge_field(tag, wire_type, &mut records, DecodeContext::default())?;
+            let Some(IngestRecord { key, value, expires_ms }) = decoded.records.pop() else {
+                continue;
+            };
             limits::check_value(&value)?;
             // Transactions may store the empty key.
             if !(self.header.transactional && key.is_empty()) {

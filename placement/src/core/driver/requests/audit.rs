@@ -46,6 +46,7 @@ macro_rules! admin_actions {
 
 admin_actions! {
     wire::CancelOperatorRequest, req => format!("cancel operator {}", req.operator_id);
+    wire::RemoveGcHoldRequest, req => format!("remove the GC hold {:?}", req.name);
     wire::SetSchedulerRequest, req => {
         format!("{} the scheduler {:?}", if req.paused { "pause" } else { "resume" }, req.name)
     };

@@ -11,6 +11,7 @@ mod conditions;
 mod convert;
 mod deadlocks;
 mod explain;
+pub mod gc_holds;
 pub mod group;
 pub mod key_lookup;
 mod keyspaces;

@@ -241,7 +241,8 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
         let ttl_ms = u64::try_from(self.ttl).unwrap_or(0).saturating_mul(1_000);
         // A TTL that overflows means that the safe point never expires.
         let until_ms = now_ms.saturating_add(ttl_ms);
-        let service = Some((name.to_owned(), ServiceSafePoint { safe_point, until_ms }));
+        let service =
+            Some((name.to_owned(), ServiceSafePoint { safe_point, until_ms, owner: None }));
         let change = SafePointChange { now_ms, to: SafePoints::default(), service };
         Ok(RequestStep::Propose(Command::ChangeSafePoints(change)))
     }

@@ -31,17 +31,18 @@ fn service_to_wire((name, service): &(String, ServiceSafePoint)) -> wire::Servic
         name: name.clone(),
         safe_point: service.safe_point.0,
         until_ms: service.until_ms,
+        owner: service.owner.clone(),
     }
 }
 
 fn service_from_wire(wire: wire::ServiceSafePoint) -> (String, ServiceSafePoint) {
     let safe_point = Tso(wire.safe_point);
-    (wire.name, ServiceSafePoint { safe_point, until_ms: wire.until_ms })
+    (wire.name, ServiceSafePoint { safe_point, until_ms: wire.until_ms, owner: wire.owner })
 }
 
 /// Encodes the stored safe point record.
 pub(crate) fn record_to_wire(txn: Tso, services: &ServiceSafePoints) -> wire::SafePoints {
-    let services = services.0.iter().map(|(name, service)| (name.clone(), *service));
+    let services = services.0.iter().map(|(name, service)| (name.clone(), service.clone()));
     let services = services.map(|service| service_to_wire(&service)).collect();
     wire::SafePoints { txn_safe_point: txn.0, services }
 }

@@ -1,0 +1,30 @@
+//! Administration of GC holds, which [`PlacementClient::hold_safe_point`] sets.
+
+use quorate_proto::wire::placement::gc_holds_client::GcHoldsClient;
+use quorate_proto::wire::placement::{GcHoldEntry, ListGcHoldsRequest, RemoveGcHoldRequest};
+
+use super::PlacementClient;
+use crate::Result;
+
+impl PlacementClient {
+    /// Returns the unexpired GC holds, oldest safe point first. Needs the role `monitor`.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn gc_holds(&self) -> Result<Vec<GcHoldEntry>> {
+        let call =
+            |channel| async move { GcHoldsClient::new(channel).list(ListGcHoldsRequest {}).await };
+        Ok(self.core.call("gc_holds", self.deadline(), call).await?.holds)
+    }
+
+    /// Removes a GC hold, if it exists. Needs the role `admin`.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn remove_gc_hold(&self, name: &str) -> Result<()> {
+        let call = |channel| async move {
+            GcHoldsClient::new(channel).remove(RemoveGcHoldRequest { name: name.to_owned() }).await
+        };
+        self.core.call("remove_gc_hold", self.deadline(), call).await.map(drop)
+    }
+}
