@@ -56,6 +56,8 @@ mod execute;
 mod expired_locks;
 mod fake;
 mod health_check;
+#[doc(hidden)]
+pub mod history;
 pub mod idempotency;
 mod ingest;
 mod lane;

@@ -54,6 +54,7 @@ pub(crate) struct StoreDirectory {
     backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
     /// The connections that change feeds share.
     channels: Mutex<BTreeMap<StoreId, Arc<OnceCell<Channel>>>>,
+    opened_lanes: AtomicUsize,
 }
 
 /// The reconnect backoff of an unreachable or unresponsive store.
@@ -82,6 +83,7 @@ impl StoreDirectory {
             last_known: Mutex::default(),
             backoffs: Mutex::default(),
             channels: Mutex::default(),
+            opened_lanes: AtomicUsize::new(0),
         }
     }
 
@@ -161,9 +163,15 @@ impl StoreDirectory {
         self.channels.lock().remove(&store);
     }
 
+    /// Returns the number of lanes that have connected. A lane counts before its first response.
+    pub(crate) fn opened_lanes(&self) -> usize {
+        self.opened_lanes.load(Ordering::Relaxed)
+    }
+
     /// Records that `store` responded to an attempt to open a `BatchCommands` stream, and clears
     /// its backoff.
     pub(crate) fn record_success(&self, store: StoreId) {
+        self.opened_lanes.fetch_add(1, Ordering::Relaxed);
         if self.backoffs.lock().remove(&store).is_some() {
             self.routers.store_up(store);
         }

@@ -13,6 +13,8 @@ pub mod access;
 pub mod backoff;
 pub mod checksum;
 pub mod codec;
+#[doc(hidden)]
+pub mod history;
 pub mod ids;
 pub mod key;
 pub mod keyspace;

@@ -224,6 +224,7 @@ impl Store {
         let (configured_members, fatal) = (self.config.placement.clone(), self.fatal.clone());
         let placement =
             PlacementHandle::new(configured_members, &self.joiner, &self.identity, fatal.clone());
+        let placement = Arc::new(placement);
         let prepare = async {
             let prepared = self.prepare(&placement).await?;
             witness::check_directory(&placement, &self.joiner, &self.identity).await?;
@@ -327,7 +328,7 @@ impl Store {
         &self,
         applier: Applier,
         groups: Vec<NewGroup>,
-        placement: PlacementHandle,
+        placement: Arc<PlacementHandle>,
     ) -> Result<RunningStore, StoreError> {
         let directory = Arc::clone(applier.directory());
         directory.set_cluster_id(self.identity.cluster_id);
@@ -363,7 +364,6 @@ impl Store {
             Handle::current(),
         )
         .map_err(|error| StoreError::System { what: "start the Raft workers", error })?;
-        let placement = Arc::new(placement);
         let handler = RequestHandler::new(HandlerDeps {
             cluster: Arc::clone(&placement) as Arc<dyn ClusterServices>,
             directory: Arc::clone(&directory),

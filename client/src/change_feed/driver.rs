@@ -16,7 +16,9 @@ use futures::{
     stream,
 };
 use quorate_proto::{
-    KeyRange, StoreId, Tso, key,
+    KeyRange, StoreId, Tso,
+    history::tag_of,
+    key,
     limits::MAX_FEED_RESPONSE_BYTES,
     wire::{
         change_feed::{
@@ -35,8 +37,8 @@ use tonic::{Code, Status, transport::Channel};
 
 use super::{FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound};
 use crate::{
-    Client, Error, Result, Timestamp, execute::RegionLookup, options::MAX_TIMEOUT,
-    routers::KeyMode, scan::lower_end, txn::TxnOutcome,
+    Client, Error, Result, Timestamp, execute::RegionLookup, history::HistoryGuard,
+    options::MAX_TIMEOUT, routers::KeyMode, scan::lower_end, txn::TxnOutcome,
 };
 
 const OPERATION: &str = "change_feed";
@@ -64,6 +66,7 @@ pub(super) struct FeedDriver {
     client: Client,
     range: KeyRange,
     merger: FeedMerger,
+    history: HistoryGuard,
     /// The first watched key of each region, by region id. Empty if the routes must be rebuilt.
     first_keys: BTreeMap<u64, Bytes>,
     /// Timeout of one read. It grows while reads are slow.
@@ -103,6 +106,7 @@ impl FeedDriver {
                 return Err(Error::InvalidArgument(reason).into());
             }
             let mut driver = Self::new(client, range, after, options);
+            driver.check_start(Tso(after.as_u64())).await?;
             loop {
                 let reason = match driver.round(false).await {
                     Ok(RoundOutcome::Read) => return Ok((driver, after)),
@@ -128,6 +132,7 @@ impl FeedDriver {
         let ids = (client.cluster_id(), rand::random());
         Self {
             client: client.clone(),
+            history: HistoryGuard::new(client, Tso::ZERO),
             merger: FeedMerger::new(ids, range.clone(), Tso(after.as_u64()), options),
             range,
             first_keys: BTreeMap::new(),
@@ -136,6 +141,14 @@ impl FeedDriver {
             long_polls: JoinSet::new(),
             polled_stores: BTreeSet::new(),
         }
+    }
+
+    /// Fails if `after` was issued in another history.
+    async fn check_start(&self, after: Tso) -> Result<(), FeedError> {
+        let history = self.history.check(after).await?;
+        // Subtracting a duration from a fresh timestamp keeps its tag, but can leave its era.
+        let is_relative = tag_of(after).is_some() && tag_of(after) == history.tag();
+        if history.excludes(after) && !is_relative { Err(FeedError::Forked) } else { Ok(()) }
     }
 
     /// Runs the feed until it fails permanently or the receiver of `batches` is dropped.
@@ -217,7 +230,7 @@ impl FeedDriver {
         if self.first_keys.is_empty() {
             self.build_routes().await?;
         }
-        let to_ts = Tso(self.client.placement().timestamp().await?.as_u64());
+        let to_ts = self.history.timestamp().await?;
         let requests = self.merger.start_round(to_ts, checks_locks);
         let started_at = Instant::now();
         let responses = join_all(requests.into_iter().map(|request| self.read(request))).await;

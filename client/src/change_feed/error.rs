@@ -3,7 +3,10 @@
 use quorate_proto::{KeyRange, key::display};
 use thiserror::Error as ThisError;
 
-use crate::{Error, Timestamp};
+use crate::{
+    Error, Timestamp,
+    history::{FORKED, is_fork},
+};
 
 /// The error of a [`ChangeFeed`](super::ChangeFeed).
 #[derive(Clone, Debug, ThisError, PartialEq, Eq)]
@@ -32,6 +35,9 @@ pub enum FeedError {
         /// The history of `range` is complete after this timestamp.
         until: Timestamp,
     },
+    /// The feed's position belongs to another cluster, or to a history that this cluster has lost.
+    #[error("{}; read the keys again and start a new feed at the timestamp of that read", FORKED)]
+    Forked,
     /// The feed has not advanced within the client's deadline. It keeps trying.
     #[error("the change feed is stalled: {reason}")]
     Stalled {
@@ -40,14 +46,20 @@ pub enum FeedError {
     },
     /// A request to the cluster failed.
     #[error(transparent)]
-    Failed(#[from] Error),
+    Failed(Error),
+}
+
+impl From<Error> for FeedError {
+    fn from(error: Error) -> Self {
+        if is_fork(&error) { Self::Forked } else { Self::Failed(error) }
+    }
 }
 
 impl FeedError {
     /// Returns true if the feed continues after this error, or if opening it may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::TooOld { .. } | Self::HistoryGap { .. } => false,
+            Self::TooOld { .. } | Self::HistoryGap { .. } | Self::Forked => false,
             Self::Stalled { .. } => true,
             Self::Failed(error) => error.is_retryable(),
         }

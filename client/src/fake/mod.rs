@@ -149,6 +149,6 @@ impl WatchStream for FakeWatch {
     fn revision(&self) -> Revision {
         let KeyRange { start, end } = self.range.clone();
         let cursor = Cursor { start, end, revision: self.seen + 1, ..Cursor::default() };
-        Revision(Bookmark { cluster_id: 0, cursors: vec![cursor] })
+        Revision(Bookmark { cluster_id: 0, cursors: vec![cursor] }, quorate_proto::Tso::ZERO)
     }
 }

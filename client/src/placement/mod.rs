@@ -21,6 +21,7 @@ mod classify;
 mod config;
 mod discovery;
 mod gc_holds;
+mod history;
 mod keyspaces;
 mod leader;
 mod recovery;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::Stream;
 use prost::Message;
 use quorate_proto::{
-    KeyRange,
+    KeyRange, Tso,
     checksum::crc64,
     wire::{
         raw::{Bookmark, Cursor, WatchRequest, WatchResponse},
@@ -37,7 +37,7 @@ pub use self::cursors::Cursors;
 pub use self::timed::{TimedEvent, TimedWatcher};
 use crate::{
     Client, Error, IntoKeyRange, ReadOptions, Result, client::unexpected_response,
-    scan::check_range,
+    history::HistoryGuard, scan::check_range,
 };
 
 /// Maximum bytes of changes that a watch requests at a time, across all its regions. Each poll can
@@ -83,7 +83,15 @@ pub enum WatchEvent {
 
 /// The position and range of a [`Watcher`]. It can be stored as text and parsed by another process.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Revision(pub(crate) Bookmark);
+pub struct Revision(pub(crate) Bookmark, pub(crate) Tso);
+
+/// The field that follows those of [`Bookmark`] in an encoded revision. Older releases skip it.
+#[derive(Message)]
+struct BookmarkExtension {
+    /// See [`HistoryGuard::position`].
+    #[prost(fixed64, tag = "3")]
+    history_position: u64,
+}
 
 /// A stream that yields every change of a range exactly once. The changes of one region arrive in
 /// log order, and those of one key stay in order across splits and merges. Transactional keys have
@@ -95,6 +103,7 @@ pub struct Watcher {
     client: Client,
     cluster_id: u64,
     cursors: Cursors,
+    history: HistoryGuard,
     /// Long polls run as tasks, so that they finish even if the consumer is slow. As plain futures
     /// they would stall while holding shared resources, such as the client's `poll_permits`.
     polls: JoinSet<(Cursor, Result<WatchResponse>)>,
@@ -108,27 +117,32 @@ impl Client {
     /// # Errors
     /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 8.
     pub async fn watch(&self, range: impl IntoKeyRange) -> Result<Watcher> {
-        Ok(Watcher::new(self, self.subscribe(range.into_key_range(), 0).await?))
+        let (cursors, history) = self.subscribe(range.into_key_range(), 0).await?;
+        Ok(Watcher::new(self, cursors, history))
     }
 
     /// Makes every region of `keys` record changes. `tag` is 0, or `TIMED_WATCH_TAG` to record the
     /// time of each change too.
-    async fn subscribe(&self, keys: KeyRange, tag: u64) -> Result<Cursors> {
+    async fn subscribe(&self, keys: KeyRange, tag: u64) -> Result<(Cursors, HistoryGuard)> {
         check_range(&keys.start, &keys.end)?;
         let mut cursors = Cursors::new(keys);
+        let history = HistoryGuard::new(self, Tso::ZERO);
         loop {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
-            let Some(rest) = rest else { return Ok(cursors) };
+            let Some(rest) = rest else { return Ok((cursors, history)) };
             cursors.handle_response(&rest, self.poll_changes(&rest, tag).await?);
+            history.check_responses().await?;
             // Discard the initial `Missed` event: a new watch reports no earlier changes.
             cursors.next_event();
         }
     }
 
     /// Resumes a watch from `revision`, which may come from another process. If the revision
-    /// belongs to another cluster, the stream ends immediately with [`Error::InvalidArgument`].
+    /// belongs to another cluster, or to a history that this cluster has lost (as after a restore
+    /// from a copy), the stream ends with [`Error::InvalidArgument`].
     pub fn resume_watch(&self, revision: &Revision) -> Watcher {
-        let watcher = Watcher::new(self, Cursors::resume(revision.0.cursors.clone()));
+        let history = HistoryGuard::new(self, revision.1);
+        let watcher = Watcher::new(self, Cursors::resume(revision.0.cursors.clone()), history);
         Watcher { cluster_id: revision.0.cluster_id, ..watcher }
     }
 
@@ -163,12 +177,13 @@ impl Client {
 }
 
 impl Watcher {
-    fn new(client: &Client, cursors: Cursors) -> Self {
+    fn new(client: &Client, cursors: Cursors, history: HistoryGuard) -> Self {
         let client = client.for_long_polls();
         Self {
             cluster_id: client.cluster_id(),
             client,
             cursors,
+            history,
             polls: JoinSet::new(),
             has_failed: false,
         }
@@ -178,15 +193,16 @@ impl Watcher {
     /// regions.
     pub fn revision(&self) -> Revision {
         let cursors = self.cursors.positions().cloned().collect();
-        Revision(Bookmark { cluster_id: self.cluster_id, cursors })
+        Revision(Bookmark { cluster_id: self.cluster_id, cursors }, self.history.position())
     }
 
     fn spawn_poll(&mut self, cursor: Cursor) {
         let (client, limit) = (self.client.clone(), BUFFER_BYTES / self.cursors.positions().len());
+        let history = self.history.clone();
         let poll = async move {
             let _permit = client.inner.poll_permits.acquire().await;
             let response = client.poll_changes(&cursor, limit as u64).await;
-            (cursor, response)
+            (cursor, history.check_responses().await.and(response))
         };
         self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());
     }
@@ -230,6 +246,7 @@ fn foreign_revision() -> Error {
 impl fmt::Display for Revision {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = self.0.encode_to_vec();
+        bytes.extend(BookmarkExtension { history_position: self.1.0 }.encode_to_vec());
         // The checksum keeps a truncated revision from parsing as that of a smaller range.
         bytes.extend((crc64(&[&bytes]) as u32).to_be_bytes());
         to.write_str(&BASE64.encode(bytes))
@@ -244,8 +261,11 @@ impl FromStr for Revision {
         let verified = bytes
             .split_last_chunk()
             .filter(|(bytes, crc)| crc64(&[bytes]) as u32 == u32::from_be_bytes(**crc));
-        let bookmark = verified.and_then(|(bytes, _)| Bookmark::decode(bytes).ok());
-        bookmark.filter(|it| !it.cursors.is_empty()).map(Self).ok_or_else(|| {
+        let revision = verified.and_then(|(bytes, _)| {
+            let position = BookmarkExtension::decode(bytes).ok()?.history_position;
+            Some(Self(Bookmark::decode(bytes).ok()?, Tso(position)))
+        });
+        revision.filter(|it| !it.0.cursors.is_empty()).ok_or_else(|| {
             Error::InvalidArgument(
                 "invalid revision; pass the complete text that a watch reported".to_owned(),
             )

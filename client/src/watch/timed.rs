@@ -22,7 +22,7 @@ use tokio::{
 use super::{
     BUFFER_BYTES, Cursors, Revision, WatchEvent, foreign_revision, progress::WatchProgress,
 };
-use crate::{Client, Error, IntoKeyRange, Result, Timestamp};
+use crate::{Client, Error, IntoKeyRange, Result, Timestamp, history::HistoryGuard};
 
 /// A leader without a lease cannot confirm that its feed has the latest write. After this many
 /// milliseconds without progress, a poll finds the end by subscribing again, which goes through the
@@ -51,6 +51,7 @@ pub struct TimedEvent {
 pub struct TimedWatcher {
     client: Client,
     cursors: Cursors,
+    history: HistoryGuard,
     progress: WatchProgress,
     /// A poll of a backlog keeps its permit until its page is consumed, which bounds memory.
     polls: JoinSet<(Cursor, Result<TimedPage>, Option<OwnedSemaphorePermit>)>,
@@ -78,7 +79,8 @@ impl Client {
     /// # Errors
     /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 12.
     pub async fn timed_watch(&self, range: impl IntoKeyRange) -> Result<TimedWatcher> {
-        Ok(TimedWatcher::new(self, self.subscribe(range.into_key_range(), TIMED_WATCH_TAG).await?))
+        let (cursors, history) = self.subscribe(range.into_key_range(), TIMED_WATCH_TAG).await?;
+        Ok(TimedWatcher::new(self, cursors, history))
     }
 
     /// Resumes a watch from a [`TimedWatcher::revision`].
@@ -89,7 +91,8 @@ impl Client {
         if revision.0.cluster_id != self.cluster_id() {
             return Err(foreign_revision());
         }
-        Ok(TimedWatcher::new(self, Cursors::resume(revision.0.cursors.clone())))
+        let history = HistoryGuard::new(self, revision.1);
+        Ok(TimedWatcher::new(self, Cursors::resume(revision.0.cursors.clone()), history))
     }
 
     /// Polls once. `progress` is `None` if the poll is not expected to reach the end of the feed.
@@ -158,11 +161,12 @@ impl Client {
 }
 
 impl TimedWatcher {
-    fn new(client: &Client, cursors: Cursors) -> Self {
+    fn new(client: &Client, cursors: Cursors, history: HistoryGuard) -> Self {
         let progress = WatchProgress::new(cursors.positions());
         Self {
             client: client.for_long_polls(),
             cursors,
+            history,
             progress,
             polls: JoinSet::new(),
             backlogged: BTreeSet::new(),
@@ -173,7 +177,16 @@ impl TimedWatcher {
     /// Returns the position just after the last returned event.
     pub fn revision(&self) -> Revision {
         let cursors = self.cursors.positions().cloned().collect();
-        Revision(Bookmark { cluster_id: self.client.cluster_id(), cursors })
+        Revision(
+            Bookmark { cluster_id: self.client.cluster_id(), cursors },
+            self.history.position(),
+        )
+    }
+
+    /// Returns the watch's position in the cluster's history. This is not a stable API.
+    #[doc(hidden)]
+    pub fn history(&self) -> &HistoryGuard {
+        &self.history
     }
 
     /// Returns a time such that every write acknowledged before it has been returned or reported as
@@ -187,6 +200,7 @@ impl TimedWatcher {
     ///
     /// # Errors
     /// As [`Client::get`]. The next call continues without loss.
+    /// [`Error::InvalidArgument`] if the history has forked, as for [`Client::resume_watch`].
     pub async fn next_events(&mut self) -> Result<Vec<TimedEvent>> {
         self.cursors.due().into_iter().for_each(|cursor| self.spawn_poll(cursor));
         let Some(Ok((polled, page, _permit))) = self.polls.join_next().await else {
@@ -230,16 +244,17 @@ impl TimedWatcher {
         let progress = self.progress.for_key(&cursor.start);
         let backlog_permits =
             self.backlogged.remove(&cursor.start).then(|| Arc::clone(&self.backlog_permits));
+        let history = self.history.clone();
         let poll = async move {
             if let Some(permits) = backlog_permits {
                 let permit = permits.acquire_owned().await.ok();
                 let page =
                     client.timed_page(&cursor, None, limit.max(BACKLOG_PAGE_BYTES) as u64).await;
-                return (cursor, page, permit);
+                return (cursor, history.check_responses().await.and(page), permit);
             }
             let _permit = client.inner.poll_permits.acquire().await;
             let page = client.timed_page(&cursor, Some(progress), limit as u64).await;
-            (cursor, page, None)
+            (cursor, history.check_responses().await.and(page), None)
         };
         self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());
     }

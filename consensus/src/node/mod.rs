@@ -43,7 +43,7 @@ pub use logger::raft_logger;
 pub use monitor::Monitor;
 pub use recent_syncs::RecentSyncs;
 pub use service::PeerService;
-pub use witness::{Witness, mark_stale, next_history, refuse_stale};
+pub use witness::{ACCEPTED_STALE_KEY, Witness, mark_stale, next_history, refuse_stale};
 
 // Keeps the published import paths of types used in server configurations and entry points.
 #[doc(hidden)]

@@ -38,6 +38,9 @@ const HISTORY: &[u8] = b"history";
 const STALE: &[u8] = b"stale";
 const PEER_PREFIX: &[u8] = b"witness/";
 const STORE_PREFIX: &[u8] = b"witness-store/";
+/// The key in [`Cf::Meta`] that marks a stale directory as accepted. A store deletes it once
+/// placement has recorded that the cluster's history has forked.
+pub const ACCEPTED_STALE_KEY: &[u8] = b"stale-accepted";
 /// Creating this file in a stale data directory lets the process use the directory anyway.
 const ACCEPT_FILE: &str = "ACCEPT_STALE";
 const HISTORY_METADATA_KEY: &str = "quorate-runs-bin";
@@ -58,6 +61,7 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
         history.forget_before(clock::wall_ms());
         batch.put(Cf::Meta, HISTORY, history.encode());
         batch.delete(Cf::Meta, STALE);
+        batch.put(Cf::Meta, ACCEPTED_STALE_KEY, Bytes::new());
         engine.write_synced(batch)?;
         tracing::warn!("accepted a stale data directory; acknowledged writes may be lost");
         std::fs::remove_file(&accept).map_err(|error| EngineError::Fatal {

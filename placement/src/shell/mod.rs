@@ -22,6 +22,7 @@ mod forward;
 mod gc_holds;
 mod grpc_errors;
 mod heartbeat;
+mod history;
 mod joining;
 mod key_encodings;
 mod keyspaces;

@@ -14,9 +14,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_consensus::conditions::FaultDetector;
 use quorate_consensus::node::{
-    ALIVE_WINDOW, AddressResolver as _, Witness, mark_stale, next_history,
+    ACCEPTED_STALE_KEY, ALIVE_WINDOW, AddressResolver as _, Witness, mark_stale, next_history,
 };
-use quorate_engine::EngineError;
+use quorate_engine::{Cf, EngineError, WriteBatch};
 use quorate_proto::wire::placement::witness_client::WitnessClient;
 use quorate_proto::wire::placement::{ConditionReport, ObserveRequest};
 use tokio::time::{Instant, sleep, timeout};
@@ -43,7 +43,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Fails if the directory is an older copy, if another running process has the same store id, or if
 /// the engine fails.
 pub(crate) async fn check_directory(
-    placement: &PlacementHandle,
+    placement: &Arc<PlacementHandle>,
     joiner: &Joiner,
     identity: &StoreIdentity,
 ) -> Result<(), StoreError> {
@@ -66,7 +66,9 @@ pub(crate) async fn check_directory(
             })
         };
         if refusal(Code::FailedPrecondition).is_none() {
-            let Some((member, status)) = refusal(Code::DataLoss) else { return Ok(()) };
+            let Some((member, status)) = refusal(Code::DataLoss) else {
+                return report_fork(placement, joiner).await;
+            };
             let error = mark_stale(Arc::clone(&joiner.engine), member.name(), status).await;
             report_refusal(placement, joiner, identity, &error).await;
             return Err(error.into());
@@ -80,6 +82,31 @@ pub(crate) async fn check_directory(
         }
         sleep(INTERVAL).await;
     }
+}
+
+/// If the directory was accepted with `ACCEPT_STALE`, has placement invalidate the positions of
+/// feeds, watches and backups. After a timeout this continues in the background, because rebuilding
+/// a lost placement group requires running stores.
+async fn report_fork(placement: &Arc<PlacementHandle>, joiner: &Joiner) -> Result<(), StoreError> {
+    if joiner.engine.get(Cf::Meta, ACCEPTED_STALE_KEY)?.is_none() {
+        return Ok(());
+    }
+    let (placement, engine) = (Arc::clone(placement), Arc::downgrade(&joiner.engine));
+    let reporting = tokio::spawn(async move {
+        while placement.client().await.fork_history().await.is_err() {
+            sleep(INTERVAL).await;
+        }
+        let mut batch = WriteBatch::new();
+        batch.delete(Cf::Meta, ACCEPTED_STALE_KEY);
+        let write = move || engine.upgrade().map(|engine| engine.write_synced(batch));
+        if let Ok(Some(Err(error))) = tokio::task::spawn_blocking(write).await {
+            tracing::error!(%error, "cannot record that the fork was reported to placement");
+        }
+    });
+    if timeout(REPORT_TIMEOUT, reporting).await.is_err() {
+        tracing::warn!("placement has not yet recorded that this store accepted a stale directory");
+    }
+    Ok(())
 }
 
 /// Reports this process's start and latest fsync to all current placement members. Never returns.

@@ -160,6 +160,11 @@ impl EventLog {
         later.skip(skip).cloned().collect()
     }
 
+    /// Returns the sequence number of the newest event of this kind.
+    pub fn last_of_kind(&self, kind: &str) -> Option<u64> {
+        self.by_sequence.values().rfind(|it| it.content.kind == kind).map(|it| it.sequence)
+    }
+
     /// Returns how many events the leader of `term` has replicated, or 0 if the last event is from
     /// another term.
     pub fn replicated_in(&self, term: Term) -> u64 {

@@ -8,15 +8,19 @@
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::checksum::crc64;
 use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement_state::BeginEra;
 use quorate_proto::{RegionId, StoreId};
 
 use super::gc::advance_safe_points;
 use super::stalls::StallDetector;
-use super::{DriverEffect, ExitReason, LeaderContext, PlacementDriver, RaftOutcome, Session};
+use super::{
+    DriverEffect, ExitReason, LeaderContext, LocalMember, PlacementDriver, RaftOutcome, Session,
+};
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::leader::ids::IdRange;
-use crate::core::leader::oracle::{ClockReading, TimestampOracle};
+use crate::core::leader::oracle::{CEILING_AHEAD_MS, ClockReading, TimestampOracle};
 use crate::core::leader::{Leader, PlacementGroupStep};
 use crate::core::replicated::command::{
     Command, CommandOutcome, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember,
@@ -133,6 +137,10 @@ impl PlacementDriver {
                     version: options.version,
                 };
                 (LeaderProposal::Cluster, command)
+            }
+            Some(_) if state.has_eras() => {
+                let start_ms = state.counters().time_ceiling_ms.max(at.wall_ms);
+                (LeaderProposal::FirstCeiling, self.local.begin_era(start_ms, false))
             }
             Some(_) => {
                 let known = state.counters().time_ceiling_ms;
@@ -280,8 +288,28 @@ impl LeaderContext<'_> {
     }
 }
 
+impl LocalMember {
+    /// Returns the command that starts an era of timestamps at `start_ms`.
+    pub(super) fn begin_era(&self, start_ms: u64, is_fork: bool) -> Command {
+        // The id for a new cluster is drawn at each start of the process, so two copies of a data
+        // directory choose independent tags.
+        let tag = crc64(&[&self.options.cluster_id.to_be_bytes(), &start_ms.to_be_bytes()]) as u32;
+        Command::BeginEra(BeginEra {
+            tag,
+            start_ms,
+            ceiling_ms: start_ms + CEILING_AHEAD_MS,
+            is_fork,
+        })
+    }
+}
+
 fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
-    if let Some(ceiling_ms) = ctx.oracle.next_ceiling(ctx.at) {
+    if ctx.state.has_eras() && ctx.state.era_tag().is_none() {
+        // The cluster version was raised during this term.
+        let now_ms = ctx.clock_ms();
+        let command = ctx.local.begin_era(now_ms, false);
+        ctx.propose(LeaderProposal::Ceiling, &command);
+    } else if let Some(ceiling_ms) = ctx.oracle.next_ceiling(ctx.at) {
         ctx.propose(LeaderProposal::Ceiling, &Command::ExtendTime { ceiling_ms });
     }
     SCHEDULE_INTERVAL

@@ -16,6 +16,7 @@
 //! [`TimestampOracle::allocate`] never blocks: it returns a timestamp or an error at once.
 
 use quorate_consensus::time::Instant;
+use quorate_proto::history::{OVERFLOW_START, tagged_range};
 use thiserror::Error;
 
 /// Number of bits in the logical part.
@@ -77,6 +78,8 @@ pub struct TimestampOracle {
     ceiling_ms: u64,
     /// The reference point from which the physical part advances while the wall clock is behind.
     anchor: (u64, Instant),
+    /// The tag of the current era, which selects the logical values (`docs/adr/0075`).
+    tag: Option<u32>,
 }
 
 impl TimestampOracle {
@@ -84,7 +87,8 @@ impl TimestampOracle {
     /// `ceiling_ms` in its own term. Any timestamp below `previous_ms` may have been issued.
     pub fn new(previous_ms: u64, ceiling_ms: u64, at: ClockReading) -> Self {
         let anchor = (previous_ms, at.now);
-        let mut oracle = Self { physical_ms: previous_ms, logical: 0, ceiling_ms, anchor };
+        let mut oracle =
+            Self { physical_ms: previous_ms, logical: 0, ceiling_ms, anchor, tag: None };
         oracle.advance(at);
         oracle
     }
@@ -120,7 +124,7 @@ impl TimestampOracle {
             (self.physical_ms, self.logical) >= first_unissued,
             "a timestamp would be issued twice"
         );
-        self.logical += count;
+        self.logical = self.first_logical(count) + count;
         assert!(self.logical <= LOGICAL_PER_MS, "the logical counter overflowed");
         Ok(GrantedTimestamp { physical_ms: self.physical_ms, logical: self.logical - 1 })
     }
@@ -141,6 +145,20 @@ impl TimestampOracle {
     /// Records that a higher ceiling has been replicated.
     pub fn set_ceiling(&mut self, ceiling_ms: u64) {
         self.ceiling_ms = self.ceiling_ms.max(ceiling_ms);
+    }
+
+    /// Sets the tag of the timestamps that are allocated from now on.
+    pub fn set_tag(&mut self, tag: Option<u32>) {
+        self.tag = tag;
+    }
+
+    /// Returns the first of `count` logical values, which must fit into the current millisecond.
+    fn first_logical(&self, count: u64) -> u64 {
+        let Some(tagged) = self.tag.map(tagged_range) else { return self.logical };
+        match self.logical.max(tagged.start) {
+            first if first + count <= tagged.end => first,
+            _ => self.logical.max(OVERFLOW_START.min(LOGICAL_PER_MS - count)),
+        }
     }
 
     /// Returns the physical part at `at`, ignoring the ceiling.

@@ -2,7 +2,7 @@
 //!
 //! Each item that changes independently has its own record, so that a command writes little. The
 //! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `slow_stores`,
-//! `member/ID`, `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`,
+//! `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`,
 //! `lifecycle/REGION`, `keyspace/ID` and `event/NUMBER`, with big-endian ids. A Raft snapshot of
 //! the group carries the whole column family. Like a command, each record carries the cluster
 //! version that introduced its format.
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
+use quorate_proto::history::{HISTORY_SINCE, TimestampHistory};
 use quorate_proto::wire::placement::KeyspaceEntry;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
 use quorate_wire::placement_state::{self as wire, record::Kind};
@@ -37,6 +38,7 @@ use crate::core::cluster::tree::SavedRegion;
 pub(crate) enum StoredRecord {
     Cluster(ClusterInfo),
     Counters(ClusterCounters),
+    History(TimestampHistory),
     /// The regions that were created at bootstrap.
     InitialRegions(Vec<Region>),
     Member(PlacementMember),
@@ -64,6 +66,7 @@ impl StoredRecord {
         match self {
             StoredRecord::Cluster(_) => Bytes::from_static(b"cluster"),
             StoredRecord::Counters(_) => Bytes::from_static(b"counters"),
+            StoredRecord::History(_) => Bytes::from_static(b"history"),
             StoredRecord::InitialRegions(_) => Bytes::from_static(b"initial"),
             StoredRecord::Member(member) => member_key(member.id),
             StoredRecord::Candidate(candidate) => candidate_key(candidate.id),
@@ -106,6 +109,7 @@ impl StoredRecord {
                 Role::Learner | Role::IncomingVoter | Role::DemotingVoter => MEMBERS_SINCE,
             },
             StoredRecord::Candidate(_) => MEMBERS_SINCE,
+            StoredRecord::History(_) => HISTORY_SINCE,
             StoredRecord::Store(store) => {
                 v5_encoding::store_state_min_version(store.persisted_state)
             }
@@ -139,6 +143,7 @@ impl StoredRecord {
                 Kind::Initial(wire::Initial { regions: regions.iter().map(Into::into).collect() })
             }
             StoredRecord::Member(member) => Kind::Member(member.into()),
+            StoredRecord::History(history) => Kind::History(history.clone()),
             StoredRecord::Candidate(candidate) => Kind::Candidate(candidate.into()),
             StoredRecord::Store(store) => Kind::Store(store_to_wire(store)),
             StoredRecord::Region(saved) => Kind::Region(saved.into()),
@@ -190,6 +195,7 @@ impl StoredRecord {
             Kind::Initial(wire) => StoredRecord::InitialRegions(
                 wire.regions.into_iter().map(Region::try_from).collect::<Result<_, _>>()?,
             ),
+            Kind::History(history) => StoredRecord::History(history),
             Kind::Member(wire) => StoredRecord::Member(wire.try_into()?),
             Kind::Candidate(wire) => StoredRecord::Candidate(wire.into()),
             Kind::Store(wire) => StoredRecord::Store(store_from_wire(wire)?),

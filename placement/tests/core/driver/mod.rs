@@ -4,6 +4,7 @@ mod addresses;
 mod clients;
 mod extremes;
 mod gc;
+mod history;
 mod key_lookup;
 mod keyspaces;
 mod leadership;

@@ -96,7 +96,7 @@ fn status(error: FeedError) -> Status {
     let code = match &error {
         error if error.is_retryable() => Code::Unavailable,
         FeedError::TooOld { .. } => Code::OutOfRange,
-        FeedError::HistoryGap { .. } => Code::DataLoss,
+        FeedError::HistoryGap { .. } | FeedError::Forked => Code::DataLoss,
         FeedError::Failed(Error::InvalidArgument(_)) => Code::InvalidArgument,
         _ => Code::FailedPrecondition,
     };

@@ -73,6 +73,7 @@ impl MemberRole {
                 | Command::Bootstrap
                 | Command::AllocateIds { .. }
                 | Command::ExtendTime { .. }
+                | Command::BeginEra(_)
                 | Command::SaveRegions(_)
                 | Command::RaiseSafePoint(_)
                 | Command::ChangeSafePoints(_)

@@ -189,6 +189,7 @@ impl SurvivingState {
 
 /// Returns the records that remain valid after the rebuild. Omits the old placement group's current
 /// and former members, requests to join that group, operators, and membership changes in progress.
+/// Also omits the eras of timestamps, which may be incomplete, so a rebuild forks the history.
 fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
     use StoredRecord as R;
     let mut kept = Vec::new();
@@ -199,8 +200,10 @@ fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> 
                 return;
             }
         }
-        if !matches!(record, R::Member(_) | R::Candidate(_) | R::Operator(_) | R::EndedOperator(..))
-        {
+        if !matches!(
+            record,
+            R::Member(_) | R::Candidate(_) | R::Operator(_) | R::EndedOperator(..) | R::History(_)
+        ) {
             kept.push(record);
         }
     })?;

@@ -13,6 +13,7 @@ mod deadlocks;
 mod explain;
 pub mod gc_holds;
 pub mod group;
+mod history;
 pub mod key_lookup;
 mod keyspaces;
 pub mod pre_split;

@@ -16,7 +16,7 @@ use crate::core::replicated::command::{Command, MAX_IDS, PLANS_SINCE};
 /// Maximum number of recovered ranges that get their own event. More would evict the earlier
 /// warnings about the failure from the event log.
 const MAX_RANGE_EVENTS: usize = 100;
-const RECOVERY_DONE_EVENT: &str = "recovery-done";
+pub(super) const RECOVERY_DONE_EVENT: &str = "recovery-done";
 
 impl LeaderContext<'_> {
     fn check_lost(&self, lost: &[u64]) -> Result<(), PlacementRefusal> {

@@ -23,6 +23,7 @@ impl LeaderRequest for Timestamps {
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.leader.issued_timestamps = true;
+        ctx.oracle.set_tag(ctx.state.era_tag());
         let granted = self.0.iter().map(|count| ctx.oracle.allocate(*count, ctx.at));
         match granted.collect::<Result<_, _>>() {
             Ok(timestamps) => Ok(RequestStep::Response(timestamps)),

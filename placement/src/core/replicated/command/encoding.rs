@@ -35,6 +35,7 @@ impl Command {
             }
             Command::ChangeRoles(_) => quorate_proto::limits::ROLES_AND_RESTORE_SINCE,
             Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
+            Command::BeginEra(_) => quorate_proto::history::HISTORY_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
             Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
@@ -59,6 +60,7 @@ impl Command {
             }
             Command::ChangeRoles(change) => Kind::ChangeRoles(change.clone()),
             Command::ChangeKeyspace(change) => Kind::ChangeKeyspace(change.clone()),
+            Command::BeginEra(era) => Kind::BeginEra(*era),
             Command::Bootstrap => Kind::Bootstrap(wire::Bootstrap {}),
             Command::AllocateIds { count } => {
                 Kind::AllocateIds(wire::AllocateIds { count: *count })
@@ -146,6 +148,7 @@ impl Command {
                 Command::AllocateIds { count }
             }
             Kind::ExtendTime(wire::ExtendTime { ceiling_ms }) => Command::ExtendTime { ceiling_ms },
+            Kind::BeginEra(era) => Command::BeginEra(era),
             Kind::SaveRegions(wire) => {
                 if wire.regions.len() > MAX_SAVED_REGIONS {
                     return Err(BadCommand::Bound("regions per command"));

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_proto::wire::access::RoleChange;
 use quorate_proto::wire::placement::KeyspaceChange;
+use quorate_proto::wire::placement_state::BeginEra;
 use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
 use thiserror::Error;
 
@@ -101,6 +102,8 @@ pub enum Command {
         /// Milliseconds since the Unix epoch.
         ceiling_ms: u64,
     },
+    /// Starts an era of timestamps (`docs/adr/0075`), and raises the oracle's upper bound.
+    BeginEra(BeginEra),
     /// Persists region routes for the next leader.
     SaveRegions(Vec<SavedRegion>),
     /// Raises the GC safe point, below which old versions may be collected.

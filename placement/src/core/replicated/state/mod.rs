@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
+use quorate_proto::history::TimestampHistory;
 use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 
 use super::command::{Command, CommandOutcome, MemberCandidate, PlacementMember};
@@ -30,6 +31,7 @@ use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};
 
 mod bootstrap;
+mod history;
 mod join;
 mod keyspaces;
 mod members;
@@ -71,6 +73,7 @@ pub struct ClusterState {
     candidates: BTreeMap<NodeId, MemberCandidate>,
     stores: BTreeMap<StoreId, Arc<StoreInfo>>,
     counters: ClusterCounters,
+    history: TimestampHistory,
     initial_regions: Option<Vec<Region>>,
     saved_regions: RegionTree,
     operators: BTreeMap<u64, Operator>,
@@ -97,6 +100,7 @@ impl ClusterState {
         record::visit(reader, |record| match record {
             StoredRecord::Cluster(cluster) => state.cluster = Some(cluster),
             StoredRecord::Counters(counters) => state.counters = counters,
+            StoredRecord::History(history) => state.history = history,
             StoredRecord::InitialRegions(regions) => state.initial_regions = Some(regions),
             StoredRecord::Member(member) => {
                 state.members.insert(member.id, member);
@@ -160,12 +164,8 @@ impl ClusterState {
                 let first = self.take_ids(count, &mut batch);
                 CommandOutcome::Ids { first, count }
             }
-            Command::ExtendTime { ceiling_ms } => {
-                let previous_ms = self.counters.time_ceiling_ms;
-                self.counters.time_ceiling_ms = previous_ms.max(ceiling_ms);
-                StoredRecord::Counters(self.counters).put(&mut batch);
-                CommandOutcome::Time { previous_ms, ceiling_ms: self.counters.time_ceiling_ms }
-            }
+            Command::ExtendTime { ceiling_ms } => self.extend_time(0, ceiling_ms, &mut batch),
+            Command::BeginEra(era) => self.begin_era(era, &mut batch),
             Command::SaveRegions(regions) => {
                 self.save_regions(regions, &mut batch);
                 CommandOutcome::Done

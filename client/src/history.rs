@@ -1,0 +1,136 @@
+//! Detects that a feed, a watch or a backup has read from a history that the cluster no longer has
+//! (`docs/adr/0075`). This is not a stable API.
+//!
+//! Invariant: a guard's position moves only into a history that includes its previous position. So
+//! once a check has found a fork, every later check does.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use quorate_proto::{
+    Tso,
+    history::{TimestampHistory, tag_of},
+};
+use tokio::time::Instant;
+
+use crate::{Client, Error, Result};
+
+/// Describes a fork, in the errors of all consumers.
+pub const FORKED: &str = "the history has forked: the position belongs to another cluster, or the \
+    cluster has since been restored from a copy or had its placement rebuilt";
+/// Interval between checks while nothing indicates a fork.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A consumer's position in the cluster's history. Clones share it.
+#[derive(Clone)]
+pub struct HistoryGuard {
+    client: Client,
+    state: Arc<Mutex<GuardState>>,
+    /// Lets the concurrent polls of a watch share one check after a reconnect.
+    reconnect_check: Arc<tokio::sync::Mutex<()>>,
+}
+
+struct GuardState {
+    position: Tso,
+    /// The number of connections that the client had opened before the last check, if it passed.
+    checked_lanes: Option<usize>,
+    next_check: Instant,
+}
+
+/// Returns true if `error` reports a fork.
+pub fn is_fork(error: &Error) -> bool {
+    matches!(error, Error::InvalidArgument(reason) if reason.starts_with(FORKED))
+}
+
+impl HistoryGuard {
+    /// Creates a guard for a consumer at `position`. Every history includes [`Tso::ZERO`].
+    pub fn new(client: &Client, position: Tso) -> Self {
+        let state = GuardState { position, checked_lanes: None, next_check: Instant::now() };
+        Self {
+            client: client.clone(),
+            state: Arc::new(Mutex::new(state)),
+            reconnect_check: Arc::default(),
+        }
+    }
+
+    /// Returns the position to save with the data that has been checked.
+    pub fn position(&self) -> Tso {
+        self.state.lock().position
+    }
+
+    /// Checks the position, and moves it to the present. Returns the history from `since` on.
+    ///
+    /// # Errors
+    /// The history [has forked](is_fork), or placement does not respond.
+    pub async fn check(&self, since: Tso) -> Result<TimestampHistory> {
+        let (position, lanes) = (self.position(), self.opened_lanes());
+        let response = self.client.placement().history(since.min(position)).await?;
+        let (history, mut state) = (response.history.unwrap_or_default(), self.state.lock());
+        if history.excludes(position) {
+            state.checked_lanes = None;
+            return Err(Error::InvalidArgument(format!(
+                "{FORKED}; read the keys again and start over"
+            )));
+        }
+        // A concurrent check may have moved the position meanwhile.
+        if state.position == position {
+            state.position = history.position();
+            state.checked_lanes = Some(lanes);
+            state.next_check = Instant::now() + CHECK_INTERVAL;
+        }
+        Ok(history)
+    }
+
+    /// Checks that the responses that stores have sent so far continue the guarded history. A fork
+    /// of their data restarts the stores, so this waits for placement only after a new connection.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    pub async fn check_responses(&self) -> Result<()> {
+        let lanes = Some(self.opened_lanes());
+        let is_checked = || self.state.lock().checked_lanes >= lanes;
+        if !is_checked() {
+            let _turn = self.reconnect_check.lock().await;
+            while !is_checked() {
+                self.check(Tso::MAX).await?;
+            }
+        } else if self.take_due_check() {
+            // If this finds a fork, the next call reports it.
+            let guard = self.clone();
+            let runtime = self.client.inner.stores.directory().runtime();
+            runtime.spawn(async move { guard.check(Tso::MAX).await });
+        }
+        Ok(())
+    }
+
+    /// Returns a fresh timestamp that continues the guarded history.
+    pub(crate) async fn timestamp(&self) -> Result<Tso> {
+        let is_due = {
+            let state = self.state.lock();
+            state.checked_lanes.is_none() || Instant::now() >= state.next_check
+        };
+        if is_due {
+            self.check(Tso::MAX).await?;
+        }
+        let now = Tso(self.client.placement().timestamp().await?.as_u64());
+        // The request may have waited out a restart of placement.
+        let is_late = Instant::now() >= self.state.lock().next_check;
+        if is_late || tag_of(now).is_some_and(|tag| Some(tag) != tag_of(self.position())) {
+            self.check(Tso::MAX).await?;
+        }
+        Ok(now)
+    }
+
+    fn take_due_check(&self) -> bool {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let is_due = now >= state.next_check;
+        if is_due {
+            state.next_check = now + CHECK_INTERVAL;
+        }
+        is_due
+    }
+
+    fn opened_lanes(&self) -> usize {
+        self.client.inner.stores.directory().opened_lanes()
+    }
+}

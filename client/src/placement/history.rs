@@ -1,0 +1,43 @@
+//! The calls that read and fork the cluster's history of timestamps. They are not a stable API.
+
+use quorate_proto::Tso;
+use quorate_proto::wire::placement::history_client::HistoryClient;
+use quorate_proto::wire::placement::{ForkRequest, HistoryRequest, HistoryResponse};
+use tonic::{Code, Response, Status};
+
+use super::PlacementClient;
+use crate::Result;
+
+impl PlacementClient {
+    /// Returns the part of the history that covers `since` and all later timestamps.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    #[doc(hidden)]
+    pub async fn history(&self, since: Tso) -> Result<HistoryResponse> {
+        let request =
+            HistoryRequest { cluster_id: self.cluster_id(), since_ms: since.physical_ms() };
+        let call = |channel| async move {
+            HistoryClient::new(channel).get(request).await.or_else(empty_if_older)
+        };
+        self.core.call("history", self.deadline(), call).await
+    }
+
+    /// Invalidates all earlier positions. Only a cluster node may call this.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    #[doc(hidden)]
+    pub async fn fork_history(&self) -> Result<()> {
+        let request = ForkRequest { cluster_id: self.cluster_id() };
+        let call = |channel| async move {
+            HistoryClient::new(channel).fork(request).await.or_else(empty_if_older)
+        };
+        self.core.call("fork_history", self.deadline(), call).await.map(drop)
+    }
+}
+
+/// Returns an empty response if placement runs a release that records no history.
+fn empty_if_older<T: Default>(status: Status) -> Result<Response<T>, Status> {
+    if status.code() == Code::Unimplemented { Ok(Response::new(T::default())) } else { Err(status) }
+}

@@ -1,0 +1,89 @@
+//! Tests of which timestamps belong to a cluster's history.
+
+use quorate_placement::core::driver::requests::tso::Timestamps;
+use quorate_proto::Tso;
+use quorate_proto::history::{HISTORY_SINCE, MAX_ERAS, TimestampHistory, tag_of};
+use quorate_proto::wire::placement::{ForkRequest, HistoryRequest};
+
+use super::*;
+
+fn issue(node: &mut TestMember, count: u64) -> Tso {
+    Tso(node.request(Timestamps(vec![count])).unwrap()[0].composed())
+}
+
+fn history(node: &mut TestMember) -> TimestampHistory {
+    node.request(HistoryRequest::default()).unwrap().history.unwrap()
+}
+
+/// Starts a member on a copy of the state of `node`, with a wall clock that is `shift_ms` ahead.
+fn start_copy(node: &TestMember, shift_ms: i64) -> TestMember {
+    let mut copy = TestMember::new(MembershipStatus::NoCheckNeeded, 0);
+    copy.state = node.state.clone();
+    copy.clock.wall_ms = node.clock.wall_ms.saturating_add_signed(shift_ms);
+    copy.elect(7);
+    copy
+}
+
+#[test]
+fn issued_timestamps_and_their_neighbours_survive_an_upgrade_and_restarts() {
+    let mut node = TestMember::of_version(HISTORY_SINCE - 1, MembershipStatus::NoCheckNeeded, 0);
+    node.elect(6);
+    let mut issued = vec![issue(&mut node, 1)];
+    assert_eq!(history(&mut node).eras, []);
+    node.state.apply(Command::ChangeSettings(vec![(
+        "cluster_version".into(),
+        HISTORY_SINCE.to_string(),
+    )]));
+    for shift_ms in [0, 60_000, -3_600_000, 1] {
+        node.advance(5_000);
+        assert!(history(&mut node).tag().is_some());
+        for count in [1, 47, 1, 10_000, 130_000, 1] {
+            let last = issue(&mut node, count);
+            assert!(last.0 - count >= issued.last().unwrap().0);
+            issued.extend([Tso(last.0 + 1 - count), last]);
+        }
+        node = start_copy(&node, shift_ms);
+    }
+    let history = history(&mut node);
+    for at in issued.into_iter().flat_map(|at| [at.prev(), at, at.next()]) {
+        assert!(!history.excludes(at), "{at} in {history:?}");
+    }
+}
+
+#[test]
+fn copies_exclude_each_others_timestamps_even_if_they_run_at_the_same_time() {
+    let mut original = TestMember::leader(6);
+    let shared = issue(&mut original, 1);
+    let mut lost = start_copy(&original, 10_000);
+    let (tagged, overflow) = (issue(&mut lost, 1), issue(&mut lost, 100));
+    assert_eq!(tag_of(overflow), None);
+    for (shift_ms, has_overlap) in [(9_000, true), (20_000, false)] {
+        let mut copy = start_copy(&original, shift_ms);
+        copy.advance(5_000);
+        let history = history(&mut copy);
+        assert!(history.excludes(tagged) && !history.excludes(shared));
+        assert_eq!(history.excludes(overflow), !has_overlap);
+        let time = Tso::of_ms(tagged.physical_ms());
+        assert!(!history.excludes(time) && !history.excludes(time.prev()));
+    }
+}
+
+#[test]
+fn a_reported_fork_excludes_only_earlier_timestamps() {
+    let mut node = TestMember::leader(6);
+    let before = issue(&mut node, 1);
+    node.request(ForkRequest::default()).unwrap();
+    let (after, history) = (issue(&mut node, 1), history(&mut node));
+    assert!(after > before && history.excludes(before) && !history.excludes(after));
+}
+
+#[test]
+fn the_limit_on_eras_invalidates_no_position() {
+    let mut node = TestMember::leader(6);
+    let first = issue(&mut node, 1);
+    for _ in 0..MAX_ERAS {
+        node = start_copy(&node, 0);
+    }
+    let history = history(&mut node);
+    assert!(history.eras.len() == MAX_ERAS && !history.excludes(first));
+}
