@@ -1,8 +1,11 @@
 //! Backups that are interrupted, corrupted and restored elsewhere, in a directory and in S3.
 
 mod encryption;
+mod forks;
+mod latest;
 mod point_in_time;
 mod pruning;
+mod released;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};

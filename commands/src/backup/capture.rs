@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use prost::Message as _;
 use quorate_client::change_feed::{ChangeFeed, FeedError, FeedEvent, FeedOptions};
+use quorate_client::history::{FORKED, HistoryGuard, is_fork};
 use quorate_client::watch::{TimedEvent, TimedWatcher};
 use quorate_client::{Client, KeyRange, Timestamp, WatchEvent};
 use quorate_proto::{Tso, key};
@@ -37,7 +38,7 @@ impl From<CliFailure> for StreamError {
 
 impl From<quorate_client::Error> for StreamError {
     fn from(error: quorate_client::Error) -> Self {
-        Self::Failed(error.into())
+        if is_fork(&error) { Self::Gap(FORKED.to_owned()) } else { Self::Failed(error.into()) }
     }
 }
 
@@ -52,6 +53,7 @@ impl From<FeedError> for StreamError {
                  transaction",
                 describe(&range)
             )),
+            FeedError::Forked => Self::Gap(FORKED.to_owned()),
             FeedError::Failed(error) => error.into(),
             other => CliFailure::error(other.to_string()).into(),
         }
@@ -106,6 +108,11 @@ impl ChangeCapture {
     /// Returns the time up to which all changes have been received.
     pub(super) fn complete_until(&self) -> Tso {
         Tso(self.watcher.complete_until().as_u64()).min(self.feed_position())
+    }
+
+    /// Returns the position in the cluster's history up to which changes have been received.
+    pub(super) fn history(&self) -> HistoryGuard {
+        self.watcher.history().clone()
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -6,7 +6,7 @@
 //! the floors after the segments. A reader that misses a pruned segment therefore sees its floor,
 //! and does not report it as lost.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use super::segment::{Segment, SegmentName, parse_numbers};
 use super::timeline::{BaseBackup, LogTrim, ReplayPlan, Timeline, Window};
 use crate::exit::{CliFailure, CliResult};
 use crate::kv::as_of::AsOf;
+use crate::output;
 
 /// The timelines of all clusters that have a change log.
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ pub(super) struct ChangeLogs {
 }
 
 impl ChangeLogs {
-    /// Lists the logs, and reads all manifests except those in `ignored`.
+    /// Lists the logs, and reads their histories and all manifests except those in `ignored`.
     pub(super) async fn read(
         files: &impl SharedFiles,
         ignored: &[StoredBackup],
@@ -36,6 +37,16 @@ impl ChangeLogs {
         if !logs.timelines.is_empty() {
             for backup in Inventory::read(files, ignored).await?.backups {
                 logs.add(&backup);
+            }
+        }
+        for timeline in logs.timelines.values_mut() {
+            // The newest readable segment of a log has its whole history.
+            for name in timeline.segments.values().rev() {
+                if let Entry::Vacant(entry) = timeline.histories.entry(name.origin)
+                    && let Ok(segment) = read_segment(files, name).await?
+                {
+                    entry.insert(segment.history.unwrap_or_default());
+                }
             }
         }
         Ok(logs)
@@ -112,6 +123,31 @@ impl ChangeLogs {
             }
         }
         messages
+    }
+
+    /// Prints a warning for each backup that belongs to another history than the log around it.
+    pub(super) fn warn_of_forks(&self) {
+        for BaseBackup { name, .. } in self.timelines.values().flat_map(Timeline::forked_backups) {
+            output::note(&format!(
+                "warning: backup {name} belongs to a history that has forked from the change \
+                 log's, so `restore --at` does not use it"
+            ));
+        }
+    }
+
+    /// Returns the last time that can be restored, optionally from the backup called `base`.
+    pub(super) fn latest(&self, base: Option<&str>) -> CliResult<Tso> {
+        let mut ends = self.timelines.values().filter_map(|timeline| timeline.latest(base));
+        Err(CliFailure::error(match (ends.next(), ends.next(), base) {
+            (Some(end), None, _) => return Ok(end),
+            (Some(_), Some(_), _) => "the repository has change logs of several clusters: also \
+                 name a backup from `quorate backup list`"
+                .to_owned(),
+            (None, _, Some(name)) => format!("no change log continues the backup {name:?}"),
+            (None, _, None) => "the repository has no change log that continues a full backup: \
+                 to restore the newest backup, pass `latest` without --at"
+                .to_owned(),
+        }))
     }
 
     /// Plans a restore of the time `at`, optionally from the backup called `base`.

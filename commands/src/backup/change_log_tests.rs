@@ -123,8 +123,15 @@ impl LogModel {
             );
             let (format, watch_revision, keyspaces) =
                 (SEGMENT_FORMAT, revision.to_string(), Vec::new());
-            let segment =
-                Segment { format, transactional, raw, feed_position, watch_revision, keyspaces };
+            let segment = Segment {
+                format,
+                transactional,
+                raw,
+                feed_position,
+                watch_revision,
+                keyspaces,
+                history: None,
+            };
             self.files.create(&last.path(), segment.to_file(&last)).await?;
         }
         Ok(())

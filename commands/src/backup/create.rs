@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_client::bulk::{BulkRecord, BulkScan};
+use quorate_client::history::{HistoryGuard, is_fork};
 use quorate_client::{Client, Error};
 use quorate_proto::Tso;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
@@ -14,6 +15,7 @@ use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::chunk::{self, Chunker};
 use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
+use super::marker::EncryptionGuard;
 use super::protocol::{self, ChunkPaths, Publication, SharedFiles as _};
 use super::repository::{Repository, RepositoryArgs};
 use super::restore::CHECKPOINT_KEY;
@@ -79,6 +81,7 @@ pub(super) struct BackupJob<'a> {
     client: Client,
     cluster_version: u32,
     pub(super) repository: Repository,
+    pub(super) encryption: EncryptionGuard,
 }
 
 /// The result of [`BackupJob::run`].
@@ -92,6 +95,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     // This process may share its CPUs with a store.
     background::lower_priority();
     let (job, started) = (BackupJob::open(&args.source, args.repair).await?, Instant::now());
+    job.warn_of_fork().await?;
     let CreatedBackup { manifest, written_bytes: written, resumed_keys } =
         job.run(Tso::ZERO).await?;
     let name = manifest.name();
@@ -121,14 +125,41 @@ impl<'a> BackupJob<'a> {
         let percent =
             args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
         let key = args.to.key()?;
-        let root = args.to.create_root()?;
+        let root = args.to.create_root().await?;
         let repository = marker::unlock(&root, key.as_ref()).await?;
         let client = args.connection.client().await?.with_deadline(deadline).in_background(percent);
         let cluster_version = require_version(&client, TRANSACTIONS_SINCE).await?;
-        if let Some(key) = &key {
-            marker::mark_encrypted(&root, key, client.cluster_id()).await?;
+        let encryption = EncryptionGuard::new(root, key, client.cluster_id()).await?;
+        Ok(Self { args, repair, client, cluster_version, repository, encryption })
+    }
+
+    /// Warns if the cluster has lost the history that its newest backup belongs to.
+    async fn warn_of_fork(&self) -> CliResult {
+        if let Some(name) = self.repository.manifest_names("backups").await?.pop()
+            && let Ok(newest) = self.repository.load_backup(&name).await
+            && newest.cluster_id == self.client.cluster_id()
+            && self.has_forked_since(&newest).await?
+        {
+            output::note(&format!(
+                "warning: the cluster's history has forked since backup {name}, which may hold \
+                 writes that this backup will lack"
+            ));
         }
-        Ok(Self { args, repair, client, cluster_version, repository })
+        Ok(())
+    }
+
+    /// Returns whether the cluster may have lost data that `backup` has read.
+    async fn has_forked_since(&self, backup: &BackupManifest) -> CliResult<bool> {
+        let started = Tso(backup.snapshot_ts().as_u64());
+        let response = self.client.placement().history(started).await?;
+        let position = backup.history_position.or(backup.finished).map_or(started, Tso);
+        Ok(response.last_recovery > backup.last_recovery.unwrap_or(0)
+            || response.history.unwrap_or_default().excludes(position))
+    }
+
+    async fn save_checkpoint(&self, manifest: &BackupManifest) -> CliResult {
+        self.encryption.check().await?;
+        self.repository.put(&self.checkpoint_path(), manifest.encode()).await
     }
 
     /// Takes a backup. Resumes an unfinished one only if its timestamp is at least `not_before`.
@@ -177,6 +208,10 @@ impl<'a> BackupJob<'a> {
                 let now = self.client.placement().timestamp().await?;
                 if is_complete || self.repair {
                     self.hold_safe_point(&earlier, Duration::ZERO).await?;
+                } else if self.has_forked_since(&earlier).await? {
+                    output::note(&format!(
+                        "starting over: the cluster's history has forked since backup {name} began"
+                    ));
                 } else if earlier.snapshot_ts().as_u64() < not_before.0 {
                     // That backup may still be running, so it must keep holding back the GC safe
                     // point.
@@ -203,13 +238,13 @@ impl<'a> BackupJob<'a> {
         loop {
             let at = self.client.placement().timestamp().await?;
             let mut manifest = BackupManifest::new(format, self.client.cluster_id(), at);
+            let last_recovery = self.client.placement().history(Tso::MAX).await?.last_recovery;
+            manifest.last_recovery = (last_recovery != 0).then_some(last_recovery);
             manifest.keyspaces = super::keyspaces::read(&self.client).await?;
             if !self.hold_safe_point(&manifest, HOLD_TTL).await? {
                 continue;
             }
-            if let Err(failure) =
-                self.repository.put(&self.checkpoint_path(), manifest.encode()).await
-            {
+            if let Err(failure) = self.save_checkpoint(&manifest).await {
                 // There is nothing to resume. If the release fails too, the hold expires.
                 let _ = self.hold_safe_point(&manifest, Duration::ZERO).await;
                 return Err(failure);
@@ -221,11 +256,13 @@ impl<'a> BackupJob<'a> {
     /// Stores the rest of the backup and publishes it. Also returns the bytes written.
     async fn complete(&self, mut manifest: BackupManifest) -> CliResult<(BackupManifest, u64)> {
         let (name, mut written) = (manifest.name(), 0);
+        let position = manifest.history_position.unwrap_or(manifest.snapshot_ts().as_u64());
+        let history = HistoryGuard::new(&self.client, Tso(position));
         for _ in 0..MAX_SCANS {
             let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
             let scan = futures::future::try_join(
-                self.read(&manifest, uploads),
-                self.record(manifest.clone(), uploading),
+                self.read(&manifest, &history, uploads),
+                self.record(manifest.clone(), &history, uploading),
             );
             let ((), (scanned, bytes)) =
                 scan.await.map_err(|failure| with_hint(failure, self.cluster_version))?;
@@ -239,6 +276,12 @@ impl<'a> BackupJob<'a> {
                      provide its end time: {error}"
                 ));
             }
+            manifest.history_position = Some(history.position().0);
+            if finished.is_ok() && self.has_forked_since(&manifest).await? {
+                return Err(forked_error());
+            }
+            self.encryption.check().await?;
+            manifest.history_position = None;
             manifest.finished = finished.ok().map(|at| at.as_u64());
             let outcome = protocol::publish(&self.repository, &manifest, rand::random()).await;
             match outcome.map_err(with_resume_hint)? {
@@ -278,6 +321,7 @@ impl<'a> BackupJob<'a> {
     async fn read(
         &self,
         initial: &BackupManifest,
+        history: &HistoryGuard,
         uploads: mpsc::Sender<ChunkUpload>,
     ) -> CliResult {
         let condemned = Arc::new(protocol::condemned_chunks(&self.repository).await?);
@@ -306,6 +350,7 @@ impl<'a> BackupJob<'a> {
             };
             let mut chunker = Chunker::new(self.args.chunk_kib << 10);
             while let Some(page) = scan.next_page().await? {
+                history.check_responses().await?;
                 throttle.admit(page.iter().map(|record| record.size() as u64).sum()).await;
                 for record in page {
                     if kind == DataKind::Raw && record.key.ends_with(CHECKPOINT_KEY) {
@@ -326,6 +371,7 @@ impl<'a> BackupJob<'a> {
     async fn record(
         &self,
         mut manifest: BackupManifest,
+        history: &HistoryGuard,
         mut uploads: mpsc::Receiver<ChunkUpload>,
     ) -> CliResult<(BackupManifest, u64)> {
         let mut progress = FileProgress::new("backup", None);
@@ -342,7 +388,8 @@ impl<'a> BackupJob<'a> {
             if now >= due {
                 manifest.checkpoint_ms =
                     begun_ms + now.duration_since(started_at).as_millis() as u64;
-                self.repository.put(&self.checkpoint_path(), manifest.encode()).await?;
+                manifest.history_position = Some(history.position().0);
+                self.save_checkpoint(&manifest).await?;
                 // Spend at most 5 % of the time on checkpoints, however large the manifest grows.
                 due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);
             }
@@ -403,9 +450,16 @@ async fn upload(
     Ok((entry, size))
 }
 
+fn forked_error() -> CliFailure {
+    CliFailure::error("the cluster's history has forked during the backup: run the command again")
+}
+
 /// Adds advice to a failed backup. Below cluster version [`RAW_EXTENSIONS_SINCE`], a store may be
 /// too old to return expiry times, and then rejects the scan.
 fn with_hint(mut failure: CliFailure, cluster_version: u32) -> CliFailure {
+    if failure.cause.as_deref().is_some_and(is_fork) {
+        return forked_error();
+    }
     let is_refused = matches!(failure.cause.as_deref(), Some(Error::Refused { .. }));
     if is_refused && cluster_version < RAW_EXTENSIONS_SINCE {
         failure.message +=

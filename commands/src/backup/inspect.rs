@@ -46,6 +46,7 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
         Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
     let mut outcome = Ok(());
     let logs = ChangeLogs::read(&repository, &[]).await?;
+    logs.warn_of_forks();
     for message in logs.missing_segment_messages(&repository) {
         output::note(&message);
         outcome = Err(CliFailure::quiet(Code::Degraded));
@@ -157,6 +158,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
 /// Reads every log segment, and adds the results to `table`. Returns whether all are intact.
 async fn verify_log(repository: &Repository, table: &mut Table) -> CliResult<bool> {
     let logs = ChangeLogs::read(repository, &[]).await?;
+    logs.warn_of_forks();
     let mut problems = logs.missing_segment_messages(repository);
     let names = logs.timelines.values().flat_map(|timeline| timeline.segments.values());
     let reads =

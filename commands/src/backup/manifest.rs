@@ -89,6 +89,12 @@ pub(super) struct BackupManifest {
     /// point-in-time restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) finished: Option<u64>,
+    /// The position in the cluster's history from which an unfinished backup has read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) history_position: Option<u64>,
+    /// The event number of the cluster's last unsafe recovery before the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) last_recovery: Option<u64>,
     /// The named keyspaces at the start of the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) keyspaces: Vec<SavedKeyspace>,
@@ -138,6 +144,8 @@ impl BackupManifest {
             timestamp,
             checkpoint_ms,
             finished: None,
+            last_recovery: None,
+            history_position: None,
             keyspaces: Vec::new(),
             chunks: Vec::new(),
         }

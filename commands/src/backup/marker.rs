@@ -18,6 +18,7 @@ use crate::output;
 /// key. Older releases read it as the latest manifest, and report that its format is too new.
 const MARKER_PATH: &str = "backups/99991231T235959.999Z";
 const ENCRYPTED_FORMAT: u32 = 3;
+const NEEDS_KEY: &str = "is encrypted: pass its key with --key-file";
 
 #[derive(Serialize, Deserialize)]
 struct EncryptionMarker {
@@ -35,11 +36,13 @@ pub(super) async fn unlock(
     let expected = read_key_id(root).await?;
     let Some(key) = key else {
         return match expected {
-            Some(_) => Err(root.error("is encrypted: pass its key with --key-file")),
-            None => Ok(root.clone()),
+            Some(_) => Err(root.error(NEEDS_KEY)),
+            // An older release may have written unencrypted backups here. They stay readable.
+            None if !root.list("backups").await?.is_empty() => Ok(root.clone()),
+            None => refuse_encrypted_data(root).await.map(|()| root.clone()),
         };
     };
-    let encrypted = root.encrypted(key.clone());
+    let encrypted = root.encrypted(Some(key.clone()));
     let has_plaintext = root.list("backups").await?.iter().any(|file| file.path() != MARKER_PATH);
     let is_right_key = match expected {
         Some(id) => id == key.id(),
@@ -64,12 +67,63 @@ pub(super) async fn unlock(
     Ok(encrypted)
 }
 
-/// Marks the repository as encrypted with `key`, before a backup of this cluster. Safe to repeat.
-pub(super) async fn mark_encrypted(
-    root: &Repository,
-    key: &RepositoryKey,
+/// Keeps a command from writing unencrypted files to an encrypted repository, and encrypted files
+/// to an unmarked one. A repository can be replaced while a command runs, as when its volume is
+/// mounted or unmounted.
+pub(super) struct EncryptionGuard {
+    root: Repository,
+    key: Option<RepositoryKey>,
     cluster_id: u64,
-) -> CliResult {
+}
+
+impl EncryptionGuard {
+    /// Prepares a repository that [`unlock`] has accepted for backups of this cluster.
+    pub(super) async fn new(
+        root: Repository,
+        key: Option<RepositoryKey>,
+        cluster_id: u64,
+    ) -> CliResult<Self> {
+        match &key {
+            Some(key) => mark_encrypted(&root, key, cluster_id).await?,
+            None => refuse_encrypted_data(&root).await?,
+        }
+        Ok(Self { root, key, cluster_id })
+    }
+
+    /// Fails if the repository no longer matches the key. Writes a missing marker again.
+    pub(super) async fn check(&self) -> CliResult {
+        if read_key_id(&self.root).await? != self.key.as_ref().map(RepositoryKey::id) {
+            unlock(&self.root, self.key.as_ref()).await?;
+            if let Some(key) = &self.key {
+                mark_encrypted(&self.root, key, self.cluster_id).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `root` is known to have a marker.
+pub(super) async fn is_marked(root: &Repository) -> bool {
+    root.size(MARKER_PATH).await.is_ok_and(|size| size.is_some())
+}
+
+/// Fails if a repository holds encrypted files, although it has lost its marker.
+async fn refuse_encrypted_data(root: &Repository) -> CliResult {
+    let data = root.encrypted(None);
+    // A directory with a marker of its own is a separate repository that has this name by chance.
+    if data.local_dir().is_some_and(|dir| !dir.is_dir()) || is_marked(&data).await {
+        return Ok(());
+    }
+    for dir in ["backups", "pending", "log"] {
+        if !data.list(dir).await?.is_empty() {
+            return Err(root.error(NEEDS_KEY));
+        }
+    }
+    Ok(())
+}
+
+/// Marks the repository as encrypted with `key`, before a backup of this cluster. Safe to repeat.
+async fn mark_encrypted(root: &Repository, key: &RepositoryKey, cluster_id: u64) -> CliResult {
     let marker = serde_json::json!(EncryptionMarker { format: ENCRYPTED_FORMAT, key_id: key.id() });
     root.put_new(MARKER_PATH, with_checksum(&marker.to_string())).await?;
     if read_key_id(root).await? != Some(key.id()) {

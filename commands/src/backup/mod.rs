@@ -27,6 +27,7 @@ mod prune;
 mod replay;
 mod repository;
 mod restore;
+mod restore_point;
 mod retention;
 mod segment;
 mod stream;
@@ -37,9 +38,11 @@ mod timeline;
 
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, PlacementClient};
+use quorate_proto::Tso;
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::rate_limit::ByteLimiter;
+use quorate_store::core::journal::feed::RETENTION_BYTES;
 use serde_json::Value;
 use tokio::{task::JoinHandle, time::Instant};
 
@@ -87,6 +90,27 @@ pub async fn run(command: BackupCommand) -> CliResult {
         BackupCommand::Restore(args) => restore::restore(&args).await,
         BackupCommand::Delete(args) => prune::delete(&args).await,
         BackupCommand::Prune(args) => prune::prune(&args).await,
+    }
+}
+
+/// Prints a warning if a backup stream is running or has run recently. `effect` is the start of a
+/// sentence, such as "this recovery ends".
+pub(crate) async fn warn_if_streaming(placement: &PlacementClient, effect: &str) {
+    // If placement does not respond, the command itself reports that.
+    if placement.history(Tso::MAX).await.is_ok_and(|it| it.has_backup_stream) {
+        output::note(&format!(
+            "warning: {effect} the cluster's backup stream with a gap; \
+             `quorate backup stream --new-window` then continues with a new full backup"
+        ));
+    }
+}
+
+/// Prints a warning if writing `raw_bytes` of raw keys at full speed can outrun a backup stream.
+pub(crate) async fn warn_of_bulk_write(client: &Client, raw_bytes: u64) {
+    // A region's record of a small change is about twice the size of its key and value.
+    if raw_bytes > RETENTION_BYTES / 2 {
+        let effect = "writing this much raw data faster than it is backed up can end";
+        warn_if_streaming(client.placement(), effect).await;
     }
 }
 

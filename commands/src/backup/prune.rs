@@ -37,8 +37,8 @@ pub struct BackupPruneArgs {
     from: RepositoryArgs,
     #[command(flatten)]
     retention: Retention,
-    /// Keep only the change log needed to restore to any time in the last DURATION, such as 7d
-    /// [default: all of it since the oldest kept backup]
+    /// Keep the backups and the change log needed to restore to any time in the last DURATION, such
+    /// as 7d, and delete the older log [default: keep the log since the oldest kept backup]
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     keep_log: Option<Duration>,
     #[command(flatten)]
@@ -84,9 +84,14 @@ pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
     let mut expired =
         names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
     let logs = ChangeLogs::read(&repository, &[]).await?;
-    // Point-in-time restore replays the change log on top of a full backup, so keep the newest such
-    // backups even if they have expired.
-    for base in logs.timelines.values().flat_map(Timeline::newest_bases) {
+    // Point-in-time restore replays the change log on top of a full backup, so keep the backups
+    // that it needs even if they have expired.
+    let mut bases = Vec::from_iter(logs.timelines.values().flat_map(Timeline::newest_bases));
+    if let Some(keep) = args.keep_log {
+        let now = Tso::of_ms(now_ms());
+        bases.extend(logs.timelines.values().flat_map(|it| it.bases_within(keep, now)));
+    }
+    for base in bases {
         if expired.remove(&base.name) {
             output::note(&format!("keeping backup {}: the change log needs it", base.name));
         }

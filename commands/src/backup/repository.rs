@@ -73,7 +73,24 @@ pub(super) struct Repository {
 impl RepositoryArgs {
     /// Opens an existing repository, and checks the key.
     pub(super) async fn open(&self) -> CliResult<Repository> {
+        self.refuse_inner_dir().await?;
         marker::unlock(&self.open_root()?, self.key()?.as_ref()).await
+    }
+
+    /// Fails if the location is the data directory of an encrypted repository, which would pass for
+    /// an unencrypted repository.
+    async fn refuse_inner_dir(&self) -> CliResult {
+        let path = fs::canonicalize(&self.repository).unwrap_or_else(|_| (&self.repository).into());
+        let Some(outer) = path.parent().filter(|_| path.ends_with(ENCRYPTED_DIR)) else {
+            return Ok(());
+        };
+        match (Self { repository: outer.display().to_string(), ..self.clone() }).open_root() {
+            Ok(outer) if marker::is_marked(&outer).await => Err(self.open_error(format!(
+                "it is part of {}, which is encrypted: name that repository, with --key-file",
+                outer.location
+            ))),
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Reads the key file. Call this only once, because the file may be a pipe.
@@ -83,7 +100,8 @@ impl RepositoryArgs {
 
     /// Like [`Self::open_root`], but creates the directory if needed. Sets the umask so that only
     /// the owner can access the files and directories that this process creates.
-    pub(super) fn create_root(&self) -> CliResult<Repository> {
+    pub(super) async fn create_root(&self) -> CliResult<Repository> {
+        self.refuse_inner_dir().await?;
         if !self.repository.contains("://") {
             // object_store has no option for file permissions.
             // SAFETY: umask has no preconditions and cannot fail.
@@ -143,13 +161,13 @@ struct FileInfo {
 }
 
 impl Repository {
-    /// Returns the encrypted repository inside this top-level one.
-    pub(super) fn encrypted(&self, key: RepositoryKey) -> Self {
+    /// Returns the encrypted repository inside this top-level one. Listing it needs no key.
+    pub(super) fn encrypted(&self, key: Option<RepositoryKey>) -> Self {
         Self {
             store: Arc::new(PrefixStore::new(Arc::clone(&self.store), ENCRYPTED_DIR)),
             location: format!("{}/{ENCRYPTED_DIR}", self.location),
             dir: self.dir.as_ref().map(|dir| dir.join(ENCRYPTED_DIR)),
-            key: Some(key),
+            key,
         }
     }
 

@@ -21,6 +21,7 @@ use super::change_log::{self, ChangeLogs, show_time};
 use super::manifest::{BackupManifest, ChunkEntry, DataKind, sha256};
 use super::replay::ReplayBatch;
 use super::repository::{Repository, RepositoryArgs};
+use super::restore_point::{self, RestorePoint};
 use super::timeline::ReplayPlan;
 use super::{
     ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, plan, report, require_version,
@@ -45,12 +46,14 @@ const INGEST_BACKOFF_MS: [u64; 5] = [20, 100, 400, 1_000, 3_000];
 pub struct BackupRestoreArgs {
     #[command(flatten)]
     from: RepositoryArgs,
-    /// Backup name from `backup list`, or `latest`; with --at, the backup to start from
+    /// Backup name from `backup list`, or `latest` for the newest full backup without the change
+    /// log; with --at, the backup to start from
     #[arg(required_unless_present = "at")]
     name: Option<String>,
-    /// Restore the data as of this time: a duration ago (5m), an RFC 3339 time, or a timestamp
+    /// Restore the data as of this time: a duration ago (5m), an RFC 3339 time, a timestamp, or
+    /// `latest` for the end of the change log
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "overwrite")]
-    at: Option<AsOf>,
+    at: Option<RestorePoint>,
     /// Prepend this prefix to every key; only the range under the prefix must be empty
     #[arg(long, value_name = "PREFIX")]
     into_prefix: Option<String>,
@@ -167,6 +170,17 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     // Prefixed keys no longer belong to a keyspace.
     let saved_keyspaces = if prefix.is_empty() { &keyspaces[..] } else { &[] };
     super::keyspaces::check(&client, saved_keyspaces).await?;
+    let omissions = match args.at {
+        Some(RestorePoint::Time(_)) => Ok(Vec::new()),
+        Some(RestorePoint::Latest) | None => {
+            restore_point::omissions(&repository, &manifest, plan.as_ref()).await
+        }
+    };
+    // An unreadable change log must not prevent the restore of a full backup.
+    let omissions = omissions.unwrap_or_else(|failure| vec![failure.message]);
+    omissions.iter().for_each(|omission| output::note(&format!("warning: {omission}")));
+    let raw_bytes = manifest.sum(|it| if it.kind == DataKind::Raw { it.bytes } else { 0 });
+    super::warn_of_bulk_write(&client, raw_bytes).await;
     let job = RestoreJob {
         args,
         client,
@@ -238,23 +252,29 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
 async fn plan_replay<'a>(
     client: &Client,
     repository: &Repository,
-    time: AsOf,
+    time: RestorePoint,
     mut base: Option<&'a str>,
     unfinished: Option<&'a RestoreCheckpoint>,
 ) -> CliResult<ReplayPlan> {
-    let now = match time {
-        AsOf::Ago(_) => client.placement().timestamp().await?,
-        // The change log's restorable periods decide whether an absolute time is valid. The clock
-        // of the target cluster is irrelevant.
-        AsOf::Time(_) | AsOf::Timestamp(_) => Timestamp::from_u64(u64::MAX),
+    let logs = ChangeLogs::read(repository, &[]).await?;
+    let mut at = match time {
+        RestorePoint::Latest => logs.latest(base)?.0,
+        RestorePoint::Time(time) => {
+            let now = match time {
+                AsOf::Ago(_) => client.placement().timestamp().await?,
+                // The change log's restorable periods decide whether an absolute time is valid. The
+                // clock of the target cluster is irrelevant.
+                AsOf::Time(_) | AsOf::Timestamp(_) => Timestamp::from_u64(u64::MAX),
+            };
+            time.resolve(now).unwrap_or(now).as_u64()
+        }
     };
-    let mut at = time.resolve(now).unwrap_or(now).as_u64();
     if let Some(RestoreCheckpoint { backup, replay: Some(earlier), .. }) = unfinished
         && (earlier.argument == time.to_string() || earlier.at == at)
     {
         (at, base) = (earlier.at, base.or(Some(backup.as_str())));
     }
-    ChangeLogs::read(repository, &[]).await?.plan(repository, Tso(at), base)
+    logs.plan(repository, Tso(at), base)
 }
 
 impl RestoreJob<'_> {

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_proto::{Tso, wire::placement::KeyspaceEntry};
+use quorate_proto::{Tso, history::TimestampHistory, wire::placement::KeyspaceEntry};
 
 use super::chunk;
 
@@ -91,6 +91,9 @@ pub(super) struct Segment {
     /// The keyspaces that have existed since the parent's `until_ts`.
     #[prost(message, repeated, tag = "6")]
     pub(super) keyspaces: Vec<KeyspaceEntry>,
+    /// The cluster's history from the log's `origin` to `sealed_ts`. Older releases omit it.
+    #[prost(message, optional, tag = "15")]
+    pub(super) history: Option<TimestampHistory>,
 }
 
 /// A put, a deletion or a range deletion.

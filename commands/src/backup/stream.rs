@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_client::history::{FORKED, HistoryGuard, is_fork};
 use quorate_client::{Client, Timestamp};
 use quorate_proto::{Tso, access::BACKUP_SERVICE, limits::TIMED_WATCH_SINCE};
 
@@ -32,6 +33,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The base and the chain of segments are checked once in this many periods of `--interval`.
 const BASE_CHECK_INTERVALS: u32 = 6;
+/// The longest wait for the cluster's clock to pass the end of a forked log.
+const MAX_CLOCK_WAIT: Duration = Duration::from_secs(120);
+const LOG_IS_AHEAD: &str = "has a change log that is ahead of the cluster's clock";
 
 /// Arguments of `backup stream`.
 #[derive(Debug, clap::Args)]
@@ -74,7 +78,7 @@ pub(super) async fn stream(args: &BackupStreamArgs) -> CliResult {
     // The log needs stores that record the time of each change to a watched raw key.
     match require_version(&client, TIMED_WATCH_SINCE).await {
         // The `read` role cannot see `cluster_version`. Continue, because the stores check it too.
-        Err(failure) if failure.cause.as_ref().is_some_and(|it| it.is_permission_denied()) => {}
+        Err(failure) if is_denied(&failure) => {}
         checked => checked.map(drop)?,
     }
     let job = StreamJob {
@@ -122,9 +126,25 @@ impl StreamJob<'_> {
                 )));
             }
             output::note(&format!("error: {gap}; starting a new window"));
-            let now = self.now().await?;
+            let now = self.wait_for_clock().await?;
             self.metrics.lock().last_gap_ms = now.physical_ms();
             self.hold_gc(now, Duration::ZERO).await?;
+        }
+    }
+
+    /// Returns a timestamp after the last segment. After a fork the cluster's clock can be behind
+    /// the log, and the windows of two histories must not overlap.
+    async fn wait_for_clock(&self) -> CliResult<Tso> {
+        loop {
+            let (now, end) = (self.now().await?, self.last.get().sealed_ts);
+            if now > end {
+                return Ok(now);
+            }
+            let behind = Duration::from_millis(end.physical_ms() - now.physical_ms() + 1);
+            if behind > MAX_CLOCK_WAIT {
+                return Err(self.repository.error(LOG_IS_AHEAD));
+            }
+            tokio::time::sleep(behind).await;
         }
     }
 
@@ -132,6 +152,7 @@ impl StreamJob<'_> {
     async fn write_log(&self, head: Option<SegmentName>) -> Result<(), StreamError> {
         let mut capture = if let Some(head) = head {
             self.last.set(head);
+            HistoryGuard::new(&self.client, head.sealed_ts).check(Tso::MAX).await?;
             let segment = self.read_head(&head).await?;
             output::note(&format!("resuming the change log from {}", show_end(head.until_ts)));
             ChangeCapture::resume(&self.client, &segment).await?
@@ -144,13 +165,14 @@ impl StreamJob<'_> {
         let now = self.now().await?;
         self.metrics.lock().set_lag(self.last.get().until_ts, now, Instant::now());
         self.renew_hold(capture.feed_position(), now).await?;
+        self.backups.encryption.check().await?;
         self.repository.put(&self.owner_path(), self.run_id.clone()).await?;
         if head.is_none() {
             self.append(&mut capture).await?;
         }
         tokio::select! {
             result = self.follow(&mut capture) => result,
-            never = self.maintain_base() => match never {},
+            failed = self.maintain_base() => match failed? {},
         }
     }
 
@@ -197,11 +219,11 @@ impl StreamJob<'_> {
     /// Stores the buffered changes, and meanwhile receives up to one more segment of changes.
     async fn append(&self, capture: &mut ChangeCapture) -> Result<(), StreamError> {
         let (segment, until) = (capture.take_segment(), capture.complete_until());
-        let mut upload = std::pin::pin!(self.store(segment, until));
+        let mut upload = std::pin::pin!(self.store(segment, until, capture.history()));
         let mut received = Ok(());
         while received.is_ok() && !capture.is_full() {
             tokio::select! {
-                stored = &mut upload => return stored.map_err(StreamError::Failed),
+                stored = &mut upload => return stored,
                 result = capture.receive() => received = result,
             }
         }
@@ -211,31 +233,49 @@ impl StreamJob<'_> {
 
     /// Stores a segment that completes the log up to `until`. Waits out failures of placement and
     /// of the repository.
-    async fn store(&self, mut segment: Segment, until: Tso) -> CliResult {
+    async fn store(
+        &self,
+        mut segment: Segment,
+        until: Tso,
+        guard: HistoryGuard,
+    ) -> Result<(), StreamError> {
         let last = self.last.get();
         segment.keyspaces =
-            retry(async || keyspaces::read_since(&self.client, last.until_ts).await).await;
-        let (sealed, sealed_at) = (retry(async || self.now().await).await, Instant::now());
+            retry(async || keyspaces::read_since(&self.client, last.until_ts).await).await?;
+        let (sealed, sealed_at) = (retry(async || self.now().await).await?, Instant::now());
+        let check = async || match guard.check(last.origin).await {
+            Err(error) if is_fork(&error) => Ok(None),
+            history => Ok(Some(history?)),
+        };
+        let history = retry(check).await?.filter(|it| !it.excludes(sealed));
+        segment.history = Some(history.ok_or_else(|| StreamError::Gap(FORKED.to_owned()))?);
         if sealed <= last.sealed_ts {
-            return Err(self
-                .repository
-                .error("has a change log that is ahead of the cluster's clock"));
+            return Err(self.repository.error(LOG_IS_AHEAD).into());
         }
         // The owner check only avoids duplicate work. If another stream takes over just after it,
         // both append a successor to the same segment, and both branches are valid.
-        let owner = retry(async || self.repository.read_decrypted(&self.owner_path()).await).await;
+        let owner =
+            retry(async || self.repository.read_decrypted(&self.owner_path()).await).await?;
         if owner.is_some_and(|id| id.is_ok_and(|id| id != self.run_id)) {
             return Err(CliFailure::error(
                 "another stream of this cluster into this repository has taken over",
-            ));
+            )
+            .into());
         }
         let name = last.next(sealed, until);
         let file = segment.to_file(&name);
-        retry(async || self.repository.put_chunk(&name.path(), file.clone()).await).await;
+        let put = async || {
+            self.backups.encryption.check().await?;
+            self.repository.put_chunk(&name.path(), file.clone()).await
+        };
+        retry(put).await?;
         self.last.set(name);
         self.metrics.lock().written_bytes += file.len() as u64;
         self.metrics.lock().set_lag(name.until_ts, sealed, sealed_at);
         if let Err(failure) = self.renew_hold(Tso(segment.feed_position), sealed).await {
+            if is_denied(&failure) {
+                return Err(failure.into());
+            }
             output::note(&format!("cannot hold back GC: {}", failure.message));
         }
         Ok(())
@@ -243,12 +283,12 @@ impl StreamJob<'_> {
 
     /// Takes a full backup whenever the log has no base, because the log is new or its base was
     /// deleted.
-    async fn maintain_base(&self) -> Infallible {
+    async fn maintain_base(&self) -> CliResult<Infallible> {
         loop {
-            let base = retry(async || self.find_or_take_base().await).await;
+            let base = retry(async || self.find_or_take_base().await).await?;
             output::note(&format!("the change log builds on backup {}", base.name));
             self.metrics.lock().has_base = true;
-            while retry(async || self.is_usable(&base).await).await {
+            while retry(async || self.is_usable(&base).await).await? {
                 tokio::time::sleep(self.args.interval * BASE_CHECK_INTERVALS).await;
             }
         }
@@ -259,7 +299,12 @@ impl StreamJob<'_> {
             // Read `self.last` first, so that the listing includes that segment.
             let (last, timeline) = (self.last.get(), self.timeline().await?);
             let start = timeline.chain_start(last.sealed_ts);
-            if let Some(base) = timeline.bases_from(start).max_by_key(|base| base.snapshot_ts) {
+            // The stored history does not cover the backups since the last segment.
+            let history = self.client.placement().history(start).await?.history.unwrap_or_default();
+            let bases = timeline
+                .bases_from(start, last.origin)
+                .filter(|it| !history.excludes(it.finished_ts));
+            if let Some(base) = bases.max_by_key(|base| base.snapshot_ts) {
                 return Ok(base.clone());
             }
             self.metrics.lock().has_base = false;
@@ -330,15 +375,20 @@ async fn collect(
     Ok(())
 }
 
-/// Repeats an operation until it succeeds, and prints each failure.
-async fn retry<T>(operation: impl AsyncFn() -> CliResult<T>) -> T {
+/// Repeats an operation until it succeeds or access is denied, and prints each failure.
+async fn retry<T>(operation: impl AsyncFn() -> CliResult<T>) -> CliResult<T> {
     loop {
         match operation().await {
-            Ok(value) => return value,
+            Ok(value) => return Ok(value),
+            Err(failure) if is_denied(&failure) => return Err(failure),
             Err(failure) => output::note(&format!("retrying: {}", failure.message)),
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
+}
+
+fn is_denied(failure: &CliFailure) -> bool {
+    failure.cause.as_ref().is_some_and(|it| it.is_permission_denied())
 }
 
 fn parse_between(text: &str, min: &str, max: &str) -> Result<Duration, String> {

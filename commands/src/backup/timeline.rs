@@ -4,12 +4,12 @@
 //! Each segment names its parent, so segments form *chains*. Concurrent log backups (*streams*)
 //! fork a chain, and each branch is valid by itself. A time can be restored from a full backup (a
 //! *base*) that had finished by then, and an unbroken chain from the start of that backup to that
-//! time.
+//! time. Copies of a cluster share its id, so the base must also belong to the log's history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_proto::Tso;
+use quorate_proto::{Tso, history::TimestampHistory};
 
 use super::segment::SegmentName;
 
@@ -23,6 +23,8 @@ pub(super) struct Timeline {
     pub(super) bases: Vec<BaseBackup>,
     /// The timestamps of unfinished backups.
     pub(super) unfinished_backups: Vec<Tso>,
+    /// The history that each log has followed, by its `origin`. Older releases recorded none.
+    pub(super) histories: BTreeMap<Tso, TimestampHistory>,
 }
 
 /// A complete backup that records when it finished.
@@ -68,21 +70,23 @@ impl Timeline {
         self.ancestry(sealed).last().map_or(sealed, |first| first.parent).max(self.floor)
     }
 
-    /// Returns the bases for a chain whose [`Self::chain_start`] is `start`.
-    pub(super) fn bases_from(&self, start: Tso) -> impl Iterator<Item = &BaseBackup> {
-        self.bases.iter().filter(move |base| base.snapshot_ts >= start)
+    /// Returns the bases for a chain of the log `origin` whose [`Self::chain_start`] is `start`.
+    pub(super) fn bases_from(&self, start: Tso, origin: Tso) -> impl Iterator<Item = &BaseBackup> {
+        self.bases
+            .iter()
+            .filter(move |base| base.snapshot_ts >= start && !self.is_forked(base, origin))
+    }
+
+    /// Returns the backups that were taken while a log was written, but in another history.
+    pub(super) fn forked_backups(&self) -> impl Iterator<Item = &BaseBackup> {
+        self.bases.iter().filter(|base| self.is_forked_from_its_log(base))
     }
 
     /// Returns the restorable periods, which are disjoint and sorted.
     pub(super) fn windows(&self) -> Vec<Window> {
-        let mut ends = BTreeMap::<Tso, Tso>::new();
-        for (start, segment) in self.with_chain_starts() {
-            let end = ends.entry(start).or_default();
-            *end = segment.until_ts.max(*end);
-        }
         let mut windows: Vec<Window> = Vec::new();
-        for (start, until) in ends {
-            let from = self.bases_from(start).map(|base| base.finished_ts).min();
+        for ((start, origin), until) in self.chain_ends() {
+            let from = self.bases_from(start, origin).map(|base| base.finished_ts).min();
             let Some(from) = from.filter(|from| *from <= until) else { continue };
             match windows.last_mut() {
                 Some(last) if from <= last.until => last.until = last.until.max(until),
@@ -92,16 +96,22 @@ impl Timeline {
         windows
     }
 
+    /// Returns the last time that can be restored from the base called `name`, or else from any.
+    pub(super) fn latest(&self, name: Option<&str>) -> Option<Tso> {
+        self.chain_ends().into_values().filter(|end| self.plan(*end, name).is_some()).max()
+    }
+
     /// Plans a restore from the base called `name`, or else from the newest suitable one.
     pub(super) fn plan(&self, at: Tso, name: Option<&str>) -> Option<ReplayPlan> {
         let is_suitable = |base: &&BaseBackup| {
             base.finished_ts <= at && name.is_none_or(|name| name == base.name)
         };
-        let base =
-            self.bases.iter().filter(is_suitable).max_by_key(|base| base.snapshot_ts)?.clone();
-        let (_, last) = self
-            .with_chain_starts()
-            .find(|(start, last)| *start <= base.snapshot_ts && last.until_ts >= at)?;
+        let chains = self.chain_ends().into_iter().filter(|(_, until)| *until >= at);
+        let bases = chains.flat_map(|((start, origin), _)| self.bases_from(start, origin));
+        let base = bases.filter(is_suitable).max_by_key(|base| base.snapshot_ts)?.clone();
+        let (_, last) = self.with_chain_starts().find(|(start, last)| {
+            *start <= base.snapshot_ts && last.until_ts >= at && !self.is_forked(&base, last.origin)
+        })?;
         let needed = self
             .ancestry(last.sealed_ts)
             .take_while(|segment| segment.sealed_ts > base.snapshot_ts);
@@ -120,9 +130,26 @@ impl Timeline {
             .into_iter()
             .rfind(|base| self.plan(base.finished_ts, Some(base.name.as_str())).is_some());
         let current = self.head().and_then(|head| {
-            self.bases_from(self.chain_start(head.sealed_ts)).max_by_key(|base| base.snapshot_ts)
+            self.bases_from(self.chain_start(head.sealed_ts), head.origin)
+                .max_by_key(|base| base.snapshot_ts)
         });
         restorable.into_iter().chain(current)
+    }
+
+    /// Returns the bases of the log's last `keep`: in each chain, the newest one before that period
+    /// and all later ones. Without the later ones, the start of the log could never advance.
+    pub(super) fn bases_within(&self, keep: Duration, now: Tso) -> Vec<&BaseBackup> {
+        let (cutoff, mut kept) = (self.cutoff(keep, now), Vec::new());
+        for ((start, origin), until) in self.chain_ends() {
+            if until >= cutoff {
+                let bases = self.bases_from(start, origin).filter(|it| it.finished_ts <= until);
+                let (before, inside): (Vec<_>, Vec<_>) =
+                    bases.partition(|it| it.finished_ts <= cutoff);
+                kept.extend(before.into_iter().max_by_key(|base| base.snapshot_ts));
+                kept.extend(inside);
+            }
+        }
+        kept
     }
 
     /// Returns the `sealed_ts` of parents that are absent although no prune deleted them.
@@ -140,12 +167,12 @@ impl Timeline {
         log_ends.insert(head.origin, Tso::MAX);
         let is_logged =
             |at: &Tso| *at >= self.floor && log_ends.range(..=*at).any(|(_, end)| at < end);
-        // Count `keep` back from the end of the log or from `now`, whichever is earlier, so that no
-        // segment expires early if only one of those times came from a clock that is ahead.
-        let end = Duration::from_millis(head.until_ts.min(now).physical_ms());
-        let cutoff =
-            keep.map_or(Tso::ZERO, |keep| Tso::of_ms(end.saturating_sub(keep).as_millis() as u64));
-        let bases = || self.bases.iter().filter(|base| is_logged(&base.snapshot_ts));
+        let cutoff = keep.map_or(Tso::ZERO, |keep| self.cutoff(keep, now));
+        let bases = || {
+            self.bases
+                .iter()
+                .filter(|base| is_logged(&base.snapshot_ts) && !self.is_forked_from_its_log(base))
+        };
         let at_cutoff =
             bases().filter(|base| base.finished_ts <= cutoff).map(|base| base.snapshot_ts).max();
         let oldest = bases()
@@ -155,6 +182,35 @@ impl Timeline {
         let floor = at_cutoff.or(oldest).unwrap_or(head.sealed_ts).max(self.floor);
         let old = self.segments.range(..=floor).map(|(_, segment)| *segment);
         Some(LogTrim { floor, segments: old.filter(|segment| *segment != head).collect() })
+    }
+
+    /// Counts `keep` back from the end of the log or from `now`, whichever is earlier, so that
+    /// nothing expires early if only one of those times came from a clock that is ahead.
+    fn cutoff(&self, keep: Duration, now: Tso) -> Tso {
+        let end = self.head().map_or(now, |head| head.until_ts.min(now));
+        Tso::of_ms(Duration::from_millis(end.physical_ms()).saturating_sub(keep).as_millis() as u64)
+    }
+
+    /// Returns whether `base` is known to belong to another history than the log `origin`.
+    fn is_forked(&self, base: &BaseBackup, origin: Tso) -> bool {
+        self.histories.get(&origin).is_some_and(|history| {
+            base.finished_ts.physical_ms() <= history.now_ms && history.excludes(base.finished_ts)
+        })
+    }
+
+    fn is_forked_from_its_log(&self, base: &BaseBackup) -> bool {
+        let log = self.histories.range(..=base.snapshot_ts).next_back();
+        log.is_some_and(|(origin, _)| self.is_forked(base, *origin))
+    }
+
+    /// Returns the highest `until_ts` for each [`Self::chain_start`] and `origin`.
+    fn chain_ends(&self) -> BTreeMap<(Tso, Tso), Tso> {
+        let mut ends = BTreeMap::<_, Tso>::new();
+        for (start, segment) in self.with_chain_starts() {
+            let end = ends.entry((start, segment.origin)).or_default();
+            *end = segment.until_ts.max(*end);
+        }
+        ends
     }
 
     /// Returns a segment and its ancestors, newest first, up to the first absent one.
@@ -173,3 +229,7 @@ impl Timeline {
         })
     }
 }
+
+#[cfg(test)]
+#[path = "timeline_tests.rs"]
+mod tests;

@@ -99,6 +99,9 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         )));
     }
     let (client, kind) = (cluster.client().await?, args.keys.kind());
+    if let (KeyKind::Raw, Some(size)) = (kind, size) {
+        crate::backup::warn_of_bulk_write(client, size).await;
+    }
     let checkpoint = match args.file.metadata().ok().zip(size) {
         Some((metadata, size)) => {
             let txn = if kind == KeyKind::Transactional { " with --txn" } else { "" };

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use super::point_in_time::{STREAM, Stream};
 use super::pruning::{files, name};
 use super::*;
 
@@ -97,7 +98,8 @@ async fn tampering_is_detected_and_a_killed_backup_resumes() {
     run("verify repo").with_code(0);
 }
 
-/// Simulates an older release by renaming the marker, so that this release does not recognize it.
+/// Simulates an older release by renaming the marker and the data, so that this release does not
+/// recognize them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_that_does_not_know_the_marker_writes_nothing() {
     let repository = tempfile::tempdir().unwrap();
@@ -109,10 +111,44 @@ async fn a_release_that_does_not_know_the_marker_writes_nothing() {
         backup(&cluster, &format!("create {place} --key-file key")).with_code(0);
         let root = cluster.home().join(place);
         fs::rename(root.join(MARKER), root.join(MARKER.replace("9999", "9998"))).unwrap();
+        fs::rename(root.join("encrypted"), root.join("unknown")).unwrap();
         let before = files(&root);
         let created = backup(&cluster, &format!("create {place}"));
         assert!(created.code != 0 && created.stderr.contains(error), "{created:?}");
         backup(&cluster, &format!("restore {place} latest")).assert_fails(1, &["newer release"]);
         assert_eq!(files(&root), before);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_repository_never_becomes_a_plain_one() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, _) = start_with_keys(&repository).await;
+    let [vault, away] = ["vault", "away"].map(|name| cluster.home().join(name));
+    let line = STREAM.replace("repo", "vault");
+    let stream = Stream::start(&cluster, &format!("{line} --key-file key"));
+    stream.wait_for("builds on backup");
+    fs::rename(&vault, &away).unwrap();
+    until("the new repository is marked", TIMEOUT, || {
+        fs::metadata(vault.join(MARKER)).map_err(|error| error.to_string())
+    });
+    drop(stream);
+
+    let assert_refused = |place: &str| {
+        let before = files(&away);
+        for line in ["create repo", "stream repo", "list repo", "prune repo --yes"] {
+            backup(&cluster, &line.replace("repo", place)).assert_fails(1, &["is encrypted"]);
+        }
+        assert_eq!(files(&away), before);
+    };
+    assert_refused("away/encrypted");
+    fs::remove_file(away.join(MARKER)).unwrap();
+    fs::remove_file(away.join("pending")).unwrap();
+    assert_refused("away");
+
+    // An encrypted repository appears under a stream without a key, as when a volume is mounted.
+    let stream = Stream::start(&cluster, STREAM);
+    stream.wait_for("builds on backup");
+    fs::rename(vault.join(MARKER), repository.path().join(MARKER)).unwrap();
+    stream.wait_for("is encrypted");
 }

@@ -8,19 +8,19 @@ use std::ops::RangeInclusive;
 
 use super::*;
 
-const STREAM: &str = "stream repo --interval 200ms";
+pub(super) const STREAM: &str = "stream repo --interval 200ms";
 /// Minimum time between a raw write and a restore's target time, in milliseconds. Raw writes have
 /// no commit timestamp, so their times are approximate.
 const RAW_MARGIN_MS: u64 = 250;
 
 /// A running `backup stream`, which is killed on drop.
-struct Stream {
+pub(super) struct Stream {
     process: BackgroundCommand,
     log: tempfile::NamedTempFile,
 }
 
 impl Stream {
-    fn start(cluster: &Cluster, line: &str) -> Self {
+    pub(super) fn start(cluster: &Cluster, line: &str) -> Self {
         Self::of(command(cluster, line))
     }
 
@@ -31,20 +31,20 @@ impl Stream {
     }
 
     #[track_caller]
-    fn assert_exits(mut self, code: i32, message: &str) {
+    pub(super) fn assert_exits(mut self, code: i32, message: &str) {
         let status = until("the stream exits", TIMEOUT, || self.process.exit_status());
         assert_eq!(status.code(), Some(code));
         assert!(fs::read_to_string(&self.log).unwrap().contains(message), "missing {message:?}");
     }
 
-    fn wait_for(&self, message: &str) {
+    pub(super) fn wait_for(&self, message: &str) {
         until("the stream prints a message", TIMEOUT, || {
             let log = fs::read_to_string(&self.log).unwrap();
             log.contains(message).then_some(()).ok_or(log)
         });
     }
 
-    fn stop(self) {
+    pub(super) fn stop(self) {
         // SAFETY: the pid is that of a child process that has not been reaped yet.
         assert_eq!(unsafe { libc::kill(self.process.id().cast_signed(), libc::SIGTERM) }, 0);
         self.assert_exits(0, "the change log ends at");
@@ -57,12 +57,12 @@ impl Drop for Stream {
     }
 }
 
-async fn now(client: &Client) -> u64 {
+pub(super) async fn now(client: &Client) -> u64 {
     client.placement().timestamp().await.unwrap().as_u64()
 }
 
 /// Returns a timestamp that is clearly after all earlier writes and clearly before all later ones.
-async fn quiet_time(client: &Client) -> u64 {
+pub(super) async fn quiet_time(client: &Client) -> u64 {
     let margin = RAW_MARGIN_MS << 18;
     let at = now(client).await + margin;
     eventually("the clock advances", TIMEOUT, || async {
@@ -88,12 +88,12 @@ fn windows_until(at: u64, list: impl Fn(&str) -> CommandOutput) -> Vec<RangeIncl
     })
 }
 
-async fn caught_up(cluster: &Cluster, client: &Client) -> Vec<RangeInclusive<u64>> {
+pub(super) async fn caught_up(cluster: &Cluster, client: &Client) -> Vec<RangeInclusive<u64>> {
     windows_until(now(client).await, |line| backup(cluster, line))
 }
 
 /// Returns the raw and transactional pairs under `prefix`, without that prefix.
-async fn contents_under(client: &Client, prefix: &str) -> [BTreeMap<Bytes, Bytes>; 2] {
+pub(super) async fn contents_under(client: &Client, prefix: &str) -> [BTreeMap<Bytes, Bytes>; 2] {
     contents(client).await.map(|all| {
         let inside = all.into_iter().filter(|(key, _)| key.starts_with(prefix.as_bytes()));
         inside.map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
@@ -101,7 +101,7 @@ async fn contents_under(client: &Client, prefix: &str) -> [BTreeMap<Bytes, Bytes
 }
 
 /// Overwrites and deletes raw and transactional keys all over the key space.
-async fn churn(client: &Client, round: usize) {
+pub(super) async fn churn(client: &Client, round: usize) {
     let keys = rows(300).into_iter().map(|(key, _)| key).step_by(round + 1);
     let pairs: Vec<(Bytes, Bytes)> = keys.map(|key| (key, round.to_string().into())).collect();
     commit(client, &pairs).await;

@@ -20,6 +20,7 @@ use quorate_proto::{RegionId, StoreId};
 use self::stores::SurveyedStores;
 use super::common::AdminArgs;
 use super::id::{region_id, store_id};
+use crate::backup::warn_if_streaming;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, plural};
@@ -126,7 +127,11 @@ async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
             draft => {
                 let ids = draft?.ranges.len() as u64 * IDS_PER_RANGE;
                 placement_view.first_id = placement.prepare_recovery(lost, ids).await?.first_id;
-                return Ok(recovery::plan(&placement_view, &stores.surveys)?);
+                let plan = recovery::plan(&placement_view, &stores.surveys)?;
+                if !plan.ranges.is_empty() {
+                    warn_if_streaming(&placement, "applying this plan ends").await;
+                }
+                return Ok(plan);
             }
         }
     }
@@ -160,6 +165,7 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
         return Err(CliFailure::error(message));
     }
     let stores = survey_and_check(plan, &placement, admin).await?;
+    warn_if_streaming(&placement, "this recovery ends").await;
     let fence = FenceRequest { cluster_id, lost: plan.lost.clone(), id_floor: 0 };
     placement.fence(&fence).await?;
     stores.fence(&fence).await?;

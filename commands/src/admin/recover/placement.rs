@@ -8,6 +8,7 @@ use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
+use quorate_proto::history::HISTORY_SINCE;
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};
 use quorate_server::listen;
@@ -76,6 +77,12 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
              services."
         }
     });
+    if rebuilt.cluster.version >= HISTORY_SINCE {
+        output::note(
+            "warning: a rebuild ends all change feeds and watches, and any backup stream; \
+             `quorate backup stream --new-window` then continues with a new full backup",
+        );
+    }
     if !args.apply {
         output::note("Nothing has changed yet. To rebuild, add --apply.");
         return Ok(());
