@@ -1,10 +1,13 @@
 //! Scheduler tests: pausing, operator limits, reported reasons, leader eviction and store filters.
 
+use std::collections::BTreeSet;
+
 use quorate_placement::core::changes::operators::OperatorGoal;
 use quorate_placement::core::cluster::policy::Policy;
 use quorate_placement::core::cluster::rule::RuleSet;
 use quorate_placement::core::cluster::stores::StoreState;
-use quorate_placement::core::scheduling::checker::{CheckResult, boundary};
+use quorate_placement::core::scheduling::checker::replica::ReplicaContext;
+use quorate_placement::core::scheduling::checker::{CheckResult, Checker, Checkers, boundary};
 use quorate_placement::core::scheduling::filter::{
     FilterReason, better_isolated, describe_filtered, select_surplus, select_target,
 };
@@ -228,6 +231,26 @@ fn a_region_is_split_where_other_rules_begin() {
         ("split-checker", &OperatorGoal::Split { keys: keys.to_vec() })
     );
     assert_eq!((&verdicts[0], &verdicts[2]), (&CheckResult::Healthy, &CheckResult::Healthy));
+}
+
+#[test]
+fn a_blocked_repair_does_not_prevent_the_split_at_a_rule_boundary() {
+    let mut model = Model::without_labels(3);
+    model.fill(&even(3, MIB));
+    // Three stores cannot meet this rule, which ends inside the second region.
+    let rules = RuleSet::parse("5 voters to \"k000001a\"", 3).unwrap();
+    model.policy = Policy { rules, ..(*model.policy).clone() }.into();
+    model.observe(STEP);
+    let (view, none) = (model.view(), BTreeSet::new());
+    let check = |at: usize, lost: &BTreeSet<StoreId>| {
+        let ctx =
+            ReplicaContext { view: &view, lost, leaving: &none, evicting: &none, records: &[] };
+        Checkers::default().check(ctx, None, view.regions().nth(at).unwrap().info).unwrap()
+    };
+    assert!(matches!(check(0, &none), (Checker::Replica, CheckResult::Blocked(_))));
+    assert!(matches!(check(1, &none), (Checker::Boundary, CheckResult::Repair(_))));
+    let majority = BTreeSet::from([StoreId(1), StoreId(2)]);
+    assert!(matches!(check(1, &majority), (Checker::Replica, CheckResult::Blocked(_))));
 }
 
 #[test]

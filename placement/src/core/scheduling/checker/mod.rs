@@ -98,22 +98,25 @@ impl Checkers {
     }
 
     /// Runs the unpaused checkers on a region. Returns the first finding and its checker.
+    ///
+    /// A blocked repair yields to a split at a rule boundary, because the keys beyond the boundary
+    /// have other rules, which the cluster may be able to meet.
     pub fn check(
         &self,
         ctx: replica::ReplicaContext<'_>,
         merging: Option<merge::MergeContext<'_>>,
         info: &RegionStatus,
     ) -> Option<(Checker, CheckResult)> {
-        for (checker, status) in Checker::ALL.into_iter().zip(&self.status) {
-            if status.paused {
-                continue;
-            }
-            match checker.check(ctx, merging, info) {
-                CheckResult::Healthy => {}
-                outcome => return Some((checker, outcome)),
-            }
+        let run = |checker: Checker| {
+            let is_active = !self.status[checker as usize].paused;
+            let outcome = is_active.then(|| checker.check(ctx, merging, info))?;
+            (outcome != CheckResult::Healthy).then_some((checker, outcome))
+        };
+        let first = Checker::ALL.into_iter().find_map(run)?;
+        if matches!(first.1, CheckResult::Blocked(_)) && replica::has_quorum(ctx, info) {
+            return run(Checker::Boundary).or(Some(first));
         }
-        None
+        Some(first)
     }
 
     /// Records a checker's latest action and whether it started an operator.

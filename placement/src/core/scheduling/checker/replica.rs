@@ -51,8 +51,8 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     }
     let voters: Vec<&Peer> = region.peers.iter().filter(|peer| peer.role == Role::Voter).collect();
     let is_lost = |peer: &&&Peer| ctx.lost.contains(&peer.store);
-    let count = voters.iter().filter(is_lost).count();
-    if count * 2 >= voters.len().max(1) {
+    if !has_quorum(ctx, info) {
+        let count = voters.iter().filter(is_lost).count();
         return CheckResult::Blocked(format!(
             "{count} of {} voters are on lost stores: the region cannot change without a quorum; \
              see `quorate recover plan`",
@@ -110,6 +110,12 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
         return repair(info, OperatorGoal::move_replica(from, to), reason);
     }
     CheckResult::Healthy
+}
+
+/// Returns whether a majority of the region's voters is on stores that are not lost.
+pub(super) fn has_quorum(ctx: ReplicaContext<'_>, info: &RegionStatus) -> bool {
+    let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
+    voters.clone().filter(|peer| ctx.lost.contains(&peer.store)).count() * 2 < voters.count()
 }
 
 fn repair(info: &RegionStatus, goal: OperatorGoal, reason: String) -> CheckResult {
