@@ -5,12 +5,15 @@
 //! it. To pin a seed (save it as a regression test), replay it with `QUORATE_PIN=name
 //! QUORATE_STORY='What the bug was.'`.
 //!
+//! An unoptimised build ignores the long tests. `docs/simulator.md` describes the simulator.
+//!
 //! The mutation score counts the seeds that detect each mutant (deliberately injected bug):
 //! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score
 //! --nocapture` (`QUORATE_SEEDS` sets the number of seeds per mutant, by default 100).
 #![allow(clippy::unwrap_used)]
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -64,7 +67,7 @@ fn run_case(case: Case) -> Result<SeedOutcome, String> {
         }));
     });
     QUIET.set(true);
-    let outcome = catch_unwind(AssertUnwindSafe(|| run(case)));
+    let outcome = catch_unwind(AssertUnwindSafe(|| run(case.untraced())));
     QUIET.set(false);
     let outcome = outcome.map_err(|panic| {
         let message = panic.downcast_ref::<String>().cloned();
@@ -104,6 +107,7 @@ fn sweep_seeds(count: u64, case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcom
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn unsafe_recovery_restores_a_lost_majority() {
     let outcomes = sweep(|seed| Case::from_seed(seed).with_disaster());
     let recoveries: Vec<_> = outcomes.iter().map(|outcome| outcome.recovered).collect();
@@ -122,6 +126,7 @@ fn unsafe_recovery_restores_a_lost_majority() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn ingested_files_behave_like_puts() {
     // Unsafe recovery also applies logged entries, including ingestions.
     let outcomes = sweep(|seed| {
@@ -135,6 +140,7 @@ fn ingested_files_behave_like_puts() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn writes_stay_correct_under_admission_control() {
     let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_write_pressure()));
     let count = outcomes.len() as u64;
@@ -144,6 +150,7 @@ fn writes_stay_correct_under_admission_control() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn change_feeds_deliver_every_commit_once_and_in_order() {
     let outcomes = sweep(|seed| {
         let case = Case::from_seed(seed).with_change_feed()?;
@@ -156,6 +163,7 @@ fn change_feeds_deliver_every_commit_once_and_in_order() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn damaged_replicas_are_rebuilt() {
     let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_damage()));
     let count = outcomes.len() as u64;
@@ -165,6 +173,7 @@ fn damaged_replicas_are_rebuilt() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn regions_are_split_by_load_under_faults() {
     let outcomes = sweep(|seed| Case::from_seed(seed).with_load_splits());
     let count = outcomes.len() as u64;
@@ -174,12 +183,23 @@ fn regions_are_split_by_load_under_faults() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn leaders_leave_a_slow_store() {
     // Every seed runs the whole scenario, which takes a minute of virtual time.
     sweep_seeds(4, |seed| Case::from_seed(seed).with_slow_disks());
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn failover_takes_less_than_the_documented_limit() {
+    let outcomes = sweep_seeds(10, |seed| Some(Case::failover(seed)));
+    let longest = outcomes.iter().map(|outcome| outcome.failover_ms).max().unwrap();
+    println!("the longest failover took {longest} ms");
+    assert!(longest > 500, "no killed store was a leader");
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
     let outcomes = sweep(|seed| {
         let case = Case::from_seed(seed).with_consistency_checks();
@@ -195,7 +215,8 @@ fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
 #[test]
 fn seeds_violate_no_invariant() {
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
-    let count = from_environment("QUORATE_SEEDS").unwrap_or(150);
+    let count =
+        from_environment("QUORATE_SEEDS").unwrap_or(if cfg!(debug_assertions) { 4 } else { 150 });
     let only_transactions = from_environment("QUORATE_TRANSACTIONS").is_some();
     let only_raw = from_environment("QUORATE_RAW").is_some();
     let is_wanted = |seed: &u64| {
@@ -215,13 +236,14 @@ fn seeds_violate_no_invariant() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     let outcomes: Vec<SeedOutcome> = results.into_iter().flatten().collect();
     let sum = |field: fn(&SeedOutcome) -> u64| outcomes.iter().map(field).sum::<u64>();
-    // Minimum coverage of each kind of event, well below the typical counts.
+    // Minimum coverage of each kind of event, well below the typical counts. If one is missed,
+    // provoke the event more often instead of lowering its minimum.
     let mut rare = Vec::new();
     for (what, seen, min) in [
-        ("merges", sum(|outcome| outcome.merges), count / 5),
-        ("prepared merges", sum(|outcome| outcome.merge_freezes), count / 4),
-        ("rolled-back merges", sum(|outcome| outcome.rollbacks), count / 20),
-        ("targeted faults", sum(|outcome| outcome.targeted_faults), count / 3),
+        ("merges", sum(|outcome| outcome.merges), count / 2),
+        ("prepared merges", sum(|outcome| outcome.merge_freezes), count / 2),
+        ("rolled-back merges", sum(|outcome| outcome.rollbacks), count / 10),
+        ("targeted faults", sum(|outcome| outcome.targeted_faults), count / 2),
         ("transactions", sum(|outcome| outcome.transactions), count * 10),
         (
             "commits at a client-proposed timestamp",
@@ -232,17 +254,28 @@ fn seeds_violate_no_invariant() {
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected_versions), count),
         ("stale reads", sum(|outcome| outcome.stale_reads), count),
-        ("redirects by a stalled store", sum(|outcome| outcome.redirected), count / 20),
+        ("redirects by a stalled store", sum(|outcome| outcome.redirected), count),
         ("elections", sum(|outcome| outcome.elections), count),
         ("resumed snapshots", sum(|outcome| outcome.transfers.resumed), count / 10),
         ("resumed after a restart", sum(|outcome| outcome.transfers.restored), count / 50),
-        ("damaged chunks", sum(|outcome| outcome.transfers.damaged), count / 20),
-        ("stopped snapshots", sum(|outcome| outcome.transfers.stopped), count / 20),
-        ("store removals", sum(|outcome| outcome.removals), count / 20),
+        ("damaged chunks", sum(|outcome| outcome.transfers.damaged), count / 10),
+        ("stopped snapshots", sum(|outcome| outcome.transfers.stopped), count / 10),
+        ("store removals", sum(|outcome| outcome.removals), count / 10),
         ("placement voters added", sum(|outcome| outcome.joined_voters), count / 5),
         ("processes lost", sum(|outcome| outcome.lost_processes), count / 20),
+        ("partitions into two groups", sum(|outcome| outcome.partitions), count / 10),
+        ("faults at an election", sum(|outcome| outcome.election_faults), count / 3),
+        ("refused log entries", sum(|outcome| outcome.refused_entries), count / 2),
+        (
+            "seeds in which a leader with overwritten proposals was re-elected",
+            sum(|outcome| outcome.overwritten_proposals.min(1)),
+            count / 50,
+        ),
+        ("clock steps", sum(|outcome| outcome.clock_steps), count / 10),
+        ("changes of placement rules", sum(|outcome| outcome.rule_changes), count / 10),
+        ("scatter operators", sum(|outcome| outcome.scatter_operators), count / 10),
     ] {
-        println!("{what}: {seen} in {count} seeds");
+        println!("{what}: {seen} in {count} seeds (minimum {min})");
         if count >= 150 && !only_raw && seen < min {
             rare.push(what);
         }
@@ -266,6 +299,7 @@ fn read(path: &Path) -> Case {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn pinned_cases_pass() {
     let failures = parallel_map(&pinned(), |(path, case)| {
         run_case(case.clone()).err().map(|message| {
@@ -279,39 +313,72 @@ fn pinned_cases_pass() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
+/// Returns whether `violation` is one of those that must catch `mutant`.
+fn is_caught_by(mutant: Mutant, violation: &str) -> bool {
+    mutant.violations().iter().any(|expected| violation.contains(expected))
+}
+
+/// Returns whether `QUORATE_MUTANT` is unset or lists `mutant`.
+fn is_selected(mutant: Mutant) -> bool {
+    let names = std::env::var("QUORATE_MUTANT").ok();
+    names.is_none_or(|names| names.split(',').any(|name| name == format!("{mutant:?}")))
+}
+
+fn rewrites() -> bool {
+    std::env::var("QUORATE_REWRITE").is_ok()
+}
+
+/// Returns the seed of the first case that fails with a violation that `mutant` names, and passes
+/// without the mutant. Tries `limit` cases, or `QUORATE_SEEDS` of them when rewriting.
+fn find_detecting_seed(
+    mutant: Mutant,
+    cases: impl Iterator<Item = Case>,
+    limit: u64,
+) -> Result<u64, String> {
+    let limit = from_environment("QUORATE_SEEDS").filter(|_| rewrites()).unwrap_or(limit);
+    let mut others = Vec::new();
+    for (runs, case) in (1..=limit).zip(cases) {
+        let case = case.with_mutant(mutant);
+        let Err(violation) = run_case(case.clone()) else { continue };
+        let (seed, summary) = (case.seed, violation.lines().next().unwrap_or_default());
+        if is_caught_by(mutant, &violation) && run_case(case.without_mutant()).is_ok() {
+            println!("{mutant:?}: run {runs}, seed {seed}: {summary:.160}");
+            return Ok(seed);
+        }
+        others.push(format!("\n  seed {seed} failed for another reason: {summary:.160}"));
+    }
+    others.truncate(5);
+    let expected = mutant.violations();
+    Err(format!("{mutant:?} causes none of {expected:?} in {limit} seeds{}", others.concat()))
+}
+
 /// Number of following seeds to try with a pinned case's settings. Code changes shift a seed's
 /// events, so its bug may now show in another seed.
 const NEARBY_SEEDS: u64 = 400;
 
 /// Checks that each pinned case still detects its mutant. `QUORATE_REWRITE=1` saves the detecting
-/// seed in the case file, and `QUORATE_SEEDS` then sets how many seeds to try.
+/// seed in the case file.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn pinned_cases_show_their_bugs() {
-    let rewrites = std::env::var("QUORATE_REWRITE").is_ok();
-    let max_seeds = from_environment("QUORATE_SEEDS").filter(|_| rewrites).unwrap_or(NEARBY_SEEDS);
     let not_reproduced = parallel_map(&pinned(), |(path, case)| {
-        let mutant = case.bug_mutant?;
-        let reproduces = |seed: &u64| {
-            let case = case.with_seed(*seed);
-            run_case(case.clone().with_mutant(mutant)).is_err() && run_case(case).is_ok()
-        };
-        let Some(seed) = (case.seed..case.seed + max_seeds).find(reproduces) else {
-            let name = path.display();
-            return Some(format!(
-                "{name} no longer detects {mutant:?}, in any of {max_seeds} seeds"
-            ));
-        };
-        println!("{} detects {mutant:?} at seed offset {}", path.display(), seed - case.seed);
-        if rewrites && seed != case.seed {
+        let mutant = case.bug_mutant.filter(|mutant| is_selected(*mutant))?;
+        let nearby = (case.seed..).map(|seed| case.with_seed(seed));
+        let found = find_detecting_seed(mutant, nearby, NEARBY_SEEDS);
+        if let Ok(seed) = found
+            && rewrites()
+            && seed != case.seed
+        {
             std::fs::write(path, case.with_seed(seed).to_text()).unwrap();
         }
-        None
+        found.err().map(|why| format!("{}: {why}", path.display()))
     });
     let not_reproduced: Vec<String> = not_reproduced.into_iter().flatten().collect();
     assert!(not_reproduced.is_empty(), "\n{}", not_reproduced.join("\n"));
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn a_seed_replays_exactly() {
     for seed in [3, 8, 14, 62] {
         let (first, second) = (run(Case::from_seed(seed)), run(Case::from_seed(seed)));
@@ -350,11 +417,6 @@ fn replay() {
     outcome.unwrap();
 }
 
-/// Returns the violation with which a seed detects a mutant, if it does.
-fn detect(mutant: Mutant, seed: u64) -> Option<String> {
-    run_case(Case::from_seed(seed).with_mutant(mutant)).err()
-}
-
 /// Mutants that may need more seeds than a test can run. Each has a pinned case.
 const RARELY_DETECTED: [Mutant; 8] = [
     // These need runs in which many stores are removed or many leaders crash.
@@ -371,7 +433,10 @@ const RARELY_DETECTED: [Mutant; 8] = [
     Mutant::ReadersNotWoken,
 ];
 
+/// Checks that each mutant causes the violation that it names. The seed saved in
+/// `mutant_seeds.json` is tried first, and `QUORATE_REWRITE=1` updates that file.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn mutants_are_noticed() {
     const MAX_SEEDS: u64 = 250;
     let pinned_mutants: Vec<_> =
@@ -379,13 +444,27 @@ fn mutants_are_noticed() {
     let unpinned: Vec<_> =
         RARELY_DETECTED.iter().filter(|rare| !pinned_mutants.contains(rare)).collect();
     assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
-    let mutants: Vec<Mutant> =
-        Mutant::ALL.into_iter().filter(|mutant| !RARELY_DETECTED.contains(mutant)).collect();
-    let undetected = parallel_map(&mutants, |mutant| {
-        let found = (0..MAX_SEEDS).find_map(|seed| detect(*mutant, seed));
-        found.is_none().then(|| format!("{mutant:?} goes unnoticed in {MAX_SEEDS} seeds"))
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutant_seeds.json");
+    let mut seeds: BTreeMap<Mutant, u64> =
+        serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
+    let mut mutants = Mutant::ALL.to_vec();
+    mutants.retain(|mutant| is_selected(*mutant) && !RARELY_DETECTED.contains(mutant));
+    let results = parallel_map(&mutants, |mutant| {
+        let saved = seeds.get(mutant).copied();
+        let others = (0..).filter(|seed| Some(*seed) != saved);
+        let cases = saved.into_iter().chain(others).map(Case::from_seed);
+        find_detecting_seed(*mutant, cases.filter(|case| case.can_show(*mutant)), MAX_SEEDS)
     });
-    let undetected: Vec<String> = undetected.into_iter().flatten().collect();
+    let mut undetected = Vec::new();
+    for (mutant, result) in mutants.into_iter().zip(results) {
+        match result {
+            Ok(seed) => _ = seeds.insert(mutant, seed),
+            Err(why) => undetected.push(why),
+        }
+    }
+    if rewrites() {
+        std::fs::write(path, serde_json::to_string_pretty(&seeds).unwrap() + "\n").unwrap();
+    }
     assert!(undetected.is_empty(), "\n{}", undetected.join("\n"));
 }
 
@@ -393,17 +472,14 @@ fn mutants_are_noticed() {
 #[ignore = "the mutation score takes many minutes"]
 fn mutation_score() {
     let count = from_environment("QUORATE_SEEDS").unwrap_or(100);
-    let only = std::env::var("QUORATE_MUTANT").ok();
     let template = std::env::var("QUORATE_CASE").ok().map(|path| read(Path::new(&path)));
     println!("| Bug | noticed | of seeds | first | violation |\n|---|---|---|---|---|");
-    for mutant in Mutant::ALL {
-        if only.as_ref().is_some_and(|only| *only != format!("{mutant:?}")) {
-            continue;
-        }
+    for mutant in Mutant::ALL.into_iter().filter(|mutant| is_selected(*mutant)) {
         let seeds: Vec<u64> = (0..count).collect();
-        let violations = parallel_map(&seeds, |seed| match &template {
-            Some(case) => run_case(case.with_seed(*seed).with_mutant(mutant)).err(),
-            None => detect(mutant, *seed),
+        let violations = parallel_map(&seeds, |seed| {
+            let case =
+                template.as_ref().map_or_else(|| Case::from_seed(*seed), |it| it.with_seed(*seed));
+            run_case(case.with_mutant(mutant)).err().filter(|found| is_caught_by(mutant, found))
         });
         let noticed = violations.iter().flatten().count();
         let first = violations.iter().position(Option::is_some);

@@ -374,6 +374,11 @@ impl<T> RaftGroup<T> {
         effects.replies.push((token, Reply::Refused(refusal)));
     }
 
+    /// Returns the index, term and tokens of each appended entry whose outcome is pending.
+    pub(crate) fn appended_proposals(&self) -> impl Iterator<Item = (u64, u64, &[T])> {
+        self.proposals.appended()
+    }
+
     /// Queues a linearizable read.
     pub(crate) fn read(&mut self, token: T, context: &GroupContext<'_>, effects: &mut Effects<T>) {
         if self.reads.len() >= context.options.max_pending {

@@ -70,6 +70,11 @@ impl<T> Proposals<T> {
         self.queue.push(Queued { command, token, suspends_lease });
     }
 
+    /// Returns the index, term and tokens of each appended entry whose outcome is pending.
+    pub(crate) fn appended(&self) -> impl Iterator<Item = (u64, u64, &[T])> {
+        self.proposed.iter().map(|entry| (entry.index, entry.term, &entry.tokens[..]))
+    }
+
     /// Drains the queue into entries. Commands share an entry up to a size of `entry_bytes`.
     pub(crate) fn take_batch(&mut self, entry_bytes: usize) -> ProposalBatch<T> {
         let mut batch =

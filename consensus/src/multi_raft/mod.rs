@@ -32,7 +32,7 @@ pub use members::{
 pub use options::{LeaseTiming, RaftOptions};
 use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use raft::eraftpb::MessageType;
 use rustc_hash::FxBuildHasher;
 pub use unknown_peer::{MergeNotice, UnknownPeer};
@@ -334,6 +334,15 @@ impl<T> MultiRaft<T> {
     /// Returns the number of hosted groups, and how many of them are awake.
     pub fn group_counts(&self) -> (usize, usize) {
         (self.groups.len(), self.awake.len())
+    }
+
+    /// Returns the log position and tokens of each entry that was proposed here and whose outcome
+    /// is pending, in no particular order. The simulator checks replies against it.
+    pub fn appended_proposals(&self) -> impl Iterator<Item = (RegionId, LogIndex, Term, &[T])> {
+        self.groups.iter().flat_map(|(id, group)| {
+            let entries = group.appended_proposals();
+            entries.map(|(index, term, tokens)| (*id, LogIndex(index), Term(term), tokens))
+        })
     }
 
     fn find(

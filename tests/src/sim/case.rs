@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::event_queue::MS;
 use super::mutant::Mutant;
-use super::settings::SimSettings;
+use super::settings::{FaultWeights, SimSettings};
+use super::trace::TraceMode;
 
 /// The complete input of one simulation run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -25,9 +26,8 @@ pub struct Case {
     /// The enabled mutant.
     #[serde(skip)]
     pub(crate) mutant: Option<Mutant>,
-    /// Whether to print every event.
     #[serde(skip)]
-    pub(crate) print: bool,
+    pub(crate) trace: TraceMode,
 }
 
 impl Case {
@@ -45,7 +45,14 @@ impl Case {
     /// Creates the case for a seed.
     pub fn from_seed(seed: u64) -> Self {
         let settings = SimSettings::draw(seed);
-        Self { story: String::new(), bug_mutant: None, seed, settings, mutant: None, print: false }
+        Self {
+            story: String::new(),
+            bug_mutant: None,
+            seed,
+            settings,
+            mutant: None,
+            trace: TraceMode::Hashed,
+        }
     }
 
     /// Adds the loss of a majority of stores, followed by unsafe recovery. Returns `None` unless
@@ -106,7 +113,7 @@ impl Case {
         (settings.split_keys, settings.fault_weights.split) = (100_000, 0);
         // A split needs many keys and requests, and a few seconds between faults.
         (settings.keys, settings.think_time) = (40, (MS, 20 * MS));
-        settings.nemesis = (500 * MS, 3_000 * MS);
+        (settings.nemesis, settings.provocations) = ((500 * MS, 3_000 * MS), (0, 0));
         (settings.schedulers_run && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
     }
 
@@ -125,6 +132,36 @@ impl Case {
         ) = (0, 0, 0);
         let is_scheduled = settings.schedulers_run && settings.raise_at == 0;
         (is_scheduled && settings.stores >= 3 && settings.replicas >= 3).then_some(self)
+    }
+
+    /// Creates a case that measures failover: production's Raft options, a healthy local network,
+    /// and no faults until each store is killed in turn.
+    pub fn failover(seed: u64) -> Self {
+        let case = Self::from_seed(seed);
+        let drawn = &case.settings;
+        let settings = SimSettings {
+            failover: true,
+            stores: drawn.stores.max(3),
+            members: drawn.members,
+            replicas: drawn.replicas.max(3),
+            workers: drawn.workers,
+            schedulers_run: true,
+            clients: 2,
+            keys: 8,
+            writes: 0.5,
+            think_time: (MS, 5 * MS),
+            deadline: 3_000 * MS,
+            split_keys: 1_000,
+            fault_phase: 1_000 * MS,
+            nemesis: (50 * MS, 200 * MS),
+            fault_weights: FaultWeights { split: 1, ..FaultWeights::default() },
+            delay: (MS / 10, MS),
+            sync: (MS / 2, 3 * MS),
+            apply: (0, MS),
+            rates: (1_000_000, 1_000_000),
+            ..SimSettings::default()
+        };
+        Self { settings, ..case }
     }
 
     /// Parses the output of [`Case::to_text`].
@@ -157,6 +194,9 @@ impl Case {
     /// Enables a mutant and the settings that it needs.
     #[must_use]
     pub fn with_mutant(mut self, mutant: Mutant) -> Self {
+        if mutant == Mutant::ElectionTimeoutTooLong {
+            self.settings = Self::failover(self.seed).settings;
+        }
         self.mutant = Some(mutant);
         self.settings.consistency |=
             matches!(mutant, Mutant::ChecksumAfterBatch | Mutant::ChecksumOfRawOnly);
@@ -173,10 +213,31 @@ impl Case {
         if needs_damage { self.with_damage() } else { self }
     }
 
+    /// Disables the mutant, and keeps the settings that it needed.
+    #[must_use]
+    pub fn without_mutant(self) -> Self {
+        Self { mutant: None, ..self }
+    }
+
+    /// Returns false if the case lacks the clients or faults that `mutant` needs, so that a search
+    /// can skip it.
+    pub fn can_show(&self, mutant: Mutant) -> bool {
+        mutant.needs().is_none_or(|need| need.is_met_by(&self.settings))
+    }
+
+    /// Makes the run faster by leaving the text of events out of its hash, unless it is printed.
+    #[must_use]
+    pub fn untraced(mut self) -> Self {
+        if self.trace == TraceMode::Hashed {
+            self.trace = TraceMode::Off;
+        }
+        self
+    }
+
     /// Enables printing of every event.
     #[must_use]
     pub fn printed(mut self) -> Self {
-        self.print = true;
+        self.trace = TraceMode::Printed;
         self
     }
 }

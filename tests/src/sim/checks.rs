@@ -1,9 +1,10 @@
 //! Safety invariants, checked throughout a run.
 
 mod clock;
-mod disks;
+pub(crate) mod disks;
 mod lifecycle;
 mod members;
+mod refusals;
 mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +19,10 @@ use quorate_store::core::{RegionDirectory, ReplicaState, keys};
 use self::clock::ClockReadings;
 use self::disks::Acknowledged;
 use self::lifecycle::Lifecycle;
+use self::refusals::AppendedProposals;
 use self::votes::LeaderResponses;
-use super::trace::fnv;
+use super::messages::SimToken;
+use super::trace::checksum;
 use super::txn_guarantees::TxnGuarantees;
 use crate::snapshot_isolation::Version;
 
@@ -60,6 +63,16 @@ pub(crate) struct Checks {
     pub(crate) merge_freezes: BTreeMap<(RegionId, u64), bool>,
     /// Faults aimed at a specific step of an operation.
     pub(crate) targeted_faults: u64,
+    /// Faults that hit a leader at the moment of its election.
+    pub(crate) election_faults: u64,
+    /// Partitions into two groups.
+    pub(crate) partitions: u64,
+    /// Steps of the wall clock of placement's leader.
+    pub(crate) clock_steps: u64,
+    /// Applied changes of the placement rules.
+    pub(crate) rule_changes: u64,
+    /// The ids of the operators that scatter requests started.
+    pub(crate) scatter_operators: BTreeSet<u64>,
     /// Requests redirected by a store with a stalled disk.
     pub(crate) redirected: u64,
     /// Transactional reads that a follower served.
@@ -78,6 +91,7 @@ pub(crate) struct Checks {
     /// What stores have guaranteed about rollbacks and GC.
     pub(crate) txn_guarantees: TxnGuarantees,
     pub(crate) clock: ClockReadings,
+    pub(crate) proposals: AppendedProposals,
     acknowledged: Acknowledged,
     vote_responses: LeaderResponses,
     /// The highest applied index of each replica.
@@ -138,7 +152,7 @@ impl Checks {
     }
 
     /// Checks that all replicas apply the same entry at each index, also on replay.
-    pub(crate) fn check_entries<T>(&mut self, node: NodeId, task: &ApplyTask<T>) {
+    pub(crate) fn check_entries(&mut self, node: NodeId, task: &ApplyTask<SimToken>) {
         if let Some(last) = task.entries.last() {
             let applied_index = self.applied_index.entry((task.group, node)).or_default();
             *applied_index = last.index.0.max(*applied_index);
@@ -151,7 +165,8 @@ impl Checks {
             }
             before = Some(index.0);
             self.applied += 1;
-            let observed = (entry.term, fnv(&[&entry.data]));
+            self.check_not_refused(node, group, entry);
+            let observed = (entry.term, checksum(0, &entry.data));
             let known = *self.entries.entry((group, index.0)).or_insert(observed);
             if known != observed {
                 self.fail(|| {
@@ -296,18 +311,18 @@ impl Checks {
 
     fn region(&mut self, node: NodeId, region: &Arc<Region>) {
         let (id, epoch) = (region.id, region.epoch);
-        let observed = (region.range.clone(), region.peers.clone());
+        let observed = || (region.range.clone(), region.peers.clone());
         let key = (id, epoch.version, epoch.conf_ver);
         match self.regions.get(&key) {
-            Some(known) if *known == observed => return,
+            Some((range, peers)) if *range == region.range && *peers == region.peers => return,
             Some(known) => {
-                let known = known.clone();
+                let (known, observed) = (known.clone(), observed());
                 self.fail(|| {
                     format!("{id} at {epoch:?} differs on {node}: {observed:?}, not {known:?}")
                 });
             }
             None => {
-                self.regions.insert(key, observed);
+                self.regions.insert(key, observed());
                 self.check_configuration(region);
             }
         }
@@ -406,7 +421,7 @@ fn extend_hash(before: u64, reader: &dyn Reader, range: &KeyRange) -> Result<u64
     let mut hash = before;
     for (cf, range) in Cf::region(&range.start, &range.end) {
         reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, value| {
-            hash = fnv(&[&hash.to_le_bytes(), key, value]);
+            hash = checksum(checksum(hash, key), value);
             ControlFlow::Continue(())
         })?;
     }
@@ -416,6 +431,10 @@ fn extend_hash(before: u64, reader: &dyn Reader, range: &KeyRange) -> Result<u64
 /// Hashes a replica's descriptor, apply state and data.
 pub(crate) fn region_hash(engine: &MemoryEngine, region: &Region) -> Result<u64, EngineError> {
     let applied = engine.get(Cf::Meta, &keys::apply_state(region.id))?.unwrap_or_default();
-    let head = format!("{region:?}");
-    extend_hash(fnv(&[&applied, head.as_bytes()]), engine, &region.range)
+    let Region { id, epoch, range, peers, .. } = region;
+    let peers = peers.iter().flat_map(|peer| [peer.id.0, peer.store.0, peer.role as u64]);
+    let numbers = [id.0, epoch.version, epoch.conf_ver].into_iter().chain(peers);
+    let head = numbers.fold(0, |hash, number| checksum(hash, &number.to_le_bytes()));
+    let parts: [&[u8]; 3] = [&applied, &range.start, &range.end];
+    extend_hash(parts.into_iter().fold(head, checksum), engine, range)
 }

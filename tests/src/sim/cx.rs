@@ -8,7 +8,7 @@ use quorate_proto::wire::peer::Envelope;
 use quorate_proto::wire::placement::change_peers_step::Change;
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{ChangePeersStep, RemoveLearner};
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{NodeId, PeerId, RegionId, Term};
 use quorate_wire::kvrpcpb::LockInfo;
 use rand::Rng;
 
@@ -91,6 +91,9 @@ pub(crate) struct SimContext {
     /// Number of Raft messages that stores have sent.
     pub(crate) envelopes: u64,
     pub(crate) campaigns: Campaigns,
+    /// For each of these groups, a fault waits for the next leader after the given term. The node
+    /// led in that term.
+    pub(crate) awaited_elections: BTreeMap<RegionId, (Term, NodeId)>,
     /// When each group last started a leadership transfer.
     pub(crate) last_transfers: BTreeMap<RegionId, u64>,
     /// The most recently ordered critical step of each kind.
@@ -122,18 +125,19 @@ pub(crate) struct SimContext {
 
 impl SimContext {
     pub(crate) fn new(case: Case) -> Self {
-        let Case { seed, settings, mutant, print, .. } = case;
+        let Case { seed, settings, mutant, trace, .. } = case;
         let members = initial_members(settings.members).iter().map(|member| member.node).collect();
         Self {
             streams: RandomStreams::new(seed),
             events: EventQueue::new(),
             net: Network::default(),
             checks: Checks::default(),
-            trace: Trace::new(print),
+            trace: Trace::new(trace),
             settings,
             mutant,
             envelopes: 0,
             campaigns: Campaigns::default(),
+            awaited_elections: BTreeMap::new(),
             last_transfers: BTreeMap::new(),
             ordered: Vec::new(),
             joined_stores: 0,

@@ -207,6 +207,13 @@ pub(crate) enum PdRequest {
     /// Merges the region into one of its neighbours.
     Merge(RegionId),
     Transfer(wire::TransferLeaderRequest),
+    /// Spreads the replicas and leaders of these regions over the stores.
+    Scatter {
+        regions: Vec<u64>,
+        group: &'static str,
+    },
+    /// Changes the cluster setting with this name.
+    ChangeSetting(&'static str, String),
     /// Adds, removes or moves a replica.
     Replica(wire::ChangeReplicaRequest),
     /// Removes a store, or cancels its removal.

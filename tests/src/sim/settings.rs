@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_store::core::SplitOptions;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -14,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::event_queue::MS;
 use super::random::{Span, pick, stream};
+
+/// The oldest released `cluster_version`.
+const OLDEST_RELEASED_VERSION: u32 = 5;
 
 /// The settings of one run. Times are in nanoseconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -33,6 +37,8 @@ pub(crate) struct SimSettings {
     pub(crate) fault_phase: u64,
     /// The interval between nemesis faults.
     pub(crate) nemesis: Span,
+    /// The interval between additional merges, store removals and other changes. Zero for none.
+    pub(crate) provocations: Span,
     pub(crate) fault_weights: FaultWeights,
     /// The one-way network delay.
     pub(crate) delay: Span,
@@ -72,7 +78,8 @@ pub(crate) struct SimSettings {
     pub(crate) apply_stall: f64,
     /// The interval between steps of the simulator's replica mover. Zero disables moves.
     pub(crate) moves: Span,
-    /// Whether placement's schedulers run. Otherwise only the simulator moves replicas.
+    /// Whether placement's schedulers and checkers run. Otherwise they are paused, and the
+    /// simulator orders moves and merges itself.
     pub(crate) schedulers_run: bool,
     /// Fraction of removed replicas whose store is explicitly told to destroy them.
     pub(crate) destroy_orders: f64,
@@ -118,6 +125,10 @@ pub(crate) struct SimSettings {
     pub(crate) slow_disks: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
     pub(crate) raise_at: u64,
+    /// The number of zones that stores are labelled with. Zero for no labels.
+    pub(crate) zones: u64,
+    /// Whether each store is killed at the end, to measure its failover.
+    pub(crate) failover: bool,
 }
 
 /// Snapshot transfer settings and fault rates.
@@ -211,6 +222,16 @@ pub(crate) struct FaultWeights {
     pub(crate) disk: u64,
     /// A store's files are corrupted. Zero unless the test case sets it.
     pub(crate) damage: u64,
+    /// The processes are partitioned into two groups.
+    pub(crate) partition: u64,
+    /// A leader is deposed, and a fault hits its successor at the moment of its election.
+    pub(crate) election: u64,
+    /// The wall clock of placement's leader is stepped.
+    pub(crate) clock_step: u64,
+    /// The placement rules change.
+    pub(crate) rules: u64,
+    /// Placement is asked to scatter regions.
+    pub(crate) scatter: u64,
 }
 
 impl SimSettings {
@@ -271,6 +292,7 @@ impl SimSettings {
             split_keys: size_factor.min(5) * pick(&mut rng_for("split keys"), &[3, 8, 20, 1_000]),
             fault_phase: rng_for("chaos").random_range(8_000..16_000) * MS,
             nemesis: (100 * MS, pick(&mut rng_for("nemesis"), &[500, 1_500, 3_000]) * MS),
+            provocations: (100 * MS, pick(&mut rng_for("provocations"), &[600, 1_000, 2_500]) * MS),
             fault_weights: FaultWeights {
                 kill: weight("kill", &[0, 1, 1, 3]),
                 pause: weight("pause", &[0, 1, 1, 3]),
@@ -297,6 +319,11 @@ impl SimSettings {
                 targeted: if merge > 0 { weight("spoil", &[2, 6, 12]) } else { 0 },
                 disk: weight("disk", &[0, 0, 2]),
                 damage: 0,
+                partition: weight("partition", &[0, 1, 1, 3]),
+                election: weight("election", &[0, 2, 6, 12]),
+                clock_step: weight("clock step", &[0, 1, 3]),
+                rules: if leaving || placement_grows { weight("rules", &[0, 2, 6]) } else { 0 },
+                scatter: if schedulers_run { weight("scatter", &[0, 2, 4]) } else { 0 },
             },
             delay: pick(&mut rng_for("delay"), &[(MS / 10, MS), (MS / 5, 5 * MS), (MS, 40 * MS)]),
             loss: fault_rate("loss", 0.08),
@@ -343,7 +370,7 @@ impl SimSettings {
                 sending: pick(&mut rng_for("sending"), &[1, 2, 2]),
                 receiving: pick(&mut rng_for("receiving"), &[1, 2, 2]),
                 resume: pick(&mut rng_for("resume"), &[1_500, 5_000, 60_000]) * MS,
-                damage: fault_rate("damage", 0.05),
+                damage: fault_rate("damage", 0.1),
                 breaks: fault_rate("breaks", 0.2),
                 crashes: fault_rate("deaths", 0.1),
             },
@@ -357,10 +384,12 @@ impl SimSettings {
             slow_disks: false,
             change_feed: false,
             load_splits: false,
-            raise_at: match schedulers_run && txn_clients + single_writers == 0 {
+            raise_at: match txn_clients + single_writers == 0 {
                 true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
-                false => 0,
+                false => pick(&mut rng_for("raise"), &[0, 0, 0, 6_000]) * MS,
             },
+            zones: pick(&mut rng_for("zones"), &[0, 3, 3, 4]),
+            failover: false,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             txn_clients,
             single_writers,
@@ -383,6 +412,22 @@ impl SimSettings {
         };
         [prefix, format!("k{number:03}").as_bytes()].concat().into()
     }
+
+    /// Returns the cluster version at which the run starts. Only plain raw clients work at the
+    /// oldest one.
+    pub(crate) fn first_version(&self) -> u32 {
+        match (self.raise_at, self.txn_clients + self.single_writers) {
+            (0, _) => KNOWN_VERSION,
+            (_, 0) => OLDEST_RELEASED_VERSION,
+            (_, _) => KNOWN_VERSION - 1,
+        }
+    }
+
+    /// Returns the zone of the store with this data directory id, if stores have labels.
+    pub(crate) fn zone(&self, data_id: u64) -> Option<u64> {
+        data_id.checked_rem(self.zones)
+    }
+
     /// Returns whether replicas move between stores.
     pub(crate) fn moves_replicas(&self) -> bool {
         self.moves.1 > 0

@@ -17,15 +17,20 @@ use raft::eraftpb::MessageType;
 use super::Checks;
 
 /// Raft keys are the group id, one of these tags and, for entries, the index.
-const HARD_STATE: u8 = 1;
+pub(crate) const HARD_STATE: u8 = 1;
 const TRUNCATED: u8 = 2;
-const ENTRY: u8 = 3;
+pub(crate) const ENTRY: u8 = 3;
+/// The position of the vote in a hard state record.
+pub(crate) const VOTE_OFFSET: usize = 9;
+/// The position of the term in an entry record.
+const ENTRY_TERM_OFFSET: usize = 2;
 
 /// The state that must be durable because other processes rely on it.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged {
-    /// The highest term in which each replica responded, and the last index it acknowledged in it.
-    logs: BTreeMap<(NodeId, RegionId), (u64, u64)>,
+    logs: BTreeMap<(NodeId, RegionId), Promised>,
+    /// The term of each entry that a leader has sent, by group, the leader's term and index.
+    sent_terms: BTreeMap<(RegionId, u64, u64), u64>,
     /// The newest replica of a region that was removed from a store.
     removed: BTreeMap<(NodeId, RegionId), PeerId>,
     /// The index at which each region was last frozen (stopped accepting writes) for a merge.
@@ -34,23 +39,79 @@ pub(super) struct Acknowledged {
     merged: Vec<Arc<Region>>,
 }
 
-impl Checks {
-    /// Records the vote or append acknowledgement in an outgoing message.
-    pub(crate) fn record_acknowledgement(&mut self, node: NodeId, message: &Envelope) {
-        let is_vote = message.kind == MessageType::MsgRequestVoteResponse as u32;
-        if message.reject || !(is_vote || message.kind == MessageType::MsgAppendResponse as u32) {
-            return;
+/// What a replica has told its peers in its newest term.
+#[derive(Debug, Default, Clone, Copy)]
+struct Promised {
+    term: u64,
+    /// The peer that it voted for.
+    vote: Option<u64>,
+    /// The last index that it acknowledged, or zero.
+    last: u64,
+}
+
+impl Acknowledged {
+    /// Describes a promise that the disk does not keep, if there is one.
+    fn broken_promise(
+        &self,
+        disk: &MemoryEngine,
+        group: RegionId,
+        promised: Promised,
+    ) -> Option<String> {
+        let Promised { term, vote, last } = promised;
+        // A replica without Raft state was destroyed, and `forget_log` will follow.
+        let term_on_disk = first_number(disk, group, HARD_STATE)?;
+        // In a newer term, another leader may have overwritten the acknowledged entries.
+        if term_on_disk > term {
+            return None;
         }
-        let index = if is_vote { 0 } else { message.index };
-        let (term, last) = self
-            .acknowledged
-            .logs
-            .entry((node, RegionId(message.group)))
-            .or_insert((message.term, 0));
-        if message.term > *term {
-            (*term, *last) = (message.term, index);
-        } else if message.term == *term {
-            *last = index.max(*last);
+        if term_on_disk < term || (last > 0 && !has_entry(disk, group, last)) {
+            return Some(format!(
+                "lost acknowledged state of {group}: index {last} in term {term}"
+            ));
+        }
+        let vote_on_disk = number_at(disk, &raft_key(group, HARD_STATE, None), VOTE_OFFSET);
+        if let Some(peer) = vote.filter(|_| vote != vote_on_disk) {
+            return Some(format!("lost its vote for p{peer} of {group} in term {term}"));
+        }
+        let truncated = first_number(disk, group, TRUNCATED).unwrap_or(0);
+        let sent = self.sent_terms.range((group, term, 0)..=(group, term, last)).rev();
+        sent.take_while(|((.., index), _)| *index > truncated).find_map(|((.., index), sent)| {
+            let found = number_at(disk, &raft_key(group, ENTRY, Some(*index)), ENTRY_TERM_OFFSET);
+            (found != Some(*sent)).then(|| {
+                format!("lost the term of entry {index} of {group}: it is {found:?}, not {sent}")
+            })
+        })
+    }
+}
+
+impl Checks {
+    /// Records the entries, vote or append acknowledgement in an outgoing message, and checks that
+    /// a replica votes at most once per term.
+    pub(crate) fn record_acknowledgement(&mut self, node: NodeId, message: &Envelope) {
+        let (group, term) = (RegionId(message.group), message.term);
+        let is = |kind: MessageType| message.kind == kind as u32 && !message.reject;
+        if is(MessageType::MsgAppend) {
+            let sent = (message.index + 1..).zip(&message.entries);
+            let terms = sent.map(|(index, entry)| ((group, term, index), entry.term));
+            return self.acknowledged.sent_terms.extend(terms);
+        }
+        let (vote, last) = if is(MessageType::MsgAppendResponse) {
+            (None, message.index)
+        } else if is(MessageType::MsgRequestVoteResponse) {
+            (Some(message.to_peer), 0)
+        } else if is(MessageType::MsgRequestVote) {
+            (Some(message.from_peer), 0)
+        } else {
+            return;
+        };
+        let promised = self.acknowledged.logs.entry((node, group)).or_default();
+        if term > promised.term {
+            *promised = Promised { term, vote, last };
+        } else if term == promised.term {
+            promised.last = last.max(promised.last);
+            if vote.is_some_and(|vote| *promised.vote.get_or_insert(vote) != vote) {
+                self.fail(|| format!("{node} voted twice in term {term} of {group}"));
+            }
         }
     }
 
@@ -96,18 +157,11 @@ impl Checks {
     pub(crate) fn check_after_power_loss(&mut self, node: NodeId, disk: &MemoryEngine) {
         let all = (node, RegionId(0))..=(node, RegionId(u64::MAX));
         let forgotten =
-            self.acknowledged.logs.range(all.clone()).find_map(|((_, group), reported)| {
-                let (term, last) = *reported;
-                // A replica without Raft state was destroyed, and `forget_log` will follow.
-                let term_on_disk = first_number(disk, *group, HARD_STATE)?;
-                // In a newer term, another leader may have overwritten the acknowledged entries.
-                let is_durable = term_on_disk > term
-                    || (term_on_disk == term && (last == 0 || has_entry(disk, *group, last)));
-                (!is_durable).then(|| {
-                    format!(
-                        "{node} lost acknowledged state of {group}: index {last} in term {term}"
-                    )
-                })
+            self.acknowledged.logs.range(all.clone()).find_map(|((_, group), promised)| {
+                Some(format!(
+                    "{node} {}",
+                    self.acknowledged.broken_promise(disk, *group, *promised)?
+                ))
             });
         let states = keys::region_states(disk).unwrap_or_default();
         let mut removed = self.acknowledged.removed.range(all);
@@ -136,6 +190,10 @@ fn raft_key(group: RegionId, tag: u8, index: Option<u64>) -> Bytes {
 
 /// Returns the first number after a record's version byte: a term or an index.
 fn first_number(disk: &MemoryEngine, group: RegionId, tag: u8) -> Option<u64> {
-    let value = disk.get(Cf::Raft, &raft_key(group, tag, None)).ok()??;
-    Some(u64::from_be_bytes(value.get(1..9)?.try_into().ok()?))
+    number_at(disk, &raft_key(group, tag, None), 1)
+}
+
+fn number_at(disk: &MemoryEngine, key: &[u8], offset: usize) -> Option<u64> {
+    let value = disk.get(Cf::Raft, key).ok()??;
+    Some(u64::from_be_bytes(*value.get(offset..)?.first_chunk()?))
 }

@@ -8,6 +8,8 @@ use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::RaftOutcome;
 use quorate_placement::core::driver::applied::{AppliedChanges, GROUP};
 use quorate_placement::core::replicated::command::Command;
+use quorate_placement::core::replicated::settings::RULES;
+use quorate_placement::core::scheduling::schedulers::scatter;
 use quorate_proto::KeyRange;
 
 use super::MemberRole;
@@ -39,6 +41,9 @@ impl MemberRole {
         for command in new_commands {
             match command {
                 Command::SavePlan(plan) => {
+                    let scatters =
+                        self.state.operators().values().filter(|it| it.proposer == scatter::NAME);
+                    host.cx.checks.scatter_operators.extend(scatters.map(|operator| operator.id));
                     for event in &plan.events.content {
                         host.cx.note(format_args!("placement event: {}", event.text));
                         host.cx.load_splits += u64::from(event.kind == "load-split");
@@ -67,6 +72,11 @@ impl MemberRole {
                         changes.drain(..=at);
                     }
                 }
+                Command::ChangeSettings(changes) => {
+                    host.cx.note(format_args!("settings change: {changes:?}"));
+                    host.cx.checks.rule_changes +=
+                        u64::from(changes.iter().any(|(name, _)| name == RULES));
+                }
                 Command::Initialize { .. }
                 | Command::JoinStore(_)
                 | Command::ActivateStore(_)
@@ -79,7 +89,6 @@ impl MemberRole {
                 | Command::ChangeSafePoints(_)
                 | Command::ChangeRoles(_)
                 | Command::ChangeKeyspace(_)
-                | Command::ChangeSettings(_)
                 | Command::JoinMember(_) => {}
             }
         }

@@ -24,9 +24,10 @@ use quorate_placement::core::replicated::command::{
     self, CLUSTER_VERSION, Command, CommandOutcome,
 };
 use quorate_placement::core::replicated::settings::{
-    CLUSTER_VERSION_NAME, RETENTION, SPLIT_AFTER, SPLIT_LOAD,
+    CLUSTER_VERSION_NAME, PAUSED, RETENTION, SPLIT_AFTER, SPLIT_LOAD,
 };
 use quorate_placement::core::replicated::state::ClusterState;
+use quorate_placement::core::scheduling::checker::Checker;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId};
 
@@ -101,6 +102,10 @@ impl MemberRole {
         ClockReading { now: host.now, wall_ms: self.wall_offset + host.now.0 / MS }
     }
 
+    pub(crate) fn step_wall_clock(&mut self, step_ms: i64) {
+        self.wall_offset = self.wall_offset.saturating_add_signed(step_ms);
+    }
+
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -134,6 +139,14 @@ impl MemberRole {
             let settings = Command::ChangeSettings(host.cx.settings.cluster_settings());
             self.propose(settings.encode(), PlacementWaiter::Own(0), host);
         }
+        if !host.cx.settings.schedulers_run
+            && self.state.settings().text(PAUSED).is_empty()
+            && let Some(leader) = self.driver.leader_state()
+        {
+            let mut names = Checker::ALL.map(Checker::name).to_vec();
+            names.extend(leader.schedulers().list().iter().map(|scheduler| scheduler.name));
+            self.set(PAUSED, names.join(","), host);
+        }
         let retention_ms = match host.cx.settings.retention_ms {
             0 => DEFAULT_RETENTION_MS,
             retention_ms => retention_ms,
@@ -149,12 +162,12 @@ impl MemberRole {
                 }
             }
         } else if version.is_some() && (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
-            self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION.into(), host);
+            self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION, host);
         }
         self.remove_stores_early(host);
     }
 
-    fn set(&mut self, name: &str, value: u64, host: &mut Host<'_>) {
+    fn set(&mut self, name: &str, value: impl ToString, host: &mut Host<'_>) {
         let change = vec![(name.to_owned(), value.to_string())];
         self.propose(Command::ChangeSettings(change).encode(), PlacementWaiter::Own(0), host);
     }

@@ -138,6 +138,17 @@ impl PendingCall {
                 ack_only_call(wire::MergeRegionRequest { source_id: source.0, target_id: 0 }, now)
             }
             PdRequest::Transfer(request) => ack_only_call(TransferRegionLeader::from(request), now),
+            PdRequest::Scatter { regions: regions_id, group } => {
+                let group = group.to_owned();
+                ack_only_call(
+                    pdpb::ScatterRegionRequest { regions_id, group, ..Default::default() },
+                    now,
+                )
+            }
+            PdRequest::ChangeSetting(name, value) => {
+                let setting = wire::Setting { name: name.to_owned(), value, ..Default::default() };
+                ack_only_call(wire::ChangeSettingsRequest { settings: vec![setting] }, now)
+            }
             PdRequest::DiskLatency(report) => ack_only_call(report, now),
             PdRequest::Replica(request) => ack_only_call(request, now),
             PdRequest::RemoveStore(request) => ack_only_call(request, now),

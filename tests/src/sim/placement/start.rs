@@ -12,7 +12,7 @@ use quorate_placement::core::driver::startup::MemberOrigin;
 use quorate_placement::core::driver::{
     DriverOptions, LocalMember, MembershipStatus, PlacementDriver,
 };
-use quorate_placement::core::replicated::command::{self, CLUSTER_VERSION, PLANS_SINCE};
+use quorate_placement::core::replicated::command;
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role};
 
@@ -21,9 +21,6 @@ use crate::sim::clock::WALL_MS;
 use crate::sim::cx::SimContext;
 use crate::sim::mutant::Mutant;
 use crate::sim::random::StreamId;
-
-/// The oldest released `cluster_version`.
-const OLDEST_RELEASED_VERSION: u32 = 5;
 
 impl MemberRole {
     pub(crate) fn start(
@@ -62,12 +59,7 @@ impl MemberRole {
             cluster_id: 7,
             initial_stores: cx.settings.stores as u32,
             replicas: cx.settings.replicas,
-            version: match (cx.settings.schedulers_run, cx.settings.raise_at) {
-                // Placement does not schedule below this cluster version.
-                (false, _) => PLANS_SINCE - 1,
-                (true, 0) => CLUSTER_VERSION,
-                (true, _) => OLDEST_RELEASED_VERSION,
-            },
+            version: cx.settings.first_version(),
             save_interval: Duration::from_secs(1),
         };
         let local = LocalMember {

@@ -5,8 +5,8 @@
 use std::ops::DerefMut;
 
 use quorate_consensus::multi_raft::{
-    self, ApplyTask, LeaderChange, MergeNotice, OutgoingMessage, Plane, Reply, SnapshotInstall,
-    SnapshotRequest, UnknownPeer,
+    self, ApplyTask, LeaderChange, MergeNotice, OutgoingMessage, Plane, RaftRefusal, Reply,
+    SnapshotInstall, SnapshotRequest, UnknownPeer,
 };
 use quorate_consensus::node::SnapshotSource;
 use quorate_consensus::snapshot::SendTicket;
@@ -19,6 +19,7 @@ use quorate_proto::{NodeId, PeerId, RegionId, Role};
 use raft::eraftpb::MessageType;
 
 use super::Process;
+use super::log_mutants::mutate_write;
 use super::role::SimRole;
 use crate::sim::checks::{self, data_hash};
 use crate::sim::cx::SimContext;
@@ -59,7 +60,10 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         self.process.send(messages, self.cx);
     }
 
-    fn reply(&mut self, token: SimToken, reply: Reply) {
+    fn reply(&mut self, token: SimToken, mut reply: Reply) {
+        if let Reply::Refused(refusal) = &mut reply {
+            self.check_refusal(token, refusal);
+        }
         self.process.with_role(self.cx, |role, host| match role {
             SimRole::Store(store) => store.on_raft_reply(token, reply, host),
             SimRole::Member(member) => member.on_raft_reply(token, reply, host),
@@ -125,7 +129,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     /// Makes the batch visible at once and, if `sync` is set, durable after the simulated fsync
     /// latency.
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError> {
-        self.process.disk.write(batch)?;
+        self.process.disk.write(mutate_write(batch, &self.process.disk, self.cx))?;
         if sync {
             let disk = StreamId::Disk(self.process.id);
             let mut duration = self.cx.random_in(disk, self.cx.settings.sync);
@@ -248,6 +252,25 @@ impl StateMachine for SimEnvironment<'_> {
 }
 
 impl SimEnvironment<'_> {
+    /// Checks a refusal if its proposal was appended to the log. Mutants may alter it first.
+    fn check_refusal(&mut self, token: SimToken, refusal: &mut RaftRefusal) {
+        let node = self.process.id;
+        let Some(entry @ (group, index, _)) = self.cx.checks.proposals.take(node, token) else {
+            return;
+        };
+        let view = self.process.running().role.view(group);
+        let committed = view.as_ref().map(|view| view.committed());
+        let is_overwritten = view.is_some_and(|view| view.is_leader() && view.committed() < index);
+        self.cx.checks.proposals.overwritten += u64::from(is_overwritten);
+        let is_applied_elsewhere = self.cx.checks.last_applied(group).1 >= index.0;
+        if (is_overwritten && self.cx.has_mutant(Mutant::OverwrittenProposalRefused))
+            || (is_applied_elsewhere && self.cx.has_mutant(Mutant::UnknownOutcomeRefused))
+        {
+            *refusal = RaftRefusal::NotLeader { leader: None };
+        }
+        self.cx.checks.check_refusal(node, entry, refusal, committed);
+    }
+
     /// Traces the replicas removed by a merge and returns those whose groups are to be stopped.
     fn groups_to_stop(&mut self, merged: Vec<(RegionId, PeerId)>) -> Vec<(RegionId, PeerId)> {
         for (group, peer) in &merged {

@@ -5,6 +5,7 @@
 //! time.
 
 mod environment;
+mod log_mutants;
 mod monitor;
 mod receiving;
 pub(crate) mod role;
@@ -126,6 +127,9 @@ impl Process {
         if cx.has_mutant(Mutant::LeaseOutlivesPromise) {
             options.lease_ms = options.vote_promise_ms * 3 / 2;
         }
+        if cx.has_mutant(Mutant::ElectionTimeoutTooLong) {
+            options.election_ticks *= 3;
+        }
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
         let hang_timeout = match role {
             SimRole::Store(_) => STORE_HANG_TIMEOUT,
@@ -186,6 +190,7 @@ impl Process {
         if cx.has_mutant(Mutant::AppliedWithoutData) {
             role::lose_data(self.id, &self.disk, cx);
         }
+        cx.checks.proposals.forget(self.id);
         cx.checks.check_after_power_loss(self.id, &self.disk);
         cx.note(format_args!(
             "{} dies; {} of {} unsynced batches survive",

@@ -6,7 +6,7 @@
 //! Meanwhile the process may crash or pause, other workers and jobs run, and requests are served.
 
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{DiskJob, JobOutcome, Lane, Worker, WorkerMsg};
+use quorate_consensus::worker::{DiskJob, JobOutcome, Lane, TurnStep, Worker, WorkerMsg};
 use quorate_engine::{Engine, EngineError};
 
 use super::Process;
@@ -16,6 +16,7 @@ use crate::sim::event_queue::MS;
 use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::random::StreamId;
+use crate::sim::world::Fault;
 
 /// A Raft worker with its mailbox and scheduling state.
 pub(super) struct Thread {
@@ -118,8 +119,18 @@ impl Process {
     ) -> Result<u64, EngineError> {
         let random_stream = StreamId::Process(self.id);
         loop {
-            if worker.peek_step().is_some() {
+            if let Some(step) = worker.peek_step() {
+                let collects = matches!(step, TurnStep::Collect(_));
                 worker.step(&mut SimEnvironment { process: self, worker: index, cx })?;
+                if collects {
+                    for (group, at, term, tokens) in worker.multi_raft().appended_proposals() {
+                        cx.checks.proposals.record(self.id, tokens, (group, at, term));
+                    }
+                    if worker.peek_step().is_some() && self.trigger_election_fault(cx) {
+                        // Let the fault happen before the new leader sends its first message.
+                        return Ok(1);
+                    }
+                }
             } else if !self.begin_turn(worker, index, cx) {
                 self.running().threads[index].is_idle = true;
                 return Ok(100 * MS);
@@ -146,6 +157,19 @@ impl Process {
             }
             None => Ok(cx.random_in(random_stream, (0, MS / 10))),
         }
+    }
+
+    /// Schedules the fault that waits for an election that this process has won. Returns false if
+    /// there is none.
+    fn trigger_election_fault(&mut self, cx: &mut SimContext) -> bool {
+        let role = &self.running().role;
+        let won = cx.awaited_elections.iter().find(|(group, (term, _))| {
+            role.view(**group).is_some_and(|view| view.is_leader() && view.term() > *term)
+        });
+        let Some((&group, &(_, former))) = won else { return false };
+        cx.awaited_elections.remove(&group);
+        cx.schedule_after(0, SimEvent::Fault(Fault::Elected { group, winner: self.id, former }));
+        true
     }
 
     /// Reports the finished jobs and begins a turn. Returns false if the worker waits for the disk.

@@ -12,7 +12,6 @@ use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::backoff::Backoff;
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_store::core::agent::{AgentEffect, AgentEvent, AgentOptions, merged_response};
@@ -27,6 +26,7 @@ use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 use crate::sim::random::LinkLane;
+use crate::sim::settings::SimSettings;
 
 /// Timeout of a request to placement.
 const PLACEMENT_TIMEOUT: u64 = 1_000 * MS;
@@ -91,7 +91,12 @@ impl StoreRole {
             AgentEffect::Connect => {
                 self.stream = self.next_number();
                 let StoreIdentity { store, data_id, .. } = self.identity;
-                let request = PdRequest::Join(store_join_request(store, data_id, self.incarnation));
+                let request = PdRequest::Join(store_join_request(
+                    store,
+                    data_id,
+                    self.incarnation,
+                    &host.cx.settings,
+                ));
                 self.ask_placement(request, RequestPurpose::Join, host);
             }
             AgentEffect::Disconnect => {
@@ -314,11 +319,6 @@ impl StoreRole {
 
     fn on_orders(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
         crate::sim::api_mutants::mutate_orders(&mut orders, host.cx);
-        if !host.cx.settings.schedulers_run {
-            // If the simulation gives placement an old cluster version, it does so only to disable
-            // scheduling. Stores still use the newest version.
-            orders.cluster_version = Some(KNOWN_VERSION);
-        }
         let is_report_response = orders.sequence > 0;
         if is_report_response && orders.cluster_version.is_none() && host.cx.settings.raise_at == 0
         {
@@ -389,7 +389,10 @@ pub(crate) fn store_join_request(
     store: StoreId,
     data_id: u64,
     incarnation: u64,
+    settings: &SimSettings,
 ) -> StoreJoinRequest {
     let (store_id, address) = (store.0, format!("d{data_id}:1"));
-    JoinRequest { store_id, address, incarnation, data_id, ..JoinRequest::default() }.into()
+    let request = JoinRequest { store_id, address, incarnation, data_id, ..JoinRequest::default() };
+    let zone = settings.zone(data_id).map(|zone| ("zone".to_owned(), format!("z{zone}")));
+    StoreJoinRequest { labels: zone.into_iter().collect(), ..request.into() }
 }

@@ -172,7 +172,7 @@ impl World {
         if region.peers.iter().any(|peer| !matches!(peer.role, Role::Voter | Role::Learner)) {
             return Some(format!("{id} is in a joint configuration"));
         }
-        if let Some(why) = self.voter_count_problem(region) {
+        if let Some(why) = self.rule_problem(region) {
             return Some(why);
         }
         let mut first = None;

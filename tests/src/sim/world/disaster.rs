@@ -2,8 +2,9 @@
 //! permanently lost. The cluster is recovered as by `quorate recover`, while survivors crash.
 //!
 //! It must then converge as in any run: regions cover the key space, have all voters and equal
-//! replicas, and no replaced region remains. If for every region some survivor's log held all
-//! applied entries, nothing may be lost and the history must be linearizable across the recovery.
+//! replicas, and no replaced region remains. The history must be linearizable across the recovery,
+//! except in regions of which no survivor's log held all applied entries. For their keys, it is
+//! checked up to the recovery.
 
 use std::sync::{Arc, OnceLock};
 
@@ -133,8 +134,8 @@ impl World {
         self.store_nodes().into_iter().map(survey_of).collect()
     }
 
-    /// Tells the invariant checker which regions the plan replaces, and records whether any of them
-    /// loses entries.
+    /// Tells the invariant checker which regions the plan replaces, and records which of them
+    /// lose entries.
     fn record_plan(&mut self, plan: &RecoveryPlan, surveys: &[StoreSurvey]) {
         let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
         let is_replaced =
@@ -142,7 +143,10 @@ impl World {
         for region in self.cx.checks.regions().filter(is_replaced).cloned().collect::<Vec<_>>() {
             let newest_log_end =
                 replicas().filter(|it| it.region_id() == region.id).map(|it| it.log_end()).max();
-            self.recovered.lossy |= newest_log_end < Some(self.cx.checks.last_applied(region.id));
+            if newest_log_end < Some(self.cx.checks.last_applied(region.id)) {
+                self.recovered.lossy = true;
+                self.lossy_ranges.push((region.range.clone(), self.cx.now()));
+            }
             self.cx.checks.retire(region.id);
         }
         for range in &plan.ranges {

@@ -47,7 +47,7 @@ impl World {
     pub(super) fn check_single_disk_fault(&mut self) {
         self.run_weighted(&[
             (2, World::check_full_disk),
-            (1, World::check_disk_stall),
+            (2, World::check_disk_stall),
             (1, World::check_throttled_disks),
         ]);
     }
@@ -60,8 +60,14 @@ impl World {
         let start = self.cx.now();
         self.hang_disk(node, start + FAULT_DURATION.1);
         self.queue_scripted_ops([ClientOp::Put { key, value: "hangs".into() }].into_iter());
+        // Follower reads with a short deadline keep reaching the store, which must redirect them.
+        let settings = &mut self.cx.settings;
+        let before = (settings.followers, settings.writes, settings.deadline);
+        (settings.followers, settings.writes, settings.deadline) = (0.8, 0.2, 800 * MS);
         self.start_clients(0);
         self.run_for(FAULT_DURATION.1 - MS);
+        let settings = &mut self.cx.settings;
+        (settings.followers, settings.writes, settings.deadline) = before;
         if region.peers.len() >= 3
             && self.is_undisturbed(&region, start)
             && !self.has_campaigned(&region, start)

@@ -40,8 +40,8 @@ pub(crate) enum Fault {
     VotePromiseAttack(Box<VotePromiseAttack>),
     /// A replacement for a lost store joins.
     JoinStore,
-    /// Waits until `until` for a partly received snapshot, then kills its receiver or sender or
-    /// breaks their connection.
+    /// Waits until `until` for a partly received snapshot, then kills its receiver or sender,
+    /// breaks their connection, or moves the leadership.
     InterruptSnapshot { until: u64 },
     /// A process asks to become a member of placement.
     JoinMember { data_id: u64 },
@@ -53,6 +53,10 @@ pub(crate) enum Fault {
     TransferLeader { group: RegionId, to: NodeId },
     /// Waits for a critical step and injects a fault during it.
     Targeted(TargetedFault),
+    /// `winner` has just been elected, as the successor of `former`, and suffers a fault.
+    Elected { group: RegionId, winner: NodeId, former: NodeId },
+    /// Starts the next change of regions or stores.
+    Provoke,
     /// A delayed, possibly outdated merge command from placement arrives.
     LateMergeOrder { source: RegionId },
 }
@@ -133,6 +137,9 @@ impl World {
             Fault::VotePromiseAttack(attack) => self.attack(*attack),
             Fault::InterruptSnapshot { until } => self.interrupt_snapshot(until),
             Fault::Targeted(targeted) => self.poll_targeted_fault(targeted),
+            Fault::Elected { group, winner, former } => {
+                self.disrupt_new_leader(group, winner, former)
+            }
             Fault::LateMergeOrder { source } => self.send_late_merge_order(source),
             Fault::JoinStore => {
                 if let Some(data_id) = self.joining_dir_id {
@@ -140,11 +147,13 @@ impl World {
                         StoreId(0),
                         data_id,
                         1,
+                        &self.cx.settings,
                     )));
                     self.schedule_fault(JOIN_RETRY, Fault::JoinStore);
                 }
             }
             Fault::JoinMember { data_id } => self.request_membership(data_id),
+            Fault::Provoke => self.provoke(),
             Fault::Administer => self.administer(),
             Fault::DeclareDead { store } => {
                 let request = RemoveStoreRequest { dead: true, ..remove_store_request(store) };

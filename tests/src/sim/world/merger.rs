@@ -1,5 +1,6 @@
-//! Drives merges if placement's schedulers are off. Each poll inspects both regions on their
-//! leaders and sends one operator step.
+//! Drives merges if placement's schedulers are paused. Each poll inspects both regions on their
+//! leaders and sends one operator step. Placement rolls back every frozen region that it has no
+//! operator for, so each commit races with a rollback.
 //!
 //! This driver keeps placement's guarantees to the stores:
 //! - A source is frozen only after its last configuration is in placement's log.
@@ -26,6 +27,8 @@ use crate::sim::messages::SimEvent;
 use crate::sim::random::{Span, StreamId};
 
 const POLL_INTERVAL: Span = (20 * MS, 400 * MS);
+/// The poll interval during a merge, short enough to often precede placement's rollback.
+const MERGING_INTERVAL: Span = (5 * MS, 60 * MS);
 /// A merge is cancelled, by bumping the source's epoch, if the source is not frozen in this time.
 const PREPARE_TIMEOUT: u64 = 2_000 * MS;
 /// Maximum number of concurrent merges.
@@ -48,7 +51,9 @@ impl World {
         if self.cx.settings.schedulers_run {
             return;
         }
-        let next = self.cx.random_in(StreamId::Merger, POLL_INTERVAL);
+        let interval =
+            if self.planned_merges.is_empty() { POLL_INTERVAL } else { MERGING_INTERVAL };
+        let next = self.cx.random_in(StreamId::Merger, interval);
         self.cx.schedule_after(next, SimEvent::Merge);
         for merge in std::mem::take(&mut self.planned_merges) {
             if self.advance_merge(&merge) {

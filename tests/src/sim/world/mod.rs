@@ -5,6 +5,8 @@ mod convergence;
 mod damage;
 mod disaster;
 mod disks;
+mod elections;
+mod failover;
 mod faults;
 mod ingestion;
 mod leases;
@@ -15,6 +17,7 @@ mod outcome;
 mod packets;
 mod phases;
 mod placement_membership;
+mod placement_rules;
 mod scenarios;
 mod slow_disks;
 mod store_removal;
@@ -24,7 +27,7 @@ mod transactions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_engine::EngineError;
-use quorate_proto::{NodeId, StoreId};
+use quorate_proto::{KeyRange, NodeId, StoreId};
 
 pub(crate) use self::consistency::SimConsistency;
 pub use self::disaster::DisasterOutcome;
@@ -43,6 +46,7 @@ use super::random::StreamId;
 use super::settings::SimSettings;
 use super::store::StoreRole;
 use super::timestamp_client::TimestampClient;
+use super::trace::TraceMode;
 use super::transactor::TxnClientDriver;
 
 /// The number of events after which a run counts as livelocked.
@@ -76,11 +80,15 @@ pub(crate) struct World {
     /// When to check next that no process holds a lease on a region that has a newer leader.
     pub(crate) next_lease_check: u64,
     recovered: DisasterOutcome,
+    /// The key ranges in which unsafe recovery lost applied entries, with the time of the recovery.
+    lossy_ranges: Vec<(KeyRange, u64)>,
+    /// The longest time for which a killed store made a key unwritable.
+    longest_failover: u64,
 }
 
 impl World {
     pub(crate) fn new(case: Case) -> Self {
-        let (print, seed) = (case.print, case.seed);
+        let (print, seed) = (case.trace == TraceMode::Printed, case.seed);
         let cx = SimContext::new(case);
         if print {
             println!("{:#?}", cx.settings);
@@ -117,6 +125,8 @@ impl World {
             events: 0,
             next_lease_check: 0,
             recovered: DisasterOutcome::default(),
+            lossy_ranges: Vec::new(),
+            longest_failover: 0,
         };
         for node in nodes {
             world.add(node, 500 * MS);

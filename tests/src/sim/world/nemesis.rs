@@ -1,5 +1,5 @@
-//! The nemesis injects random faults: crashes, pauses, partitions, disk faults, and badly timed
-//! leader transfers and splits.
+//! The nemesis injects random faults: crashes, pauses, partitions, disk faults, clock steps, and
+//! badly timed leader transfers and splits.
 //!
 //! Some faults are multi-step sequences aimed at one invariant, which independent random faults
 //! would need too many seeds to violate.
@@ -16,6 +16,7 @@ use super::faults::{Fault, VotePromiseAttack};
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdRequest, SimEvent};
 use crate::sim::placement::GROUP;
+use crate::sim::process::role::SimRole;
 use crate::sim::random::{LinkLane, Span, StreamId};
 use crate::sim::settings::FaultWeights;
 
@@ -43,6 +44,22 @@ impl World {
         let next = self.draw(self.cx.settings.nemesis);
         self.cx.schedule_after(next, SimEvent::Nemesis);
         self.run_weighted(&actions(&self.cx.settings.fault_weights));
+    }
+
+    /// Starts a change of regions or stores, often with a fault aimed at it, and schedules the next.
+    /// It has its own timer, so that these events stay frequent however many kinds of faults exist.
+    pub(super) fn provoke(&mut self) {
+        let next = self.draw(self.cx.settings.provocations);
+        self.schedule_fault(next, Fault::Provoke);
+        let weights = self.cx.settings.fault_weights;
+        self.run_weighted(&[
+            (4 * weights.merge, World::merge_neighbours),
+            (weights.targeted, World::start_targeted_fault),
+            (weights.snapshot_fault, World::disrupt_snapshot),
+            (2 * weights.leave, World::decommission_random_store),
+            (weights.rules, World::change_rules),
+            (weights.scatter, World::scatter_regions),
+        ]);
     }
 
     /// Runs one action, chosen at random by weight.
@@ -84,7 +101,7 @@ impl World {
     }
 
     /// Returns the region of a random key.
-    fn random_region(&mut self) -> Option<Arc<Region>> {
+    pub(super) fn random_region(&mut self) -> Option<Arc<Region>> {
         let key = self.random_key();
         self.cx.checks.region_of(&key)
     }
@@ -127,6 +144,41 @@ impl World {
         self.perform(Fault::CutOff { node });
         let after = self.draw(span);
         self.schedule_fault(after, Fault::Reconnect { node });
+    }
+
+    /// Divides all processes into two random groups.
+    fn partition_at_random(&mut self) {
+        let mut group = self.nodes();
+        group.retain(|_| self.draw((0, 1)) == 0);
+        let sizes = [group.len(), self.processes.len() - group.len()];
+        self.cx.checks.partitions += u64::from(sizes.iter().all(|size| *size > 1));
+        self.partition(&group, CUT_DURATION);
+    }
+
+    /// Cuts all links between `group` and the other processes for a while. Clients reach both.
+    pub(super) fn partition(&mut self, group: &[NodeId], span: Span) {
+        let duration = self.draw(span);
+        for outside in self.nodes().into_iter().filter(|node| !group.contains(node)) {
+            for (from, to) in group.iter().flat_map(|&node| [(node, outside), (outside, node)]) {
+                self.perform(Fault::Cut { from, to });
+                self.schedule_fault(duration, Fault::HealLink { from, to });
+            }
+        }
+    }
+
+    /// Steps the wall clock of placement's leader, from which timestamps and the stores' time
+    /// derive, forwards or backwards.
+    fn step_a_clock(&mut self) {
+        let limit_ms = self.one_of(&[500, 10_000, 600_000]);
+        let step_ms = self.draw((0, 2 * limit_ms)) as i64 - limit_ms as i64;
+        if let Some(node) = self.leader_of(GROUP)
+            && let Some(up) = self.processes.get_mut(&node).and_then(|it| it.up.as_mut())
+            && let SimRole::Member(member) = &mut up.role
+        {
+            self.cx.note(format_args!("the wall clock of {node} steps by {step_ms} ms"));
+            self.cx.checks.clock_steps += 1;
+            member.step_wall_clock(step_ms);
+        }
     }
 
     /// Cuts the power of all stores, all placement members, or both.
@@ -275,6 +327,9 @@ impl World {
 
     /// Requests the merge of a random region.
     fn merge_random_region(&mut self) {
+        if !self.cx.settings.schedulers_run {
+            return self.merge_neighbours();
+        }
         let Some(region) = self.random_region() else { return };
         self.ask_placement(&PdRequest::Merge(region.id));
     }
@@ -318,13 +373,28 @@ impl World {
             return;
         }
         let (call, to) = self.one_of(&streams);
-        let (kind, down) = (self.draw((0, 5)), self.draw((5 * MS, 800 * MS)));
+        let (kind, down) = (self.draw((0, 8)), self.draw((5 * MS, 800 * MS)));
         match kind {
             0..=2 => self.perform(Fault::Kill { node: to, down }),
             3 => self.perform(Fault::Kill { node: call.from, down }),
+            // The sender stops leading during the transfer, and must cancel it.
+            4..=6 => {
+                self.perform(Fault::Pause { node: to, pause: down });
+                self.transfer_leaders(call.from, to);
+            }
             _ => {
                 self.cx.note(format_args!("the connection of {call:?} breaks"));
                 self.cx.break_stream(call, &[call.from, to]);
+            }
+        }
+    }
+
+    /// Transfers each region that `from` leads to a voter that is not on `avoid`.
+    fn transfer_leaders(&mut self, from: NodeId, avoid: NodeId) {
+        for region in self.cx.checks.regions_by_key() {
+            let target = self.followers(region.id).into_iter().find(|node| *node != avoid);
+            if let Some(to) = target.filter(|_| self.leader_of(region.id) == Some(from)) {
+                self.perform(Fault::TransferLeader { group: region.id, to });
             }
         }
     }
@@ -341,7 +411,7 @@ impl World {
 
 /// Returns the faults with their weights. Add new faults at the end, so that existing seeds
 /// choose the same faults while the new weight is zero.
-fn actions(weights: &FaultWeights) -> [(u64, Action); 25] {
+fn actions(weights: &FaultWeights) -> [(u64, Action); 30] {
     [
         (weights.kill, World::kill_process),
         (weights.pause, World::pause_process),
@@ -368,5 +438,10 @@ fn actions(weights: &FaultWeights) -> [(u64, Action); 25] {
         (weights.targeted, World::start_targeted_fault),
         (weights.disk, World::inject_disk_fault),
         (weights.damage, World::damage_a_replica),
+        (weights.partition, World::partition_at_random),
+        (weights.election, World::depose_a_leader),
+        (weights.clock_step, World::step_a_clock),
+        (weights.rules, World::change_rules),
+        (weights.scatter, World::scatter_regions),
     ]
 }

@@ -2,6 +2,7 @@
 
 use super::{DisasterOutcome, World};
 use crate::sim::checks::Transfers;
+use crate::sim::event_queue::MS;
 use crate::sim::transactor::TxnClientDriver;
 
 /// The result of one run. The counters exclude the final scripted scenario.
@@ -61,6 +62,22 @@ pub struct SeedOutcome {
     pub rollbacks: u64,
     /// Faults aimed at a critical step of a merge or membership change.
     pub targeted_faults: u64,
+    /// Faults that hit a leader at the moment of its election.
+    pub election_faults: u64,
+    /// Partitions into two groups.
+    pub partitions: u64,
+    /// Steps of the wall clock of placement's leader.
+    pub clock_steps: u64,
+    /// Applied changes of the placement rules.
+    pub rule_changes: u64,
+    /// Operators that scatter requests started.
+    pub scatter_operators: u64,
+    /// Appended log entries whose proposals were refused.
+    pub refused_entries: u64,
+    /// Proposals that their leader found overwritten when it was elected again.
+    pub overwritten_proposals: u64,
+    /// The longest failover in virtual milliseconds, if the case measures it.
+    pub failover_ms: u64,
     /// Distinct region configurations.
     pub configurations: u64,
     /// Stores that were removed.
@@ -82,7 +99,7 @@ impl World {
         let settings = &self.cx.settings;
         (settings.final_scenario && !settings.disaster && self.cx.checks.violation.is_none())
             .then(|| self.run_final_scenario());
-        (self.cx.checks.violation.is_none() && !self.recovered.lossy).then(|| self.check_history());
+        self.cx.checks.violation.is_none().then(|| self.check_history());
         self.cx.checks.violation.is_none().then(|| self.check_transactions());
         // Finally crash every process, to check that all acknowledged state is durable.
         self.processes.values_mut().for_each(|process| process.crash(&mut self.cx));
@@ -125,6 +142,14 @@ impl World {
             rollbacks: checks.merge_freezes.values().filter(|rolled_back| **rolled_back).count()
                 as u64,
             targeted_faults: checks.targeted_faults,
+            election_faults: checks.election_faults,
+            partitions: checks.partitions,
+            clock_steps: checks.clock_steps,
+            rule_changes: checks.rule_changes,
+            scatter_operators: checks.scatter_operators.len() as u64,
+            refused_entries: checks.proposals.refused(),
+            overwritten_proposals: checks.proposals.overwritten,
+            failover_ms: self.longest_failover / MS,
             configurations: checks.configurations,
             removals: checks.lifecycle.removals(),
             lost_processes: checks.lifecycle.losses(),

@@ -29,6 +29,9 @@ impl World {
         self.cx.schedule_after(0, SimEvent::Nemesis);
         self.cx.schedule_after(0, SimEvent::Move);
         self.cx.schedule_after(0, SimEvent::Merge);
+        if self.cx.settings.provocations.1 > 0 {
+            self.perform(Fault::Provoke);
+        }
         if self.cx.settings.down_ms > 0 {
             self.begin_growth();
             self.perform(Fault::Administer);
@@ -58,6 +61,9 @@ impl World {
         }
         if self.cx.settings.slow_disks && self.cx.checks.violation.is_none() {
             self.check_slow_disks();
+        }
+        if self.cx.settings.failover && self.cx.checks.violation.is_none() {
+            self.check_failover();
         }
     }
 
@@ -179,6 +185,9 @@ impl World {
         let mut history = self.history.history();
         for client in &mut self.clients {
             history.append(&mut client.extra_history);
+        }
+        for (range, recovered_at) in &self.lossy_ranges {
+            history.retain(|op| op.invoke < *recovered_at || !range.contains(&op.input.key));
         }
         // With a dozen clients on one key, one seed in thousands exceeds the linearizability
         // checker's default step limit.

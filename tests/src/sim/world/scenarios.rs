@@ -180,7 +180,7 @@ impl World {
     }
 
     /// Returns the region's voters other than its leader.
-    fn followers(&self, id: RegionId) -> Vec<NodeId> {
+    pub(super) fn followers(&self, id: RegionId) -> Vec<NodeId> {
         let peers = self.cx.checks.newest_region(id).into_iter().flat_map(|region| &region.peers);
         let voters = peers.filter(|peer| peer.role == Role::Voter).map(|peer| peer.store.into());
         voters.filter(|node| self.leader_of(id) != Some(*node)).collect()

@@ -10,7 +10,7 @@ use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::wire::placement::RemoveStoreRequest;
-use quorate_proto::{NodeId, Region, RegionId, Role, StoreId};
+use quorate_proto::{NodeId, RegionId, StoreId};
 
 use super::World;
 use super::faults::Fault;
@@ -81,16 +81,16 @@ impl World {
 
     /// Requests a store's removal or, if too few stores would remain, adds a store instead.
     pub(super) fn decommission_store(&mut self, store: StoreId) {
-        match self.usable_stores() <= self.cx.settings.replicas as usize {
+        match self.usable_stores().len() <= self.cx.settings.replicas as usize {
             true => self.add_store_if_allowed(),
             false => self.ask_placement(&PdRequest::RemoveStore(remove_store_request(store))),
         }
     }
 
-    /// Returns the number of stores that are neither removed nor being removed.
-    fn usable_stores(&self) -> usize {
+    /// Returns the stores that are neither removed nor being removed.
+    pub(super) fn usable_stores(&self) -> Vec<StoreId> {
         let leaving = self.leaving_stores();
-        self.unfenced_stores().iter().filter(|store| !leaving.contains(store)).count()
+        self.unfenced_stores().into_iter().filter(|store| !leaving.contains(store)).collect()
     }
 
     /// Adds a store, unless the fault phase has reached its limit of additions.
@@ -151,7 +151,8 @@ impl World {
         let peers = self.cx.checks.regions().flat_map(|region| &region.peers);
         let has_lost = peers.map(|peer| peer.store).any(is_lost);
         let needs_capacity = has_lost || !self.leaving_stores().is_empty();
-        if needs_capacity && self.usable_stores() < self.cx.settings.replicas as usize {
+        let has_too_few = self.usable_stores().len() < self.cx.settings.replicas as usize;
+        if (needs_capacity && has_too_few) || self.rules_need_a_store() {
             self.add_store_if_allowed();
         }
         self.replenish_members();
@@ -190,32 +191,16 @@ impl World {
     }
 
     /// Describes placement's last decision for a region.
-    fn last_decision(&self, region: RegionId) -> String {
+    pub(super) fn last_decision(&self, region: RegionId) -> String {
         let last =
             self.placement_leader_state().and_then(|leader| leader.history().of(region).last());
         last.map(|last| format!("; {}: {}", last.decided_by, last.description)).unwrap_or_default()
     }
 
     /// Returns the in-memory state of placement's leader.
-    fn placement_leader_state(&self) -> Option<&Leader> {
+    pub(super) fn placement_leader_state(&self) -> Option<&Leader> {
         let process = self.processes.get(&self.leader_of(GROUP)?)?;
         process.member()?.driver.leader_state()
-    }
-
-    /// Returns a description if a region has the wrong number of voters for the available stores.
-    pub(super) fn voter_count_problem(&self, region: &Region) -> Option<String> {
-        if self.cx.settings.down_ms == 0 {
-            return None;
-        }
-        let wanted = round_down_to_odd(
-            (self.cx.settings.replicas as usize).min(self.unfenced_stores().len()),
-        );
-        let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
-        let (id, peers) = (region.id, &region.peers);
-        (voters != wanted).then(|| {
-            let decision = self.last_decision(id);
-            format!("{id} has peers {peers:?}; expected {wanted} voters{decision}")
-        })
     }
 }
 

@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Merges two adjacent regions on the same stores, or splits a region if there is no such pair.
-    fn merge_neighbours(&mut self) {
+    pub(super) fn merge_neighbours(&mut self) {
         let all = self.cx.checks.regions_by_key();
         let fits = |pair: &&[Arc<Region>]| can_merge(&pair[0], &pair[1]);
         let pairs: Vec<_> = all.windows(2).filter(fits).collect();
