@@ -111,6 +111,12 @@ async fn messages_with_too_many_items_are_refused() {
     ] {
         assert_refused(call(grpc, path, message).await, Code::OutOfRange, "too many items");
     }
+    // A transactional write takes far more memory for each key than its message does.
+    for (name, tag) in [("KvBatchRollback", 3), ("KvResolveLock", 5)] {
+        let keys = nest(&[tag], b"k").repeat(400_001);
+        let response = call(&store, &format!("/tikvpb.Tikv/{name}"), keys).await;
+        assert!(format!("{response:?}").contains("at most 400,000"), "{response:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

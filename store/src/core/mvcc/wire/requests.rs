@@ -20,6 +20,10 @@ use crate::core::mvcc::{
 };
 use crate::core::request::route;
 
+/// Maximum keys of a request that takes latches. Evaluating it takes hundreds of bytes for each key,
+/// and the records of more keys would not fit into a log entry.
+const MAX_WRITE_KEYS: usize = 400_000;
+
 /// Extracts the routing context that all requests share.
 pub fn region_context(context: &TxnContext) -> Context {
     let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
@@ -175,8 +179,16 @@ fn parse_mutation(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
     })
 }
 
+fn check_key_count(keys: usize) -> Result<(), MvccError> {
+    match keys > MAX_WRITE_KEYS {
+        true => Err(MvccError::Invalid("too many keys for one request: send at most 400,000")),
+        false => Ok(()),
+    }
+}
+
 /// Rejects a request whose locks, each with a copy of the primary, would not fit into a log entry.
 fn check_locks(locks: usize, primary: &[u8]) -> Result<(), MvccError> {
+    check_key_count(locks)?;
     check_key_len(primary)?;
     match locks * memcomparable::encoded_len(primary.len()) > MAX_ENTRY_BYTES {
         true => Err(MvccError::Invalid(
@@ -274,6 +286,7 @@ pub fn parse_check_txn_status(request: CheckTxnStatusRequest) -> Result<CheckTxn
 /// # Errors
 /// As [`parse_check_txn_status`].
 pub fn check_txn_keys(start_version: u64, keys: &[Bytes]) -> Result<Tso, MvccError> {
+    check_key_count(keys.len())?;
     keys.iter().try_for_each(|key| check_bound(key))?;
     parse_start_ts(start_version)
 }
@@ -282,10 +295,11 @@ pub fn check_txn_keys(start_version: u64, keys: &[Bytes]) -> Result<Tso, MvccErr
 /// back.
 ///
 /// # Errors
-/// A start timestamp is invalid.
+/// A start timestamp is invalid, or the request has too many items.
 pub fn parse_outcomes(
     request: &ResolveLockRequest,
 ) -> Result<BTreeMap<Tso, Option<Tso>>, MvccError> {
+    check_key_count(request.keys.len() + request.txn_infos.len())?;
     let commit_ts = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
     // The Go client's GC sends an empty batch for a region that had only pessimistic locks.
     let is_batch =
