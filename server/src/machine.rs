@@ -59,17 +59,23 @@ fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
         let (mount, names): (_, &[&str]) = if controllers.is_empty() {
             (root.to_owned(), &["memory.max", "memory.high"])
         } else if controllers.split(',').any(|name| name == "memory") {
-            (root.join("memory"), &["memory.limit_in_bytes"])
+            (root.join("memory"), &["memory.limit_in_bytes", "memory.stat"])
         } else {
             return None;
         };
         // In a container the path may not exist, and the mount's root is the process's own group.
         let dirs = Path::new(path.trim_start_matches('/')).ancestors().map(|dir| mount.join(dir));
         let files = dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name)));
-        // Version 2 writes `max` for no limit, and version 1 a huge number.
-        files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok()).min()
+        files.filter_map(|file| parse_limit(&fs::read_to_string(file).ok()?)).min()
     };
     groups.lines().filter_map(limit).min()
+}
+
+/// Parses a file with a limit, or a `memory.stat` of version 1. In a container, only the latter
+/// shows the limits of parent groups. Version 2 writes `max` for no limit, version 1 a huge number.
+fn parse_limit(text: &str) -> Option<u64> {
+    let inherited = text.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    inherited.unwrap_or(text).trim().parse().ok()
 }
 
 #[cfg(test)]
@@ -98,6 +104,8 @@ mod tests {
         assert_eq!(limit(v1, &[("memory/docker/a/memory.limit_in_bytes", "5")]), Some(5));
         assert_eq!(limit(v1, &[("memory/memory.limit_in_bytes", "6")]), Some(6), "a container");
         assert_eq!(limit(v1, &[("memory/c/memory.limit_in_bytes", "6")]), None);
+        let stat = ("memory/memory.stat", "cache 1\nhierarchical_memory_limit 4\ntotal_rss 2");
+        assert_eq!(limit(v1, &[("memory/memory.limit_in_bytes", "6"), stat]), Some(4));
     }
 
     #[test]

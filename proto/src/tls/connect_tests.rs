@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::keepalive::{DialedStream, MonitoredStream};
-use super::resolve::NameResolver;
+use super::resolve::{NameResolver, error_text};
 use super::tcp;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,6 +53,20 @@ async fn ip_addresses_need_no_lookup_and_errors_name_the_host() {
     }
     let error = resolver.resolve("db", 7).await.unwrap_err();
     assert_eq!(error.to_string(), "cannot resolve db: unknown name");
+}
+
+#[tokio::test]
+async fn addresses_outlast_a_name_server_outage_but_not_the_name() {
+    static LOOKUPS: AtomicU8 = AtomicU8::new(0);
+    let resolver = NameResolver::new(|_| match LOOKUPS.fetch_add(1, Ordering::SeqCst) {
+        0 => Ok(vec![Ipv4Addr::LOCALHOST.into()]),
+        1..4 => Err(io::Error::other(error_text(libc::EAI_AGAIN))),
+        _ => Err(io::Error::other(error_text(libc::EAI_NONAME))),
+    });
+    while resolver.resolve("db", 7).await.is_ok() {
+        assert!(LOOKUPS.load(Ordering::SeqCst) < 100, "an unknown name keeps its addresses");
+    }
+    assert!(LOOKUPS.load(Ordering::SeqCst) > 4);
 }
 
 fn bound_socket() -> (TcpSocket, SocketAddr) {

@@ -2,9 +2,11 @@
 //!
 //! If the first name server is down, the system resolver needs several seconds, which is longer
 //! than most callers wait. A lookup therefore runs on its own thread and its result is kept. Every
-//! connection attempt starts a new lookup, and uses the previous result if the new one is slow.
+//! connection attempt starts a new lookup, and uses the previous result if the new one is slow
+//! or gets no answer from a name server.
 
 use std::collections::BTreeMap;
+use std::ffi::{CStr, c_int};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
@@ -79,11 +81,30 @@ impl NameResolver {
             let (lookup, host, shared) = (self.lookup, host.to_owned(), state.clone());
             // Not `spawn_blocking`: a runtime waits for those threads when it shuts down.
             let spawned = std::thread::Builder::new().name("resolve".to_owned()).spawn(move || {
-                let latest = Some(lookup(&host).map_err(|error| error.to_string()));
-                shared.send_replace(LookupState { is_running: false, latest });
+                let result = lookup(&host);
+                shared.send_modify(|state| {
+                    state.is_running = false;
+                    let has_addresses = matches!(state.latest, Some(Ok(_)));
+                    if !(has_addresses && result.as_ref().is_err_and(is_outage)) {
+                        state.latest = Some(result.map_err(|error| error.to_string()));
+                    }
+                });
             });
             spawned.inspect_err(|_| state.send_modify(|state| state.is_running = false))?;
         }
         Ok(receiver)
     }
+}
+
+/// Returns true if a lookup failed without learning anything about the name. The standard library
+/// keeps only the text of getaddrinfo(3)'s error codes.
+fn is_outage(error: &io::Error) -> bool {
+    let (text, codes) = (error.to_string(), [libc::EAI_AGAIN, libc::EAI_FAIL, libc::EAI_MEMORY]);
+    error.raw_os_error().is_some() || codes.into_iter().any(|it| text.ends_with(&error_text(it)))
+}
+
+/// Returns the text of an error code of getaddrinfo(3).
+pub(super) fn error_text(code: c_int) -> String {
+    // SAFETY: the function returns a static, NUL-terminated string for every code.
+    unsafe { CStr::from_ptr(libc::gai_strerror(code)) }.to_string_lossy().into_owned()
 }
