@@ -139,6 +139,20 @@ pub trait Reader {
     ) -> Result<(), EngineError> {
         self.scan(cf, start, end, Direction::Forward, visit)
     }
+
+    /// Returns the first `limit` keys of `[start, end)`. An engine reads no blob for this.
+    ///
+    /// # Errors
+    /// As [`Reader::scan`].
+    fn first_keys(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Bytes>, EngineError> {
+        scan_first_keys(self, cf, start, end, limit)
+    }
 }
 
 /// A resumed staged file, and the caller-defined note saved with its last checkpoint.
@@ -263,8 +277,14 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// the tombstones, which slow down scans. Optional; returns immediately.
     fn purge_deletions(&self, _cf: Cf) {}
 
-    /// Compacts ranges with deleted data, one at a time, and blocks until done. `free_bytes`
-    /// returns the disk space that compactions may use; returning 0 stops them.
+    /// Limits the size of files, flushes and compactions to what the disk has room for. Call it at
+    /// least once a second from a background thread. `reserved_bytes` is the free space at which the
+    /// caller stops storing values, or 0 if it never does.
+    fn fit_to_disk(&self, _free_bytes: u64, _reserved_bytes: u64) {}
+
+    /// Frees the space of deleted data, and blocks meanwhile. One call does a bounded amount of
+    /// work, so repeat it while the disk is full. `free_bytes` returns the disk space that is free
+    /// at that moment; returning 0 stops the work.
     fn reclaim_space(&self, _free_bytes: &dyn Fn() -> u64) {}
 
     /// Runs periodic maintenance. Call it every few seconds from a background thread: it starts and
@@ -313,9 +333,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Makes a range listed by [`Engine::damage`] readable again by deleting its keys. All other
-    /// keys are unchanged. The caller must first record durably that the range must not be served.
-    /// May block.
+    /// Makes a range listed by [`Engine::damage`] readable again by deleting the keys that it
+    /// [contains](Damage::contains). All other keys are unchanged. The caller must first record
+    /// durably that they must not be served. May block.
     ///
     /// If `damage` is only a part of a listed range ([`Damage::intersection`]), only that part is
     /// deleted. The rest stays listed, and from then on every read of it fails.
@@ -381,6 +401,26 @@ pub struct StagedFile {
     pub entries: u64,
     /// Total size of its keys and values in bytes.
     pub bytes: u64,
+}
+
+/// Implements [`Reader::first_keys`] with an ordinary scan.
+fn scan_first_keys(
+    reader: &(impl Reader + ?Sized),
+    cf: Cf,
+    start: &[u8],
+    end: &[u8],
+    limit: usize,
+) -> Result<Vec<Bytes>, EngineError> {
+    let mut keys = Vec::new();
+    reader
+        .scan(cf, start, end, Direction::Forward, &mut |key, _| push_key(&mut keys, key, limit))?;
+    Ok(keys)
+}
+
+/// Collects a scanned key, and ends the scan at `limit` keys.
+fn push_key(keys: &mut Vec<Bytes>, key: &[u8], limit: usize) -> ControlFlow<()> {
+    keys.extend((limit > 0).then(|| Bytes::copy_from_slice(key)));
+    if keys.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }
 
 /// Panics unless `name` is a portable file name. Names never come from user input.

@@ -242,3 +242,39 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
         assert!(found == Some(value(number)), "write {number} was acknowledged and is lost");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: scripts/test.sh --ci"]
+async fn a_full_store_frees_a_small_share_of_deleted_blobs() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join("disk")) {
+        Ok(disk) => disk,
+        Err(error) => return crate::skip(format!("cannot mount a tmpfs without root: {error}")),
+    };
+    let shape = ClusterShape { placements: 1, stores: 1, ..ClusterShape::default() };
+    let mut cluster = Cluster::start(shape.store_flag("--engine-memtable-mib=16")).await;
+    let client = cluster.client().await;
+    for number in 0..WRITES {
+        put(&client, key(number), value(number)).await;
+    }
+    let store = &mut cluster.stores[0];
+    store.kill();
+    copy_dir(&store.data, &disk.path.join("store"));
+    store.replace_flag(&format!("--data={}", disk.path.join("store").display()));
+    store.start();
+    cluster.wait_healthy().await;
+
+    // There is less free space than live data.
+    disk.set_free_mib(36);
+    await_condition(&cluster, &cluster.stores[0], "disk-full").await;
+    for number in (0..WRITES).step_by(20) {
+        retried("a key is deleted", TIMEOUT, || client.delete(key(number))).await;
+    }
+    until("the deleted values are freed", TIMEOUT, || {
+        let values = metric(&cluster.stores[0], "quorate_engine_blob_bytes") as usize / VALUE_BYTES;
+        (values <= WRITES - WRITES / 20 + 1).then_some(()).ok_or(format!("{values} values"))
+    });
+    for number in 0..WRITES {
+        assert!(client.get(key(number)).await.unwrap() == (number % 20 > 0).then(|| value(number)));
+    }
+}

@@ -13,7 +13,7 @@ impl MemoryEngine {
     /// the scrub return [`EngineError::Corrupt`].
     pub fn corrupt(&self, cf: Cf, start: &[u8], end: &[u8]) {
         let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        let damage = Damage { cf, start, end, reason: "simulated damage".to_owned() };
+        let damage = Damage { cf, start, end, keys: None, reason: "simulated damage".to_owned() };
         let mut state = self.state.lock();
         if !state.damage.contains(&damage) {
             state.damage.push(damage);
@@ -80,7 +80,7 @@ impl MemoryState {
         self.check_readable()?;
         match self.damage.iter().find(|it| it.cf.number().is_none()) {
             Some(damage) => Err(read_error(damage)),
-            None => Ok(ScrubStep { bytes: budget_bytes, pass_complete: true }),
+            None => Ok(ScrubStep { lookup_bytes: 0, bytes: budget_bytes, pass_complete: true }),
         }
     }
 }

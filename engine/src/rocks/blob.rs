@@ -7,7 +7,7 @@
 //! header | record: lengths, two checksums, key, value | ... | footer
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -16,8 +16,9 @@ use std::path::PathBuf;
 use bytes::Buf;
 use crc::{CRC_32_ISCSI, Crc, Table};
 
-use super::RocksShared;
-use super::sst::{self, damaged, take_varint};
+use super::blob_references::BlobReference;
+use super::sst::{self, damaged};
+use super::{RocksShared, ffi};
 use crate::{Cf, EngineError};
 
 /// The column families that have blob files.
@@ -30,8 +31,6 @@ const HEADER_BYTES: u64 = 30;
 const FOOTER_BYTES: u64 = 32;
 const RECORD_HEADER_BYTES: u64 = 32;
 const MAGIC_AND_VERSION: [u8; 8] = [0x37, 0x8f, 0x24, 0, 1, 0, 0, 0];
-/// The value type of a blob reference in an SST file (`kTypeBlobIndex`).
-const REFERENCE_TYPE: u8 = 0x11;
 
 static CRC32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISCSI);
 
@@ -39,12 +38,16 @@ static CRC32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISCSI);
 #[derive(Clone, Debug)]
 pub(super) struct LiveBlob {
     pub(super) cf: Cf,
+    /// RocksDB's number for `cf`, which the header must have.
+    pub(super) family_id: u32,
     pub(super) number: u64,
     pub(super) path: PathBuf,
     /// Bytes of all records.
     pub(super) bytes: u64,
-    /// Bytes of garbage: records that are unreferenced because compactions dropped their keys.
+    /// Bytes of garbage: records to which no SST file refers.
     pub(super) garbage: u64,
+    /// The part of `garbage` that RocksDB has not counted (module `blob_orphans`).
+    pub(super) orphaned: u64,
 }
 
 /// The blob files of a column family.
@@ -52,8 +55,8 @@ pub(super) struct LiveBlob {
 pub(super) struct FamilyBlobs {
     /// Oldest first.
     pub(super) files: Vec<LiveBlob>,
-    /// The numbers of the SST files that refer to any of them.
-    pub(super) referrers: BTreeSet<u64>,
+    /// The numbers of the SST files that refer to any of them, each with its oldest blob file.
+    pub(super) referrers: BTreeMap<u64, u64>,
 }
 
 /// Returns the total size in bytes of a family's blob files, and how much of that is garbage.
@@ -61,7 +64,8 @@ pub(super) fn usage(shared: &RocksShared, cf: Cf) -> (u64, u64) {
     let get = |name: &str| {
         shared.database().property_int_value_cf(shared.family(cf), name).ok().flatten().unwrap_or(0)
     };
-    (get("rocksdb.live-blob-file-size"), get("rocksdb.live-blob-file-garbage-size"))
+    let total = get("rocksdb.live-blob-file-size");
+    (total, total.min(get("rocksdb.live-blob-file-garbage-size") + shared.orphans.in_family(cf)))
 }
 
 /// Lists the blob files of a family, from the text of RocksDB's `Version::DebugString`.
@@ -73,17 +77,20 @@ pub(super) fn list(shared: &RocksShared, cf: Cf) -> Result<FamilyBlobs, EngineEr
     let text = shared.database().property_value_cf(shared.family(cf), "rocksdb.sstables");
     let text = text.map_err(|error| EngineError::from_rocks("listing blob files", &error))?;
     for line in text.as_deref().unwrap_or_default().lines() {
-        let field = |name: &str| line.split_once(name)?.1.split(' ').next()?.parse::<u64>().ok();
+        let field =
+            |name: &str| line.split_once(name)?.1.split([' ', '(']).next()?.parse::<u64>().ok();
         if let (Some(number), Some(bytes), Some(garbage)) = (
             field("blob_file_number: "),
             field("total_blob_bytes: "),
             field("garbage_blob_bytes: "),
         ) {
-            let path = shared.database().path().join(format!("{number:06}.blob"));
-            blobs.files.push(LiveBlob { cf, number, path, bytes, garbage });
-        } else if line.contains(" blob_file:") {
+            let (path, family_id) = (path(shared, number), ffi::family_id(shared.family(cf)));
+            let orphaned = shared.orphans.in_file(cf, number).min(bytes.saturating_sub(garbage));
+            let garbage = garbage + orphaned;
+            blobs.files.push(LiveBlob { cf, family_id, number, path, bytes, garbage, orphaned });
+        } else if let Some(oldest) = field(" blob_file:") {
             let number = line.split(':').next().and_then(|it| it.trim().parse::<u64>().ok());
-            blobs.referrers.extend(number);
+            blobs.referrers.extend(number.map(|number| (number, oldest)));
         }
     }
     Ok(blobs)
@@ -98,15 +105,45 @@ pub(super) fn list_all(shared: &RocksShared) -> Result<Vec<LiveBlob>, EngineErro
     Ok(files)
 }
 
-/// Decodes an entry of an SST file's data block. If it is a blob reference, returns the user key,
-/// the number of the blob file and the offset of the value.
-pub(super) fn decode_reference<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a [u8], u64, u64)> {
-    let (key, [REFERENCE_TYPE, ..]) = key.split_last_chunk::<8>()? else { return None };
-    let mut fields = value.get(1..)?;
-    Some((key, take_varint(&mut fields)?, take_varint(&mut fields)?))
+pub(super) fn path(shared: &RocksShared, number: u64) -> PathBuf {
+    shared.database().path().join(format!("{number:06}.blob"))
+}
+
+/// Returns the size of the record that a reference expects.
+pub(super) fn record_bytes(reference: &BlobReference) -> u64 {
+    RECORD_HEADER_BYTES + reference.key.len() as u64 + reference.size
+}
+
+/// Verifies that a reference leads to a record of its key and size and, if `with_value`, that the
+/// value is intact. These are the checks of RocksDB's `BlobFileReader::VerifyBlob`.
+///
+/// # Errors
+/// As [`BlobVerifier::open`].
+pub(super) fn verify_record(
+    file: &File,
+    reference: &BlobReference,
+    with_value: bool,
+) -> io::Result<()> {
+    let BlobReference { key, offset, size, .. } = reference;
+    let prefix = RECORD_HEADER_BYTES + key.len() as u64;
+    let at = offset.saturating_sub(prefix);
+    let mut record = vec![0; (prefix + if with_value { *size } else { 0 }) as usize];
+    file.read_exact_at(&mut record, at)?;
+    let (header, body) = record.split_at(RECORD_HEADER_BYTES as usize);
+    let is_expected = decode_header(header).is_some_and(|(lengths, sum)| {
+        lengths == [key.len() as u64, *size]
+            && body.starts_with(key)
+            && (!with_value || sum == checksum(body))
+    });
+    if is_expected { Ok(()) } else { Err(damaged(format!("invalid record at offset {at}"))) }
 }
 
 impl LiveBlob {
+    /// Returns the bytes that collection has to copy.
+    pub(super) fn live(&self) -> u64 {
+        self.bytes.saturating_sub(self.garbage)
+    }
+
     /// Returns the size that the file should have.
     pub(super) fn size(&self) -> u64 {
         HEADER_BYTES + self.bytes + FOOTER_BYTES
@@ -139,6 +176,7 @@ impl BlobVerifier {
         // The header has no checksum. After the column family id, expect zero flags, the LZ4
         // compression type and a zero expiration range.
         let is_known_format = header[..8] == MAGIC_AND_VERSION
+            && header[8..12] == blob.family_id.to_le_bytes()
             && header[12..14] == [0, sst::LZ4]
             && header[14..] == [0; 16];
         if !is_known_format || footer[28..] != checksum(&footer[..28]).to_le_bytes() {
@@ -166,19 +204,23 @@ impl BlobVerifier {
         let mismatch = || Err(damaged(format!("checksum mismatch at offset {at}")));
         let mut header = [0; RECORD_HEADER_BYTES as usize];
         self.file.read_exact_at(&mut header, at)?;
-        let (mut lengths, mut checksums) = header.split_at(24);
-        let length = lengths.get_u64_le().saturating_add(lengths.get_u64_le());
-        let start = at + RECORD_HEADER_BYTES;
-        if checksums.get_u32_le() != checksum(&header[..24])
-            || start.saturating_add(length) > self.end
-        {
+        let Some(([key, value], sum)) = decode_header(&header) else { return mismatch() };
+        let (start, length) = (at + RECORD_HEADER_BYTES, key.saturating_add(value));
+        if start.saturating_add(length) > self.end {
             return mismatch();
         }
         self.offset = start + length;
         let mut record = vec![0; length as usize];
         self.file.read_exact_at(&mut record, start)?;
-        if checksums.get_u32_le() == checksum(&record) { Ok(()) } else { mismatch() }
+        if sum == checksum(&record) { Ok(()) } else { mismatch() }
     }
+}
+
+/// Returns the lengths of a record's key and value and their checksum, if its header is intact.
+fn decode_header(header: &[u8]) -> Option<([u64; 2], u32)> {
+    let (mut lengths, mut checksums) = header.split_at(24);
+    (checksums.get_u32_le() == checksum(lengths))
+        .then(|| ([lengths.get_u64_le(), lengths.get_u64_le()], checksums.get_u32_le()))
 }
 
 /// Returns a CRC-32C, masked as in RocksDB's `util/crc32c.h`.

@@ -1,224 +1,256 @@
 //! Finds the keys whose values are in damaged parts of blob files. See `docs/adr/0063`.
 //!
-//! RocksDB's errors name neither the key nor, usually, the file. So this module reads each key that
-//! may be affected, and records those that fail as lost (module `lost`). Damage to a value that was
-//! overwritten or deleted loses no data. Deleting a lost range (`Engine::excise`) drops its blob
-//! references, so no blob file is ever patched; garbage collection removes the damaged one. A
-//! damaged value that is still cached is written again instead.
+//! RocksDB's errors name neither the key nor, usually, the file. So this module follows the
+//! references to a suspect file, and reads the keys of those that are broken. A damaged value that
+//! is still cached is written again. The other keys are listed by `Engine::damage`.
+//!
+//! No blob file is ever patched, so RocksDB itself fails exactly the reads of damaged values. The
+//! findings are therefore neither persisted nor checked by reads. A key is readable again once it
+//! is overwritten or deleted, or once the file is restored.
 
-use std::collections::BTreeSet;
-use std::io;
-use std::ops::{ControlFlow, Range};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use rocksdb::ReadOptions;
-use tracing::warn;
 
 use super::blob::{self, BlobVerifier, LiveBlob};
-use super::damage::{LiveSst, live_files};
-use super::sst::{self, SstFile};
-use super::suspects::{BlobSuspects, is_blob_damage};
-use super::{RocksShared, ffi, lost};
-use crate::{Cf, Damage, EngineError, RocksEngine, WriteBatch};
+use super::blob_references::{self, ReferenceVerifier};
+use super::suspects::{BlobSuspects, SuspectBlobFiles, is_blob_damage};
+use super::{RocksShared, damage, ffi, sst};
+use crate::{Cf, Damage, Engine, EngineError, RocksEngine, WriteBatch};
 
-/// Maximum number of lost ranges recorded for one damaged file or failed read. If more keys are
-/// unreadable, they are merged into wider ranges, which also contain intact keys.
-const MAX_RANGES: usize = 64;
 /// How long a repair waits for the writes in flight before it is postponed.
 const WRITE_GATE_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
 
-type Keys = BTreeSet<Vec<u8>>;
+type Keys = BTreeSet<Bytes>;
 
-/// Examines the blob files and key ranges on which errors were reported. The caller holds the lock
-/// `DamageTracker::findings`.
-pub(super) fn examine(engine: &RocksEngine, suspects: BlobSuspects) -> Result<(), EngineError> {
-    let shared = &*engine.shared;
-    if suspects.files.is_empty() && suspects.reads.is_empty() {
-        return Ok(());
+/// The known damage to blob files.
+#[derive(Default)]
+pub(super) struct BlobFindings {
+    /// The unreadable keys by family and file number, which is `None` if the file is unknown.
+    unreadable: BTreeMap<(Cf, Option<u64>), Damage>,
+    /// The damaged files. Each is reported once, although every pass of the scrub finds it.
+    reported: BTreeSet<u64>,
+}
+
+impl BlobFindings {
+    pub(super) fn list(&self) -> impl Iterator<Item = &Damage> {
+        self.unreadable.values()
     }
-    // With an injected file system, the files cannot be read directly.
-    for file in blob::list_all(shared)?.iter().filter(|_| shared.can_link()) {
-        // After a failed read, also examine each file that cannot be opened, so that all of its
-        // keys are found now instead of one failed read at a time.
-        if suspects.files.contains(&file.number)
-            || (!suspects.reads.is_empty() && BlobVerifier::open(file).is_err())
-        {
-            examine_file(engine, file)?;
+
+    fn contains(&self, cf: Cf, key: &[u8]) -> bool {
+        self.list().any(|damage| damage.cf == cf && damage.contains(key))
+    }
+
+    /// Replaces the unreadable keys of a file. The first reason is kept.
+    fn set(&mut self, cf: Cf, file: Option<u64>, keys: Arc<[Bytes]>, reason: String) {
+        let reason = self.unreadable.remove(&(cf, file)).map_or(reason, |known| known.reason);
+        self.unreadable.extend(Damage::of_keys(cf, keys, reason).map(|it| ((cf, file), it)));
+    }
+}
+
+/// Examines the blob files and key ranges on which errors were reported, and drops the findings
+/// whose keys are readable again.
+pub(super) fn examine(
+    engine: &RocksEngine,
+    findings: &mut BlobFindings,
+    BlobSuspects { files, reads }: BlobSuspects,
+) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    // Stop at a file's first unreadable key, so that lasting damage costs one read per call.
+    for ((cf, file), Damage { keys, reason, .. }) in findings.unreadable.clone() {
+        let keys = keys.unwrap_or_default();
+        let readable = keys.iter().take_while(|key| !is_unreadable(shared, cf, key)).count();
+        if readable > 0 {
+            findings.set(cf, file, keys[readable..].into(), reason);
         }
     }
-    for (cf, start, end) in suspects.reads {
-        let mut keys = Keys::new();
-        ffi::scan_keys(shared.database(), shared.family(cf), &start, &end, &mut |key, is_blob| {
-            keys.extend(is_blob.then(|| key.to_vec()));
-            ControlFlow::Continue(())
-        });
-        let dir = shared.database().path().display();
-        record_unreadable(engine, cf, &keys, &format!("{dir}: a value in a blob file is invalid"))?;
+    for cf in blob::FAMILIES.into_iter().filter(|_| !files.is_empty()) {
+        examine_files(engine, findings, cf, &files)?;
     }
-    Ok(())
+    reads.iter().try_for_each(|(cf, start, end)| examine_read(engine, findings, *cf, start, end))
 }
 
 /// Queues for verification the blob files that are missing or have the wrong size.
 pub(super) fn check_sizes(shared: &RocksShared) -> Result<(), EngineError> {
     for file in blob::list_all(shared)? {
         if !file.path.metadata().is_ok_and(|found| found.len() == file.size()) {
-            shared.damage.suspects.add_blob_file(file.number);
+            shared.damage.suspects.add_blob_file(file.number, None);
         }
     }
     Ok(())
 }
 
-/// Examines the files on which blob garbage collection (GC) has failed. GC also fails on damaged
-/// values that were overwritten or deleted but are still referenced, so this function compacts
-/// those references away. The caller must have disabled blob GC.
+/// Deletes the unreadable keys that `damage` contains.
+pub(super) fn excise(
+    engine: &RocksEngine,
+    findings: &mut BlobFindings,
+    damage: &Damage,
+) -> Result<(), EngineError> {
+    for ((cf, file), Damage { keys, reason, .. }) in findings.unreadable.clone() {
+        let (inside, outside): (Vec<_>, Vec<_>) = (keys.unwrap_or_default().iter().cloned())
+            .partition(|key| cf == damage.cf && damage.contains(key));
+        if !inside.is_empty() {
+            let mut batch = WriteBatch::new();
+            inside.iter().for_each(|key| batch.delete(cf, key.clone()));
+            engine.write_synced(batch)?;
+            findings.set(cf, file, outside.into(), reason);
+        }
+    }
+    Ok(())
+}
+
+/// Examines the files of a family on which blob garbage collection (GC) has failed. GC also fails
+/// on damaged values that were overwritten or deleted but are still referenced, so this function
+/// compacts those references away. The caller must have disabled blob GC.
 pub(super) fn unblock_collection(
     engine: &RocksEngine,
+    cf: Cf,
     files: &[LiveBlob],
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
-    for file in files {
-        let keys = {
-            let _findings = shared.damage.findings.lock();
-            examine_file(engine, file)?
-        };
-        if !keys.is_empty() {
-            shared.database().compact_range_cf(shared.family(file.cf), keys.first(), keys.last());
-        }
+    let suspects = files.iter().map(|file| (file.number, None)).collect();
+    let keys = examine_files(engine, &mut shared.damage.findings.lock().blobs, cf, &suspects)?;
+    if !keys.is_empty() {
+        shared.database().compact_range_cf(shared.family(cf), keys.first(), keys.last());
     }
     Ok(())
 }
 
-/// Verifies a file, and records the keys that it makes unreadable. Returns all keys that have a
-/// version in its damaged part.
-fn examine_file(engine: &RocksEngine, file: &LiveBlob) -> Result<Keys, EngineError> {
-    let (shared, path) = (&*engine.shared, file.path.display());
-    let (offsets, error) = match damaged_part(file) {
-        Ok(Some(found)) => found,
-        Ok(None) => return Ok(Keys::new()),
-        Err(error) => {
-            warn!(%path, %error, "cannot verify a blob file");
-            return Ok(Keys::new());
-        }
-    };
-    let mut keys = Keys::new();
-    // A concurrent compaction may delete a listed SST file and move its blob references to a new
-    // one. So if a file cannot be searched, list the files again and search the new ones.
-    let mut searched = BTreeSet::new();
-    loop {
-        let (referrers, live) = (blob::list(shared, file.cf)?.referrers, live_files(shared)?);
-        let mut is_complete = true;
-        for number in referrers.into_iter().filter(|number| searched.insert(*number)) {
-            // An unreadable SST file is not retried or reported here. The background scrub or a
-            // read detects its damage.
-            is_complete &= live
-                .get(&number)
-                .is_some_and(|sst| find_references(sst, file.number, &offsets, &mut keys).is_ok());
-        }
-        if is_complete {
-            break;
-        }
+/// Finds the first unreadable key of a range, and examines its file, unless known damage explains
+/// why a read of the range has failed.
+fn examine_read(
+    engine: &RocksEngine,
+    findings: &mut BlobFindings,
+    cf: Cf,
+    start: &[u8],
+    end: &[u8],
+) -> Result<(), EngineError> {
+    let (shared, mut first) = (&*engine.shared, None);
+    let range = quorate_proto::KeyRange::new(start.to_vec(), end.to_vec());
+    if findings.list().any(|damage| damage.intersection(cf, &range).is_some()) {
+        return Ok(());
     }
-    rewrite_readable(engine, file, &keys)?;
-    if !record_unreadable(engine, file.cf, &keys, &format!("{path}: {error}"))? && !keys.is_empty()
-    {
-        warn!(
-            %path,
-            %error,
-            "a blob file is damaged, but the affected keys are still readable or already recorded \
-             as lost; check the disk"
-        );
-    }
-    Ok(keys)
-}
-
-/// Returns a range of offsets that contains all damage to the file, and the first error.
-fn damaged_part(file: &LiveBlob) -> io::Result<Option<(Range<u64>, io::Error)>> {
-    let mut verifier = match BlobVerifier::open(file) {
-        Err(error) if sst::is_damage(&error) => return Ok(Some((0..file.size(), error))),
-        result => result?,
-    };
-    let mut found = None;
-    while !verifier.is_finished() {
-        let start = verifier.offset;
-        match verifier.verify_next() {
-            Ok(()) => {}
-            Err(error) if sst::is_damage(&error) => {
-                found.get_or_insert((start..start, error)).0.end = verifier.offset;
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(found)
-}
-
-/// Adds the keys for which an SST file refers to `offsets` of the blob file `number`.
-fn find_references(
-    file: &LiveSst,
-    number: u64,
-    offsets: &Range<u64>,
-    keys: &mut Keys,
-) -> io::Result<()> {
-    let sst = SstFile::open(&file.path, file.size)?;
-    for block in &sst.blocks {
-        // A block that is damaged, or that a repair has emptied, has no usable references.
-        let _ = sst.visit_entries(block.handle, &mut |key, value| {
-            let reference = blob::decode_reference(key, value);
-            let inside = reference.filter(|(_, file, at)| *file == number && offsets.contains(at));
-            keys.extend(inside.map(|(key, ..)| key.to_vec()));
+    // An error concerns an SST file, which other reads or the scrub report.
+    let _ =
+        ffi::scan_keys(shared.database(), shared.family(cf), start, end, &mut |key, is_blob| {
+            first =
+                (is_blob && is_unreadable(shared, cf, key)).then(|| Bytes::copy_from_slice(key));
+            if first.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
+    let Some(key) = first else { return Ok(()) };
+    let (_, files) = blob_references::search_family(shared, cf, |sst| {
+        blob_references::in_file(sst, Some(&key)).map(|it| (it.file, None)).collect::<Vec<_>>()
+    })?;
+    examine_files(engine, findings, cf, &files.into_iter().flatten().collect())?;
+    // RocksDB may still have a damaged file open after an intact one was moved over it.
+    if !findings.contains(cf, &key) && is_unreadable(shared, cf, &key) {
+        let known = findings.unreadable.get(&(cf, None)).and_then(|damage| damage.keys.clone());
+        let keys: Keys = known.unwrap_or_default().iter().cloned().chain([key]).collect();
+        let dir = shared.database().path().display();
+        let reason = format!("{dir}: a value in a blob file is invalid");
+        findings.set(cf, None, keys.into_iter().collect(), reason);
     }
     Ok(())
 }
 
-/// Writes the current values of the keys again if they are readable. The cache may hold the only
-/// intact copy of such a value.
-fn rewrite_readable(engine: &RocksEngine, file: &LiveBlob, keys: &Keys) -> Result<(), EngineError> {
-    let (shared, cf) = (&*engine.shared, file.cf);
+/// Verifies the suspect files of a family, and records the keys that they make unreadable. Returns
+/// all keys that have a damaged version in them.
+fn examine_files(
+    engine: &RocksEngine,
+    findings: &mut BlobFindings,
+    cf: Cf,
+    suspects: &SuspectBlobFiles,
+) -> Result<Keys, EngineError> {
+    let (shared, mut all) = (&*engine.shared, Keys::new());
+    for (number, (error, keys)) in find_damage(shared, cf, suspects)? {
+        let path = blob::path(shared, number);
+        let (unreadable, readable): (Vec<_>, Vec<_>) =
+            keys.iter().cloned().partition(|key| is_unreadable(shared, cf, key));
+        let is_rewritten = rewrite(engine, cf, &readable)?;
+        if !is_rewritten {
+            shared.damage.suspects.add_blob_file(number, Some(error.clone()));
+        }
+        if !unreadable.is_empty() {
+            findings.reported.insert(number);
+        } else if is_rewritten && findings.reported.insert(number) {
+            damage::report_repair(shared, &path);
+        }
+        findings.set(cf, Some(number), unreadable.into(), format!("{}: {error}", path.display()));
+        all.extend(keys);
+    }
+    Ok(all)
+}
+
+/// Returns the suspects that are live and damaged, each with an error and the keys of its broken
+/// references.
+fn find_damage(
+    shared: &RocksShared,
+    cf: Cf,
+    suspects: &SuspectBlobFiles,
+) -> Result<BTreeMap<u64, (String, Keys)>, EngineError> {
+    let mut files = blob::list(shared, cf)?.files;
+    // With an injected file system, the files cannot be read directly.
+    files.retain(|file| suspects.contains_key(&file.number) && shared.can_link());
+    let (mut damaged, mut unopenable) = (BTreeMap::new(), BTreeSet::new());
+    if files.is_empty() {
+        return Ok(damaged);
+    }
+    for file in files {
+        let error = BlobVerifier::open(&file).err().filter(sst::is_damage);
+        unopenable.extend(error.is_some().then_some(file.number));
+        let error = error.map(|it| it.to_string()).or_else(|| suspects[&file.number].clone());
+        damaged.extend(error.map(|error| (file.number, (error, Keys::new()))));
+    }
+    let mut verifier = ReferenceVerifier::default();
+    let (live, _) = blob_references::search_family(shared, cf, |sst| {
+        for it in blob_references::in_file(sst, None).filter(|it| suspects.contains_key(&it.file)) {
+            if !unopenable.contains(&it.file) {
+                let Some(error) = verifier.damage(shared, &it, true) else { continue };
+                damaged.entry(it.file).or_insert_with(|| (error.to_string(), Keys::new()));
+            }
+            if let Some((_, keys)) = damaged.get_mut(&it.file) {
+                keys.insert(it.key.into());
+            }
+        }
+    })?;
+    // A file that collection has just removed is missing, but not damaged.
+    damaged.retain(|number, _| live.iter().any(|file| file.number == *number));
+    Ok(damaged)
+}
+
+/// Durably writes the current values of the keys again, because the cache may hold their only
+/// intact copy. Returns false if it has to be repeated.
+fn rewrite(engine: &RocksEngine, cf: Cf, keys: &[Bytes]) -> Result<bool, EngineError> {
+    let (shared, mut is_complete) = (&*engine.shared, true);
     for key in keys {
-        if shared.damage.lost.check(cf, |range| range.range().contains(key)).is_err() {
+        if shared.damage.lost.check(cf, |range| range.contains(key)).is_err() {
             continue;
         }
         // Do not wait for a write stall to end. Its cause may be a damaged SST file, which is
         // examined only after this function returns.
         let exclusive = shared.damage.write_gate.try_write_for(WRITE_GATE_TIMEOUT);
         if exclusive.is_none() || shared.sum_property(rocksdb::properties::IS_WRITE_STOPPED) > 0 {
-            shared.damage.suspects.add_blob_file(file.number);
-            break;
+            return Ok(false);
         }
-        if let Ok(Some(value)) = shared.database().get_cf(shared.family(cf), key) {
-            let mut batch = WriteBatch::new();
-            batch.put(cf, key.clone(), value);
-            shared.write_ungated(&batch, None)?;
+        match shared.database().get_cf(shared.family(cf), key) {
+            Ok(Some(value)) => {
+                let mut batch = WriteBatch::new();
+                batch.put(cf, key.clone(), value);
+                shared.write_ungated(&batch, None)?;
+            }
+            Ok(None) => {}
+            Err(error) => is_complete &= !is_blob_damage(error.as_ref()),
         }
     }
-    Ok(())
+    if keys.is_empty() { Ok(true) } else { engine.sync().map(|()| is_complete) }
 }
 
-/// Reads the keys, and records those whose values are damaged as lost. Returns true if it recorded
-/// any.
-fn record_unreadable(
-    engine: &RocksEngine,
-    cf: Cf,
-    keys: &Keys,
-    reason: &str,
-) -> Result<bool, EngineError> {
-    let shared = &*engine.shared;
+fn is_unreadable(shared: &RocksShared, cf: Cf, key: &[u8]) -> bool {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
-    let is_unreadable = |key: &&Vec<u8>| {
-        let read = || shared.database().get_pinned_cf_opt(shared.family(cf), key, &options);
-        shared.damage.lost.check(cf, |range| range.range().contains(key)).is_ok()
-            && read().is_err_and(|error| is_blob_damage(error.as_ref()))
-    };
-    let unreadable: Vec<_> = keys.iter().filter(is_unreadable).collect();
-    if unreadable.is_empty() {
-        return Ok(false);
-    }
-    let range = |run: &[&Vec<u8>]| Damage {
-        cf,
-        start: run[0].clone().into(),
-        end: [&run[run.len() - 1][..], &[0]].concat().into(),
-        reason: reason.to_owned(),
-    };
-    let ranges = unreadable.chunks(unreadable.len().div_ceil(MAX_RANGES)).map(range);
-    lost::add(engine, ranges.collect()).map(|()| true)
+    let read = shared.database().get_pinned_cf_opt(shared.family(cf), key, &options);
+    read.is_err_and(|error| is_blob_damage(error.as_ref()))
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -66,6 +66,7 @@ pub(super) struct DamageTracker {
 pub(super) struct DamageFindings {
     /// The damaged files with region data ([`Cf::REGIONAL`]), by file number.
     pub(super) files: BTreeMap<u64, DamagedFile>,
+    pub(super) blobs: blob_damage::BlobFindings,
     /// Consecutive verifications that found no damage, by file number (`None` if the error named
     /// no file).
     pub(super) unexplained: BTreeMap<Option<u64>, u32>,
@@ -82,6 +83,8 @@ pub(super) struct LiveSst {
     pub(super) cf: Option<Cf>,
     pub(super) size: u64,
     pub(super) level: i32,
+    /// The number of point and range tombstones; 0 until RocksDB has loaded its statistics.
+    pub(super) deletions: u64,
     /// Inclusive bounds of its keys and range deletions.
     pub(super) smallest: Vec<u8>,
     pub(super) largest: Vec<u8>,
@@ -107,6 +110,7 @@ impl DamagedFile {
             cf,
             start: start.to_vec().into(),
             end: end.to_vec().into(),
+            keys: None,
             reason: format!("{}: {reason}", self.file.path.display()),
         };
         match &self.part {
@@ -157,21 +161,27 @@ impl LiveSst {
 
 /// Lists the live SST files by number.
 pub(super) fn live_files(shared: &RocksShared) -> Result<BTreeMap<u64, LiveSst>, EngineError> {
+    Ok(files_by_level(shared)?.into_iter().map(|file| (file.number, file)).collect())
+}
+
+/// Lists the live SST files by family and level: level 0 from the newest file on, other levels in
+/// key order.
+pub(super) fn files_by_level(shared: &RocksShared) -> Result<Vec<LiveSst>, EngineError> {
     let database = shared.database();
     let files = database.live_files();
     let files = files.map_err(|error| EngineError::from_rocks("listing SST files", &error))?;
     let convert = |file: LiveFile| {
         let number = sst_number(&file.name)?;
-        let file = LiveSst {
+        Some(LiveSst {
             number,
             path: database.path().join(file.name.trim_start_matches('/')),
             cf: Cf::ALL.into_iter().find(|cf| cf.name() == file.column_family_name),
             size: file.size as u64,
             level: file.level,
+            deletions: file.num_deletions,
             smallest: file.start_key.unwrap_or_default(),
             largest: file.end_key.unwrap_or_default(),
-        };
-        Some((number, file))
+        })
     };
     Ok(files.into_iter().filter_map(convert).collect())
 }
@@ -216,6 +226,7 @@ pub(super) fn list(engine: &RocksEngine) -> Vec<Damage> {
         .values()
         .flat_map(DamagedFile::ranges)
         .chain(engine.shared.damage.lost.list())
+        .chain(findings.blobs.list().cloned())
         .collect()
 }
 
@@ -225,7 +236,8 @@ pub(super) fn examine(
     findings: &mut DamageFindings,
 ) -> Result<(), EngineError> {
     let shared = &*engine.shared;
-    let blobs = blob_damage::examine(engine, shared.damage.suspects.take_blobs());
+    let blobs =
+        blob_damage::examine(engine, &mut findings.blobs, shared.damage.suspects.take_blobs());
     blobs.map_err(|error| shared.poison(error))?;
     let suspects = shared.damage.suspects.take();
     if suspects.is_empty() && findings.files.is_empty() && findings.stalls_disabled.is_empty() {
@@ -313,11 +325,7 @@ fn record(
         (DamagedPart::Blocks(_), _) => false,
     };
     if is_repaired || !live_files(shared)?.contains_key(&file.number) {
-        warn!(path = %file.path.display(), "replaced a damaged SST file without loss");
-        let mut repaired = shared.damage.repaired.lock();
-        if repaired.len() < MAX_REPAIRED {
-            repaired.push(file.path.display().to_string());
-        }
+        report_repair(shared, &file.path);
     } else if is_regional {
         findings.files.insert(file.number, damaged);
     } else {
@@ -328,6 +336,15 @@ fn record(
         return Err(EngineError::Corrupt { what: file.path.display().to_string(), reason });
     }
     Ok(())
+}
+
+/// Reports a damaged file that has cost no data.
+pub(super) fn report_repair(shared: &RocksShared, path: &Path) {
+    warn!(path = %path.display(), "replaced the contents of a damaged file without loss");
+    let mut repaired = shared.damage.repaired.lock();
+    if repaired.len() < MAX_REPAIRED {
+        repaired.push(path.display().to_string());
+    }
 }
 
 /// Asks the `LogDamageHandler` to delete or rewrite the keys in damaged Raft log blocks, then drops

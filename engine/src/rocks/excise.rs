@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::RocksShared;
 use super::damage::{self, DamagedFile, DamagedPart, LiveSst, live_files};
 use super::sst::{self, DataBlock, SstFile};
-use super::{ffi, lost, sst_empty};
+use super::{blob_damage, blob_orphans, ffi, lost, sst_empty};
 use crate::{Cf, Damage, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
 
 const OPERATION: &str = "excising a damaged SST file";
@@ -66,6 +66,9 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     shared.check_writable()?;
     let mut findings = shared.damage.findings.lock();
     damage::examine(engine, &mut findings)?;
+    if damage.keys.is_some() {
+        return blob_damage::excise(engine, &mut findings.blobs, damage);
+    }
     // If `damage` is only a part of a file's damaged range, the rest must stay unreadable after its
     // blocks are blanked. So all damaged ranges of that file are first recorded as lost.
     let is_partly_excised =
@@ -112,6 +115,9 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
             shared.damage.suspects.add(Some(number), &damage.reason);
         }
         result?;
+    }
+    if super::blob::FAMILIES.contains(&damage.cf) {
+        blob_orphans::request_count(shared)?;
     }
     lost::delete(engine, damage)
 }
@@ -190,8 +196,8 @@ fn empty_blocks(
 pub(super) fn rewrite(shared: &RocksShared, number: u64) -> Result<bool, EngineError> {
     for _ in 0..REWRITE_ATTEMPTS {
         let Some(file) = live_files(shared)?.remove(&number) else { return Ok(true) };
-        let (name, family) = (format!("{number:06}.sst"), file.family(shared));
-        match ffi::compact_file(shared.database(), family, &name, file.level) {
+        let (database, family) = (shared.database(), file.family(shared));
+        match ffi::compact_files(database, family, &[number], file.level, u64::MAX, &|| false) {
             Err(error) if error.starts_with("Operation aborted") => {
                 std::thread::sleep(REWRITE_PAUSE)
             }

@@ -3,8 +3,11 @@
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::ptr::{null, null_mut};
+use std::ptr::null_mut;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, DB, Options};
@@ -14,6 +17,8 @@ use super::suspects::{SuspectQueue, is_file_damage};
 /// Values of RocksDB's `BackgroundErrorReason`.
 const COMPACTION: u32 = 1;
 const ASYNC_FILE_OPEN: u32 = 7;
+/// Interval at which [`compact_files`] checks whether to cancel.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Makes a compaction that hits a damaged file report it to `suspects` (the queue of files to
 /// verify) and retry later, instead of stopping all writes. Other background errors are handled as
@@ -102,44 +107,76 @@ pub(super) fn cache_flushed_blobs(options: &mut Options) {
     unsafe { ffi::rocksdb_options_set_prepopulate_blob_cache(options.as_raw_ptr(), flush_only) };
 }
 
-/// Rewrites one live file within its level, on the calling thread. The error is RocksDB's message.
-pub(super) fn compact_file(
+/// Returns RocksDB's number for a column family.
+pub(super) fn family_id(family: &ColumnFamily) -> u32 {
+    // SAFETY: the handle is borrowed for the call.
+    unsafe { ffi::rocksdb_column_family_handle_get_id(family.inner()) }
+}
+
+/// Compacts live SST files into files of `file_bytes` in `level`, on the calling thread. Fails soon
+/// after `should_cancel` returns true. The error is RocksDB's message.
+pub(super) fn compact_files(
     database: &DB,
     family: &ColumnFamily,
-    name: &str,
+    numbers: &[u64],
     level: i32,
+    file_bytes: u64,
+    should_cancel: &(dyn Fn() -> bool + Sync),
 ) -> Result<(), String> {
-    let name = CString::new(name).map_err(|error| error.to_string())?;
-    let (names, mut error) = ([name.as_ptr()], null_mut());
-    // SAFETY: all pointers outlive the call; the options and the outputs are optional.
+    let names: Vec<_> =
+        numbers.iter().flat_map(|it| CString::new(format!("{it:06}.sst"))).collect();
+    let (names, mut error) = (names.iter().map(|it| it.as_ptr()).collect::<Vec<_>>(), null_mut());
+    // SAFETY: all pointers outlive the call, and the outputs are optional. The flag is an atomic,
+    // and is destroyed after the thread that sets it has ended.
     unsafe {
-        ffi::rocksdb_compact_files_cf(
-            database.as_raw_ptr(),
-            family.inner(),
-            null(),
-            names.as_ptr(),
-            names.len(),
-            level,
-            0,
-            null_mut(),
-            null_mut(),
-            null_mut(),
-            &raw mut error,
-        );
+        let options = ffi::rocksdb_compaction_options_create();
+        let flag = ffi::rocksdb_compaction_options_canceled_create();
+        ffi::rocksdb_compaction_options_set_canceled(options, flag);
+        ffi::rocksdb_compaction_options_set_output_file_size_limit(options, file_bytes);
+        let started = std::thread::scope(|scope| {
+            let ((_running, ended), flag) = (mpsc::channel::<()>(), AtomicPtr::new(flag));
+            std::thread::Builder::new().spawn_scoped(scope, move || {
+                while ended.recv_timeout(CANCEL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    if should_cancel() {
+                        ffi::rocksdb_compaction_options_canceled_set(
+                            flag.load(Ordering::Relaxed),
+                            1,
+                        );
+                    }
+                }
+            })?;
+            ffi::rocksdb_compact_files_cf(
+                database.as_raw_ptr(),
+                family.inner(),
+                options,
+                names.as_ptr(),
+                names.len(),
+                level,
+                0,
+                null_mut(),
+                null_mut(),
+                null_mut(),
+                &raw mut error,
+            );
+            std::io::Result::Ok(())
+        });
+        ffi::rocksdb_compaction_options_destroy(options);
+        ffi::rocksdb_compaction_options_canceled_destroy(flag);
+        started.map_err(|error| error.to_string())?;
         take_error(error).map_or(Ok(()), Err)
     }
 }
 
 /// Visits the keys of `[start, end)` in ascending order without reading blob files. The second
-/// argument of `visit` is true if the value is in a blob file or empty. A read error ends the scan
-/// silently.
+/// argument of `visit` is true if the value is in a blob file or empty. The error is RocksDB's
+/// message.
 pub(super) fn scan_keys(
     database: &DB,
     family: &ColumnFamily,
     start: &[u8],
     end: &[u8],
     visit: &mut dyn FnMut(&[u8], bool) -> ControlFlow<()>,
-) {
+) -> Result<(), String> {
     // SAFETY: `end` outlives the options, which outlive the iterator. A key is valid until the
     // iterator moves. If `visit` panics, both objects are only leaked.
     unsafe {
@@ -166,8 +203,11 @@ pub(super) fn scan_keys(
             }
             ffi::rocksdb_iter_next(cursor);
         }
+        let mut error = null_mut();
+        ffi::rocksdb_iter_get_error(cursor, &raw mut error);
         ffi::rocksdb_iter_destroy(cursor);
         ffi::rocksdb_readoptions_destroy(options);
+        take_error(error).map_or(Ok(()), Err)
     }
 }
 

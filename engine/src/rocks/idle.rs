@@ -14,9 +14,8 @@ use parking_lot::Mutex;
 use rocksdb::LiveFile;
 
 use super::deletions::{Deletions, FamilyDeletions, SampledKey};
-use super::reclaim::STEP_BYTES;
 use super::suspects::sst_number;
-use super::{blob, blob_gc, ffi, manifest, size};
+use super::{blob, blob_gc, ffi, manifest, reclaim, size, sizing};
 use crate::{Cf, EngineError, Op, Reader, RocksEngine};
 
 /// A call of [`maintain`] is *quiet* if fewer bytes than this were written since the previous one.
@@ -83,17 +82,18 @@ pub(super) fn maintain(
         written.saturating_sub(mem::replace(&mut activity.written, written)) < QUIET_BYTES;
     activity.quiet_calls = if is_quiet { activity.quiet_calls.saturating_add(1) } else { 0 };
     let idle_calls = activity.quiet_calls.saturating_sub(QUIET_CALLS - 1);
-    let blob_gc_result = blob_gc::adjust(engine, idle_calls, free_bytes);
+    let mut result = sizing::adjust(shared)
+        .and(reclaim::compact_refused(shared, free_bytes))
+        .and(blob_gc::adjust(engine, idle_calls, free_bytes));
     activity.calls_since_pass = activity.calls_since_pass.saturating_add(1);
     let is_due = idle_calls > 0 && activity.calls_since_pass >= QUIET_CALLS;
     let has_work = !activity.has_scanned_ssts || shared.idle_reclaimer.deletions.lock().changed;
     if !is_due || !has_work || has_old_snapshot(engine) {
-        return blob_gc_result;
+        return result;
     }
     activity.calls_since_pass = 0;
     let is_first_pass = !mem::replace(&mut activity.has_scanned_ssts, true);
     let Deletions { families, .. } = mem::take(&mut *shared.idle_reclaimer.deletions.lock());
-    let mut result = blob_gc_result;
     for (cf, deletions) in Cf::ALL.into_iter().zip(families) {
         // A failure in one family must not skip the others.
         result = result.and(reclaim_family(engine, cf, deletions, is_first_pass, free_bytes));
@@ -135,22 +135,24 @@ fn reclaim_family(
         let gain: u64 = spans.iter().map(|span| span.reclaimable_bytes).sum();
         let cost: u64 = overlapping(&files, &first.start, end).map(|file| file.size as u64).sum();
         let is_worthwhile = gain >= MIN_GAIN_BYTES && cost / MAX_COST_RATIO <= gain;
-        // A compaction needs at most `STEP_BYTES` of extra space at a time. A quarter of the free
-        // space is left for the WAL.
-        if is_worthwhile && cost.min(STEP_BYTES) <= free_bytes() / 4 * 3 {
+        if is_worthwhile {
             tracing::debug!(family = cf.name(), gain, cost, "compacting deleted data");
-            shared.database().compact_range_cf(shared.family(cf), Some(&first.start), Some(end));
+            if reclaim::compact_range(shared, cf, (&first.start, end), cost, free_bytes)? {
+                continue;
+            }
         } else if gain >= MIN_GAIN_BYTES && spans.len() > 1 {
             let (left, right) = spans.split_at(spans.len() / 2);
             pending.extend([right, left]);
-        } else {
-            // Keep these spans: later deletions may make them worth a compaction.
-            let family = &mut shared.idle_reclaimer.deletions.lock().families[cf.index()];
-            for span in spans {
-                match span.key {
-                    Some(key) => family.add_key(&span.start, key),
-                    None => family.add_range(&span.start, &span.end),
-                }
+            continue;
+        }
+        // Keep these spans: later deletions may make them worth a compaction.
+        let mut deletions = shared.idle_reclaimer.deletions.lock();
+        deletions.changed |= is_worthwhile;
+        let family = &mut deletions.families[cf.index()];
+        for span in spans {
+            match span.key {
+                Some(key) => family.add_key(&span.start, key),
+                None => family.add_range(&span.start, &span.end),
             }
         }
     }
@@ -171,10 +173,11 @@ fn estimate(
     let past_last = [last.as_slice(), &[0]].concat();
     // Scale up the sizes in SST files that refer to blobs, to include the blobs themselves.
     let blobs = blob::list(shared, cf)?;
-    let has_blobs =
-        |file: &&LiveFile| sst_number(&file.name).is_some_and(|it| blobs.referrers.contains(&it));
+    let has_blobs = |file: &&LiveFile| {
+        sst_number(&file.name).is_some_and(|it| blobs.referrers.contains_key(&it))
+    };
     let referrers: Vec<_> = files.iter().filter(has_blobs).cloned().collect();
-    let blob_bytes: u64 = blobs.files.iter().map(|it| it.bytes.saturating_sub(it.garbage)).sum();
+    let blob_bytes: u64 = blobs.files.iter().map(blob::LiveBlob::live).sum();
     let factor = 1 + blob_bytes / referrers.iter().map(|it| it.size as u64).sum::<u64>().max(1);
     let weight = |start: &[u8], end: &[u8]| match overlapping(&referrers, start, end).next() {
         Some(_) => factor,
@@ -227,7 +230,10 @@ fn first_key(
         ControlFlow::Break(())
     };
     if blob::FAMILIES.contains(&cf) {
-        ffi::scan_keys(shared.database(), shared.family(cf), start, end, &mut |key, _| visit(key));
+        // Damage to an SST file only makes the estimate too high.
+        let _ = ffi::scan_keys(shared.database(), shared.family(cf), start, end, &mut |key, _| {
+            visit(key)
+        });
     } else {
         engine.scan_uncached(cf, start, end, &mut |key, _| visit(key))?;
     }

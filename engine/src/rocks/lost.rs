@@ -3,7 +3,7 @@
 //!
 //! A block can hold keys of several regions, of which only some can be rebuilt. Blanking it
 //! uncovers the older versions that it shadowed, so its range is first recorded here, durably, and
-//! reads of it fail. Keys whose blobs are damaged are recorded here too (module `blob_damage`).
+//! reads of it fail.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -56,10 +56,14 @@ pub(super) fn load(shared: &RocksShared) -> Result<(), EngineError> {
     let what = "the list of lost key ranges";
     let stored = shared.database().get(KEY);
     let stored = stored.map_err(|error| EngineError::from_rocks("reading", &error))?;
-    let ranges = decode(&stored.unwrap_or_default()).ok_or_else(|| EngineError::Corrupt {
+    let mut ranges = decode(&stored.unwrap_or_default()).ok_or_else(|| EngineError::Corrupt {
         what: what.to_owned(),
         reason: "it is invalid".to_owned(),
     })?;
+    // Release 0.1.1 also recorded ranges around damaged blobs. No block was blanked for those.
+    ranges.retain(|Damage { reason, .. }| {
+        reason.contains(".sst: ") || !(reason.contains(".blob: ") || reason.contains("a blob file"))
+    });
     shared.damage.lost.set(ranges);
     Ok(())
 }
@@ -114,7 +118,7 @@ fn decode(mut bytes: &[u8]) -> Option<Vec<Damage>> {
         let cf = Cf::from_number(u32::from(*number))?;
         let (start, end) = (field(&mut bytes)?, field(&mut bytes)?);
         let reason = String::from_utf8_lossy(&field(&mut bytes)?).into_owned();
-        ranges.push(Damage { cf, start, end, reason });
+        ranges.push(Damage { cf, start, end, keys: None, reason });
     }
     Some(ranges)
 }

@@ -7,7 +7,10 @@
 mod blob;
 mod blob_damage;
 mod blob_gc;
+mod blob_orphans;
+mod blob_references;
 mod chain;
+mod compaction_limit;
 mod damage;
 mod debt;
 mod deletions;
@@ -27,9 +30,11 @@ mod reclaim;
 mod row_cache;
 mod scrub;
 mod size;
+mod sizing;
 mod sst;
 mod sst_empty;
 mod stage;
+mod stepwise;
 mod suspects;
 mod synced;
 mod verify;
@@ -48,7 +53,9 @@ pub use self::open::write_durably;
 pub use self::options::RocksOptions;
 
 use self::blob_gc::BlobCollector;
+use self::blob_orphans::Orphans;
 use self::chain::SyncChain;
+use self::compaction_limit::CompactionLimit;
 use self::damage::DamageTracker;
 use self::debt::StallThresholds;
 use self::directory_lock::DirectoryLock;
@@ -57,8 +64,11 @@ use self::manifest::ManifestPrefix;
 use self::options::{DEFAULT_FAMILY, StagedOptions};
 use self::read::RocksSnapshot;
 use self::readahead::{LogReadahead, RECORD_HEADER};
+use self::reclaim::ReclaimState;
 use self::row_cache::RowCache;
+use self::sizing::Sizing;
 use self::stage::RocksStage;
+use self::stepwise::Stepwise;
 use self::synced::SyncedFile;
 use crate::{
     Cf, Damage, Engine, EngineError, EngineStats, LogDamageHandler, Op, Reader, ResumedStage,
@@ -87,6 +97,11 @@ struct RocksShared {
     manifest: Mutex<ManifestPrefix>,
     idle_reclaimer: IdleReclaimer,
     blob_collector: BlobCollector,
+    orphans: Orphans,
+    compaction_limit: CompactionLimit,
+    sizing: Sizing,
+    stepwise: Stepwise,
+    reclaim: ReclaimState,
     /// See [`RocksOptions::memtable_bytes`].
     memtable_bytes: u64,
     read_options: ReadOptions,
@@ -168,7 +183,12 @@ impl RocksEngine {
             _lock: opened.lock,
             manifest: Mutex::default(),
             idle_reclaimer: IdleReclaimer::default(),
-            blob_collector: BlobCollector::new(options),
+            blob_collector: BlobCollector::default(),
+            orphans: Orphans::default(),
+            compaction_limit: opened.compaction_limit,
+            sizing: Sizing::new(options),
+            stepwise: Stepwise::default(),
+            reclaim: ReclaimState::default(),
             memtable_bytes: options.memtable_bytes as u64,
             read_options: ReadOptions::default(),
             nonblocking_reads: read::cache_only_options(),
@@ -301,6 +321,26 @@ impl RocksShared {
         Ok(())
     }
 
+    /// Changes options of a family.
+    fn set_options<const N: usize>(
+        &self,
+        cf: Cf,
+        options: [(&str, String); N],
+    ) -> Result<(), EngineError> {
+        let options = options.each_ref().map(|(name, value)| (*name, value.as_str()));
+        let result = self.database.set_options_cf(self.family(cf), &options);
+        result.map_err(|error| EngineError::from_rocks("changing compaction options", &error))
+    }
+
+    /// Returns the disk space that a flush of all memtables may need.
+    fn unflushed_bytes(&self) -> u64 {
+        self.sum_property(properties::CUR_SIZE_ALL_MEM_TABLES)
+    }
+
+    fn property(&self, cf: Cf, name: &properties::PropName) -> u64 {
+        self.database.property_int_value_cf(self.family(cf), name).ok().flatten().unwrap_or(0)
+    }
+
     /// Returns the sum of an integer property over all column families.
     fn sum_property(&self, name: &properties::PropName) -> u64 {
         let property = |family: &&ColumnFamily| self.database.property_int_value_cf(family, name);
@@ -403,7 +443,14 @@ impl Engine for RocksEngine {
     }
 
     fn reclaim_space(&self, free_bytes: &dyn Fn() -> u64) {
-        reclaim::reclaim_space(&self.shared, free_bytes);
+        if let Err(error) = reclaim::reclaim_space(self, free_bytes) {
+            tracing::warn!(%error, "cannot reclaim disk space");
+        }
+    }
+
+    fn fit_to_disk(&self, free_bytes: u64, reserved_bytes: u64) {
+        // `maintain` repeats a failed change of options, and returns the error.
+        let _ = sizing::fit_to_disk(&self.shared, free_bytes, reserved_bytes);
     }
 
     fn maintain(&self, free_bytes: &dyn Fn() -> u64) -> Result<(), EngineError> {

@@ -15,9 +15,10 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use rocksdb::{Cache, DB, ErrorKind};
+use rocksdb::{Cache, DB, Env, ErrorKind};
 
 use super::chain::SyncChain;
+use super::compaction_limit::CompactionLimit;
 use super::directory_lock::DirectoryLock;
 use super::ffi::reopen_ignoring_damaged_ssts;
 use super::options::StagedOptions;
@@ -37,6 +38,7 @@ const LOW_SPACE_BYTES: u64 = 64 << 20;
 /// An opened data directory.
 pub(super) struct OpenedDatabase {
     pub(super) database: DB,
+    pub(super) compaction_limit: CompactionLimit,
     pub(super) cache: Cache,
     pub(super) suspects: std::sync::Arc<super::suspects::SuspectQueue>,
     pub(super) staged_options: Vec<StagedOptions>,
@@ -60,7 +62,10 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     let staged_dir = path.join("staged");
     create_dir(&staged_dir).map_err(io)?;
 
-    let prepared = options.prepare();
+    let mut prepared = options.prepare();
+    let env = options.env.clone().map_or_else(Env::new, Ok);
+    let env = env.map_err(|error| open_failed(path, &error))?;
+    let compaction_limit = CompactionLimit::install(&mut prepared.database, &env, &database_dir);
     let database = DB::open_cf_descriptors(&prepared.database, &database_dir, prepared.families)
         .or_else(|error| {
             let families = options.families(&prepared.cache);
@@ -82,6 +87,7 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     let (cache, staged_options) = (prepared.cache, prepared.staged);
     Ok(OpenedDatabase {
         database,
+        compaction_limit,
         cache,
         suspects: prepared.suspects,
         staged_options,

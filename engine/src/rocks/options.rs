@@ -31,6 +31,7 @@ use rocksdb::{
     SliceTransform,
 };
 
+use super::sizing::FamilySizes;
 use super::suspects::SuspectQueue;
 use super::{blob, ffi};
 use crate::{Cf, RocksEngine};
@@ -180,13 +181,16 @@ impl RocksOptions {
             Cf::Lock | Cf::Rollback => self.miss_optimized(cache),
             Cf::Write => self.versions_options(cache),
         };
-        options.set_target_file_size_base(self.file_bytes());
-        options.set_max_bytes_for_level_base(self.level_base_bytes());
+        let sizes = self.sizes(cf);
+        options.set_write_buffer_size(sizes.memtable as usize);
+        options.set_target_file_size_base(sizes.sst_file);
+        options.set_max_bytes_for_level_base(sizes.level_base);
+        options.set_max_compaction_bytes(sizes.compaction);
         // The module `blob_gc` enables garbage collection while it is needed.
         if blob::FAMILIES.contains(&cf) {
             options.set_enable_blob_files(true);
             options.set_min_blob_size(blob::MIN_BLOB_BYTES);
-            options.set_blob_file_size(4 * self.file_bytes());
+            options.set_blob_file_size(sizes.blob_file);
             options.set_blob_compression_type(DBCompressionType::Lz4);
             options.set_blob_cache(cache);
             // Otherwise every overwrite of a cached value causes a miss. Values that are never read
@@ -214,16 +218,24 @@ impl RocksOptions {
         options
     }
 
-    /// Returns the target size of an SST file.
-    pub(super) fn file_bytes(&self) -> u64 {
-        (self.memtable_bytes as u64 / 8).clamp(MIN_FILE_BYTES, MAX_FILE_BYTES)
-    }
-
-    /// Returns the target size of the first level below level 0. Each compaction of level 0
-    /// rewrites that level, so the target equals the four flushes that are merged into it (half of
-    /// `memtable_bytes` each), but is at least [`MIN_LEVEL_BASE_BYTES`].
-    pub(super) fn level_base_bytes(&self) -> u64 {
-        (self.memtable_bytes as u64).saturating_mul(2).max(MIN_LEVEL_BASE_BYTES)
+    /// Returns a family's sizes before the module `sizing` adapts them.
+    pub(super) fn sizes(&self, cf: Cf) -> FamilySizes {
+        let memtables = self.memtable_bytes as u64;
+        let sst_file = (memtables / 8).clamp(MIN_FILE_BYTES, MAX_FILE_BYTES);
+        FamilySizes {
+            memtable: match cf {
+                Cf::Raft | Cf::Data | Cf::Value | Cf::Journal | Cf::Write => memtables / 2,
+                Cf::Meta => (memtables / 2).max(1 << 20),
+                Cf::Lock | Cf::Rollback => (memtables / 4).max(1 << 20),
+            },
+            sst_file,
+            blob_file: 4 * sst_file,
+            // Each compaction of level 0 rewrites this level, so it equals the four flushes that
+            // are merged into it.
+            level_base: memtables.saturating_mul(2).max(MIN_LEVEL_BASE_BYTES),
+            // RocksDB's default.
+            compaction: 25 * sst_file,
+        }
     }
 
     fn database_options(&self) -> Options {
@@ -270,7 +282,6 @@ impl RocksOptions {
     /// lagging follower. Large memtables keep much of it out of SST files. No Bloom filters.
     fn raft_options(&self, cache: &Cache) -> Options {
         let mut options = self.with_insert_hints(family());
-        options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_block_based_table_factory(&table_options(cache, 16 << 10));
         options
     }
@@ -293,7 +304,7 @@ impl RocksOptions {
     /// fill first and force an early flush of all column families.
     fn metadata_options(&self, cache: &Cache) -> Options {
         let mut options = family();
-        options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
+        options.set_write_buffer_size(self.sizes(Cf::Meta).memtable as usize);
         options.set_block_based_table_factory(&table_options(cache, 4 << 10));
         options
     }
@@ -302,7 +313,6 @@ impl RocksOptions {
     /// hit and filters would take the most memory.
     fn data_options(&self, cache: &Cache) -> Options {
         let mut options = family();
-        options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_optimize_filters_for_hits(true);
         options.set_block_based_table_factory(&table_with_filter(cache));
         options
@@ -311,7 +321,6 @@ impl RocksOptions {
     /// Options for families whose lookups mostly miss: Bloom filters in every level.
     fn miss_optimized(&self, cache: &Cache) -> Options {
         let mut options = family();
-        options.set_write_buffer_size((self.memtable_bytes / 4).max(1 << 20));
         options.set_block_based_table_factory(&table_with_filter(cache));
         options
     }
@@ -319,7 +328,6 @@ impl RocksOptions {
     /// Options for MVCC commit records: prefix Bloom filters over the key without its version.
     fn versions_options(&self, cache: &Cache) -> Options {
         let mut options = family();
-        options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_prefix_extractor(SliceTransform::create(
             "quorate.WithoutVersion",
             |key| without_version(key).unwrap_or(key),

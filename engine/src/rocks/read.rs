@@ -7,9 +7,9 @@ use bytes::Bytes;
 use rocksdb::{DB, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
 use super::options::without_version;
-use super::row_cache;
 use super::view::ReadView;
 use super::{RocksEngine, RocksShared};
+use super::{blob, ffi, row_cache};
 use crate::{Cf, Damage, Direction, EngineError, MAX_NONBLOCKING_BYTES, Reader, Visit};
 
 /// Readahead of [`Reader::scan_uncached`] in bytes.
@@ -110,10 +110,8 @@ impl Reader for RocksSnapshot {
         end: &[u8],
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let mut options = ReadOptions::default();
+        let mut options = uncached_options();
         options.set_snapshot(&self.snapshot);
-        options.fill_cache(false);
-        options.set_readahead_size(SWEEP_READAHEAD);
         scan(self.view(), cf, (start, end), Direction::Forward, options, visit)
     }
 }
@@ -217,6 +215,39 @@ impl Reader for RocksEngine {
             scan_bounded(self.view(), cf, (start, end), direction, nonblocking_options(), visit)
         })
     }
+
+    fn scan_uncached(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), EngineError> {
+        scan(self.view(), cf, (start, end), Direction::Forward, uncached_options(), visit)
+    }
+
+    fn first_keys(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Bytes>, EngineError> {
+        let (shared, mut view, mut keys) = (&*self.shared, self.view(), Vec::new());
+        let visit = &mut |key: &[u8], _| crate::push_key(&mut keys, key, limit);
+        let is_read = blob::FAMILIES.contains(&cf)
+            && ffi::scan_keys(shared.database(), shared.family(cf), start, end, visit).is_ok()
+            && view.check_lost(cf, |_| true).and(view.check_range(cf, start, end)).is_ok();
+        // An ordinary scan decides whether damage affects these keys, and reports it.
+        if is_read { Ok(keys) } else { crate::scan_first_keys(self, cf, start, end, limit) }
+    }
+}
+
+fn uncached_options() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    options.set_readahead_size(SWEEP_READAHEAD);
+    options
 }
 
 /// Returns options that read only from memtables and the block cache. A cache miss fails the read

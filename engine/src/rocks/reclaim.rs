@@ -1,15 +1,24 @@
-//! Compacts deleted data sooner than RocksDB would.
+//! Starts the compactions that RocksDB would run too late, or has no space for.
 
-use std::collections::BTreeSet;
+use std::slice::from_ref;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use rocksdb::{FlushOptions, LiveFile};
+use rocksdb::{FlushOptions, properties};
 
-use super::RocksShared;
+use super::compaction_limit::FREE_DIVISOR;
+use super::damage::LiveSst;
+use super::stepwise::{self, Step};
+use super::{RocksShared, blob_gc, debt};
 use crate::{Cf, EngineError, RocksEngine};
 
-/// Maximum input of one step of a range compaction. RocksDB deletes the input files after each
-/// step, so this bounds the extra disk space.
-pub(super) const STEP_BYTES: u64 = 512 << 20;
+/// Counters as of the previous call, which show whether there is new work.
+#[derive(Default)]
+pub(super) struct ReclaimState {
+    /// The bytes that had been written at the last forced flush.
+    flushed_at: AtomicU64,
+    /// RocksDB's count of failed or refused background jobs.
+    background_errors: AtomicU64,
+}
 
 impl RocksEngine {
     /// Flushes all memtables atomically. Only for tests and benchmarks; RocksDB flushes on its own.
@@ -42,36 +51,82 @@ pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
 }
 
 /// See [`Engine::reclaim_space`](crate::Engine::reclaim_space).
-pub(super) fn reclaim_space(shared: &RocksShared, free_bytes: &dyn Fn() -> u64) {
-    let database = shared.database();
-    // A failure surfaces on the next write.
-    if flush_all(shared).is_err() {
-        return;
+pub(super) fn reclaim_space(
+    engine: &RocksEngine,
+    free_bytes: &dyn Fn() -> u64,
+) -> Result<(), EngineError> {
+    let shared = &*engine.shared;
+    flush_deletions(shared, free_bytes())?;
+    // Only deletes are written meanwhile, so a quarter of the free space is enough for the WAL.
+    let space = || free_bytes().saturating_sub(shared.unflushed_bytes()) / 4 * 3;
+    stepwise::compact(shared, &|file, _| file.deletions > 0, &space)?;
+    blob_gc::collect_on_full_disk(engine, &space)
+}
+
+/// Compacts the deletions from `start` to `end`, inclusive. `cost` is the size of the files in that
+/// range. Returns false if work is left.
+pub(super) fn compact_range(
+    shared: &RocksShared,
+    cf: Cf,
+    (start, end): (&[u8], &[u8]),
+    cost: u64,
+    free_bytes: &dyn Fn() -> u64,
+) -> Result<bool, EngineError> {
+    let (space, sizes) = (|| free_bytes() / FREE_DIVISOR, shared.sizing.current(cf));
+    // RocksDB divides the work, except that it may take all of level 0 and of the next level.
+    let needed = cost.min(2 * sizes.compaction) + level_0_input(&stepwise::list(shared, cf)?);
+    if needed + shared.unflushed_bytes() <= space().min(shared.compaction_limit.bytes()) {
+        shared.database().compact_range_cf(shared.family(cf), Some(start), Some(end));
+        return Ok(true);
     }
-    let with_deletions = || {
-        let files = database.live_files().unwrap_or_default();
-        files.into_iter().filter(|file| file.num_deletions > 0)
+    let is_flushed = flush_deletions(shared, free_bytes())?;
+    let is_due = |file: &LiveSst, _: &[LiveSst]| {
+        file.cf == Some(cf)
+            && file.deletions > 0
+            && *file.smallest <= *end
+            && *start <= *file.largest
     };
-    // Consider only the files that exist now. Those that compactions create wait for the next call.
-    let mut due: BTreeSet<String> = with_deletions().map(|file| file.name).collect();
-    while free_bytes() > 0
-        && let Some(file) = with_deletions().find(|file| due.remove(&file.name))
-    {
-        let needed = space_needed(&file, &database.live_files().unwrap_or_default());
-        // A quarter of the free space is left for the WAL.
-        if needed <= free_bytes() / 4 * 3
-            && let Some(family) = database.cf_handle(&file.column_family_name)
-        {
-            database.compact_range_cf(family, file.start_key, file.end_key);
+    Ok(stepwise::compact(shared, &is_due, &space)? && is_flushed)
+}
+
+/// Runs, in smaller steps, the compactions that were refused for their size. Otherwise level 0
+/// would grow until writes stall.
+pub(super) fn compact_refused(
+    shared: &RocksShared,
+    free_bytes: &dyn Fn() -> u64,
+) -> Result<(), EngineError> {
+    let errors = shared.sum_property(properties::BACKGROUND_ERRORS);
+    if shared.reclaim.background_errors.swap(errors, Ordering::Relaxed) == errors {
+        return Ok(());
+    }
+    let is_refused = |file: &LiveSst, all: &[LiveSst]| {
+        let (limit, step) = (shared.compaction_limit.bytes(), Step::down(from_ref(file), all));
+        match file.level {
+            0 => level_0_input(all) > limit,
+            level => step.level == level + 1 && step.input_bytes() > limit,
         }
+    };
+    let space = || free_bytes().saturating_sub(shared.unflushed_bytes()) / 2;
+    stepwise::compact(shared, &is_refused, &space).map(drop)
+}
+
+/// Returns the input size of a compaction of all of level 0.
+fn level_0_input(all: &[LiveSst]) -> u64 {
+    match all.partition_point(|file| file.level == 0) {
+        0 => 0,
+        count => Step::down(&all[..count], all).input_bytes(),
     }
 }
 
-/// Returns the worst-case temporary space in bytes for compacting a file's key range.
-fn space_needed(file: &LiveFile, all: &[LiveFile]) -> u64 {
-    let family = all.iter().filter(|it| it.column_family_name == file.column_family_name);
-    let inputs = family.filter(|it| {
-        it.level == 0 || (it.start_key <= file.end_key && file.start_key <= it.end_key)
-    });
-    inputs.map(|it| it.size as u64).sum::<u64>().min(STEP_BYTES)
+/// Flushes recent writes, so that compactions see the deletions among them. Returns false if that
+/// could fill the disk or lead to a write stall.
+fn flush_deletions(shared: &RocksShared, free: u64) -> Result<bool, EngineError> {
+    if shared.unflushed_bytes() >= free || debt::measure(shared).level0_files.percent() > 0 {
+        return Ok(false);
+    }
+    let written = shared.written_bytes.load(Ordering::Relaxed);
+    if shared.reclaim.flushed_at.swap(written, Ordering::Relaxed) != written {
+        flush_all(shared).map_err(|error| EngineError::from_rocks("flushing memtables", &error))?;
+    }
+    Ok(true)
 }

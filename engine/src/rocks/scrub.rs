@@ -1,16 +1,24 @@
 //! The scrub: verifies every block and record of the live SST and blob files, a few at a time.
 //!
 //! It reads the files directly, so it also covers overwritten data and bypasses the block cache. A
-//! pass covers the files that were live when it began.
+//! pass covers the files that were live when it began. It also follows each blob reference to the
+//! header of its record, as a read would.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use tracing::warn;
 
 use super::blob::{self, BlobVerifier, LiveBlob};
+use super::blob_references::{self, BlobReference, ReferenceVerifier};
 use super::damage::{self, LiveSst};
 use super::sst::{self, SstFile, TRAILER_BYTES};
 use crate::{EngineError, RocksEngine, ScrubStep};
+
+/// References are sorted in batches of this size, so that they are followed in file order.
+const REFERENCE_BATCH: usize = 16_384;
+/// The bytes that reading a record's header takes from the disk.
+const PAGE_BYTES: u64 = 4_096;
 
 /// The position of the scrub within a pass.
 #[derive(Default)]
@@ -19,6 +27,14 @@ pub(super) struct ScrubCursor {
     files: Vec<LiveSst>,
     /// The file being verified (once its metadata is verified), and the index of its next block.
     open: Option<(SstFile, usize)>,
+    /// The files of this pass that refer to blobs.
+    referrers: BTreeSet<u64>,
+    /// The references in the blocks verified since the last batch.
+    references: Vec<BlobReference>,
+    /// The references to follow next, from the last one on.
+    batch: Vec<BlobReference>,
+    /// The blob files to which a broken reference was found in this pass.
+    suspected: BTreeSet<u64>,
     /// The blob files left in this pass. They are verified after the SST files.
     blobs: Vec<LiveBlob>,
     open_blob: Option<BlobVerifier>,
@@ -28,17 +44,41 @@ pub(super) struct ScrubCursor {
 pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
     let shared = &*engine.shared;
     shared.check_writable()?;
-    let ScrubCursor { files, open, blobs, open_blob } = &mut *shared.damage.scrub.lock();
+    let ScrubCursor { files, open, referrers, references, batch, suspected, blobs, open_blob } =
+        &mut *shared.damage.scrub.lock();
     // With an injected file system, the files cannot be read directly.
     if files.is_empty() && blobs.is_empty() && shared.can_link() {
         files.extend(damage::live_files(shared)?.into_values().rev());
-        *blobs = blob::list_all(shared)?;
+        referrers.clear();
+        suspected.clear();
+        for cf in blob::FAMILIES {
+            let family = blob::list(shared, cf)?;
+            blobs.extend(family.files);
+            referrers.extend(family.referrers.into_keys());
+        }
     }
-    let (mut bytes, mut found_damage) = (0, false);
-    while bytes < budget_bytes
-        && let Some(file) = files.last()
-    {
-        match advance(file, open, budget_bytes, &mut bytes) {
+    let (mut bytes, mut lookup_bytes, mut found_damage) = (0, 0, false);
+    let mut verifier = ReferenceVerifier::default();
+    while bytes < budget_bytes {
+        if batch.is_empty() && (references.len() >= REFERENCE_BATCH || files.is_empty()) {
+            *batch = std::mem::take(references);
+            batch.sort_unstable_by(|left, right| right.cmp(left));
+        }
+        if let Some(reference) = batch.pop() {
+            let cost = blob::record_bytes(&reference).min(PAGE_BYTES);
+            (bytes, lookup_bytes) = (bytes + cost, lookup_bytes + cost);
+            if !suspected.contains(&reference.file)
+                && verifier.damage(shared, &reference, false).is_some()
+            {
+                suspected.insert(reference.file);
+                shared.damage.suspects.add_blob_file(reference.file, None);
+                found_damage = true;
+            }
+            continue;
+        }
+        let Some(file) = files.last() else { break };
+        let references = referrers.contains(&file.number).then_some(&mut *references);
+        match advance(file, open, references, budget_bytes, &mut bytes) {
             Ok(false) => continue,
             Ok(true) => {}
             // A file that a compaction has removed also ends up here; `examine` ignores it.
@@ -58,7 +98,7 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
             Ok(false) => continue,
             Ok(true) => {}
             Err(error) if sst::is_damage(&error) => {
-                shared.damage.suspects.add_blob_file(file.number);
+                shared.damage.suspects.add_blob_file(file.number, Some(error.to_string()));
                 found_damage = true;
             }
             Err(error) => warn!(path = %file.path.display(), %error, "cannot scrub a blob file"),
@@ -71,14 +111,19 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
         // Another thread may have examined the file first and poisoned the engine.
         shared.check_writable()?;
     }
-    Ok(ScrubStep { bytes, pass_complete: files.is_empty() && blobs.is_empty() })
+    Ok(ScrubStep {
+        bytes: bytes - lookup_bytes,
+        lookup_bytes,
+        pass_complete: files.is_empty() && blobs.is_empty(),
+    })
 }
 
 /// Verifies the file's metadata, or data blocks until `bytes` reaches `budget`. Returns whether the
-/// file is finished.
+/// file is finished. Adds the blob references in those blocks to `references`.
 fn advance(
     file: &LiveSst,
     open: &mut Option<(SstFile, usize)>,
+    mut references: Option<&mut Vec<BlobReference>>,
     budget: u64,
     bytes: &mut u64,
 ) -> io::Result<bool> {
@@ -101,6 +146,9 @@ fn advance(
         *next += 1;
         if !sst.is_intact(block.handle)? {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "block checksum mismatch"));
+        }
+        if let Some(references) = &mut references {
+            references.extend(blob_references::in_block(sst, block.handle));
         }
     }
     Ok(*next == sst.blocks.len())

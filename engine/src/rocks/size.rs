@@ -56,21 +56,23 @@ fn blob_bytes(engine: &RocksEngine, cf: Cf, start: &[u8], end: &[u8]) -> Result<
     let (mut keys, mut blobs, mut stopped_at) = (0, 0_u64, None);
     // Every `step`-th blob. The step doubles whenever the sample is full.
     let (mut sample, mut step) = (Vec::new(), 1);
-    ffi::scan_keys(shared.database(), shared.family(cf), start, end, &mut |key, is_blob| {
-        if keys == COUNTED_KEYS {
-            stopped_at = Some(key.to_vec());
-            return ControlFlow::Break(());
-        }
-        if is_blob && blobs.is_multiple_of(step) {
-            if sample.len() == SAMPLED_BLOBS {
-                sample = std::mem::take(&mut sample).into_iter().step_by(2).collect();
-                step *= 2;
+    // Damage to an SST file only makes the estimate too low.
+    let _ =
+        ffi::scan_keys(shared.database(), shared.family(cf), start, end, &mut |key, is_blob| {
+            if keys == COUNTED_KEYS {
+                stopped_at = Some(key.to_vec());
+                return ControlFlow::Break(());
             }
-            sample.push(key.to_vec());
-        }
-        (keys, blobs) = (keys + 1, blobs + u64::from(is_blob));
-        ControlFlow::Continue(())
-    });
+            if is_blob && blobs.is_multiple_of(step) {
+                if sample.len() == SAMPLED_BLOBS {
+                    sample = std::mem::take(&mut sample).into_iter().step_by(2).collect();
+                    step *= 2;
+                }
+                sample.push(key.to_vec());
+            }
+            (keys, blobs) = (keys + 1, blobs + u64::from(is_blob));
+            ControlFlow::Continue(())
+        });
     let mut sampled = 0;
     for key in &sample {
         sampled += engine.get(cf, key)?.map_or(0, |value| value.len() as u64);

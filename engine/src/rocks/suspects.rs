@@ -16,11 +16,13 @@ const MAX_BLOB_READS: usize = 64;
 /// The first error message per SST file number; `None` for messages that name no file.
 pub(super) type SuspectFiles = BTreeMap<Option<u64>, String>;
 
+/// The numbers of blob files, each with its error if it is known to be damaged.
+pub(super) type SuspectBlobFiles = BTreeMap<u64, Option<String>>;
+
 /// Signs of damage to blob files.
 #[derive(Default)]
 pub(super) struct BlobSuspects {
-    /// File numbers.
-    pub(super) files: BTreeSet<u64>,
+    pub(super) files: SuspectBlobFiles,
     /// The column family, start key and end key of reads that failed on a blob.
     pub(super) reads: BTreeSet<(Cf, Vec<u8>, Vec<u8>)>,
 }
@@ -49,8 +51,8 @@ impl SuspectQueue {
         self.ssts.lock().entry(file).or_insert_with(|| message.to_owned());
     }
 
-    pub(super) fn add_blob_file(&self, number: u64) {
-        self.blobs.lock().files.insert(number);
+    pub(super) fn add_blob_file(&self, number: u64, error: Option<String>) {
+        self.blobs.lock().files.entry(number).or_insert(error);
     }
 
     pub(super) fn add_blob_read(&self, cf: Cf, start: &[u8], end: &[u8]) {

@@ -5,9 +5,10 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use quorate_engine::{Cf, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
+use quorate_proto::KeyRange;
 use tempfile::TempDir;
 
-use crate::damage::{assert_damaged, count, covers, flip, key, scrub, truncate, wait_until};
+use crate::damage::{assert_damaged, count, covers, files, flip, key, scrub, truncate, wait_until};
 use crate::disk::open;
 
 const KEYS: u32 = 300;
@@ -190,6 +191,9 @@ fn the_scrub_repairs_a_damaged_blob_that_its_flush_has_cached() {
     flip_value(&blob_files(dir.path())[0], 7);
     scrub(&engine).unwrap();
     assert_eq!(engine.damage(), []);
+    assert_eq!(engine.take_repaired(), [blob_files(dir.path())[0].to_str().unwrap()]);
+    scrub(&engine).unwrap();
+    assert!(engine.take_repaired().is_empty(), "a file is reported once");
     engine.sync().unwrap();
     drop(engine);
     assert_eq!(open(dir.path()).unwrap().get(Cf::Data, &key(7)).unwrap().unwrap(), value(7, 1));
@@ -199,7 +203,10 @@ fn the_scrub_repairs_a_damaged_blob_that_its_flush_has_cached() {
 fn damage_to_an_overwritten_blob_is_harmless() {
     let (_dir, engine, file) = one_file(Cf::Data);
     delete_half(&engine, Cf::Data);
-    engine.reclaim_space(&|| 1 << 40);
+    engine.flush().unwrap();
+    // This is enough space to compact the SST files, but not to copy the blobs.
+    engine.reclaim_space(&|| 256 << 10);
+    assert!(engine.stats().blob_garbage_bytes > 0);
     // An older SST file still refers to the damaged blob, so garbage collection fails to read it.
     put(&engine, Cf::Data, 151..152, 2);
     flip_value(&file, 151);
@@ -240,4 +247,110 @@ fn a_lost_blob_file_loses_only_its_keys() {
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(10));
         assert_eq!(engine.damage(), []);
     }
+}
+
+#[test]
+fn a_missing_file_hides_no_other_key_and_can_be_put_back() {
+    for cf in [Cf::Data, Cf::Value] {
+        let (dir, engine, _) = one_file(cf);
+        put(&engine, cf, (0..KEYS).step_by(2), 2);
+        drop(engine);
+        let (file, aside) = (blob_files(dir.path()).remove(1), dir.path().join("aside"));
+        fs::rename(&file, &aside).unwrap();
+        let engine = open(dir.path()).unwrap();
+        let [damage] = engine.damage().try_into().unwrap();
+        assert!((0..KEYS).all(|it| engine.get(cf, &key(it)).is_ok() == (it % 2 == 1)));
+        assert_eq!(engine.first_keys(cf, b"", b"", 2).unwrap(), [key(0), key(1)]);
+        let part = |start, end| damage.intersection(cf, &KeyRange::new(key(start), key(end)));
+        assert_eq!(part(1, 2), None, "a region between two damaged keys is intact");
+
+        engine.excise(&part(10, 20).unwrap()).unwrap();
+        put(&engine, cf, 4..5, 3);
+        assert_eq!(engine.get(cf, &key(4)).unwrap().unwrap(), value(4, 3));
+        fs::rename(&aside, &file).unwrap();
+        assert_eq!(count(&engine, cf, Direction::Forward), Ok(KEYS - 5));
+        assert_eq!(engine.damage(), []);
+    }
+}
+
+#[test]
+fn the_scrub_finds_exactly_the_keys_whose_reads_fail() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    for first in [0, 4] {
+        let mut batch = WriteBatch::new();
+        (first..first + 4).for_each(|number| batch.put(Cf::Data, key(number), value(0, 1)));
+        engine.write_synced(batch).unwrap();
+        engine.flush().unwrap();
+    }
+    drop(engine);
+    let [file, other] = blob_files(dir.path()).try_into().unwrap();
+    let intact = fs::read(&file).unwrap();
+    let (footer, record) = (intact.len() - 32, (intact.len() - 62) / 4);
+    let changed = |change: &dyn Fn(&mut Vec<u8>)| {
+        let mut bytes = intact.clone();
+        change(&mut bytes);
+        bytes
+    };
+    // Each field of the header, of a record and of the footer.
+    let fields = [0, 4, 8, 12, 13, 14, 22, 30, 38, 46, 54, 58, 62, 200];
+    let fields = fields.into_iter().chain([0, 4, 12, 28].map(|at| footer + at));
+    let faults = fields.map(|at| changed(&|bytes| bytes[at] ^= 1)).chain([
+        changed(&|bytes| bytes.push(0)),
+        changed(&|bytes| bytes.clear()),
+        changed(&|bytes| bytes.copy_within(30..30 + record, 30 + record)),
+        fs::read(other).unwrap(),
+    ]);
+    for (number, bytes) in faults.enumerate() {
+        let copy = crate::disk::copy(dir.path());
+        fs::write(&blob_files(copy.path())[0], bytes).unwrap();
+        let engine = open(copy.path()).unwrap();
+        scrub(&engine).unwrap();
+        let damage = engine.damage();
+        assert_eq!(damage.len() + engine.take_repaired().len(), 1, "fault {number}");
+        for key in (0..8).map(key) {
+            let is_listed = damage.iter().any(|it| it.contains(&key));
+            assert_eq!(engine.get(Cf::Data, &key).is_err(), is_listed, "fault {number}");
+        }
+    }
+}
+
+#[test]
+fn the_blobs_of_an_excised_sst_file_are_freed() {
+    for restarts in [false, true] {
+        let (dir, engine, _) = one_file(Cf::Data);
+        put(&engine, Cf::Data, KEYS..2 * KEYS, 1);
+        let full = engine.stats().blob_bytes;
+        drop(engine);
+        fs::remove_file(files(dir.path(), Cf::Data).pop().unwrap()).unwrap();
+        let mut engine = open(dir.path()).unwrap();
+        excise_all(&engine);
+        if restarts {
+            engine.sync().unwrap();
+            drop(engine);
+            engine = open(dir.path()).unwrap();
+        }
+        maintain_until(&engine, || engine.stats().blob_bytes < full * 6 / 10);
+        assert_eq!(engine.stats().blob_garbage_bytes, 0);
+        assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(KEYS));
+    }
+}
+
+#[test]
+fn small_values_after_large_ones_make_few_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    let mut batch = WriteBatch::new();
+    let large: Vec<_> = (0..2_048).flat_map(|number| value(number, 1)).collect();
+    batch.put(Cf::Data, key(500), large);
+    engine.write(batch).unwrap();
+    engine.flush().unwrap();
+    engine.maintain(&|| 1 << 40).unwrap();
+    let mut batch = WriteBatch::new();
+    (0..2_000).for_each(|it| batch.put(Cf::Data, key(it), value(it, 1)[..800].to_vec()));
+    engine.write(batch).unwrap();
+    engine.flush().unwrap();
+    // The compaction drops the large value, which was overwritten.
+    wait_until(|| engine.stats().blob_bytes == 0);
+    assert!(files(dir.path(), Cf::Data).len() < 10);
 }

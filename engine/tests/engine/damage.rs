@@ -61,7 +61,7 @@ pub(crate) fn truncate(path: &Path) {
 }
 
 pub(crate) fn covers(damage: &Damage, key: &[u8]) -> bool {
-    *damage.start <= *key && (damage.end.is_empty() || *key < *damage.end)
+    damage.contains(key)
 }
 
 /// Runs a whole scrub pass in small steps. Returns the number of bytes verified.

@@ -72,3 +72,30 @@ fn a_release_without_blob_files_reads_and_compacts_them() {
     assert_eq!(engine.get(Cf::Data, &key(7)), Ok(None));
     assert_eq!(engine.get(Cf::Data, &key(9)).unwrap().unwrap(), crate::blobs::value(9, 1));
 }
+
+/// Release 0.1.1 recorded wide ranges around damaged blobs as lost.
+#[test]
+fn only_the_lost_ranges_of_sst_files_stay_unreadable() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open(dir.path()).unwrap());
+    let mut record = Vec::new();
+    for fields in [
+        ["a", "b", "db/000009.blob: invalid header or footer"],
+        ["b", "c", "db: a value in a blob file is invalid"],
+        ["c", "d", "db/000008.sst: block checksum mismatch at offset 0"],
+    ] {
+        record.extend(Cf::Data.number());
+        for field in fields {
+            record.extend((field.len() as u32).to_be_bytes().into_iter().chain(field.bytes()));
+        }
+    }
+    let (options, path) = (rocksdb::Options::default(), dir.path().join("db"));
+    let names = rocksdb::DB::list_cf(&options, &path).unwrap();
+    rocksdb::DB::open_cf(&options, &path, names).unwrap().put("lost", record).unwrap();
+
+    let engine = open(dir.path()).unwrap();
+    assert_eq!(
+        [b"a", b"b", b"c"].map(|key| engine.get(Cf::Data, key).is_ok()),
+        [true, true, false]
+    );
+}

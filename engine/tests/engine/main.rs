@@ -9,6 +9,7 @@ mod damage;
 mod damage_model;
 mod disk;
 mod formats;
+mod full_disk;
 mod lost_files;
 mod memory;
 mod properties;

@@ -55,6 +55,9 @@ impl<T> Node<T> {
         thread.spawn(move || probe_loop(dir, &probes))?;
         let (scrub_monitor, scrub_engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
         drop(background::spawn("scrub", move || super::scrub::run(&scrub_monitor, &scrub_engine)));
+        let (space_monitor, space_engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
+        let thread = std::thread::Builder::new().name("space".to_owned());
+        thread.spawn(move || space_loop(&space_monitor, &space_engine))?;
         let (shared, engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
         let thread = std::thread::Builder::new().name("reclaim".to_owned());
         thread.spawn(move || maintenance_loop(&shared, &engine))?;
@@ -100,25 +103,41 @@ fn with_clocks(sample: MachineSample) -> MachineSample {
     MachineSample { now, wall_offset_ms, ..sample }
 }
 
+/// Measures the free space. The latest sample may date from the middle of a compaction.
+fn measure_free_bytes(monitor: &Monitor) -> Option<u64> {
+    Some(space(monitor.dir.get()?)?.available)
+}
+
+/// Tells the engine the free space until the engine is dropped. This cannot wait for maintenance,
+/// which may take minutes.
+fn space_loop(monitor: &Monitor, engine: &Weak<dyn Engine>) {
+    while let Some(engine) = engine.upgrade() {
+        let reserve = monitor.detector.lock().reserved_bytes();
+        if let Some(free) = measure_free_bytes(monitor) {
+            engine.fit_to_disk(free, reserve);
+        }
+        drop(engine);
+        std::thread::sleep(SAMPLE_INTERVAL);
+    }
+}
+
 /// Runs the engine's periodic work until the engine is dropped. On a full disk it also forces
 /// compactions, because deletions free nothing until they are compacted, and without writes RocksDB
 /// starts no compaction.
 fn maintenance_loop(monitor: &Monitor, engine: &Weak<dyn Engine>) {
     background::lower_priority();
-    let free_bytes = || monitor.detector.lock().last().space.map_or(0, |space| space.available);
+    let free_bytes = || measure_free_bytes(monitor).unwrap_or(0);
     let free_bytes_if_full = || {
         let is_due = monitor.detector.lock().should_reclaim();
         if is_due { free_bytes() } else { 0 }
     };
-    let (mut written_at_last_reclaim, mut last_result) = (None, Ok(()));
+    let mut last_result = Ok(());
     loop {
         std::thread::sleep(MAINTENANCE_INTERVAL);
         let Some(engine) = engine.upgrade() else { return };
-        let written = (free_bytes_if_full() > 0).then(|| engine.stats().written_bytes);
-        if written.is_some() && written != written_at_last_reclaim {
+        if free_bytes_if_full() > 0 {
             engine.reclaim_space(&free_bytes_if_full);
         }
-        written_at_last_reclaim = written;
         let result = engine
             .maintain(&|| if monitor.is_full() { free_bytes_if_full() } else { free_bytes() });
         if let (Err(error), true) = (&result, result != last_result) {

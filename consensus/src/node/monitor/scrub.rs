@@ -57,7 +57,9 @@ struct ScrubPace {
 
 impl ScrubPace {
     fn pause_after(&mut self, step: &ScrubStep) -> Duration {
-        let pause = Duration::from_secs_f64(step.bytes as f64 / BYTES_PER_SECOND as f64);
+        let pause = Duration::from_secs_f64(
+            (step.bytes + step.lookup_bytes) as f64 / BYTES_PER_SECOND as f64,
+        );
         self.pass_duration += pause;
         if step.pass_complete {
             (std::mem::take(&mut self.pass_duration) * PAUSE_FACTOR).max(MIN_PAUSE)
@@ -75,7 +77,12 @@ mod tests {
     fn a_pass_keeps_to_the_rate_and_a_longer_pass_is_followed_by_a_longer_pause() {
         let mut pace = ScrubPace::default();
         let mut pause = |mib: u64, pass_complete| {
-            pace.pause_after(&ScrubStep { bytes: mib << 20, pass_complete }).as_secs()
+            pace.pause_after(&ScrubStep {
+                bytes: mib << 19,
+                lookup_bytes: mib << 19,
+                pass_complete,
+            })
+            .as_secs()
         };
         assert_eq!([pause(80, false), pause(80, true), pause(1, true)], [10, 400, 60]);
     }
