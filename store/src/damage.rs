@@ -1,9 +1,11 @@
 //! Handles damaged storage: takes the affected replicas out of service (quarantine), has the engine
 //! remove the damaged data, and reports both. The decisions are in [`crate::core::quarantine`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_consensus::node::Node;
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::wire::placement::incident::Level;
@@ -17,7 +19,7 @@ use crate::service::RequestToken;
 
 /// Interval between checks for damage that the engine has detected.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of regions listed in a message.
+/// Maximum number of regions listed in a message, and of events for lasting damage per poll.
 const MAX_NAMED: usize = 8;
 
 /// Repairs the replicas of one store.
@@ -28,6 +30,8 @@ pub(crate) struct DamageHandler {
     engine: Arc<dyn Engine>,
     node: Arc<Node<RequestToken>>,
     fatal: FatalErrors,
+    /// The reasons of the lasting damage for which an event was recorded.
+    reported: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl DamageHandler {
@@ -35,7 +39,14 @@ impl DamageHandler {
     pub(crate) fn start(store: &AgentDriver, applier: Arc<SharedApplier>) -> Self {
         let directory = Arc::clone(applier.lock().directory());
         let (engine, node) = (Arc::clone(&store.joiner.engine), Arc::clone(&store.node));
-        let handler = Self { directory, applier, engine, node, fatal: store.fatal.clone() };
+        let handler = Self {
+            directory,
+            applier,
+            engine,
+            node,
+            fatal: store.fatal.clone(),
+            reported: Arc::default(),
+        };
         let (task, fatal) = (handler.clone(), store.fatal.clone());
         store.fatal.spawn(async move {
             loop {
@@ -75,12 +86,13 @@ impl DamageHandler {
             repair(self.engine.as_ref(), || self.applier.lock(), None, report)?.unrepairable;
         let repaired = self.engine.take_repaired();
         self.node.monitor().report_repairs(repaired);
+        self.report_unrepairable(&unrepairable);
         let text = |(region, reason)| {
             format!(
                 "has damaged data in {region}, which has no other voter ({reason}); restore a backup"
             )
         };
-        self.node.monitor().set_damage("only-replica", unrepairable.map(text));
+        self.node.monitor().set_damage("only-replica", unrepairable.last().cloned().map(text));
         report();
         Ok(())
     }
@@ -115,6 +127,17 @@ impl DamageHandler {
             let text = format!("found a damaged file ({reason}); {effect}");
             self.node.monitor().record_event(Level::Warning, "damage-found", text);
         }
+    }
+
+    /// Records one event for each new damage that no other replica can repair.
+    fn report_unrepairable(&self, damage: &[(RegionId, String)]) {
+        let mut reported = self.reported.lock();
+        let new = damage.iter().filter(|(_, reason)| reported.insert(reason.clone()));
+        for (region, reason) in new.take(MAX_NAMED) {
+            let text = format!("found a damaged file ({reason}); {region} has no other voter");
+            self.node.monitor().record_event(Level::Warning, "damage-found", text);
+        }
+        *reported = damage.iter().map(|(_, reason)| reason.clone()).collect();
     }
 
     /// Updates the health condition that lists the damaged replicas, and wakes their Raft groups so

@@ -14,6 +14,7 @@ mod backup;
 mod bad_input;
 mod batches;
 mod bench;
+mod blobs;
 mod browser;
 mod bucket;
 mod bursts;

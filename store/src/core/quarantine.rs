@@ -55,8 +55,8 @@ pub struct DamageFinding {
 pub struct RepairOutcome {
     /// True if any range was excised.
     pub has_excised: bool,
-    /// A region whose only voter has damage, and the reason.
-    pub unrepairable: Option<(RegionId, String)>,
+    /// For each damage that stays, a region whose only voter has it, and the reason.
+    pub unrepairable: Vec<(RegionId, String)>,
 }
 
 /// Quarantines the replicas affected by any damage that the engine lists, and excises the damaged
@@ -76,7 +76,7 @@ pub fn repair<G: DerefMut<Target = Applier>>(
         let Containment { to_excise: excise, only_replica, .. } =
             lock().contain(&damage, installing)?;
         if let Some(region) = only_replica {
-            outcome.unrepairable = Some((region, damage.reason));
+            outcome.unrepairable.push((region, damage.reason));
         }
         for part in excise {
             on_quarantine();

@@ -132,7 +132,7 @@ fn damage_in_an_only_voter_does_not_block_the_rebuild_of_its_neighbour() {
             let applier = std::cell::RefCell::new(&mut world.applier);
             let borrow = || std::cell::RefMut::map(applier.borrow_mut(), |it| &mut **it);
             let outcome = repair(&world.engine, borrow, None, || ());
-            assert_eq!(outcome.unwrap().unrepairable.map(|it| it.0), Some(RegionId(9)));
+            assert_eq!(outcome.unwrap().unrepairable.last().map(|it| it.0), Some(RegionId(9)));
             assert_eq!(rebuilding_regions(&world.directory()), [RegionId(1)]);
         }
         rebuild(&mut world);

@@ -164,6 +164,22 @@ fn a_region_is_measured_again_once_much_of_it_was_removed() {
 }
 
 #[test]
+fn small_keys_that_come_and_go_do_not_cause_rereads_of_large_values() {
+    let mut world = filled(10);
+    let (local, stamp) = (world.local(1), stamp(&world.region(1), 0));
+    world.lead(1);
+    local.stats().set_measured(60 << 20, 60);
+    for _ in 0..100 {
+        world.put(1, "lock", "x");
+        world.apply(1, delete_all(stamp, &["lock"]).unwrap());
+        assert!(!needs_check(&local, &SplitOptions::default()));
+    }
+    let large: Vec<_> = (0..15).map(|number| format!("large-{number}")).collect();
+    world.apply(1, delete_all(stamp, &large).unwrap());
+    assert!(needs_check(&local, &SplitOptions::default()));
+}
+
+#[test]
 fn a_small_region_is_measured_without_reading_it() {
     let world = filled(10);
     let local = world.local(1);

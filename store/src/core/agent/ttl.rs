@@ -3,7 +3,8 @@
 //! subscriptions of raw watches that are still polled.
 //!
 //! All changes go through Raft commands, so that replicas stay identical. Expired keys are found by
-//! a sweep of the region, which starts once its earliest expiry time has passed.
+//! a *sweep*, which reads the keys that `journal::expiries` lists as due, or scans the region if
+//! that list is incomplete.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -18,14 +19,17 @@ use quorate_wire::command::{Command, Expire, command::Raw};
 use super::orders::ProposalPurpose;
 use super::{Agent, AgentEffect, Measurement};
 use crate::core::directory::AdmittedRegion;
+use crate::core::journal::expiries::DueKeys;
 use crate::core::{command, value};
 
 /// Maximum number of regions processed concurrently.
 const MAX_CONCURRENT: usize = 4;
 /// Maximum number of keys per command, because applying it delays other commands.
 const STEP_KEYS: usize = 512;
-/// Delay between two sweeps of a region, per live key: about 100 times the cost of scanning a key.
+/// Delay between two scans of a region, per live key: about 100 times the cost of scanning a key.
 const PAUSE_PER_LIVE_KEY: Duration = Duration::from_micros(50);
+/// The same per KiB of live values. The longer delay applies.
+const PAUSE_PER_LIVE_KIB: Duration = Duration::from_micros(250);
 /// Minimum number of deletions that justifies a compaction.
 const MIN_DELETES_TO_COMPACT: u32 = 4_096;
 
@@ -41,21 +45,41 @@ pub(super) struct TtlState {
     paused_until: BTreeMap<RegionId, Instant>,
 }
 
-/// A scan of a region's raw keys for expired ones.
+/// A search of a region's raw keys for expired ones.
 #[derive(Debug)]
 pub struct ExpirySweep {
     admitted: AdmittedRegion,
     time_ms: u64,
-    /// The key to resume from, or `None` if the sweep is complete.
+    /// The keys to read, if the region is not scanned.
+    listed: Vec<Bytes>,
+    /// The key to resume the scan from, or `None` if nothing is left to scan.
     from: Option<Bytes>,
     live_keys: u32,
+    live_bytes: u64,
     expired: u32,
 }
 
 impl ExpirySweep {
+    fn new(admitted: AdmittedRegion, time_ms: u64, due: DueKeys) -> Self {
+        let (mut listed, from) = match due {
+            DueKeys::Listed(keys) => (keys, None),
+            DueKeys::All => (Vec::new(), Some(admitted.region.range.start.clone())),
+        };
+        // After a split or merge, a scan is due in each resulting region.
+        listed.retain(|key| admitted.region.range.contains(key));
+        Self { admitted, time_ms, listed, from, live_keys: 0, live_bytes: 0, expired: 0 }
+    }
+
     /// Returns the next batch of expired keys.
     pub(super) fn step(&mut self, reader: &dyn Reader) -> Result<Vec<Bytes>, EngineError> {
-        let (mut keys, mut earliest, mut parse_error) = (Vec::new(), value::NEVER, None);
+        let (mut keys, mut parse_error) = (Vec::new(), None);
+        for key in std::mem::take(&mut self.listed) {
+            if let Some(stored) = reader.get(Cf::Data, &key)?
+                && value::parse(&stored)?.1 <= self.time_ms
+            {
+                keys.push(key);
+            }
+        }
         let Some(from) = self.from.take() else { return Ok(keys) };
         reader.scan_uncached(
             Cf::Data,
@@ -64,7 +88,10 @@ impl ExpirySweep {
             &mut |key, stored| {
                 match value::parse(stored) {
                     Ok((_, expires_ms)) if expires_ms > self.time_ms => {
-                        earliest = earliest.min(expires_ms);
+                        if expires_ms != value::NEVER {
+                            self.admitted.local.raw().expiries().add(key, expires_ms);
+                        }
+                        self.live_bytes += stored.len() as u64;
                         self.live_keys = self.live_keys.saturating_add(1);
                     }
                     Ok(_) if keys.len() < STEP_KEYS => keys.push(Bytes::copy_from_slice(key)),
@@ -78,7 +105,6 @@ impl ExpirySweep {
                 }
             },
         )?;
-        self.admitted.local.raw().record_expiry(earliest);
         self.expired = self.expired.saturating_add(keys.len() as u32);
         parse_error.map_or(Ok(keys), Err)
     }
@@ -114,10 +140,12 @@ impl Agent {
                     time_ms,
                     now,
                 );
-            } else if !self.ttl.paused_until.contains_key(&id) && raw_state.take_expiry(time_ms) {
-                let from = Some(admitted.region.range.start.clone());
-                let sweep =
-                    Box::new(ExpirySweep { admitted, time_ms, from, live_keys: 0, expired: 0 });
+                continue;
+            }
+            let may_scan = !self.ttl.paused_until.contains_key(&id);
+            let due = raw_state.expiries().take_due(time_ms, may_scan, STEP_KEYS);
+            if let Some(due) = due {
+                let sweep = Box::new(ExpirySweep::new(admitted, time_ms, due));
                 self.ttl.busy.insert(id);
                 self.effects.push(AgentEffect::Measure(Measurement::Expired(sweep)));
             }
@@ -184,11 +212,13 @@ impl Agent {
 
     fn end_sweep(&mut self, sweep: &ExpirySweep, is_complete: bool, now: Instant) {
         if !is_complete {
-            // Expired keys may remain, so make another sweep due.
-            sweep.admitted.local.raw().record_expiry(0);
+            // Expired keys may remain, so make a scan due.
+            sweep.admitted.local.raw().expiries().add_unknown(0);
         }
         let region = sweep.admitted.region.id;
         self.ttl.busy.remove(&region);
-        self.ttl.paused_until.insert(region, now + PAUSE_PER_LIVE_KEY * sweep.live_keys);
+        let live_kib = u32::try_from(sweep.live_bytes >> 10).unwrap_or(u32::MAX);
+        let pause = (PAUSE_PER_LIVE_KEY * sweep.live_keys).max(PAUSE_PER_LIVE_KIB * live_kib);
+        self.ttl.paused_until.entry(region).or_insert(now + pause);
     }
 }

@@ -4,10 +4,8 @@
 //! The choice depends on the engine's current contents and may differ between replicas. The
 //! remaining data is the same either way.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
-use quorate_engine::{Cf, Direction, Engine, EngineError, Op};
+use quorate_engine::{Cf, Engine, EngineError, Op};
 use quorate_proto::KeyRange;
 
 use super::ApplyBatch;
@@ -78,13 +76,7 @@ impl<T> ApplyBatch<T> {
                 Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => {}
             }
         }
-        engine.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, _| {
-            found.push(Bytes::copy_from_slice(key));
-            if found.len() > MAX_POINT_DELETES {
-                return ControlFlow::Break(());
-            }
-            ControlFlow::Continue(())
-        })?;
+        found.extend(engine.first_keys(cf, &range.start, &range.end, MAX_POINT_DELETES + 1)?);
         Ok((found.len() <= MAX_POINT_DELETES).then_some(found))
     }
 }

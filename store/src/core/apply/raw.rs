@@ -240,7 +240,7 @@ impl<T> DataWriter<'_, T> {
         }
         if cf == Cf::Data {
             let (plain, expires_ms) = value::parse(&value)?;
-            self.slot.journal.record_expiry(expires_ms);
+            self.slot.journal.record_key_expiry(&key, expires_ms);
             self.notify_watchers(|| {
                 (Kind::Put, key.clone(), value.slice(..plain.len()), expires_ms)
             });

@@ -8,11 +8,13 @@
 //!
 //! [`Cf::Journal`]: quorate_engine::Cf::Journal
 
+pub(super) mod expiries;
 pub mod feed;
 pub mod operations;
 mod signals;
 pub mod watched;
 
+use bytes::Bytes;
 use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::command::{FeedState, RawState};
@@ -35,8 +37,10 @@ pub(super) struct RegionJournal {
     pub(super) operations: Operations,
     pub(super) feed: Feed,
     has_ttl: bool,
-    /// The earliest expiry time written since the last update of [`RawRegionState`].
+    /// The earliest expiry time of unknown keys since the last update of [`RawRegionState`].
     expires_ms: u64,
+    /// The keys that were written with a TTL since then, and their expiry times.
+    expiring: Vec<(Bytes, u64)>,
 }
 
 impl RegionJournal {
@@ -48,6 +52,7 @@ impl RegionJournal {
             has_ttl,
             // The earliest expiry is unknown, so force a scan for expired keys.
             expires_ms: if has_ttl { 0 } else { NEVER },
+            expiring: Vec::new(),
         }
     }
 
@@ -62,7 +67,15 @@ impl RegionJournal {
         })
     }
 
-    /// Records that a value with this expiry time was written.
+    /// Records that a key was written with this expiry time.
+    pub(super) fn record_key_expiry(&mut self, key: &Bytes, expires_ms: u64) {
+        if expires_ms != NEVER {
+            self.has_ttl = true;
+            self.expiring.push((key.clone(), expires_ms));
+        }
+    }
+
+    /// Records that unknown keys were written, of which the first expires at `expires_ms`.
     pub(super) fn record_expiry(&mut self, expires_ms: u64) {
         self.has_ttl |= expires_ms != NEVER;
         self.expires_ms = self.expires_ms.min(expires_ms);
@@ -116,6 +129,14 @@ impl RegionJournal {
         let feeds = Feed::repartition(&mut feeds, after, time_ms, reader, batch)?;
         let expires_ms = if has_ttl { 0 } else { NEVER };
         let parts = operations.into_iter().zip(feeds);
-        Ok(parts.map(|(operations, feed)| Self { operations, feed, has_ttl, expires_ms }).collect())
+        Ok(parts
+            .map(|(operations, feed)| Self {
+                operations,
+                feed,
+                has_ttl,
+                expires_ms,
+                expiring: Vec::new(),
+            })
+            .collect())
     }
 }

@@ -4,13 +4,14 @@
 
 use std::sync::atomic::{
     AtomicBool, AtomicU64,
-    Ordering::{AcqRel, Acquire, Relaxed, Release},
+    Ordering::{Acquire, Relaxed, Release},
 };
 use std::task::Waker;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::RegionJournal;
+use super::expiries::Expiries;
 use crate::core::value::NEVER;
 
 /// A region's published clock and journal state. Times are milliseconds by placement's clock.
@@ -22,8 +23,7 @@ pub struct RawRegionState {
     trim_ms: AtomicU64,
     /// When the watchers' subscription is due for renewal, or `NEVER` if there is none.
     renew_ms: AtomicU64,
-    /// The earliest time at which a key's TTL may end.
-    expires_ms: AtomicU64,
+    expiries: Mutex<Expiries>,
     is_polled: AtomicBool,
     watchers: Mutex<Option<Waker>>,
 }
@@ -35,7 +35,7 @@ impl Default for RawRegionState {
             revision: 0.into(),
             trim_ms: NEVER.into(),
             renew_ms: NEVER.into(),
-            expires_ms: NEVER.into(),
+            expiries: Mutex::default(),
             is_polled: false.into(),
             watchers: Mutex::default(),
         }
@@ -47,7 +47,13 @@ impl RawRegionState {
         self.time_ms.store(time_ms, Release);
         self.trim_ms.store(journal.operations.trim_ms().min(journal.feed.trim_ms()), Relaxed);
         self.renew_ms.store(journal.feed.renew_ms(), Relaxed);
-        self.record_expiry(std::mem::replace(&mut journal.expires_ms, NEVER));
+        if journal.expires_ms != NEVER || !journal.expiring.is_empty() {
+            let mut expiries = self.expiries();
+            expiries.add_unknown(std::mem::replace(&mut journal.expires_ms, NEVER));
+            for (key, expires_ms) in std::mem::take(&mut journal.expiring) {
+                expiries.add(&key, expires_ms);
+            }
+        }
         if self.revision() != journal.feed.revision() {
             self.revision.store(journal.feed.revision(), Release);
             self.watchers.lock().take().into_iter().for_each(Waker::wake);
@@ -89,16 +95,8 @@ impl RawRegionState {
         self.trim_ms.load(Relaxed) <= time_ms
     }
 
-    /// Records that a key may expire at `expires_ms`.
-    pub(in crate::core) fn record_expiry(&self, expires_ms: u64) {
-        if expires_ms != NEVER {
-            self.expires_ms.fetch_min(expires_ms, AcqRel);
-        }
-    }
-
-    /// Returns true if a key may have expired by `time_ms`, and resets the earliest expiry. The
-    /// caller must then scan all keys and record the expiry times of the remaining ones.
-    pub(in crate::core) fn take_expiry(&self, time_ms: u64) -> bool {
-        self.expires_ms.fetch_update(AcqRel, Acquire, |at| (at <= time_ms).then_some(NEVER)).is_ok()
+    /// Locks the list of the keys that expire next.
+    pub(in crate::core) fn expiries(&self) -> MutexGuard<'_, Expiries> {
+        self.expiries.lock()
     }
 }

@@ -77,6 +77,9 @@ pub enum SplitError {
 
 /// Minimum number of deletes that triggers a new measurement of a small region.
 const MIN_REMOVED_KEYS: u64 = 1_024;
+/// Deletes that may only undo small puts trigger a measurement once there is one for each this many
+/// bytes that it reads.
+const BYTES_PER_REMOVED_KEY: u64 = 4 << 10;
 
 /// Returns true if this store leads the region and [`check`] is worth its cost, because:
 ///
@@ -90,11 +93,26 @@ pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
     let exceeds_threshold = stats.bytes() > options.max_bytes || stats.keys() > options.max_keys;
     let grown = stats.unchecked_bytes() >= options.max_bytes / 8
         || stats.unchecked_keys() >= options.max_keys / 8;
-    let min_removed = if stats.bytes() > options.max_bytes / 8 { 1 } else { MIN_REMOVED_KEYS };
-    let shrunk = stats.removed_keys() >= min_removed.max(stats.keys() / 4);
     let Some(region) = local.region().filter(|_| local.view().is_leader()) else { return false };
     let is_sentinel_written = region.is_sentinel() && stats.unchecked_keys() > 0;
-    !stats.is_measured() || (exceeds_threshold && grown) || shrunk || is_sentinel_written
+    !stats.is_measured()
+        || (exceeds_threshold && grown)
+        || may_have_shrunk(local, options)
+        || is_sentinel_written
+}
+
+/// Returns true if enough was deleted to justify reading the whole region.
+fn may_have_shrunk(local: &LocalRegion, options: &SplitOptions) -> bool {
+    let stats = local.stats();
+    let min_removed = if stats.bytes() > options.max_bytes / 8 { 1 } else { MIN_REMOVED_KEYS };
+    let (removed, keys) = (stats.removed_keys(), stats.keys());
+    let added = stats.unchecked_keys().saturating_sub(removed);
+    // Small keys that come and go, such as locks, must not cause rereads of large values.
+    let is_churn = removed < keys
+        && removed.saturating_sub(added) < keys.saturating_sub(added).div_ceil(4)
+        && stats.unchecked_bytes() < stats.bytes() / 8
+        && removed < stats.bytes() / BYTES_PER_REMOVED_KEY;
+    removed >= min_removed.max(keys / 4) && !is_churn
 }
 
 /// Assumed minimum size of a pair, for estimating a key count from a size.
@@ -107,6 +125,24 @@ const MIN_PAIR_BYTES: u64 = 16;
 /// # Errors
 /// The engine failed.
 pub fn check(
+    engine: &dyn Engine,
+    local: &LocalRegion,
+    options: &SplitOptions,
+) -> Result<Option<SplitPlan>, EngineError> {
+    match measure(engine, local, options) {
+        // A region with one voter keeps its damage. It must not be read again at every check, or
+        // hold up the splits of other regions. It counts as large, so that it is not merged.
+        Err(EngineError::Damaged { .. }) => {
+            local
+                .stats()
+                .set_measured(local.stats().bytes().max(options.max_bytes), local.stats().keys());
+            Ok(None)
+        }
+        result => result,
+    }
+}
+
+fn measure(
     engine: &dyn Engine,
     local: &LocalRegion,
     options: &SplitOptions,

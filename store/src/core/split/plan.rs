@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_engine::{Cf, Direction, EngineError, Reader};
+use quorate_engine::{Cf, EngineError, Reader};
 use quorate_proto::{KeyRange, Region, memcomparable};
 
 use super::SplitOptions;
@@ -142,7 +142,7 @@ fn scan_family(
     let mut samples: Vec<KeySample> = Vec::with_capacity(MAX_SAMPLES);
     // Sample a key once this many bytes have been scanned since the last sample.
     let mut step = 0;
-    reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, value| {
+    reader.scan_uncached(cf, &range.start, &range.end, &mut |key, value| {
         if plan.bytes >= max_bytes || plan.keys >= max_keys {
             plan.complete = false;
             return ControlFlow::Break(());
