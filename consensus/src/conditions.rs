@@ -235,7 +235,7 @@ impl FaultDetector {
     }
 
     /// Returns the free bytes at which the disk-full condition ends.
-    fn recovery_threshold(&self) -> u64 {
+    pub(crate) fn recovery_threshold(&self) -> u64 {
         self.reserved_bytes() + self.reserved_bytes() / 4
     }
 

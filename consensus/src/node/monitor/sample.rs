@@ -128,8 +128,9 @@ fn maintenance_loop(monitor: &Monitor, engine: &Weak<dyn Engine>) {
     background::lower_priority();
     let free_bytes = || measure_free_bytes(monitor).unwrap_or(0);
     let free_bytes_if_full = || {
-        let is_due = monitor.detector.lock().should_reclaim();
-        if is_due { free_bytes() } else { 0 }
+        let (free, detector) = (free_bytes(), monitor.detector.lock());
+        // Once enough is free, another step would only take the space away again for a while.
+        if detector.should_reclaim() && free < detector.recovery_threshold() { free } else { 0 }
     };
     let mut last_result = Ok(());
     loop {
