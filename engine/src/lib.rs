@@ -278,7 +278,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     fn purge_deletions(&self, _cf: Cf) {}
 
     /// Limits the size of files, flushes and compactions to what the disk has room for. Call it at
-    /// least once a second from a background thread. `reserved_bytes` is the free space at which the
+    /// least once a second from a background thread. `reserved_bytes` is the free space where the
     /// caller stops storing values, or 0 if it never does.
     fn fit_to_disk(&self, _free_bytes: u64, _reserved_bytes: u64) {}
 

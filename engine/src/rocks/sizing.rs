@@ -1,4 +1,4 @@
-//! Adapts the sizes of memtables, files and levels to the free disk space and to the share of blobs.
+//! Adapts the sizes of memtables, files and levels to the free disk space and the share of blobs.
 //!
 //! **Space.** The configured sizes follow from memory. They are reduced as the disk fills, so that
 //! flushes and compactions still fit (`docs/adr/0077`).

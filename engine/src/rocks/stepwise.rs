@@ -19,7 +19,7 @@ const LAST_LEVEL: i32 = 6;
 pub(super) const STEP_BYTES: u64 = 512 << 20;
 /// Maximum number of steps per family in one call, so that other maintenance is not held up.
 const MAX_STEPS: usize = 64;
-/// A file that cannot be cut at block boundaries is cut into single keys if it is at most this large.
+/// A file that cannot be cut at block boundaries is cut into single keys, up to this size.
 const MAX_SINGLE_KEYS_BYTES: u64 = 128 << 10;
 /// Files that could not be compacted are tried again after this many calls of [`compact`].
 const RETRY_CALLS: u32 = 20;
@@ -71,7 +71,7 @@ impl<'a> Pause<'a> {
         Cf::ALL.map(|cf| self.shared.set_options(cf, option())).into_iter().collect()
     }
 
-    /// Compacts files into files of `file_bytes` in `level`. With `max_output`, gives up once it has
+    /// Compacts files into files of `file_bytes` in `level`. With `max_output`, fails once it has
     /// written more than that. The error is RocksDB's message.
     pub(super) fn run(
         &self,

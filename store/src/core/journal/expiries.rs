@@ -4,7 +4,7 @@
 //! bounded list lets the leader remove hundreds of keys between two scans, and never scan again if
 //! few keys have a TTL. It is a hint: a listed key may have been overwritten or deleted.
 //!
-//! Invariant: every key with a TTL is listed, or expires no earlier than `scan_ms`, or is covered by
+//! Invariant: every key with a TTL is listed, expires no earlier than `scan_ms`, or is covered by
 //! the running sweep.
 
 use std::collections::BTreeSet;
