@@ -28,6 +28,9 @@ pub const CHANGE_FEED_SINCE: u32 = 12;
 /// The first cluster version with timed watches, which report the time of each change: older stores
 /// would not record the times.
 pub const TIMED_WATCH_SINCE: u32 = 12;
+/// The first cluster version in which splits, merges and range deletions do not shorten the history
+/// of other keys. Older stores would trim it differently, so replicas would diverge.
+pub const KEPT_HISTORY_SINCE: u32 = 13;
 /// The first cluster version with access control roles, restore and unsafe recovery. Older stores
 /// would not check permissions, and older placement members would drop the role bindings.
 pub const ROLES_AND_RESTORE_SINCE: u32 = 9;

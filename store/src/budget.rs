@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_proto::access::{Principal, Requirement};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES};
 use quorate_server::listen::Caller;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -48,6 +49,16 @@ const _: () = assert!(
 /// Converts bytes to units.
 const fn units(bytes: usize) -> usize {
     bytes / UNIT + 1
+}
+
+/// Returns the name under which `caller` gets a [share](crate::core::shares) of a limit. Admins
+/// have none, and without roles every client is one. All nodes have one share, because they read
+/// change feeds on behalf of clients.
+pub(crate) fn share_name(caller: &Caller) -> Option<String> {
+    let principal = caller.principal();
+    let is_limited =
+        *principal == Principal::Node || caller.permissions().check(Requirement::Admin).is_err();
+    is_limited.then(|| principal.to_string())
 }
 
 /// The response memory quota of one connection, shared by all of its streams and calls.

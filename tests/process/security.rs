@@ -9,6 +9,7 @@ mod procedures;
 mod rebuilt;
 mod revocation;
 mod roles;
+mod watch_shares;
 
 use std::fs;
 use std::io::{Read as _, Write as _};

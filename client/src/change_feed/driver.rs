@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -35,7 +36,7 @@ use tokio::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-use super::{FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound};
+use super::{FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget};
 use crate::{
     Client, Error, Result, Timestamp, execute::RegionLookup, history::HistoryGuard,
     options::MAX_TIMEOUT, routers::KeyMode, scan::lower_end, txn::TxnOutcome,
@@ -59,6 +60,9 @@ const LOCK_CHECK_DELAY: Duration = Duration::from_millis(200);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of regions whose leaders are looked up at the same time.
 const CONCURRENT_LOOKUPS: usize = 256;
+/// How long a feed waits for its [`PageBudget`] before it reports a stall.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(60);
+const NO_MEMORY: &str = "other change feeds use this store's memory (`limits.answer_bytes`)";
 
 pub(super) type EventBatch = Result<Vec<FeedEvent>, FeedError>;
 
@@ -67,6 +71,7 @@ pub(super) struct FeedDriver {
     range: KeyRange,
     merger: FeedMerger,
     history: HistoryGuard,
+    budget: Option<Arc<dyn PageBudget>>,
     /// The first watched key of each region, by region id. Empty if the routes must be rebuilt.
     first_keys: BTreeMap<u64, Bytes>,
     /// Timeout of one read. It grows while reads are slow.
@@ -96,6 +101,7 @@ impl FeedDriver {
         client: &Client,
         range: KeyRange,
         options: FeedOptions,
+        budget: Option<Arc<dyn PageBudget>>,
     ) -> BoxFuture<'_, Result<(Self, Timestamp), FeedError>> {
         Box::pin(async move {
             let (started_at, now) = (Instant::now(), client.placement().timestamp().await?);
@@ -105,9 +111,10 @@ impl FeedDriver {
                 let reason = format!("timestamp {after} is in the future: the cluster is at {now}");
                 return Err(Error::InvalidArgument(reason).into());
             }
-            let mut driver = Self::new(client, range, after, options);
+            let mut driver = Self::new(client, range, after, options, budget);
             driver.check_start(Tso(after.as_u64())).await?;
             loop {
+                driver.wait_for_memory().await?;
                 let reason = match driver.round(false).await {
                     Ok(RoundOutcome::Read) => return Ok((driver, after)),
                     Ok(RoundOutcome::Blocked(reason) | RoundOutcome::Rerouted(reason)) => reason,
@@ -115,7 +122,7 @@ impl FeedDriver {
                     // start it after the gap.
                     Err(error @ FeedError::HistoryGap { until, .. }) if options.after.is_none() => {
                         after = until;
-                        driver = Self::new(client, driver.range, after, options);
+                        driver = Self::new(client, driver.range, after, options, driver.budget);
                         error.to_string()
                     }
                     Err(error) => return Err(error),
@@ -128,13 +135,20 @@ impl FeedDriver {
         })
     }
 
-    fn new(client: &Client, range: KeyRange, after: Timestamp, options: FeedOptions) -> Self {
+    fn new(
+        client: &Client,
+        range: KeyRange,
+        after: Timestamp,
+        options: FeedOptions,
+        budget: Option<Arc<dyn PageBudget>>,
+    ) -> Self {
         let ids = (client.cluster_id(), rand::random());
         Self {
             client: client.clone(),
             history: HistoryGuard::new(client, Tso::ZERO),
             merger: FeedMerger::new(ids, range.clone(), Tso(after.as_u64()), options),
             range,
+            budget,
             first_keys: BTreeMap::new(),
             read_timeout: client.inner.options.read_attempt.min(MAX_TIMEOUT),
             round_time: Duration::ZERO,
@@ -174,6 +188,10 @@ impl FeedDriver {
                 continue;
             };
             let slot = slot.ok()?;
+            if let Err(error) = self.wait_for_memory().await {
+                slot.send(Err(error));
+                continue;
+            }
             let started_at = Instant::now();
             let outcome = match self.round(stalled >= LOCK_CHECK_DELAY).await {
                 Ok(outcome) => outcome,
@@ -218,6 +236,25 @@ impl FeedDriver {
                 (stalled, reported) = (Duration::ZERO, Duration::ZERO);
             }
         }
+    }
+
+    async fn wait_for_memory(&self) -> Result<(), FeedError> {
+        let Some(budget) = &self.budget else { return Ok(()) };
+        let ready = timeout(MEMORY_TIMEOUT, budget.ready()).await;
+        ready.map_err(|_| FeedError::Stalled { reason: NO_MEMORY.to_owned() })
+    }
+
+    /// Replaces a page for which there is no memory by a request to retry.
+    fn admit(&self, mut result: ReadResult) -> ReadResult {
+        let ReadResult::Page(page) = &mut result else { return result };
+        // Copy the position, or it would keep the whole page in memory.
+        if let Some(next) = &mut page.next {
+            next.key = Bytes::copy_from_slice(&next.key);
+        }
+        if self.budget.as_ref().is_none_or(|budget| budget.admit(page)) {
+            return result;
+        }
+        ReadResult::Retry(Retry { reason: NO_MEMORY.to_owned(), region_ids: Vec::new() })
     }
 
     fn interval(&self) -> Duration {
@@ -314,7 +351,7 @@ impl FeedDriver {
             response.result.ok_or_else(|| Status::unknown("unrecognized change feed response"))
         };
         let status = match timeout(self.read_timeout, call).await {
-            Ok(Ok(result)) => return (store, result),
+            Ok(Ok(result)) => return (store, self.admit(result)),
             Ok(Err(status)) => status,
             Err(_) => Status::unavailable(format!("no response within {:?}", self.read_timeout)),
         };

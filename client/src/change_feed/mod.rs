@@ -19,12 +19,14 @@
 //! A background task (`driver`) reads one page from each store per round, and `merger` puts the
 //! pages in order. The task pauses while the consumer is behind.
 
+mod budget;
 mod driver;
 mod error;
 mod merger;
 
 use std::{
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -32,11 +34,13 @@ use bytes::Bytes;
 use futures::Stream;
 use tokio::sync::mpsc;
 
+#[doc(hidden)]
+pub use self::budget::PageBudget;
 use self::driver::{EventBatch, FeedDriver};
 pub use self::error::FeedError;
 #[doc(hidden)]
 pub use self::merger::{FeedMerger, NextRound};
-use crate::{Client, Error, IntoKeyRange, Timestamp, scan::check_range};
+use crate::{Client, Error, IntoKeyRange, KeyRange, Timestamp, scan::check_range};
 
 /// The options of [`Client::change_feed`].
 #[derive(Clone, Copy, Debug)]
@@ -132,12 +136,22 @@ impl Client {
         range: impl IntoKeyRange,
         options: FeedOptions,
     ) -> Result<ChangeFeed, FeedError> {
-        let range = range.into_key_range();
+        self.change_feed_within(range.into_key_range(), options, None).await
+    }
+
+    /// Opens a feed whose memory `budget` limits. Public only for stores: this is not a stable API.
+    #[doc(hidden)]
+    pub async fn change_feed_within(
+        &self,
+        range: KeyRange,
+        options: FeedOptions,
+        budget: Option<Arc<dyn PageBudget>>,
+    ) -> Result<ChangeFeed, FeedError> {
         check_range(&range.start, &range.end)?;
         if !range.contains(&range.start) {
             return Err(Error::InvalidArgument("the range contains no keys".to_owned()).into());
         }
-        let (driver, position) = FeedDriver::open(self, range, options).await?;
+        let (driver, position) = FeedDriver::open(self, range, options, budget).await?;
         let (sender, batches) = mpsc::channel(1);
         driver.spawn(sender);
         Ok(ChangeFeed { batches, events: Vec::new().into_iter(), position })

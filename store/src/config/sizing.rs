@@ -6,7 +6,7 @@
 use quorate_server::machine::Machine;
 use quorate_server::ranges::TEBIBYTE_MIB;
 
-use super::StoreConfig;
+use super::{StoreConfig, StoreLimitsConfig};
 use crate::budget::MIN_RESPONSE_BYTES;
 
 /// The smallest amount of memory for which a store can be sized, in MiB.
@@ -64,13 +64,25 @@ impl StoreConfig {
             + 3 * writes
             + (config.limits.answer_bytes >> 20)
             + 2 * mailbox * workers;
-        // A fifth is left for fragmentation.
+        // A fifth is left for change feeds, which take up to a sixteenth, and for fragmentation.
         let caches = (memory / 5 * 4).saturating_sub(reserved);
         // Size the block cache so that it and its row cache (`RocksOptions::row_cache_bytes`) add
         // up to `caches`.
         let blocks = (caches * 2 / 3).max(caches.saturating_sub(128) * 16 / 17);
         config.engine.block_cache_mib = blocks.max(MIN_CACHE_MIB);
         config
+    }
+}
+
+impl StoreLimitsConfig {
+    /// Returns the memory for the indexes of all change feeds.
+    pub(crate) fn feed_index_bytes(&self) -> usize {
+        self.answer_bytes as usize / 2
+    }
+
+    /// Returns the memory for the changes that gRPC change feeds have read ahead of their clients.
+    pub(crate) fn feed_read_ahead_bytes(&self) -> usize {
+        self.answer_bytes as usize / 2
     }
 }
 
@@ -96,6 +108,7 @@ mod tests {
                 let used = engine.block_cache_mib
                     + (rows as u64 >> 20)
                     + engine.memtable_mib * 3
+                    + ((limits.feed_index_bytes() + limits.feed_read_ahead_bytes()) as u64 >> 20)
                     + ((limits.write_bytes + limits.answer_bytes) >> 20);
                 assert!(BASE_MIB + used <= memory.max(MIN_MEMORY_MIB), "{memory} MiB: {config:?}");
             }

@@ -28,6 +28,7 @@
 //!   the applier changes initialized regions.
 //! * [`keys`] and [`value`]: the key layout in the engine and the encoding of raw values.
 //! * [`journal`]: the deduplication table and the recorded changes of watched raw keys.
+//! * `shares`: divides the limits of watches and change feeds among callers.
 //! * [`error`]: the region errors that make a client retry.
 //!
 //! # Replica lifecycle
@@ -70,6 +71,7 @@ pub(crate) mod quota;
 pub mod read;
 pub mod report;
 pub mod request;
+pub(crate) mod shares;
 pub mod snapshot;
 pub mod split;
 pub mod startup;

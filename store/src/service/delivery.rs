@@ -16,6 +16,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes};
 use http_body::{Body as HttpBody, Frame};
+use parking_lot::Mutex;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_proto::is_sdk_user_agent;
 use quorate_server::listen::Caller;
@@ -38,6 +39,17 @@ const FRAMES_PER_TURN: usize = 16;
 /// reservations), and the body that drains it.
 #[derive(Clone)]
 pub(crate) struct Delivery<S>(pub(crate) S);
+
+/// A response extension with a body that replaces tonic's. Each of its data frames must hold whole
+/// messages.
+#[derive(Clone)]
+pub(super) struct EncodedBody(Arc<Mutex<Body>>);
+
+impl EncodedBody {
+    pub(super) fn new(body: Body) -> Self {
+        Self(Arc::new(Mutex::new(body)))
+    }
+}
 
 impl<S: NamedService> NamedService for Delivery<S> {
     const NAME: &'static str = S::NAME;
@@ -68,8 +80,12 @@ where
         request.extensions_mut().insert(Arc::clone(&outbox));
         let response = self.0.call(request);
         Box::pin(async move {
+            let mut response = response.await?;
+            if let Some(EncodedBody(body)) = response.extensions_mut().remove() {
+                std::mem::swap(response.body_mut(), &mut *body.lock());
+            }
             // A status without a body must end the stream with its headers.
-            Ok(response.await?.map(|inner| match inner.is_end_stream() {
+            Ok(response.map(|inner| match inner.is_end_stream() {
                 true => inner,
                 false => Body::new(DeliveryBody::new(inner, outbox)),
             }))

@@ -165,7 +165,7 @@ impl RequestHandler {
         let reads = ReadPath::new(Arc::clone(&directory), Arc::clone(&engine));
         let concurrency = Arc::clone(reads.concurrency());
         let feed_limits = FeedLimits {
-            index_bytes: limits.answer_bytes as usize,
+            index_bytes: limits.feed_index_bytes(),
             scan_bytes: change_feed::SCAN_BYTES,
         };
         Arc::new(Self {

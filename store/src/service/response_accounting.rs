@@ -13,6 +13,9 @@ use crate::metrics::RequestOutcome;
 
 /// Minimum size of a response that counts against `limits.answer_bytes`, in bytes.
 pub(super) const MIN_CHARGED_BYTES: usize = 16 << 10;
+/// The same for the response to a watch. It is lower, because one write can complete thousands of
+/// polls at once.
+const MIN_CHARGED_WATCH_BYTES: usize = 1 << 10;
 
 /// Upper bound on the framing bytes of a message that holds a single response.
 const ENVELOPE_BYTES: usize = 64;
@@ -62,7 +65,9 @@ impl Budget {
     /// those cannot accumulate.
     pub(super) fn charge(&self, response: &mut RequestResult, quota: &ResponseQuota) {
         let bytes = memory_size(response);
-        if bytes < MIN_CHARGED_BYTES {
+        let is_watch = matches!(response, Ok(RequestOutput::Wire(it)) if matches!(**it, ResponseCmd::Watch(_)));
+        let min_bytes = if is_watch { MIN_CHARGED_WATCH_BYTES } else { MIN_CHARGED_BYTES };
+        if bytes < min_bytes {
             return;
         }
         match self.try_reserve(bytes, quota) {
@@ -144,6 +149,7 @@ fn row_overhead(output: &RequestOutput) -> usize {
             ResponseCmd::BatchGet(reply) => &reply.pairs,
             ResponseCmd::Scan(reply) => &reply.pairs,
             ResponseCmd::ScanLock(reply) => return reply.locks.len() * size_of::<LockInfo>(),
+            ResponseCmd::Watch(reply) => return size_of_val(&reply.changes[..]),
             _ => return 0,
         },
         RequestOutput::Value(_) | RequestOutput::Done => return 0,

@@ -10,17 +10,18 @@ use parking_lot::Mutex;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::node::clock;
 use quorate_proto::RegionId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 
 use super::RequestHandler;
 use super::token::{RequestToken, WaitOutcome};
-use crate::budget::ResponseQuota;
+use crate::budget::{ResponseQuota, share_name};
 use crate::core::read::{FeedPoll, FeedPolls};
 use crate::core::request::RequestFailure;
+use crate::core::shares::{Claim, SharedLimit};
 
 /// A pending poll's completion handle, its connection's response quota, and its permit from the
 /// limit on pending polls.
-type Poller = (RequestToken, ResponseQuota, OwnedSemaphorePermit);
+type Poller = (RequestToken, ResponseQuota, Claim);
 type QueuedPoll = (Box<FeedPoll>, Poller);
 
 /// Maximum number of regions whose polls are processed concurrently.
@@ -29,14 +30,14 @@ const MAX_CONCURRENT_ROUNDS: usize = 4;
 /// The channels to the per-region tasks, and the limits that those tasks share.
 pub(super) struct Watchers {
     regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<QueuedPoll>>>,
-    permits: Arc<Semaphore>,
+    permits: Arc<SharedLimit>,
     round_permits: Semaphore,
 }
 
 impl Watchers {
     /// Limits pending polls to half of the store's limit of `requests`.
     pub(super) fn new(requests: usize) -> Self {
-        let permits = Arc::new(Semaphore::new(requests.div_ceil(2).min(Semaphore::MAX_PERMITS)));
+        let permits = SharedLimit::new(requests.div_ceil(2));
         Self {
             regions: Mutex::default(),
             permits,
@@ -52,8 +53,10 @@ impl RequestHandler {
         token: RequestToken,
         quota: Option<&ResponseQuota>,
     ) {
-        let Ok(permit) = Arc::clone(&self.watchers.permits).try_acquire_owned() else {
-            let reason = "too many watchers: the limit is half of this store's `limits.requests`";
+        let caller = quota.and_then(|quota| share_name(quota.outbox()?.caller()));
+        let Some(permit) = self.watchers.permits.claim(caller.as_deref(), 1) else {
+            let reason = "too many watchers: the limit is half of this store's `limits.requests`, \
+                          and with roles each caller has a share of it";
             return token.complete(WaitOutcome::Refused(RaftRefusal::Busy { reason }));
         };
         let quota = quota.cloned().unwrap_or_else(|| self.budget.quota(None));

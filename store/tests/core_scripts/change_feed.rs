@@ -1,5 +1,7 @@
 //! Tests of the change feed's reads, with the SDK's `FeedMerger` as the client.
 
+mod range_deletion;
+
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -298,4 +300,24 @@ fn history_gaps_survive_merges_splits_restarts_and_snapshots() {
     let mut receiver = World::new(vec![region(4, "", "p")]);
     receiver.applier.install(install::receive(&world, 4, &receiver.engine)).unwrap();
     assert_eq!(stored_gaps(&receiver, 4), gaps);
+}
+
+#[test]
+fn a_caller_gets_half_of_the_feeds_that_others_leave() {
+    let store = Store::new();
+    let mut feed = Feed::of_all_keys(&store, 0);
+    let mut request = feed.merger.start_round(Tso(10), false).remove(0);
+    let mut open_all = |caller, now| {
+        let opened = std::iter::from_fn(|| {
+            request.feed_id += 1;
+            feed.feeds.admit_for(caller, request.clone(), &store.scheduler, now).ok()
+        });
+        opened.count()
+    };
+    assert_eq!(
+        [Some("one"), Some("one"), Some("two"), None].map(|it| open_all(it, NOW)),
+        [2_048, 0, 1_024, 1_024]
+    );
+    let later = NOW + Duration::from_secs(2);
+    assert_eq!(open_all(Some("two"), later), 512, "a caller displaces only its own idle feeds");
 }

@@ -8,7 +8,7 @@ use quorate_engine::{Cf, Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
 use quorate_store::core::ingest::{self, IngestError, IngestPlan, IngestWriter};
-use quorate_store::core::{Applier, ApplyResponse, RegionError, command};
+use quorate_store::core::{Applier, ApplyResponse, RegionError, command, keys, mvcc};
 use quorate_wire::command::{Command, command::Raw};
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 
@@ -128,6 +128,16 @@ fn ingestion_never_silently_bypasses_watchers() {
     let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
     assert!(!is_refused(&mut world, files));
     assert_eq!(world.local(1).raw().revision(), 1);
+}
+
+#[test]
+fn the_history_gap_spans_only_the_ingested_keys() {
+    let mut world = World::<MemoryEngine>::three_regions();
+    let files = stage(&world, 1, true, &[("b", "file"), ("d", "file")]).unwrap();
+    assert!(!is_refused(&mut world, files));
+    let gap = keys::apply_states(&world.engine).unwrap().remove(0).1.history_gaps.remove(0);
+    let ingested = mvcc::encoded_range(b"b", b"d\0");
+    assert_eq!((gap.start, gap.end), (ingested.start, ingested.end));
 }
 
 #[test]

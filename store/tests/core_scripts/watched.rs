@@ -1,17 +1,21 @@
-//! Tests that a region records all changes to watched keys, and no others.
+//! Tests that a region records all changes to watched keys, and no others, and retains them.
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_client::only;
+use quorate_client::{WatchEvent, only, watch::Cursors};
+use quorate_consensus::time::Instant;
 use quorate_engine::Cf;
 use quorate_proto::KeyRange;
-use quorate_proto::limits::{KNOWN_VERSION, SPARSE_FEEDS_SINCE};
-use quorate_store::core::ApplyResponse;
+use quorate_proto::limits::{KEPT_HISTORY_SINCE, KNOWN_VERSION, SPARSE_FEEDS_SINCE};
+use quorate_proto::wire::raw::WatchResponse;
 use quorate_store::core::journal::{feed, watched};
-use quorate_store::core::request::ClientRequest;
+use quorate_store::core::read::FeedPolls;
+use quorate_store::core::request::{ClientRequest, RequestKind, to_wire};
+use quorate_store::core::{ApplyResponse, keys};
 use quorate_wire::kvrpcpb::RawPutRequest;
 use quorate_wire::raw::{Cursor, WatchRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region};
@@ -56,6 +60,59 @@ impl Script {
         let (key, context) = (key.into(), Some(context(&self.world.region(id))));
         self.write(id, RequestCmd::RawPut(RawPutRequest { context, key, ..Default::default() }));
         self.world.local(id).raw().revision() > before
+    }
+
+    /// Puts `count` values of just under 1 MiB.
+    fn put_mebibytes(&mut self, id: u64, key: &'static str, count: usize) {
+        let (context, value) =
+            (Some(context(&self.world.region(id))), vec![7; (1 << 20) - 64].into());
+        let put = RawPutRequest { context, key: key.into(), value, ..Default::default() };
+        (0..count).for_each(|_| self.write(id, RequestCmd::RawPut(put.clone())));
+    }
+
+    fn merge_into_first(&mut self, source: u64) {
+        let (frozen_source, frozen) = prepare(&mut self.world, source, 1);
+        let merge = commit_command(&self.world.region(1), &frozen_source, frozen);
+        assert_eq!(self.world.apply(1, merge).1, ApplyResponse::Done);
+    }
+
+    /// Counts the puts that a watch gets from the first revision on, once `r1` has all keys again.
+    /// Returns `None` if the watch misses changes.
+    fn replay(&self, KeyRange { start, end }: KeyRange) -> Option<usize> {
+        self.world.lead(1);
+        let mut cursors =
+            Cursors::resume([Cursor { start, end, revision: 1, ..Cursor::default() }]);
+        let (mut due, mut puts) = (cursors.due(), 0);
+        while let Some(cursor) = due.pop() {
+            let context = Some(context(&self.world.region(1)));
+            let request =
+                WatchRequest { context, cursor: Some(cursor.clone()), limit_bytes: 1 << 20 };
+            // After missed changes, the request is a new subscription.
+            let ClientRequest::Watch(poll) =
+                ClientRequest::parse(RequestCmd::Watch(request.into())).unwrap().1.unwrap()
+            else {
+                return None;
+            };
+            let mut polls = FeedPolls::default();
+            polls.push(poll, (), Instant(0));
+            let is_current = cursor.revision > self.world.local(1).raw().revision();
+            let now = Instant::from_millis(if is_current { 0 } else { 2_000 });
+            polls.run_round(&self.world.read_path(), now, |(), result| {
+                let ResponseCmd::Watch(response) = to_wire(RequestKind::Watch, result) else {
+                    panic!("expected changes")
+                };
+                let (changes, next) = (response.changes, response.next);
+                cursors.handle_response(
+                    &cursor,
+                    WatchResponse { changes, next, ..Default::default() },
+                );
+            });
+            while let Some(event) = cursors.next_event() {
+                puts += usize::from(matches!(event, WatchEvent::Put { .. }));
+            }
+            due.extend(cursors.due());
+        }
+        Some(puts)
     }
 }
 
@@ -125,4 +182,47 @@ fn too_many_watched_ranges_are_coalesced_and_expire_with_their_watchers() {
     assert!(dump(&script.world.engine, Cf::Journal).is_empty());
     script.watch(1, only("e"));
     assert_eq!(["c", "e"].map(|key| script.write_is_recorded(1, key)), [false, true]);
+}
+
+#[test]
+fn changes_are_retained_for_an_hour_through_any_number_of_splits_and_merges() {
+    for (version, replayed) in [(KEPT_HISTORY_SINCE - 1, None), (KEPT_HISTORY_SINCE, Some(301))] {
+        let mut script = Script::new(version);
+        script.watch(1, KeyRange::default());
+        for id in 100..250 {
+            script.world.split(1, vec![child(id, &format!("k{id}"))]);
+            assert!(script.write_is_recorded(id, "a") && script.write_is_recorded(1, "z"));
+            if id % 7 == 0 {
+                script.world.restart();
+            }
+            script.merge_into_first(id);
+        }
+        script.world.restart();
+        script.time_ms += feed::RETENTION_MS;
+        assert!(script.write_is_recorded(1, "a"));
+        assert_eq!(script.replay(KeyRange::default()), replayed);
+        let state = keys::apply_states(&script.world.engine).unwrap().remove(0).1;
+        assert_eq!(prost::Message::encoded_len(&state) < 200, replayed.is_some());
+
+        script.time_ms += 2 * feed::RETENTION_MS;
+        script.write_is_recorded(1, "a");
+        assert!(dump(&script.world.engine, Cf::Journal).is_empty());
+    }
+}
+
+#[test]
+fn writes_to_another_region_do_not_count_against_the_size_limit() {
+    for (version, replayed) in [(KEPT_HISTORY_SINCE - 1, None), (KEPT_HISTORY_SINCE, Some(66))] {
+        let mut script = Script::new(version);
+        script.watch(1, KeyRange::default());
+        script.put_mebibytes(1, "z", 1);
+        // The left region inherits the record of that put, and then exceeds its own limit.
+        script.world.split(1, vec![child(7, "m")]);
+        script.put_mebibytes(7, "a", 75);
+        script.put_mebibytes(1, "z", 64);
+        script.merge_into_first(7);
+        script.put_mebibytes(1, "z", 1);
+        assert_eq!(script.replay(only("z")), replayed);
+        assert_eq!(script.replay(only("a")), None);
+    }
 }

@@ -195,15 +195,47 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn range_deletions_are_logged_for_a_running_and_for_a_stopped_stream() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    churn(&client, 0).await;
+    let mut stream = Some(Stream::start(&cluster, STREAM));
+    caught_up(&cluster, &client).await;
+    cluster.split(client.placement(), vec!["k/00100".into()]).await;
+    let mut states = Vec::new();
+    for round in [1, 2] {
+        churn(&client, round).await;
+        states.push((quiet_time(&client).await, contents(&client).await));
+        let holder = client.begin().await.unwrap();
+        holder.get_for_update("k/00060").await.unwrap();
+        client.destroy_txn_range("k/00050", "k0").await.unwrap();
+        assert!(client.txn_locks("k/00050", "k0", 1).await.unwrap().is_empty());
+        let at = now(&client).await;
+        let left = client.snapshot(Timestamp::from_u64(at)).scan("k/00050", "k0", 1).await;
+        assert_eq!(left.unwrap(), []);
+        states.push((at, contents(&client).await));
+        quiet_time(&client).await;
+        stream.take().into_iter().for_each(Stream::stop);
+    }
+    let stream = Stream::start(&cluster, STREAM);
+    assert_eq!(caught_up(&cluster, &client).await.len(), 1);
+    stream.stop();
+    for (at, expected) in states {
+        backup(&cluster, &format!("restore repo --at {at} --into-prefix {at}/")).with_code(0);
+        assert!(contents_under(&client, &format!("{at}/")).await == expected, "wrong data at {at}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_kind_of_gap_is_an_error_until_a_new_window_is_started() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     churn(&client, 0).await;
     let stream = Stream::start(&cluster, STREAM);
     caught_up(&cluster, &client).await;
-    client.destroy_txn_range("k/", "k0").await.unwrap();
+    stream.stop();
+    fs::write(segments(&repository).pop().unwrap(), "damaged").unwrap();
     let in_gap = now(&client).await;
-    stream.assert_exits(1, "outside a transaction");
     backup(&cluster, STREAM).assert_fails(1, &["has a gap", "--new-window"]);
 
     let address = format!("127.0.0.1:{}", free_port());

@@ -147,6 +147,35 @@ async fn a_feed_handles_extreme_data_and_reports_every_gap() {
     a_slow_consumer_falls_behind_the_retention(&cluster, &client).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_feeds_stay_within_the_memory_budget_and_block_no_other_feed() {
+    let cluster = Cluster::start(ClusterShape::small().store_flag("--memory-mib=512")).await;
+    let (client, store) = (cluster.client().await, &cluster.stores[0]);
+    let connect = async || {
+        let service = ChangeFeedClient::connect(format!("http://{}", store.address)).await;
+        service.unwrap().max_decoding_message_size(usize::MAX)
+    };
+    let request = WatchRequest { previous_values: true, ..WatchRequest::default() };
+    let (mut stalled, mut unread) = (connect().await, Vec::new());
+    for _ in 0..30 {
+        unread.push(stalled.watch(request.clone()).await.unwrap());
+    }
+    let mut responses = connect().await.watch(request).await.unwrap().into_inner();
+    for letter in ["a", "b", "c", "d"] {
+        let value = letter.repeat(MAX_VALUE_BYTES);
+        put(&client, "key", &value).await;
+        loop {
+            if let Some(Event::Commit(commit)) = responses.next().await.unwrap().unwrap().event {
+                break assert!(commit.changes[0].value == Some(value.into()));
+            }
+        }
+    }
+    let status = std::fs::read_to_string(format!("/proc/{}/status", store.pid().unwrap())).unwrap();
+    let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
+    println!("peak memory: {peak} KiB");
+    assert!(peak.parse::<u64>().unwrap() < 512 << 10);
+}
+
 async fn grpc_watch(
     cluster: &Cluster,
     after: Timestamp,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_consensus::multi_raft::CommittedEntry;
 use quorate_consensus::node::ApplyOutcome;
 use quorate_engine::{Cf, EngineError};
-use quorate_proto::{Region, Term};
+use quorate_proto::{KeyRange, Region, Term};
 use quorate_wire::command::{Command, IngestFiles, Write, command::Raw};
 
 use super::raw::DataWriter;
@@ -99,7 +99,10 @@ impl<T> ApplyBatch<T> {
             }
             let ingested = self.ingest(slot, conf_ver, &files, written);
             if ingested.is_ok() && command.opens_gap {
-                slot.open_gap(&slot.region.range.clone());
+                slot.journal.feed.keeps_history |= command.keeps_history;
+                let keys = KeyRange::new(files.start, files.end).intersection(&slot.region.range);
+                let keys = keys.filter(|_| command.keeps_history);
+                slot.open_gap(&keys.unwrap_or_else(|| slot.region.range.clone()));
             }
             ingested
         } else if let Some(split) = command.split {
@@ -107,6 +110,7 @@ impl<T> ApplyBatch<T> {
         } else if let Err(error) = check_keys(&slot.region, &command) {
             Err(error)
         } else {
+            slot.journal.feed.keeps_history |= command.keeps_history;
             slot.raise_safe_point(command.safe_point);
             if command.close_gaps_ts != 0 {
                 slot.change_gaps(|all| gaps::close(all, command.close_gaps_ts));

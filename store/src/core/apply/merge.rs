@@ -179,8 +179,10 @@ impl<T> ApplyBatch<T> {
         );
         slot.time_ms = slot.time_ms.max(source_state.time_ms);
         slot.raise_safe_point(source_state.safe_point);
+        let is_exact = slot.journal.feed.keeps_history || source_state.journal.feed.keeps_history;
+        let add_gaps = if is_exact { gaps::add_exact } else { gaps::add };
         slot.change_gaps(|target_gaps| {
-            gaps::add(target_gaps, std::mem::take(&mut source_state.history_gaps))
+            add_gaps(target_gaps, std::mem::take(&mut source_state.history_gaps))
         });
         if source_state.local.view().is_quarantined() {
             applier.mark_quarantined(&slot.local, &mut self.batch)?;

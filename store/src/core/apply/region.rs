@@ -89,7 +89,10 @@ impl AppliedRegion {
     }
     /// Records that the transactional data of `range` is about to change outside MVCC.
     pub(super) fn open_gap(&mut self, range: &KeyRange) {
-        self.change_gaps(|all| gaps::add(all, vec![gaps::open(range)]));
+        match self.journal.feed.keeps_history {
+            true => self.change_gaps(|all| gaps::open_exact(all, range)),
+            false => self.change_gaps(|all| gaps::add(all, vec![gaps::open(range)])),
+        }
     }
     /// Changes the history gaps. Readers see the change before the batch is written.
     pub(super) fn change_gaps(&mut self, change: impl FnOnce(&mut Vec<HistoryGap>)) {

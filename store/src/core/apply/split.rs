@@ -10,6 +10,7 @@ use quorate_wire::command::{ApplyState, Split};
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, RegionChange};
+use crate::core::change_feed::gaps;
 use crate::core::directory::{LocalRegion, RegionDirectory, ReplicaState, new_group};
 use crate::core::error::RegionError;
 use crate::core::journal::RegionJournal;
@@ -66,7 +67,10 @@ impl<T> ApplyBatch<T> {
                 Some(peer) => {
                     keys::put_region_state(&mut self.batch, child.id, &serving_state(&child, peer));
                     let (index, term, raw) = (INITIAL_INDEX, INITIAL_INDEX, journal.state());
-                    let state = ApplyState { index, term, raw, ..slot.apply_state() };
+                    let mut state = ApplyState { index, term, raw, ..slot.apply_state() };
+                    if journal.feed.keeps_history {
+                        gaps::clip(&mut state.history_gaps, &child.range);
+                    }
                     keys::put_apply_state(&mut self.batch, child.id, &state);
                     if slot.local.view().is_quarantined() {
                         quarantine::put_marker(&mut self.batch, child.id);
@@ -77,6 +81,10 @@ impl<T> ApplyBatch<T> {
                 // The child has no replica here any more, so delete its orphaned data.
                 None => keys::delete_data(&mut self.batch, &child.range),
             }
+        }
+        if slot.journal.feed.keeps_history {
+            // Do not publish this yet: until the batch is written, feeds read the whole old range.
+            gaps::clip(&mut slot.history_gaps, &parent.range);
         }
         let parent = Arc::new(parent);
         slot.set_region(Arc::clone(&parent));

@@ -5,8 +5,11 @@
 //! Applying the change adds an *open* gap (one without an end timestamp) to the region's replicated
 //! state, and no feed advances in its range. The leader then *closes* the gap with a fresh end
 //! timestamp, which is therefore above the position of every feed that has missed the change.
+//!
+//! From `KEPT_HISTORY_SINCE` on, gaps are *exact*: they cover no key outside the changed ranges.
 
 use bytes::Bytes;
+use prost::Message;
 use quorate_proto::wire::change_feed::HistoryGap;
 use quorate_proto::{KeyRange, StoreId, memcomparable, region::lower_end};
 
@@ -15,9 +18,15 @@ use crate::core::txn_scheduler::{MaintenanceTask, TxnTask};
 
 /// The `until_ts` of an open gap.
 pub(super) const OPEN: u64 = u64::MAX;
-/// Maximum number of gaps of a region. They are rewritten with every applied batch.
+/// Size of a region's gaps from which range deletions add no more, and delete key by key instead.
+/// The gaps are rewritten with every applied batch.
+const FULL_BYTES: usize = 4 << 10;
+/// Size of a merged region's gaps above which adjacent ones are joined.
+const JOIN_BYTES: usize = 4 * FULL_BYTES;
+/// Maximum number of gaps of a region, unless they are exact.
 const MAX_GAPS: usize = 8;
-/// Maximum length of a gap's start and end key. Longer keys are shortened, which widens the gap.
+/// Maximum length of the bounds of a gap that is not exact. Longer keys are shortened, which widens
+/// the gap.
 const MAX_BOUND_BYTES: usize = 128;
 
 /// Returns an open gap that covers a range of memcomparable keys.
@@ -46,6 +55,56 @@ pub(in crate::core) fn add(gaps: &mut Vec<HistoryGap>, added: Vec<HistoryGap>) {
     }
 }
 
+/// Adds an open gap of exactly `range`, in place of the gaps that it covers.
+pub(in crate::core) fn open_exact(gaps: &mut Vec<HistoryGap>, range: &KeyRange) {
+    gaps.retain(|gap| !range.covers(&range_of(gap)));
+    // Copy the keys, or they would keep the whole log entry in memory.
+    let [start, end] = [&range.start, &range.end].map(|key| Bytes::copy_from_slice(key));
+    gaps.push(HistoryGap { start, end, until_ts: OPEN });
+}
+
+/// Adds the gaps of a merged region. If there are very many, as after the deletion of hundreds of
+/// regions, joins the adjacent gaps that are closest in time.
+pub(in crate::core) fn add_exact(gaps: &mut Vec<HistoryGap>, added: Vec<HistoryGap>) {
+    gaps.extend(added);
+    gaps.sort_by(|one, other| one.start.cmp(&other.start));
+    while size(gaps) > JOIN_BYTES {
+        let distances = gaps.windows(2).enumerate().filter_map(|(at, pair)| {
+            let (left, right) = (&pair[0], &pair[1]);
+            let can_join = !left.end.is_empty()
+                && memcomparable::up(&left.end) == memcomparable::up(&right.start)
+                && left.until_ts.max(right.until_ts) != OPEN;
+            can_join.then(|| (left.until_ts.abs_diff(right.until_ts), at))
+        });
+        let Some((_, at)) = distances.min() else { break };
+        let right = gaps.remove(at + 1);
+        gaps[at].end = right.end;
+        gaps[at].until_ts = gaps[at].until_ts.max(right.until_ts);
+    }
+}
+
+/// Keeps only the parts of the gaps that lie in a region's `range`.
+pub(in crate::core) fn clip(gaps: &mut Vec<HistoryGap>, range: &KeyRange) {
+    let inside = gaps.iter().filter_map(|gap| {
+        let KeyRange { start, end } = range_of(gap).intersection(range)?;
+        Some(HistoryGap { start, end, until_ts: gap.until_ts })
+    });
+    *gaps = inside.collect();
+}
+
+/// Returns true if a range deletion must not add another gap.
+pub(in crate::core) fn is_full(gaps: &[HistoryGap]) -> bool {
+    size(gaps) >= FULL_BYTES
+}
+
+fn size(gaps: &[HistoryGap]) -> usize {
+    gaps.iter().map(Message::encoded_len).sum()
+}
+
+fn range_of(gap: &HistoryGap) -> KeyRange {
+    KeyRange::new(gap.start.clone(), gap.end.clone())
+}
+
 /// Sets the end timestamp of all open gaps. `timestamp` must have been issued after they were
 /// added.
 pub(in crate::core) fn close(gaps: &mut [HistoryGap], timestamp: u64) {
@@ -67,7 +126,7 @@ pub(super) fn newest(gaps: &[HistoryGap], range: &KeyRange) -> Option<HistoryGap
     // (unbounded) one fails to decode, and it stays empty.
     let user_key = |bound: &[u8]| Bytes::from(memcomparable::decode(bound).unwrap_or_default());
     let clipped = gaps.iter().filter_map(|gap| {
-        let common = KeyRange::new(gap.start.clone(), gap.end.clone()).intersection(range)?;
+        let common = range_of(gap).intersection(range)?;
         let KeyRange { start, end } = memcomparable::round(&common)?;
         Some(HistoryGap { start: user_key(&start), end: user_key(&end), until_ts: gap.until_ts })
     });

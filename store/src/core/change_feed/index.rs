@@ -9,8 +9,6 @@
 //! reaches them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
@@ -19,81 +17,16 @@ use quorate_proto::{KeyRange, Region, RegionId, Tso};
 
 use super::scan::ScanCursor;
 use crate::core::mvcc::history::{HistoryUpdate, PendingChange};
+use crate::core::shares::Claim;
 use crate::core::txn_scheduler::Leadership;
 
 /// Approximate memory of an entry, apart from its key.
 const ENTRY_BYTES: usize = 128;
 /// Number of entries that an index keeps even without free memory, so that its feed advances.
 const MIN_ENTRIES: usize = 2;
-/// Maximum number of indexed regions, summed over all indexes.
-const MAX_INDEXED_REGIONS: usize = 1 << 18;
 
 fn size(entry: &Position) -> usize {
     ENTRY_BYTES + entry.key.len()
-}
-
-/// The memory that all indexes of a store share. An index may be no larger than the memory that is
-/// still free, so no feed can take all of it.
-#[derive(Debug)]
-pub(super) struct IndexMemory {
-    limit: usize,
-    used: AtomicUsize,
-    regions: AtomicUsize,
-}
-
-impl IndexMemory {
-    pub(super) fn new(limit: usize) -> Self {
-        Self { limit, used: 0.into(), regions: 0.into() }
-    }
-
-    pub(super) fn used(&self) -> usize {
-        self.used.load(Relaxed)
-    }
-}
-
-/// One index's share of the [`IndexMemory`]. Released on drop.
-#[derive(Debug)]
-struct MemoryShare {
-    memory: Arc<IndexMemory>,
-    bytes: usize,
-    regions: usize,
-}
-
-impl MemoryShare {
-    fn add(&mut self, entry: &Position) {
-        self.bytes += size(entry);
-        self.memory.used.fetch_add(size(entry), Relaxed);
-    }
-
-    fn remove(&mut self, entry: &Position) {
-        self.bytes -= size(entry);
-        self.memory.used.fetch_sub(size(entry), Relaxed);
-    }
-
-    fn free(&self) -> usize {
-        self.memory.limit.saturating_sub(self.memory.used())
-    }
-
-    fn is_exceeded(&self) -> bool {
-        self.bytes > self.free()
-    }
-
-    /// Sets the number of indexed regions. Returns false if the store's limit does not allow it.
-    fn set_regions(&mut self, count: usize) -> bool {
-        let resize = |all| Some(all - self.regions + count).filter(|it| *it <= MAX_INDEXED_REGIONS);
-        let fits = self.memory.regions.fetch_update(Relaxed, Relaxed, resize).is_ok();
-        if fits {
-            self.regions = count;
-        }
-        fits
-    }
-}
-
-impl Drop for MemoryShare {
-    fn drop(&mut self) {
-        self.memory.used.fetch_sub(self.bytes, Relaxed);
-        self.set_regions(0);
-    }
 }
 
 /// The state of one region in an index.
@@ -125,11 +58,14 @@ pub(super) struct FeedIndex {
     /// The timestamp of the feed's last read.
     read_ts: Tso,
     waker: Option<Waker>,
-    memory: MemoryShare,
+    /// The bytes of the entries. They may not exceed the claim's headroom, so that no feed and no
+    /// caller can take all memory.
+    memory: Claim,
+    region_slots: Claim,
 }
 
 impl FeedIndex {
-    pub(super) fn new(memory: Arc<IndexMemory>) -> Self {
+    pub(super) fn new(memory: Claim, region_slots: Claim) -> Self {
         Self {
             regions: BTreeMap::new(),
             retained_from: Position::default(),
@@ -140,7 +76,8 @@ impl FeedIndex {
             pushed: BTreeMap::new(),
             read_ts: Tso::ZERO,
             waker: None,
-            memory: MemoryShare { memory, bytes: 0, regions: 0 },
+            memory,
+            region_slots,
         }
     }
 
@@ -164,26 +101,26 @@ impl FeedIndex {
         // the commits from there on, unless they leave too little memory for unread ones.
         let delivered = request.delivered.as_ref().unwrap_or(from).min(from);
         let buffered: usize = self.commits.range(delivered..from).map(|(at, _)| size(at)).sum();
-        let needed = if buffered > self.memory.free() / 2 { from } else { delivered };
+        let needed = if buffered > self.memory.headroom() / 2 { from } else { delivered };
         if has_rewound || *needed > self.retained_from {
             self.retained_from = Position { key: Bytes::copy_from_slice(&needed.key), ..*needed };
         }
         let kept = self.commits.split_off(&self.retained_from);
         for at in std::mem::replace(&mut self.commits, kept).keys() {
-            self.memory.remove(at);
+            self.memory.shrink(size(at));
         }
         // Other indexes may have grown since the last read.
         self.evict();
         self.read_ts = Tso(request.to_ts);
         self.set_pushed(request.pushed.iter().map(|it| (Tso(it.start_ts), Tso(it.min_commit_ts))));
-        self.memory.set_regions(regions.len())
+        self.region_slots.resize(regions.len())
     }
 
     fn remove_entries_of_other_regions(&mut self) {
         let mut keep = |at: &Position, region: &mut RegionId| {
             let is_kept = self.regions.contains_key(region);
             if !is_kept {
-                self.memory.remove(at);
+                self.memory.shrink(size(at));
             }
             is_kept
         };
@@ -314,7 +251,7 @@ impl FeedIndex {
             && !self.is_evicted(region, &at)
             && !self.commits.contains_key(&at)
         {
-            self.memory.add(&at);
+            self.memory.grow(size(&at));
             self.commits.insert(at, region);
             self.evict();
         }
@@ -325,14 +262,14 @@ impl FeedIndex {
         if let Some(old) = self.locks_by_key.remove(&at.key) {
             at.commit_ts = old.min_commit_ts.0;
             self.locks.remove(&at);
-            self.memory.remove(&at);
+            self.memory.shrink(size(&at));
         }
         let Some(mut lock) = lock else { return };
         let pushed = self.pushed.get(&lock.start_ts).copied().unwrap_or_default();
         lock.min_commit_ts = lock.min_commit_ts.max(pushed);
         at.commit_ts = lock.min_commit_ts.0;
         if !self.is_evicted(region, &at) {
-            self.memory.add(&at);
+            self.memory.grow(size(&at));
             self.locks_by_key.insert(at.key.clone(), lock);
             self.locks.insert(at, region);
             self.evict();
@@ -345,14 +282,16 @@ impl FeedIndex {
 
     /// Evicts the highest entries until the index fits into its share of the memory.
     fn evict(&mut self) {
-        while self.memory.is_exceeded() && self.commits.len() + self.locks.len() > MIN_ENTRIES {
+        while self.memory.amount() > self.memory.headroom()
+            && self.commits.len() + self.locks.len() > MIN_ENTRIES
+        {
             let is_lock = self.locks.last_key_value() > self.commits.last_key_value();
             let entries = if is_lock { &mut self.locks } else { &mut self.commits };
             let Some((at, region)) = entries.pop_last() else { return };
             if is_lock {
                 self.locks_by_key.remove(&at.key);
             }
-            self.memory.remove(&at);
+            self.memory.shrink(size(&at));
             if !self.is_evicted(region, &at) {
                 self.regions.entry(region).and_modify(|region| region.evicted_from = Some(at));
             }

@@ -28,18 +28,21 @@ use quorate_engine::Engine;
 use quorate_proto::wire::change_feed::Position;
 use quorate_proto::{KeyRange, RegionId};
 
-use self::index::{FeedIndex, IndexMemory};
+use self::index::FeedIndex;
 pub use self::read::FeedRead;
 pub(crate) use self::read::retry;
 pub(super) use self::subscribers::{AppliedWrite, FeedSubscribers};
 use super::RegionDirectory;
+use super::shares::{Claim, SharedLimit};
 use super::txn_scheduler::TxnTask;
 
 /// Maximum number of feeds that read from one store.
 const MAX_FEEDS: usize = 4_096;
+/// Maximum number of indexed regions, summed over all indexes.
+const MAX_INDEXED_REGIONS: usize = 1 << 18;
 /// How long the index of a feed is kept after its last read.
 const INDEX_TTL: Duration = Duration::from_secs(30);
-/// Replaces [`INDEX_TTL`] while the store has [`MAX_FEEDS`] feeds.
+/// Replaces [`INDEX_TTL`] for the feeds of a caller that may open no more.
 const INDEX_TTL_WHEN_FULL: Duration = Duration::from_secs(1);
 
 /// Limits on the resources that change feeds use in one store.
@@ -55,7 +58,9 @@ pub struct FeedLimits {
 pub struct ChangeFeeds {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
-    memory: Arc<IndexMemory>,
+    memory: Arc<SharedLimit>,
+    feed_slots: Arc<SharedLimit>,
+    region_slots: Arc<SharedLimit>,
     scan_bytes: usize,
     /// The feeds by id, each with the time of its last read.
     feeds: Mutex<BTreeMap<u64, (Arc<CachedFeed>, Instant)>>,
@@ -70,6 +75,9 @@ struct CachedFeed {
     reading: Mutex<()>,
     /// Never held during IO, because the applier needs it.
     index: Mutex<FeedIndex>,
+    /// The caller against whose shares the feed counts.
+    caller: Option<String>,
+    _slot: Claim,
 }
 
 impl ChangeFeeds {
@@ -79,8 +87,15 @@ impl ChangeFeeds {
         engine: Arc<dyn Engine>,
         limits: FeedLimits,
     ) -> Self {
-        let memory = Arc::new(IndexMemory::new(limits.index_bytes));
-        Self { directory, engine, memory, scan_bytes: limits.scan_bytes, feeds: Mutex::default() }
+        Self {
+            directory,
+            engine,
+            memory: SharedLimit::new(limits.index_bytes),
+            feed_slots: SharedLimit::new(MAX_FEEDS),
+            region_slots: SharedLimit::new(MAX_INDEXED_REGIONS),
+            scan_bytes: limits.scan_bytes,
+            feeds: Mutex::default(),
+        }
     }
 
     /// Returns the number of feeds that have read recently.
@@ -95,11 +110,7 @@ impl ChangeFeeds {
 
     /// Drops the indexes of feeds that have stopped reading. Call it every few seconds.
     pub fn expire(&self, now: Instant) {
-        self.expire_after(INDEX_TTL, now);
-    }
-
-    fn expire_after(&self, ttl: Duration, now: Instant) {
-        self.feeds.lock().retain(|_, (_, read_at)| now.since(*read_at) < ttl);
+        self.feeds.lock().retain(|_, (_, read_at)| now.since(*read_at) < INDEX_TTL);
     }
 
     /// Returns `Ready` if a read from `from` may find changes. Otherwise registers `waker`.
@@ -116,21 +127,37 @@ impl ChangeFeeds {
 
     /// Returns the feed with this id, and creates it if necessary. Returns `None` if there are too
     /// many.
-    fn open(&self, id: u64, range: &KeyRange, now: Instant) -> Option<Arc<CachedFeed>> {
-        if self.count() >= MAX_FEEDS {
-            self.expire_after(INDEX_TTL_WHEN_FULL, now);
-        }
+    fn open(
+        &self,
+        caller: Option<&str>,
+        id: u64,
+        range: &KeyRange,
+        now: Instant,
+    ) -> Option<Arc<CachedFeed>> {
         let mut feeds = self.feeds.lock();
         if let Some((feed, read_at)) = feeds.get_mut(&id).filter(|(it, _)| it.range == *range) {
             *read_at = now;
             return Some(Arc::clone(feed));
         }
-        (feeds.len() < MAX_FEEDS).then(|| {
+        let slot = self.feed_slots.claim(caller, 1).or_else(|| {
+            feeds.retain(|_, (feed, read_at)| {
+                let is_protected = caller.is_some() && feed.caller.as_deref() != caller;
+                is_protected || now.since(*read_at) < INDEX_TTL_WHEN_FULL
+            });
+            self.feed_slots.claim(caller, 1)
+        });
+        slot.map(|slot| {
+            let index = FeedIndex::new(
+                self.memory.empty_claim(caller),
+                self.region_slots.empty_claim(caller),
+            );
             let feed = Arc::new(CachedFeed {
                 // Copy the keys, or they would keep the whole request in memory.
                 range: KeyRange::new(range.start.to_vec(), range.end.to_vec()),
                 reading: Mutex::default(),
-                index: Mutex::new(FeedIndex::new(Arc::clone(&self.memory))),
+                index: Mutex::new(index),
+                caller: caller.map(str::to_owned),
+                _slot: slot,
             });
             feeds.insert(id, (Arc::clone(&feed), now));
             feed

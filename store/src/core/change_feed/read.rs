@@ -26,7 +26,8 @@ use crate::core::mvcc::{MvccReader, encoded_range};
 use crate::core::txn_scheduler::{Leadership, MaintenanceTask, TxnRuntime, TxnTask};
 use crate::core::{AdmittedRegion, RegionError};
 
-const TOO_MANY_FEEDS: &str = "too many change feeds read from this store";
+const TOO_MANY_FEEDS: &str =
+    "too many change feeds read from this store, in total or for this caller";
 
 /// A read that has been admitted.
 #[derive(Debug)]
@@ -122,10 +123,25 @@ impl ChangeFeeds {
         transactions: &TxnRuntime<W>,
         now: Instant,
     ) -> Result<FeedRead, ReadResult> {
+        self.admit_for(None, request, transactions, now)
+    }
+
+    /// Admits a read like [`Self::admit`]. A new feed counts against the shares of `caller`.
+    ///
+    /// # Errors
+    /// As [`Self::admit`].
+    pub fn admit_for<W: Clone>(
+        &self,
+        caller: Option<&str>,
+        request: ReadRequest,
+        transactions: &TxnRuntime<W>,
+        now: Instant,
+    ) -> Result<FeedRead, ReadResult> {
         let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());
         let from = request.from.clone().unwrap_or_default();
         self.check(&request, &from)?;
-        let feed = self.open(request.feed_id, &range, now).ok_or_else(|| retry(TOO_MANY_FEEDS))?;
+        let feed =
+            self.open(caller, request.feed_id, &range, now).ok_or_else(|| retry(TOO_MANY_FEEDS))?;
         let (store, to_ts) = (self.directory.store(), Tso(request.to_ts));
         let watched = encoded_range(&range.start, &range.end);
         let (mut regions, mut tasks, mut renewals) = (BTreeMap::new(), Vec::new(), Vec::new());

@@ -15,8 +15,8 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use quorate_engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
-    CHANGE_FEED_SINCE, LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits,
-    check_bound, check_key,
+    CHANGE_FEED_SINCE, KEPT_HISTORY_SINCE, LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES,
+    OutOfBounds, SizeLimits, check_bound, check_key,
 };
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
 use quorate_wire::command::{
@@ -212,7 +212,13 @@ pub fn delete_versions(
     // A `HistoryGap` tells change feeds that a range changed outside MVCC. All replicas must record
     // the same gaps, so open none while the cluster may contain releases that lack them.
     let opens_gap = cluster_version >= CHANGE_FEED_SINCE;
-    encode(Command { delete_range: Some(range), term: term.0, opens_gap, ..stamped(stamp) })
+    encode(Command {
+        delete_range: Some(range),
+        term: term.0,
+        opens_gap,
+        keeps_history: cluster_version >= KEPT_HISTORY_SINCE,
+        ..stamped(stamp)
+    })
 }
 
 /// Encodes a command that sets a fresh `timestamp` as the end time of each of the region's
@@ -359,7 +365,7 @@ pub fn has_only_data_commands(mut data: &[u8]) -> bool {
             let Ok((field, kind)) = decode_key(&mut command) else { return false };
             // These are the fields of `Command` other than splits, merges, membership changes and
             // ingestion. A new field counts as an epoch change until it is listed here.
-            if !matches!(field, 1..=5 | 12..=19 | 21..=24)
+            if !matches!(field, 1..=5 | 12..=19 | 21..=25)
                 || skip_field(kind, field, &mut command, DecodeContext::default()).is_err()
             {
                 return false;

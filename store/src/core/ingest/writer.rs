@@ -8,7 +8,9 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key};
 use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
-use quorate_proto::limits::{self, CHANGE_FEED_SINCE, OutOfBounds, ROLES_AND_RESTORE_SINCE};
+use quorate_proto::limits::{
+    self, CHANGE_FEED_SINCE, KEPT_HISTORY_SINCE, OutOfBounds, ROLES_AND_RESTORE_SINCE,
+};
 use quorate_proto::{Peer, StoreId, Term, Tso};
 use quorate_wire::command::{Command, IngestFiles};
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
@@ -44,6 +46,8 @@ pub struct IngestPlan {
     term: Term,
     /// Whether applying the files records a `HistoryGap`: changes that change feeds cannot replay.
     opens_gap: bool,
+    /// Whether that gap spans only the ingested keys, and not the whole region.
+    keeps_history: bool,
     header: IngestHeader,
 }
 
@@ -62,7 +66,9 @@ impl IngestPlan {
             return Err(RegionError::Busy(WATCHED_REGION_ERROR));
         }
         let opens_gap = header.transactional && directory.version() >= CHANGE_FEED_SINCE;
-        let plan = Self { term: admitted.local.view().term(), opens_gap, admitted, header };
+        let keeps_history = directory.version() >= KEPT_HISTORY_SINCE;
+        let plan =
+            Self { term: admitted.local.view().term(), opens_gap, keeps_history, admitted, header };
         plan.check_no_feed().map(|()| plan)
     }
 
@@ -102,6 +108,7 @@ impl IngestPlan {
             ingest: Some(Box::new(files)),
             term: self.term.0,
             opens_gap: self.opens_gap,
+            keeps_history: self.keeps_history,
             ..stamped
         };
         command::encode(command).expect("a few file names fit into a command")
@@ -115,6 +122,8 @@ pub struct IngestWriter {
     header: IngestHeader,
     stages: BTreeMap<Cf, Box<dyn Stage>>,
     files: IngestFiles,
+    /// The last transactional key.
+    last_key: Option<Key>,
 }
 
 impl IngestWriter {
@@ -133,7 +142,7 @@ impl IngestWriter {
             return Err(RegionError::EpochNotMatch { current: vec![admitted.region] });
         }
         let files = IngestFiles { expires_ms: NEVER, ..IngestFiles::default() };
-        Ok(Self { engine, admitted, header, stages: BTreeMap::new(), files })
+        Ok(Self { engine, admitted, header, stages: BTreeMap::new(), files, last_key: None })
     }
 
     /// Adds encoded [`IngestRecords`].
@@ -167,6 +176,10 @@ impl IngestWriter {
                     let Op::Put { cf, key, value } = op else { unreachable!("non-put in a 1PC") };
                     self.put(*cf, key, value)?;
                 }
+                if self.last_key.is_none() {
+                    self.files.start = key.encoded().clone();
+                }
+                self.last_key = Some(key);
             } else {
                 self.admitted.check_key(&key)?;
                 let expires_ms = expires_ms.unwrap_or(NEVER);
@@ -206,6 +219,9 @@ impl IngestWriter {
             self.engine.prepare_ingest(&file.name)?;
             self.files.entries += file.entries;
             self.files.bytes += file.bytes;
+        }
+        if let Some(last) = &self.last_key {
+            self.files.end = Key::new(&[&last.user_key()[..], &[0]].concat()).encoded().clone();
         }
         Ok(std::mem::take(&mut self.files))
     }

@@ -34,6 +34,7 @@
 
 mod changes;
 mod commit;
+mod delete_keys;
 mod error;
 mod gc;
 pub(super) mod history;
@@ -59,6 +60,7 @@ pub use self::commit::{
     CleanupOutcome, batch_rollback, cleanup, commit, pessimistic_rollback, resolve_locks,
     split_unverified_rollbacks,
 };
+pub(super) use self::delete_keys::plan_deletion;
 pub use self::error::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure, WaitFor};
 pub use self::gc::{GcCursor, GcLimits, collect};
 pub use self::key::{Key, encoded_range, key_of};

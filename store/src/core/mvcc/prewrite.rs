@@ -243,6 +243,35 @@ fn repeated_outcome(mode: &CommitMode, commit_ts: Tso) -> PrewriteOutcome {
 }
 
 impl PendingPrewrite {
+    /// Returns a 1PC transaction that deletes `keys` without conflict checks, and leaves their
+    /// locks in place.
+    pub(super) fn deletion(start_ts: Tso, keys: impl IntoIterator<Item = Key>) -> Self {
+        let request = Prewrite {
+            start_ts,
+            primary: Bytes::new(),
+            ttl_ms: 0,
+            txn_size: 0,
+            min_commit_ts: Tso::ZERO,
+            for_update_ts: None,
+            mutations: Vec::new(),
+            mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
+            assertion_level: AssertionLevel::Off,
+            is_retry: false,
+        };
+        let delete = |key| PlannedLock {
+            key,
+            is_primary: false,
+            kind: LockKind::Delete,
+            value: None,
+            ttl_ms: 0,
+            for_update_ts: Tso::ZERO,
+            min_commit_ts: Tso::ZERO,
+            is_held: false,
+        };
+        let planned_locks = keys.into_iter().map(delete).collect();
+        Self { request, planned_locks, prior_min_commit_ts: Tso::ZERO }
+    }
+
     /// Returns the transaction's start timestamp.
     pub fn start_ts(&self) -> Tso {
         self.request.start_ts

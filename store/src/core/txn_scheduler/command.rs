@@ -13,6 +13,7 @@ use quorate_wire::kvrpcpb::{
 };
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
+use super::key_deletion::KeyDeletion;
 use super::maintenance::{self, RunningMaintenance};
 use super::scheduler::LatchScope;
 use crate::core::mvcc::wire::{
@@ -72,6 +73,8 @@ pub(in crate::core) enum TxnCommand {
         locked: LockSelection,
     },
     DeleteRange(KeyRange),
+    /// A `DeleteRange` that keeps old versions.
+    DeleteKeys(KeyDeletion),
     /// An internal task of the store.
     Maintenance(RunningMaintenance),
 }
@@ -129,6 +132,8 @@ pub(super) enum Evaluation {
     Done(WriteBatch, ResponseCmd),
     /// Delete this range, then respond.
     Delete(KeyRange, ResponseCmd),
+    /// Fetch a timestamp, and continue as a [`KeyDeletion`] of this range.
+    DeleteKeys(KeyRange),
     /// Raise the region's safe point, then respond.
     RaiseSafePoint(Tso, ResponseCmd),
     /// Fetch a timestamp, make it the end timestamp of the region's open history gaps, then
@@ -148,7 +153,10 @@ pub(super) enum Evaluation {
 impl TxnCommand {
     /// Returns true if the command may scan a whole region, which is too slow for a network thread.
     pub(super) fn may_scan_region(&self) -> bool {
-        matches!(self, TxnCommand::Maintenance(_) | TxnCommand::ScanLocks { .. })
+        matches!(
+            self,
+            TxnCommand::Maintenance(_) | TxnCommand::ScanLocks { .. } | TxnCommand::DeleteKeys(_)
+        )
     }
 
     /// Returns the approximate memory use in bytes.
@@ -185,6 +193,7 @@ impl TxnCommand {
             TxnCommand::Lock(req) => req.keys.iter().map(|(key, _)| Key::new(key)).collect(),
             TxnCommand::ScanLocks { .. }
             | TxnCommand::DeleteRange(_)
+            | TxnCommand::DeleteKeys(_)
             | TxnCommand::Maintenance(_) => Vec::new(),
         }
     }
@@ -209,12 +218,16 @@ impl TxnCommand {
         named: Vec<Key>,
     ) -> Result<Option<LatchScope>, EngineError> {
         let view = MvccReader { reader, safe_point: Tso::ZERO };
+        // A deletion depends on the number of history gaps in the whole region.
+        let latches_region = matches!(self, TxnCommand::DeleteRange(_));
         match self {
             TxnCommand::ScanLocks { range, .. } | TxnCommand::DeleteRange(range) => {
                 *range = mvcc::wire::clip_to_region(std::mem::take(range), region);
                 let is_empty = !range.end.is_empty() && range.start >= range.end;
-                return Ok((!is_empty).then(|| LatchScope::Range(range.clone())));
+                let latched = if latches_region { region } else { &*range };
+                return Ok((!is_empty).then(|| LatchScope::Range(latched.clone())));
             }
+            TxnCommand::DeleteKeys(it) => return Ok(Some(LatchScope::Range(it.rest.clone()))),
             TxnCommand::Maintenance(task) => return Ok(Some(task.scope(region))),
             TxnCommand::Resolve(outcomes, LockSelection::Range { rest, page, .. }) => {
                 let outcomes = &*outcomes;
@@ -249,6 +262,7 @@ impl TxnCommand {
     pub(super) fn next_page(&mut self, response: &ResponseCmd) -> bool {
         let (locked, page_succeeded) = match (self, response) {
             (TxnCommand::Maintenance(task), _) => return task.next_page(),
+            (TxnCommand::DeleteKeys(deletion), _) => return deletion.next_page(),
             (TxnCommand::Resolve(_, locked), ResponseCmd::ResolveLock(response)) => {
                 (locked, response.error.is_none())
             }
@@ -376,6 +390,7 @@ impl TxnCommand {
             TxnCommand::DeleteRange(range) => {
                 Ok(Evaluation::Delete(range.clone(), self.empty_response()))
             }
+            TxnCommand::DeleteKeys(deletion) => deletion.evaluate(view),
             TxnCommand::Maintenance(task) => task.evaluate(view),
         }
     }
@@ -405,7 +420,7 @@ impl TxnCommand {
             TxnCommand::Resolve(..) => ResponseCmd::ResolveLock(Box::default()),
             TxnCommand::Lock(_) => ResponseCmd::PessimisticLock(Box::default()),
             TxnCommand::Unlock { .. } => ResponseCmd::PessimisticRollback(Box::default()),
-            TxnCommand::DeleteRange(_) => {
+            TxnCommand::DeleteRange(_) | TxnCommand::DeleteKeys(_) => {
                 ResponseCmd::DeleteRange(Box::<DeleteRangeResponse>::default())
             }
             TxnCommand::Maintenance(_) => maintenance::empty_response(),

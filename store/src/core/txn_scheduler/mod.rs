@@ -22,6 +22,7 @@
 mod abandoned;
 mod command;
 mod concurrency;
+mod key_deletion;
 mod maintenance;
 mod scheduler;
 mod task;

@@ -3,19 +3,25 @@
 
 use std::sync::Arc;
 
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::{self, StreamExt as _};
 use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
 use quorate_client::{Error, Timestamp};
 use quorate_proto::KeyRange;
 use quorate_proto::wire::change_feed::change_feed_server::{ChangeFeed, ChangeFeedServer};
 use quorate_proto::wire::change_feed::watch_response::Event;
 use quorate_proto::wire::change_feed::{Change, Commit, WatchRequest, WatchResponse};
-use tokio::sync::Semaphore;
+use tonic::body::Body;
 use tonic::{Code, Request, Response, Status};
 
 use super::authorize;
+use super::body::{Responses, WatchBody};
+use super::read_ahead::ReadAheadMemory;
+use crate::budget::share_name;
 use crate::config::StoreLimitsConfig;
+use crate::core::shares::SharedLimit;
+use crate::outbox::Outbox;
 use crate::placement::PlacementHandle;
+use crate::service::delivery::{Delivery, EncodedBody};
 use crate::service::tikv::permissions;
 
 /// The buffer size of each stream. Commits are cut into parts of this size, which fit gRPC's
@@ -25,35 +31,40 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Serves change feeds to clients without the SDK.
 pub(crate) struct FeedGateway {
     placement: Arc<PlacementHandle>,
-    stream_permits: Arc<Semaphore>,
+    call_slots: Arc<SharedLimit>,
+    memory: Arc<ReadAheadMemory>,
 }
 
 impl FeedGateway {
     pub(crate) fn server(
         placement: Arc<PlacementHandle>,
         limits: &StoreLimitsConfig,
-    ) -> ChangeFeedServer<Self> {
-        let streams = Arc::new(Semaphore::new(limits.answer_bytes as usize / BUFFER_BYTES));
-        ChangeFeedServer::new(Self { placement, stream_permits: streams })
+    ) -> Delivery<ChangeFeedServer<Self>> {
+        let call_slots = SharedLimit::new(limits.answer_bytes as usize / BUFFER_BYTES);
+        let memory = ReadAheadMemory::new(limits.feed_read_ahead_bytes());
+        Delivery(ChangeFeedServer::new(Self { placement, call_slots, memory }))
     }
 }
 
 #[tonic::async_trait]
 impl ChangeFeed for FeedGateway {
-    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+    type WatchStream = Responses;
 
     async fn watch(
         &self,
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let mut permissions = permissions(&request)?;
+        let outbox = request.extensions().get::<Arc<Outbox>>().cloned();
+        let outbox = outbox.ok_or_else(|| Status::internal("the call has no connection"))?;
         let WatchRequest { start_key, end_key, after_ts, previous_values } = request.into_inner();
         let range = KeyRange::new(start_key, end_key);
         authorize(&mut permissions, &range)?;
-        let permit = Arc::clone(&self.stream_permits).try_acquire_owned().map_err(|_| {
+        let caller = share_name(&permissions.caller);
+        let permit = self.call_slots.claim(caller.as_deref(), 1).ok_or_else(|| {
             Status::resource_exhausted(
-                "too many change feeds on this store (one per MiB of `limits.answer_bytes`): \
-                 call another store, or raise that setting",
+                "too many change feeds on this store (one per MiB of `limits.answer_bytes`, and \
+                 with roles each caller has a share): call another store, or raise that setting",
             )
         })?;
         let mut options =
@@ -62,15 +73,22 @@ impl ChangeFeed for FeedGateway {
             options = options.after(Timestamp::from_u64(after_ts));
         }
         let client = self.placement.stores().await.map_err(|error| status(error.into()))?;
-        let feed = client.change_feed(range.clone(), options).await.map_err(status)?;
+        let budget = self.memory.budget(outbox);
+        let feed = client
+            .change_feed_within(range.clone(), options, Some(budget))
+            .await
+            .map_err(status)?;
         let events = stream::iter([Ok(FeedEvent::Resolved(feed.position()))]).chain(feed);
-        // tonic ends the call at the first error, so no event follows a failed permission check.
+        // The call ends at the first error, so no event follows a failed permission check.
         let responses = events.map(move |event| {
             let _held = &permit;
             authorize(&mut permissions, &range)?;
             event.map(response).map_err(status)
         });
-        Ok(Response::new(responses.boxed()))
+        let body = Body::new(WatchBody::Streaming(responses.boxed()));
+        let mut reply = Response::new(stream::empty().boxed());
+        reply.extensions_mut().insert(EncodedBody::new(body));
+        Ok(reply)
     }
 }
 

@@ -2,8 +2,11 @@
 //!
 //! * [`source`]: reads from the regions that this store leads, for the SDK.
 //! * [`gateway`]: the merged feed of the whole cluster, for clients in other languages.
+//! * [`read_ahead`]: limits the memory of those feeds; [`body`]: encodes their responses.
 
+mod body;
 mod gateway;
+mod read_ahead;
 mod source;
 
 use quorate_proto::KeyRange;

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::authorize;
-use crate::budget::ResponseQuota;
+use crate::budget::{ResponseQuota, share_name};
 use crate::core::change_feed::{FeedRead, retry};
 use crate::core::txn_scheduler::TxnTask;
 use crate::service::blocking_read::READ_BUSY_REASON;
@@ -80,7 +80,14 @@ impl FeedSourceService {
                 None => return retry("could not get a timestamp from placement"),
             }
         }
-        let mut read = match handler.feeds.admit(request, &handler.transactions, clock::now()) {
+        let caller = quota.outbox().and_then(|outbox| share_name(outbox.caller()));
+        let admitted = handler.feeds.admit_for(
+            caller.as_deref(),
+            request,
+            &handler.transactions,
+            clock::now(),
+        );
+        let mut read = match admitted {
             Ok(read) => read,
             Err(refusal) => return refusal,
         };

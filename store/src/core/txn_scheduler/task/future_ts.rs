@@ -48,6 +48,7 @@ impl TxnTask {
             | TxnCommand::ScanLocks { .. }
             | TxnCommand::Unlock { .. }
             | TxnCommand::DeleteRange(_)
+            | TxnCommand::DeleteKeys(_)
             | TxnCommand::Maintenance(_) => Tso::ZERO,
         };
     }

@@ -16,6 +16,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::abandoned::abandoned_primary;
 use super::command::{Evaluation, TxnCommand, prewrite_result};
+use super::key_deletion::KeyDeletion;
 use super::maintenance::RunningMaintenance;
 use super::scheduler::{AcquireResult, LatchHandle, LatchStatus, Leadership, LockWaiter};
 use super::{MaintenanceTask, TxnRuntime, TxnStep};
@@ -70,6 +71,8 @@ enum TxnPhase {
     /// The request waits for a timestamp to record as the end time of the region's `HistoryGap`s
     /// (key ranges changed outside MVCC).
     ClosingGaps(TxnAdmission, LatchHandle),
+    /// A [`KeyDeletion`] of this range waits for its start timestamp.
+    StartingDeletion(KeyRange),
     /// The response is ready, provided that the lease still holds.
     Confirming(TxnAdmission, LatchHandle, Lease, ResponseCmd),
     /// The response is ready, provided that the command is applied.
@@ -173,7 +176,7 @@ impl TxnTask {
         matches!(self.cmd, TxnCommand::Prewrite(_))
     }
 
-    /// Returns true for a range deletion, which bypasses MVCC, so change feeds cannot report it.
+    /// Returns true for a range deletion, which may leave a history gap.
     pub fn is_range_deletion(&self) -> bool {
         matches!(self.cmd, TxnCommand::DeleteRange(_))
     }
@@ -328,6 +331,14 @@ impl TxnTask {
         self.cmd.record_reads(&runtime.concurrency.reads);
         let view = MvccReader { reader, safe_point };
         let evaluated = self.cmd.evaluate(&view, now < wait_deadline, !self.has_tried_resolving);
+        let evaluated = evaluated.and_then(|evaluation| match evaluation {
+            Evaluation::Delete(range, _)
+                if KeyDeletion::is_required(reader, self.region(), time_ms)? =>
+            {
+                Ok(Evaluation::DeleteKeys(range))
+            }
+            other => Ok(other),
+        });
         let (command, response) = match evaluated {
             Err(EngineError::Incomplete | EngineError::TooLarge) => {
                 self.phase = TxnPhase::Latching(admission, handle);
@@ -357,6 +368,11 @@ impl TxnTask {
             }
             Ok(Evaluation::CloseHistoryGaps) => {
                 self.phase = TxnPhase::ClosingGaps(admission, handle);
+                return TxnStep::FetchTimestamp;
+            }
+            Ok(Evaluation::DeleteKeys(range)) => {
+                runtime.scheduler.lock().release(handle, false, to_wake);
+                self.phase = TxnPhase::StartingDeletion(range);
                 return TxnStep::FetchTimestamp;
             }
             Ok(Evaluation::TooLarge(limit)) => {
@@ -511,6 +527,14 @@ impl TxnTask {
             return self.compare_with_fresh(timestamp);
         }
         let no_timestamp = RegionError::Busy("could not get a timestamp from placement");
+        if let TxnPhase::StartingDeletion(range) = phase {
+            let Some(start_ts) = timestamp else {
+                return TxnStep::Respond(Err(no_timestamp.into()));
+            };
+            self.cmd = TxnCommand::DeleteKeys(KeyDeletion::new(range, start_ts));
+            self.phase = TxnPhase::Start;
+            return TxnStep::Continue;
+        }
         if let TxnPhase::ClosingGaps(TxnAdmission { admitted, term }, handle) = phase {
             let Some(timestamp) = timestamp else {
                 return self.fail(runtime, handle, no_timestamp.into(), to_wake);
@@ -533,7 +557,10 @@ impl TxnTask {
             assert!(commit_ts >= timestamp, "commit_ts may be below an earlier read's timestamp");
             runtime.scheduler.lock().set_commit_ts(handle, memory_lock, commit_ts);
         }
-        let (writes, response) = prewrite_result(effect);
+        let (writes, response) = match self.is_prewrite() {
+            true => prewrite_result(effect),
+            false => (effect.writes, self.cmd.empty_response()),
+        };
         match admission.command(time_ms, &writes) {
             Ok(command) => {
                 self.phase = TxnPhase::Proposed(handle, Some(memory_lock), response);

@@ -4,6 +4,10 @@
 //! successor feeds, which continue from that revision; existing records stay in place. A key's
 //! revisions therefore only increase, and a revision without a record means that changes were
 //! missed.
+//!
+//! The size limit applies to each feed by itself, so a split or merge removes no record.
+
+mod ended;
 
 use std::ops::ControlFlow;
 
@@ -14,21 +18,21 @@ use quorate_proto::KeyRange;
 use quorate_wire::command::{FeedRecord, FeedState, feed_state::Segment};
 use quorate_wire::raw::{Change, ChangeTime, Cursor, change::Kind};
 
+use self::ended::EndedSegments;
 use super::watched::WatchedKeys;
 use crate::core::keys::corrupt;
 use crate::core::value::NEVER;
 
 /// Retention of changes, and how long recording continues after the last watcher leaves.
 pub const RETENTION_MS: u64 = 3_600_000;
-/// Maximum bytes of changes retained per region.
+/// A change is retained until this many bytes of changes follow it in its feed.
 pub const RETENTION_BYTES: u64 = 64 << 20;
 /// Records are trimmed in segments. Each covers `1 / SEGMENT_DIVISOR` of the retention time or
 /// size.
 const SEGMENT_DIVISOR: u64 = 12;
 /// Lifetime of a subscription or a renewal.
 const SUBSCRIPTION_MS: u64 = RETENTION_MS + RETENTION_MS / SEGMENT_DIVISOR;
-/// Maximum number of segments. A merged region inherits the segments of both regions, so their
-/// number can grow. The oldest are dropped first.
+/// Maximum number of segments without [`Feed::keeps_history`], where they include inherited ones.
 const MAX_SEGMENTS: usize = 128;
 const RECORD_KEY_TAG: u8 = b'f';
 
@@ -38,6 +42,10 @@ pub(in crate::core) struct Feed {
     revision: u64,
     watched: Option<WatchedKeys>,
     segments: Vec<Segment>,
+    ended: EndedSegments,
+    /// Whether all replicas are known to follow the retention rules of `KEPT_HISTORY_SINCE`, for
+    /// this feed and for the region's history gaps. A command sets it, and it is never cleared.
+    pub(in crate::core) keeps_history: bool,
     /// Changes made by the entry being applied.
     changes: Vec<(Change, ChangeTime)>,
     /// Whether each change is stored with its write time and expiry time.
@@ -48,12 +56,23 @@ pub(in crate::core) struct Feed {
 
 impl Feed {
     pub(super) fn new(region: KeyRange, state: Option<FeedState>) -> Self {
-        let FeedState { revision, until_ms, start, end, segments, ranges, is_timed } =
-            state.unwrap_or_default();
+        let FeedState {
+            revision,
+            until_ms,
+            start,
+            end,
+            segments,
+            ranges,
+            is_timed,
+            keeps_history,
+            oldest_ended_ms,
+        } = state.unwrap_or_default();
         let watched = (until_ms != 0).then(|| {
             WatchedKeys::new(region.start.clone(), KeyRange { start, end }, until_ms, ranges)
         });
         Self {
+            ended: EndedSegments::new(region.start.clone(), oldest_ended_ms),
+            keeps_history,
             region,
             revision,
             watched,
@@ -66,7 +85,7 @@ impl Feed {
 
     pub(super) fn state(&self) -> Option<FeedState> {
         assert!(self.changes.is_empty(), "the feed has unwritten changes");
-        (self.revision != 0 || self.watched.is_some()).then(|| {
+        (self.revision != 0 || self.watched.is_some() || self.keeps_history).then(|| {
             let watched =
                 self.watched.as_ref().map(|it| (it.covering_range.clone(), it.until_ms, it.logged));
             let (KeyRange { start, end }, until_ms, ranges) = watched.unwrap_or_default();
@@ -78,6 +97,8 @@ impl Feed {
                 segments: self.segments.clone(),
                 ranges,
                 is_timed: self.is_timed,
+                keeps_history: self.keeps_history,
+                oldest_ended_ms: self.ended.oldest_ms,
             }
         })
     }
@@ -86,8 +107,9 @@ impl Feed {
         self.revision
     }
 
-    /// Loads the watched ranges. Call it before [`Self::subscribe`] and [`Self::record`].
+    /// Loads the watched ranges and the ended feeds. Call it before changing the feed.
     pub(super) fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
+        self.ended.load(reader)?;
         self.watched.as_mut().map_or(Ok(()), |watched| watched.load(reader))
     }
 
@@ -204,15 +226,18 @@ impl Feed {
                 && last.time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
                     == time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
         });
+        // The length of the region's start key must not affect the retention.
+        let key_bytes = if self.keeps_history { 0 } else { key.len() };
         let bytes = open_segment.map_or(0, |open_segment| open_segment.bytes)
-            + (key.len() + record.len()) as u64;
+            + (key_bytes + record.len()) as u64;
         self.segments.push(Segment { feed_start, last_revision, time_ms, bytes });
         batch.put(Cf::Journal, key, record);
     }
 
     /// Returns when the oldest segment's retention ends, or `NEVER` if there are no records.
     pub(super) fn trim_ms(&self) -> u64 {
-        self.segments.first().map_or(NEVER, |oldest| oldest.time_ms + RETENTION_MS)
+        let oldest_ms = self.ended.oldest_ms.or(self.segments.first().map(|it| it.time_ms));
+        oldest_ms.map_or(NEVER, |oldest_ms| oldest_ms + RETENTION_MS)
     }
 
     pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
@@ -223,13 +248,19 @@ impl Feed {
         if self.watched.as_ref().is_some_and(|watched| watched.logged > 0) {
             self.check_subscription(time_ms, batch);
         }
-        while self.trim_ms() < time_ms
-            || self.segments.len() > MAX_SEGMENTS
-            || self.segments.iter().map(|segment| segment.bytes).sum::<u64>() > RETENTION_BYTES
-        {
+        self.ended.trim(time_ms, batch);
+        while self.trim_ms() < time_ms || self.is_too_large() {
             let oldest = self.segments.remove(0);
-            let key = |revision| super::key(&oldest.feed_start, RECORD_KEY_TAG, revision);
-            batch.delete_range(Cf::Journal, key(0), key(oldest.last_revision + 1));
+            delete_records(&oldest, self.ended.next_revision(&oldest.feed_start), batch);
+        }
+    }
+
+    /// Returns true if the size limit allows the removal of the oldest segment.
+    fn is_too_large(&self) -> bool {
+        let sizes = self.segments.iter().map(|segment| segment.bytes);
+        match self.keeps_history {
+            true => sizes.skip(1).sum::<u64>() > RETENTION_BYTES,
+            false => sizes.len() > MAX_SEGMENTS || sizes.sum::<u64>() > RETENTION_BYTES,
         }
     }
 
@@ -250,9 +281,16 @@ impl Feed {
             watched.erase(batch);
             keeps_holes |= watched.logged > 0;
         }
+        let mut segments = Vec::new();
+        for old in before.iter_mut() {
+            old.ended.load(reader)?;
+            segments.extend(old.ended.replace(Vec::new(), batch));
+        }
+        let keeps_history = before.iter().any(|old| old.keeps_history);
         let last = before.iter().map(|old| old.revision + u64::from(old.is_watched())).max();
         let new = |range: &KeyRange| Self {
             revision: last.unwrap_or(0),
+            keeps_history,
             ..Self::new(range.clone(), None)
         };
         let mut parts: Vec<Self> = after.iter().map(new).collect();
@@ -270,14 +308,26 @@ impl Feed {
                 old.revision += 1;
                 old.write(&FeedRecord { successors, ..FeedRecord::default() }, time_ms, batch);
             }
-            for segment in old.segments.drain(..) {
-                let owner = parts.iter_mut().find(|part| part.region.contains(&segment.feed_start));
-                owner.expect("the resulting regions cover every key").segments.push(segment);
+            segments.append(&mut old.segments);
+        }
+        segments.sort_by_key(|segment| segment.time_ms);
+        for segment in segments {
+            let owner = parts.iter_mut().find(|part| part.region.contains(&segment.feed_start));
+            owner.expect("the resulting regions cover every key").segments.push(segment);
+        }
+        if keeps_history {
+            for part in &mut parts {
+                part.ended.replace(std::mem::take(&mut part.segments), batch);
             }
         }
-        parts.iter_mut().for_each(|part| part.segments.sort_by_key(|segment| segment.time_ms));
         Ok(parts)
     }
+}
+
+/// Deletes the records from revision `first` to the end of `segment`.
+fn delete_records(segment: &Segment, first: u64, batch: &mut WriteBatch) {
+    let key = |revision| super::key(&segment.feed_start, RECORD_KEY_TAG, revision);
+    batch.delete_range(Cf::Journal, key(first), key(segment.last_revision + 1));
 }
 
 /// Returns the cursor of a range that has no subscription yet.
@@ -311,7 +361,9 @@ pub(in crate::core) fn read(
         Direction::Forward,
         &mut |at, record| {
             size += record.len();
-            match FeedRecord::decode(Bytes::copy_from_slice(record)) {
+            // Copy each field, or a response with one small change would keep its whole record in
+            // memory.
+            match FeedRecord::decode(record) {
                 Ok(record)
                     if record.changes.first().is_some_and(|first| first.revision <= next) =>
                 {
