@@ -14,18 +14,20 @@ use parking_lot::Mutex;
 use quorate_proto::{
     Peer, Region, RegionId, key,
     limits::{self, OutOfBounds},
-    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
+    wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
 };
-use tokio::{runtime::Handle, sync::Semaphore};
+use tokio::runtime::Handle;
 
 use crate::{
     ClientOptions, Error, PlacementClient, PlacementOptions, ReadFrom, ReadOptions, Result,
     command::StoreResponse,
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
     idempotency::OperationIdIssuer,
+    io::{Io, Semaphore},
     replica_selector::ReplicaSelector,
     routers::Routers,
     stores::{StoreDirectory, StoreLanes},
+    txn::TxnLimits,
 };
 
 /// A key and its value.
@@ -71,9 +73,11 @@ pub(crate) struct Inner {
     pub(crate) read_options: ReadOptions,
     pub(crate) has_operation_ids: bool,
     pub(crate) awaits_lock_release: bool,
-    pub(crate) placement: PlacementClient,
+    /// See [`with_operation_id`](crate::simulation::with_operation_id).
+    pub(crate) fixed_operation_id: Option<Box<OperationId>>,
+    pub(crate) txn_limits: TxnLimits,
+    pub(crate) io: Io,
     pub(crate) routers: Arc<Routers>,
-    pub(crate) stores: Arc<StoreLanes>,
     pub(crate) lookup_permits: Arc<Semaphore>,
     pub(crate) poll_permits: Arc<Semaphore>,
     pub(crate) pending_lookups: Arc<PendingLookups>,
@@ -117,12 +121,15 @@ impl Inner {
         options: ReadOptions,
     ) -> RetryState {
         let deadline = options.deadline.unwrap_or(self.options.deadline);
-        RetryState::new(operation, OperationKind::Read(options.from), deadline)
+        RetryState::new(operation, OperationKind::Read(options.from), deadline, self.io.now())
     }
 
     /// Returns the retry state for a raw write that starts now.
     pub(crate) fn write_retry_state(&self, operation: &'static str) -> RetryState {
-        RetryState::new(operation, OperationKind::Write, self.options.deadline)
+        let mut state =
+            RetryState::new(operation, OperationKind::Write, self.options.deadline, self.io.now());
+        state.named_operation_id.clone_from(&self.fixed_operation_id);
+        state
     }
 
     /// Sends a single-key request to the region that contains `key`.
@@ -191,7 +198,17 @@ impl Client {
         let routers = Arc::new(Routers::default());
         let directory =
             StoreDirectory::new(options.clone(), placement.clone(), Arc::clone(&routers), runtime);
-        Ok(Self {
+        let stores = StoreLanes::new(Arc::new(directory)).into();
+        Ok(Self::new(Io::Network { placement, stores }, routers, options, TxnLimits::default()))
+    }
+
+    pub(crate) fn new(
+        io: Io,
+        routers: Arc<Routers>,
+        options: ClientOptions,
+        txn_limits: TxnLimits,
+    ) -> Self {
+        Self {
             inner: Arc::new(Inner {
                 poll_permits: Semaphore::new((options.max_in_flight / 2).clamp(1, MAX_POLLS))
                     .into(),
@@ -199,16 +216,17 @@ impl Client {
                 read_options: ReadOptions::default(),
                 has_operation_ids: true,
                 awaits_lock_release: false,
-                placement,
+                fixed_operation_id: None,
+                txn_limits,
                 routers,
-                stores: StoreLanes::new(Arc::new(directory)).into(),
                 lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
                 pending_lookups: Arc::default(),
                 replica_selector: Arc::default(),
-                operation_ids: OperationIdIssuer::new().into(),
+                operation_ids: OperationIdIssuer::new(&io).into(),
                 round_robin: Arc::default(),
+                io,
             }),
-        })
+        }
     }
 
     /// Returns a clone with another deadline per call, including retries. It is cheap enough to
@@ -248,12 +266,12 @@ impl Client {
         // A route cache marks stores as down, and only its own connections clear that mark, so the
         // new connections need their own cache.
         let routers = Arc::<Routers>::default();
-        let directory = self.inner.stores.directory();
+        let directory = self.inner.io.directory();
         let directory = directory.in_background(percent.clamp(1, 100), Arc::clone(&routers));
         let stores = StoreLanes::new(Arc::new(directory)).into();
+        let io = Io::Network { placement: self.placement().clone(), stores };
         self.clone_with(|inner| {
-            (inner.routers, inner.stores, inner.pending_lookups) =
-                (routers, stores, Arc::default());
+            (inner.routers, inner.io, inner.pending_lookups) = (routers, io, Arc::default());
         })
     }
 
@@ -273,7 +291,7 @@ impl Client {
         check_bound(&key)?;
         let mut attempt = self.inner.read_retry_state("locate", ReadOptions::default());
         let (region, leader) = self.inner.find_leader(&mut attempt, key).await?;
-        let address = self.inner.stores.directory().address(leader.store).await;
+        let address = self.inner.io.directory().address(leader.store).await;
         let address = address
             .map_err(|last| Error::Unavailable { what: leader.store.to_string(), last })?
             .to_string();
@@ -282,12 +300,12 @@ impl Client {
 
     /// Returns the placement client.
     pub fn placement(&self) -> &PlacementClient {
-        &self.inner.placement
+        self.inner.io.placement()
     }
 
     /// Returns the cluster id, which is 0 until the cluster is bootstrapped.
     pub fn cluster_id(&self) -> u64 {
-        self.inner.placement.cluster_id()
+        self.placement().cluster_id()
     }
 }
 

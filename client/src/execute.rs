@@ -24,6 +24,7 @@ use crate::{
     client::Inner,
     command::{self, StoreResponse},
     idempotency::{self, OperationIdGuard},
+    io::Io,
     lane::{AttemptDeadline, Outcome},
     options::MAX_TIMEOUT,
     region_error::RegionError,
@@ -95,11 +96,16 @@ pub(crate) struct RetryState {
 pub(crate) const MAX_HOPS: u32 = 6;
 
 impl RetryState {
-    pub(crate) fn new(operation: &'static str, kind: OperationKind, time_limit: Duration) -> Self {
+    pub(crate) fn new(
+        operation: &'static str,
+        kind: OperationKind,
+        time_limit: Duration,
+        now: Instant,
+    ) -> Self {
         Self {
             operation,
             kind,
-            deadline: Instant::now() + time_limit.min(MAX_TIMEOUT),
+            deadline: now + time_limit.min(MAX_TIMEOUT),
             time_limit,
             backoff: None,
             replicas_tried: 0,
@@ -115,7 +121,11 @@ impl RetryState {
 
     /// Returns a fresh state for one part of this operation, with the same deadline.
     pub(crate) fn for_part(&self) -> Self {
-        Self { deadline: self.deadline, ..Self::new(self.operation, self.kind, self.time_limit) }
+        Self {
+            time_limit: self.time_limit,
+            named_operation_id: self.named_operation_id.clone(),
+            ..Self::new(self.operation, self.kind, Duration::ZERO, self.deadline)
+        }
     }
 
     pub(crate) fn timeout_error(&self) -> Error {
@@ -154,33 +164,35 @@ impl RetryState {
     /// Waits before the next attempt.
     pub(crate) async fn pause(
         &mut self,
+        io: &Io,
         backoff_kind: BackoffKind,
         min_delay: Duration,
     ) -> Result<()> {
-        self.pause_before(self.deadline, backoff_kind, min_delay).await
+        self.pause_before(io, self.deadline, backoff_kind, min_delay).await
     }
 
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
     /// so that the caller can report the blocking lock instead of a generic timeout.
-    pub(crate) async fn pause_for_lock(&mut self) -> Result<()> {
+    pub(crate) async fn pause_for_lock(&mut self, io: &Io) -> Result<()> {
         let check_time = (self.time_limit / 2).min(LAST_LOCK_CHECK);
-        self.pause_before(self.deadline - check_time, BackoffKind::Ordinary, Duration::ZERO).await
+        self.pause_before(io, self.deadline - check_time, BackoffKind::Ordinary, Duration::ZERO)
+            .await
     }
 
     async fn pause_before(
         &mut self,
+        io: &Io,
         end: Instant,
         backoff_kind: BackoffKind,
         min_delay: Duration,
     ) -> Result<()> {
         self.redirects = 0;
-        let backoff =
-            self.backoff.get_or_insert_with(|| Box::new(RetryDelays::new(rand::random())));
+        let backoff = self.backoff.get_or_insert_with(|| Box::new(RetryDelays::new(io.random())));
         let wait = backoff.next(backoff_kind, min_delay);
-        if Instant::now() + wait >= end {
+        if io.now() + wait >= end {
             return Err(self.timeout_error());
         }
-        tokio::time::sleep(wait).await;
+        io.sleep(wait).await;
         Ok(())
     }
 
@@ -261,7 +273,7 @@ impl Inner {
             let Some((peer, mode)) = self.select_peer(attempt, &route) else {
                 attempt.last_error = format!("{} has no peers", route.region.id);
                 self.routers.for_mode(attempt.key_mode()).write().invalidate(&route.region);
-                Box::pin(attempt.pause(BackoffKind::Ordinary, Duration::ZERO)).await?;
+                Box::pin(attempt.pause(&self.io, BackoffKind::Ordinary, Duration::ZERO)).await?;
                 continue;
             };
             let context = command::context(&route, peer, mode);
@@ -271,30 +283,22 @@ impl Inner {
                 && (self.has_operation_ids || attempt.named_operation_id.is_some())
             {
                 attempt.operation_id =
-                    self.operation_ids.issue(attempt.named_operation_id.as_deref());
+                    self.operation_ids.issue(attempt.named_operation_id.as_deref(), self.io.now());
             }
             let request = match &attempt.operation_id {
                 Some(operation_id) => idempotency::wrap(&operation_id.id, request),
                 None => request,
             };
-            let latency_timer =
-                (mode != RequestMode::Leader).then(|| self.replica_selector.begin(peer.store));
+            let latency_timer = (mode != RequestMode::Leader)
+                .then(|| self.replica_selector.begin(peer.store, self.io.now()));
             let bytes = command::size(&request);
-            let outcome = match self.stores.lane(peer.store, bytes) {
-                Ok(lane) => {
-                    let deadline = AttemptDeadline {
-                        attempt: self.attempt_deadline(attempt, bytes),
-                        operation: attempt.deadline,
-                    };
-                    match lane.send(request, bytes, deadline) {
-                        Ok(outcome) => outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
-                        Err(deferred) => lane.send_later(deferred).await,
-                    }
-                }
-                Err(why) => Outcome::NotSent(why),
+            let deadline = AttemptDeadline {
+                attempt: self.attempt_deadline(attempt, bytes),
+                operation: attempt.deadline,
             };
+            let outcome = self.io.send(peer.store, request, bytes, deadline).await;
             if let Some(latency_timer) = latency_timer {
-                latency_timer.end(matches!(outcome, Outcome::Response(_)));
+                latency_timer.end(matches!(outcome, Outcome::Response(_)), self.io.now());
             }
             match outcome {
                 Outcome::Response(StoreResponse::Refused(refusal)) => {
@@ -345,7 +349,7 @@ impl Inner {
         };
         attempt
             .deadline
-            .min(Instant::now() + self.options.read_attempt.min(MAX_TIMEOUT) * timeout_factor)
+            .min(self.io.now() + self.options.read_attempt.min(MAX_TIMEOUT) * timeout_factor)
     }
 
     /// Returns the cached route for `lookup`.

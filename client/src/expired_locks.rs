@@ -1,6 +1,6 @@
 //! Resolves expired locks on behalf of another client.
 
-use quorate_proto::{Tso, wire::kvrpcpb::LockInfo};
+use quorate_proto::wire::kvrpcpb::LockInfo;
 
 use crate::{Client, TxnResult};
 
@@ -13,7 +13,7 @@ impl Client {
     /// As [`Client::get`]. The call can be repeated for the remaining locks.
     #[doc(hidden)]
     pub async fn resolve_expired(&self, locks: Vec<LockInfo>) -> TxnResult<()> {
-        let now = Tso(self.placement().timestamp().await?.as_u64());
+        let now = self.inner.io.timestamp().await?;
         let outcomes = self.resolve_or_push(locks, now).await;
         outcomes.into_iter().try_for_each(|(_, outcome)| outcome.map(drop))
     }

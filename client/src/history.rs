@@ -97,7 +97,7 @@ impl HistoryGuard {
         } else if self.take_due_check() {
             // If this finds a fork, the next call reports it.
             let guard = self.clone();
-            let runtime = self.client.inner.stores.directory().runtime();
+            let runtime = self.client.inner.io.directory().runtime();
             runtime.spawn(async move { guard.check(Tso::MAX).await });
         }
         Ok(())
@@ -131,6 +131,6 @@ impl HistoryGuard {
     }
 
     fn opened_lanes(&self) -> usize {
-        self.client.inner.stores.directory().opened_lanes()
+        self.client.inner.io.directory().opened_lanes()
     }
 }

@@ -10,7 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -22,6 +22,8 @@ use quorate_proto::wire::{
         batch_commands_request::{Request, request::Cmd as RequestCmd},
     },
 };
+
+use crate::io::Io;
 
 /// Number of later writes after which an unfinished write is treated as acknowledged. Without this
 /// limit, a stuck write would force regions to keep the ids of all later writes.
@@ -98,24 +100,27 @@ pub(crate) struct OperationIdGuard {
 }
 
 impl OperationIdIssuer {
-    pub(crate) fn new() -> Self {
-        let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    pub(crate) fn new(io: &Io) -> Self {
         Self {
-            session: Mutex::new(WriteSession::new(rand::random())),
-            origin: Instant::now(),
-            origin_ms: AtomicU64::new(wall.as_millis() as u64),
+            session: Mutex::new(WriteSession::new(io.random())),
+            origin: io.now(),
+            origin_ms: AtomicU64::new(io.wall_ms()),
             suspended_until_ms: AtomicU64::new(0),
         }
     }
 
-    fn elapsed_ms(&self) -> u64 {
-        self.origin.elapsed().as_millis() as u64
+    fn elapsed_ms(&self, now: Instant) -> u64 {
+        (now - self.origin).as_millis() as u64
     }
 
     /// Issues an id. `name` is the id of a user-named operation (see [`named`]). Without one,
     /// returns `None` while [`Self::suspend`] is in effect.
-    pub(crate) fn issue(self: &Arc<Self>, name: Option<&OperationId>) -> Option<OperationIdGuard> {
-        let elapsed_ms = self.elapsed_ms();
+    pub(crate) fn issue(
+        self: &Arc<Self>,
+        name: Option<&OperationId>,
+        now: Instant,
+    ) -> Option<OperationIdGuard> {
+        let elapsed_ms = self.elapsed_ms(now);
         let issued_ms = self.origin_ms.load(Relaxed).wrapping_add(elapsed_ms);
         let id = match name {
             Some(name) => OperationId { issued_ms, ..name.clone() },
@@ -126,14 +131,14 @@ impl OperationIdIssuer {
     }
 
     /// Corrects the issue time of later ids, given placement's current time.
-    pub(crate) fn set_time(&self, time_ms: u64) {
-        self.origin_ms.store(time_ms.wrapping_sub(self.elapsed_ms()), Relaxed);
+    pub(crate) fn set_time(&self, time_ms: u64, now: Instant) {
+        self.origin_ms.store(time_ms.wrapping_sub(self.elapsed_ms(now)), Relaxed);
     }
 
     /// Makes unnamed writes omit their ids for [`SUSPEND_DURATION`].
-    pub(crate) fn suspend(&self) {
+    pub(crate) fn suspend(&self, now: Instant) {
         self.suspended_until_ms
-            .store(self.elapsed_ms() + SUSPEND_DURATION.as_millis() as u64, Relaxed);
+            .store(self.elapsed_ms(now) + SUSPEND_DURATION.as_millis() as u64, Relaxed);
     }
 }
 

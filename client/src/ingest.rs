@@ -110,7 +110,7 @@ impl Ingestion {
         // Bypass the route cache, because each upload changes the region's epoch.
         let found = self.client.placement().get_region(key).await?;
         let (leader, region) = (found.leader()?, found.region);
-        let channel = self.client.inner.stores.directory().dial(leader.store).await;
+        let channel = self.client.inner.io.directory().dial(leader.store).await;
         let (channel, _) =
             channel.map_err(|last| Error::Unavailable { what: leader.store.to_string(), last })?;
         let (parts, queued) = mpsc::channel(2);

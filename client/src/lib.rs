@@ -38,6 +38,7 @@
 //! - [`idempotency`]: the operation ids that make retried writes idempotent;
 //! - `execute`, `retry`: the retry loop of one operation on one region;
 //! - [`router`]: the route cache, which maps keys to regions and leaders;
+//! - `io`: the clock, randomness, tasks and requests, which the simulator replaces;
 //! - `stores`, `lane`: connections to stores, each with one `BatchCommands` stream;
 //! - `health_check`: detection of unresponsive stores whose connection is still open;
 //! - [`placement`]: the client of placement (TiKV's PD), with leader discovery.
@@ -60,6 +61,7 @@ mod health_check;
 pub mod history;
 pub mod idempotency;
 mod ingest;
+mod io;
 mod lane;
 mod operation;
 mod options;
@@ -73,6 +75,8 @@ mod retry;
 pub mod router;
 mod routers;
 mod scan;
+#[doc(hidden)]
+pub mod simulation;
 mod single;
 mod stores;
 mod txn;

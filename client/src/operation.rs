@@ -1,6 +1,6 @@
 //! Named writes: a user-chosen idempotency key deduplicates a write across calls and processes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
@@ -188,11 +188,10 @@ impl Operation {
                 let request =
                     make_request(command::context(&route, *peer, RequestMode::Stale(wait)));
                 async move {
-                    let (bytes, end) = (command::size(&request), Instant::now() + wait);
+                    let (bytes, end) = (command::size(&request), inner.io.now() + wait);
                     let deadline = AttemptDeadline { attempt: end, operation: end };
-                    let sent =
-                        inner.stores.lane(peer.store, bytes).ok()?.send(request, bytes, deadline);
-                    let Outcome::Response(response) = sent.ok()?.await.ok()? else { return None };
+                    let sent = inner.io.send(peer.store, request, bytes, deadline);
+                    let Outcome::Response(response) = sent.await else { return None };
                     parse(&response)
                 }
             });

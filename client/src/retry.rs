@@ -69,7 +69,7 @@ impl Inner {
             }
             attempt.last_error = format!("{} has no leader at the moment", route.region.id);
             self.refresh(&route.region, attempt.key_mode(), attempt.deadline).await;
-            attempt.pause(BackoffKind::Election, Duration::ZERO).await?;
+            attempt.pause(&self.io, BackoffKind::Election, Duration::ZERO).await?;
         }
     }
 
@@ -105,7 +105,7 @@ impl Inner {
                 attempt.replicas_tried += usize::from(hint.is_none());
                 // The router ignores a hint that names a store marked as down. Connect to that
                 // store, which clears the mark if the store is up again.
-                hint.iter().for_each(|hint| drop(self.stores.lane(hint.store, 0)));
+                hint.iter().for_each(|hint| self.io.connect(hint.store));
                 self.routers.for_mode(attempt.key_mode()).write().not_leader(id, peer, hint)
             }
             RegionError::DataIsNotReady => {
@@ -127,11 +127,11 @@ impl Inner {
                 self.routers.for_mode(attempt.key_mode()).write().invalidate(&route.region)
             }
             RegionError::WrongStore => {
-                self.stores.drop_lanes(peer.store);
+                self.io.disconnect(peer.store);
                 self.routers.for_mode(attempt.key_mode()).write().invalidate(&route.region)
             }
             RegionError::OperationIdOutOfWindow(time_ms) => {
-                self.operation_ids.set_time(time_ms);
+                self.operation_ids.set_time(time_ms, self.io.now());
                 attempt.drop_operation_id()?
             }
             RegionError::NoOperationIds if attempt.named_operation_id.is_some() => {
@@ -142,11 +142,11 @@ impl Inner {
                 return Err(Error::Refused { operation: attempt.operation, reason });
             }
             RegionError::NoOperationIds => {
-                self.operation_ids.suspend();
+                self.operation_ids.suspend(self.io.now());
                 attempt.drop_operation_id()?
             }
             RegionError::Busy(min_delay, _) => {
-                return attempt.pause(BackoffKind::Ordinary, min_delay).await;
+                return attempt.pause(&self.io, BackoffKind::Ordinary, min_delay).await;
             }
             RegionError::NoQuorum { reason, unreachable_stores } => {
                 return self
@@ -159,7 +159,7 @@ impl Inner {
             }
             RegionError::Unknown(_) => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
-                return attempt.pause(BackoffKind::Ordinary, Duration::ZERO).await;
+                return attempt.pause(&self.io, BackoffKind::Ordinary, Duration::ZERO).await;
             }
             RegionError::TooLarge(reason) | RegionError::Permanent(reason) => {
                 return Err(Error::Refused { operation: attempt.operation, reason });
@@ -189,7 +189,7 @@ impl Inner {
         if attempt.no_quorum_responses > 1 {
             return Err(Error::NoQuorum { operation: attempt.operation, reason });
         }
-        let until = attempt.deadline.min(Instant::now() + QUORUM_LOOKUP_TIMEOUT);
+        let until = attempt.deadline.min(self.io.now() + QUORUM_LOOKUP_TIMEOUT);
         self.refresh(&route.region, attempt.key_mode(), until).await;
         {
             let mut router = self.routers.for_mode(attempt.key_mode()).write();
@@ -202,7 +202,7 @@ impl Inner {
                 router.try_first(route.region.id, peer.store);
             }
         }
-        attempt.pause(BackoffKind::Ordinary, QUORUM_RETRY_DELAY).await
+        attempt.pause(&self.io, BackoffKind::Ordinary, QUORUM_RETRY_DELAY).await
     }
 
     /// Handles a request that got no response.
@@ -231,7 +231,7 @@ impl Inner {
         attempt.last_error = cause;
         if timed_out {
             attempt.timed_out_attempts += 1;
-            if Instant::now() >= attempt.deadline {
+            if self.io.now() >= attempt.deadline {
                 return Err(attempt.timeout_error());
             }
             self.fail_over(attempt, route, peer, mode).await?;
@@ -271,18 +271,18 @@ impl Inner {
         attempt.redirects += 1;
         match action {
             RetryAction::Now if attempt.redirects < MAX_HOPS => {
-                if Instant::now() >= attempt.deadline {
+                if self.io.now() >= attempt.deadline {
                     Err(attempt.timeout_error())
                 } else {
                     Ok(())
                 }
             }
             RetryAction::Now | RetryAction::Pause => {
-                attempt.pause(BackoffKind::Election, Duration::ZERO).await
+                attempt.pause(&self.io, BackoffKind::Election, Duration::ZERO).await
             }
             RetryAction::Ask => {
                 self.refresh(region, attempt.key_mode(), attempt.deadline).await;
-                attempt.pause(BackoffKind::Election, Duration::ZERO).await
+                attempt.pause(&self.io, BackoffKind::Election, Duration::ZERO).await
             }
         }
     }
@@ -292,8 +292,8 @@ impl Inner {
     /// hints.
     async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
         let Some(_guard) = self.pending_lookups.start(region.id) else { return };
-        let deadline = deadline.min(Instant::now() + self.options.connect_timeout);
-        if let Ok(found) = self.placement.region_until(keys.start(region), deadline).await {
+        let deadline = deadline.min(self.io.now() + self.options.connect_timeout);
+        if let Ok(found) = self.io.region(keys.start(region), deadline).await {
             let leader = found.leader.map(|peer| peer.id);
             if let Some(region) = keys.round_region(found.region) {
                 self.routers.for_mode(keys).write().insert(region, leader);
@@ -311,31 +311,26 @@ impl Inner {
             loop {
                 // Limit concurrent lookups. Check the cache again after the wait, because another
                 // lookup has often fetched the route by then.
-                let _permit =
-                    tokio::time::timeout_at(attempt.deadline.into(), self.lookup_permits.acquire())
-                        .await
-                        .map_err(|_| attempt.timeout_error())?;
+                let _permit = self
+                    .io
+                    .timeout_at(attempt.deadline, self.lookup_permits.acquire())
+                    .await
+                    .ok_or_else(|| attempt.timeout_error())?;
                 if let Some(route) = self.cached_route(attempt.key_mode(), lookup) {
                     return Ok(route);
                 }
                 let found = match lookup {
                     RegionLookup::At(key) => {
-                        let prefetched = self
-                            .placement
-                            .regions_until(key.clone(), Bytes::new(), PREFETCH, attempt.deadline)
-                            .await?;
+                        let prefetched =
+                            self.io.regions_from(key.clone(), PREFETCH, attempt.deadline).await?;
                         if prefetched.iter().any(|info| info.region.range.contains(key)) {
                             prefetched
                         } else {
-                            vec![self.placement.region_until(key.clone(), attempt.deadline).await?]
+                            vec![self.io.region(key.clone(), attempt.deadline).await?]
                         }
                     }
                     RegionLookup::Below(end) => {
-                        vec![
-                            self.placement
-                                .region_below_until(end.clone(), attempt.deadline)
-                                .await?,
-                        ]
+                        vec![self.io.region_below(end.clone(), attempt.deadline).await?]
                     }
                 };
                 {
@@ -360,7 +355,7 @@ impl Inner {
                         format!("placement knows no region below {}", key::display(end))
                     }
                 };
-                attempt.pause(BackoffKind::Ordinary, Duration::ZERO).await?;
+                attempt.pause(&self.io, BackoffKind::Ordinary, Duration::ZERO).await?;
             }
         })
     }

@@ -167,7 +167,7 @@ impl FeedDriver {
 
     /// Runs the feed until it fails permanently or the receiver of `batches` is dropped.
     pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>) {
-        let runtime = self.client.inner.stores.directory().runtime().clone();
+        let runtime = self.client.inner.io.directory().runtime().clone();
         runtime.spawn(async move {
             tokio::select! {
                 _ = self.run(&batches) => {}
@@ -362,7 +362,7 @@ impl FeedDriver {
                 ReadResult::Invalid(format!("{store} lacks change feeds: upgrade the cluster"))
             }
             _ => {
-                self.client.inner.stores.directory().forget_channel(store);
+                self.client.inner.io.directory().forget_channel(store);
                 ReadResult::Retry(Retry { reason, region_ids })
             }
         };
@@ -415,7 +415,7 @@ impl FeedDriver {
 }
 
 async fn connect(client: &Client, store: StoreId) -> Result<FeedSourceClient<Channel>, Status> {
-    let channel = client.inner.stores.directory().channel(store).await;
+    let channel = client.inner.io.directory().channel(store).await;
     let source = FeedSourceClient::new(channel.map_err(Status::unavailable)?);
     Ok(source.max_decoding_message_size(MAX_FEED_RESPONSE_BYTES))
 }

@@ -91,7 +91,12 @@ pub(super) enum RegionResponse<R> {
 impl Inner {
     /// Returns the retry state for a transactional request that starts now.
     pub(crate) fn txn_retry_state(&self, operation: &'static str) -> RetryState {
-        RetryState::new(operation, OperationKind::Transactional, self.options.deadline)
+        RetryState::new(
+            operation,
+            OperationKind::Transactional,
+            self.options.deadline,
+            self.io.now(),
+        )
     }
 
     /// Sends a request to the region that contains `key`. `make` receives the region's end as a

@@ -30,8 +30,8 @@ use super::{
 };
 use crate::Error;
 
-/// Maximum keys in an async commit. The primary lock lists them all.
-const ASYNC_KEYS: usize = 256;
+/// The default maximum number of keys in an async commit.
+pub(super) const ASYNC_KEYS: usize = 256;
 /// Maximum total bytes of the keys in an async commit.
 const ASYNC_BYTES: usize = 4 * 1024;
 
@@ -86,11 +86,11 @@ pub(super) struct Committer {
 
 impl Committer {
     /// Creates a committer for mutations that span `parts` requests. The first key is the primary.
-    pub(super) fn new(start: Tso, mutations: &[Mutation], parts: usize) -> Self {
+    pub(super) fn new(start: Tso, mutations: &[Mutation], parts: usize, async_keys: usize) -> Self {
         let bytes: usize = mutations.iter().map(|mutation| mutation.key.len()).sum();
         let protocol = match parts {
             1 => CommitProtocol::OnePhase,
-            _ if mutations.len() <= ASYNC_KEYS && bytes <= ASYNC_BYTES => CommitProtocol::Async,
+            _ if mutations.len() <= async_keys && bytes <= ASYNC_BYTES => CommitProtocol::Async,
             _ => CommitProtocol::TwoPhases,
         };
         Self {

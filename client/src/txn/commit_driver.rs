@@ -1,20 +1,20 @@
 //! Executes the steps that [`Committer`] returns. Rare paths are boxed to keep the commit future
 //! small.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, pin::pin, time::Instant};
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{
+    FutureExt,
+    channel::oneshot,
+    future::{BoxFuture, Either, select},
+};
 use quorate_proto::{
     Tso,
     wire::kvrpcpb::{
         BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest,
     },
 };
-use tokio::task::JoinHandle;
 use tracing::debug;
 
 use super::{
@@ -30,10 +30,8 @@ use crate::{
     parts::{BatchSpec, PART_BYTES, WRITE_ITEMS},
 };
 
-/// How long locks outlive their client's last heartbeat. TiKV's clients use the same value.
-const LOCK_TTL: Duration = Duration::from_secs(3);
-/// Interval between transaction heartbeats.
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of transaction heartbeats within the TTL of a lock.
+const HEARTBEATS_PER_TTL: u32 = 3;
 
 /// A transaction that is being committed.
 pub(super) struct CommitDriver {
@@ -58,8 +56,13 @@ struct CommitResult {
 
 /// Returns the lock TTL in milliseconds, counted from the start of a transaction that began at
 /// `at`.
-pub(super) fn lock_ttl_ms(at: Instant) -> u64 {
-    (at.elapsed() + LOCK_TTL).as_millis() as u64
+pub(super) fn lock_ttl_ms(client: &Client, at: Instant) -> u64 {
+    (client.inner.io.now() - at + client.inner.txn_limits.lock_ttl).as_millis() as u64
+}
+
+/// Waits until the next transaction heartbeat is due.
+pub(super) async fn heartbeat_interval(client: &Client) {
+    client.inner.io.sleep(client.inner.txn_limits.lock_ttl / HEARTBEATS_PER_TTL).await;
 }
 
 /// Extends the TTL of the transaction's primary lock.
@@ -67,7 +70,7 @@ pub(super) async fn heartbeat(client: &Client, start: Tso, at: Instant, primary:
     let request = TxnHeartBeatRequest {
         primary_lock: primary.clone(),
         start_version: start.0,
-        advise_lock_ttl: lock_ttl_ms(at),
+        advise_lock_ttl: lock_ttl_ms(client, at),
         context: None,
     };
     let mut attempt = client.inner.txn_retry_state("heartbeat");
@@ -90,17 +93,20 @@ impl CommitDriver {
     pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
         Box::pin(async move {
             // Without heartbeats, the locks would expire after a few seconds.
-            let commit_result = tokio::select! {
-                biased;
-                commit_result = self.run_steps() => commit_result,
-                () = self.keep_alive() => unreachable!("the heartbeat loop never returns"),
+            let commit_result = match select(pin!(self.run_steps()), pin!(self.keep_alive())).await
+            {
+                Either::Left((commit_result, _)) => commit_result,
+                Either::Right(_) => unreachable!("the heartbeat loop never returns"),
             };
             if commit_result.may_hold_locks {
-                let awaits_release = self.client.inner.awaits_lock_release;
-                let task = self.release(commit_result.result.as_ref().ok().copied());
-                if awaits_release {
+                let client = self.client.clone();
+                let (done, released) = oneshot::channel::<()>();
+                let release = self.release(commit_result.result.as_ref().ok().copied());
+                // A task of its own finishes the release even if the caller stops waiting.
+                client.inner.io.spawn(release.map(|()| drop(done)));
+                if client.inner.awaits_lock_release {
                     // The outcome of the commit does not depend on the release.
-                    let _ = task.await;
+                    let _ = released.await;
                 }
             }
             commit_result.result
@@ -146,8 +152,8 @@ impl CommitDriver {
     }
 
     async fn commit_primary(&self, commit: &mut Committer) -> CommitStep {
-        let at = match self.client.placement().timestamp().await {
-            Ok(at) => Tso(at.as_u64()),
+        let at = match self.client.inner.io.timestamp().await {
+            Ok(at) => at,
             Err(error) => return CommitStep::Failed(error.into()),
         };
         let primary = &self.primary;
@@ -177,19 +183,19 @@ impl CommitDriver {
             parts = partitions.len();
         }
         let (start, held) = (self.txn_start.start, self.locked_keys.clone());
-        let mut commit = Committer::new(start, &self.mutations, parts)
+        let mut commit = Committer::new(start, &self.mutations, parts, inner.txn_limits.async_keys)
             .with_pessimistic_locks(self.primary.clone(), held);
         if commit.can_propose_commit_ts() {
             commit.propose_commit_ts(match self.proposed_commit_ts {
                 Some(offer) => offer,
-                None => Tso(inner.placement.timestamps(1, inner.options.deadline).await?.as_u64()),
+                None => inner.io.timestamps(1, inner.options.deadline).await?,
             });
         }
         let mut to_prewrite = self.mutations.clone();
         while !to_prewrite.is_empty() {
             let parts = {
                 let make = |mutations: &[Mutation], context| {
-                    let lock_ttl = lock_ttl_ms(self.txn_start.instant);
+                    let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant);
                     let request = commit.prewrite(mutations, &self.mutations);
                     PrewriteRequest { lock_ttl, ..request }.command(context)
                 };
@@ -228,16 +234,15 @@ impl CommitDriver {
     async fn keep_alive(&self) {
         let TxnStart { start, instant: at, .. } = self.txn_start;
         loop {
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            heartbeat_interval(&self.client).await;
             Box::pin(heartbeat(&self.client, start, at, &self.primary)).await;
         }
     }
 
-    /// Spawns a task that commits the locks at `at`, or rolls them back if `at` is `None`. Any lock
-    /// that remains is resolved by the next client that encounters it.
-    fn release(self, at: Option<Tso>) -> JoinHandle<()> {
-        let runtime = self.client.inner.stores.directory().runtime().clone();
-        runtime.spawn(async move {
+    /// Commits the locks at `at`, or rolls them back if `at` is `None`. Any lock that remains is
+    /// resolved by the next client that encounters it.
+    fn release(self, at: Option<Tso>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
             let make = |mutations: &[Mutation], context| {
                 let keys = mutations.iter().map(|mutation| mutation.key.clone()).collect();
                 let start_version = self.txn_start.start.0;

@@ -17,7 +17,7 @@ fn key(number: usize) -> Bytes {
 const START: Tso = Tso(100);
 
 fn committer(keys: usize, parts: usize) -> Committer {
-    Committer::new(START, &puts(keys), parts)
+    Committer::new(START, &puts(keys), parts, ASYNC_KEYS)
 }
 
 fn prewrite_ok(min_commit_ts: u64, one_pc_commit_ts: u64) -> Result<PrewriteResponse, Error> {
@@ -216,7 +216,7 @@ fn unsent_commit_or_missing_lock_is_a_definite_failure() {
 fn older_of_two_deadlocked_commits_aborts() {
     let keys = ["x", "y"].map(|key| Mutation { key: key.into(), ..Mutation::default() });
     for (start, other, gives_up) in [(10, 20, true), (20, 10, false)] {
-        let mut commit = Committer::new(Tso(start), &keys, 2);
+        let mut commit = Committer::new(Tso(start), &keys, 2, ASYNC_KEYS);
         commit.on_prewrite_result(1, false, Ok(PrewriteResponse::default()));
         let locks = [LockInfo { lock_version: other, ..LockInfo::default() }];
         commit.on_conflicting_locks(&locks);

@@ -107,7 +107,7 @@ impl Client {
     ) -> TxnResult<Vec<TxnLock>> {
         let (start, end) = (start.into(), end.into());
         check_range(&start, &end)?;
-        let now = Tso(self.placement().timestamp().await?.as_u64());
+        let now = self.inner.io.timestamp().await?;
         let mut locks = self.scan_locks(start, end, limit).await?;
         // Heartbeats extend only the primary lock, so secondaries take their TTL from it.
         let mut primary_ttls = BTreeMap::new();

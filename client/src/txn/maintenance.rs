@@ -5,11 +5,14 @@ use futures::{StreamExt, future::BoxFuture, stream};
 use quorate_proto::text::plural;
 use quorate_proto::{
     Tso,
-    wire::kvrpcpb::{DeleteRangeRequest, LockInfo},
+    wire::kvrpcpb::{CheckTxnStatusRequest, DeleteRangeRequest, LockInfo},
 };
 
 use super::{
-    TxnLock, TxnResult, call::RegionResponse, error::blocked_by, lock::TxnOutcome,
+    TxnLock, TxnResult,
+    call::RegionResponse,
+    error::blocked_by,
+    lock::{StatusDecision, TxnOutcome, interpret_status, is_pessimistic},
     resolve::by_transaction,
 };
 use crate::{
@@ -114,21 +117,36 @@ impl Client {
         force: bool,
     ) -> TxnResult<ResolvedTransaction> {
         let operation = "resolve_transaction";
-        let now = if force { Tso::MAX } else { Tso(self.placement().timestamp().await?.as_u64()) };
+        let now = if force { Tso::MAX } else { self.inner.io.timestamp().await? };
         let locks = self.locks_of(lock.start).await?;
         let mut resolved = ResolvedTransaction { committed: None, locks: locks.len() };
         let requested_lock = locks.iter().find(|found| found.key == lock.key).ok_or_else(|| {
             Error::Refused { operation, reason: "the lock was released meanwhile".to_owned() }
         })?;
-        match self
-            .resolve_txn_status(
-                &mut self.inner.txn_retry_state(operation),
-                requested_lock,
-                Tso::ZERO,
-                now,
-            )
-            .await?
-        {
+        let mut attempt = self.inner.txn_retry_state(operation);
+        let mut outcome =
+            self.resolve_txn_status(&mut attempt, requested_lock, Tso::ZERO, now).await?;
+        if outcome == TxnOutcome::RolledBack && is_pessimistic(requested_lock) {
+            // The status check for a pessimistic lock may leave no rollback record, so the
+            // transaction could lock its primary again and commit.
+            let primary = &requested_lock.primary_lock;
+            let request = CheckTxnStatusRequest {
+                primary_key: primary.clone(),
+                lock_ts: requested_lock.lock_version,
+                current_ts: now.0,
+                rollback_if_not_exist: true,
+                verify_is_primary: true,
+                ..CheckTxnStatusRequest::default()
+            };
+            let response = self.inner.call_one(&mut attempt, primary, request).await?;
+            outcome = match interpret_status(requested_lock, now, response)? {
+                StatusDecision::Known(outcome) => outcome,
+                StatusDecision::CheckSecondaries(_) | StatusDecision::WriteRollback => {
+                    return Err(blocked_by(requested_lock));
+                }
+            };
+        }
+        match outcome {
             TxnOutcome::Alive { .. } => return Err(blocked_by(requested_lock)),
             TxnOutcome::Committed(at) => resolved.committed = Some(Timestamp::from_u64(at.0)),
             TxnOutcome::RolledBack => {}

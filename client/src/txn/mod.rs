@@ -2,9 +2,9 @@
 //!
 //! A [`Transaction`] reads at its start timestamp and buffers its writes ([`writes`]). Its commit
 //! locks all written keys and then makes the writes visible atomically ([`commit`] is the state
-//! machine, [`commit_driver`] does the IO). A client that encounters another transaction's lock
+//! machine, [`commit_driver`] sends the requests). A client that encounters another transaction's lock
 //! checks that transaction's status, and resolves it if it is abandoned ([`lock`] has the rules,
-//! [`resolve`] does the IO). Progress therefore does not depend on any client staying alive.
+//! [`resolve`] sends the requests). Progress therefore does not depend on any client staying alive.
 //! Contended keys can be locked pessimistically ([`pessimistic`]).
 //!
 //! Requests use the ordinary retry loop ([`call`]). They are idempotent, so they are always retried
@@ -12,12 +12,7 @@
 //!
 //! Transactions deliberately read only from leaders.
 
-use std::{
-    pin::pin,
-    sync::Arc,
-    task::Poll,
-    time::{Duration, Instant},
-};
+use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -56,6 +51,7 @@ use crate::{
     Client, Error, KvPair, Timestamp,
     backoff::{BackoffKind, RetryDelays},
     client::{check_key, check_pair},
+    io::AsyncMutex,
     scan::check_range,
 };
 
@@ -68,6 +64,22 @@ const DEADLINE_MULTIPLIER: u32 = 3;
 const RESERVED_TIMESTAMPS: u8 = 2;
 /// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
+
+/// Thresholds of the commit protocol. The simulator lowers them, so that its short runs and small
+/// transactions exceed them.
+#[derive(Clone, Copy, Debug)]
+pub struct TxnLimits {
+    /// How long locks outlive their client's last heartbeat. Default: 3 s, as in TiKV's clients.
+    pub lock_ttl: Duration,
+    /// Maximum keys in an async commit. The primary lock lists them all. Default: 256.
+    pub async_keys: usize,
+}
+
+impl Default for TxnLimits {
+    fn default() -> Self {
+        Self { lock_ttl: Duration::from_secs(3), async_keys: commit::ASYNC_KEYS }
+    }
+}
 
 /// A transaction with snapshot isolation. It sees the data committed before it began, and its own
 /// writes. It commits only if no other transaction has changed a key that it writes, inserts,
@@ -89,7 +101,7 @@ struct TxnShared {
     txn_start: Mutex<TxnStart>,
     resolved_locks: ResolvedLocks,
     /// Serializes pessimistic lock requests.
-    lock_requests: tokio::sync::Mutex<()>,
+    lock_requests: AsyncMutex<()>,
     /// The buffered writes and pessimistic locks, or `None` after the transaction has ended.
     open: Mutex<Option<PendingTxn>>,
 }
@@ -110,17 +122,14 @@ impl Client {
     pub async fn begin(&self) -> TxnResult<Transaction> {
         // Lock TTLs include the time elapsed since `at`. Read the clock before fetching the start
         // timestamp, so that they err on the long side.
-        let at = Instant::now();
-        let start = self
-            .placement()
-            .timestamps(1 + RESERVED_TIMESTAMPS, self.inner.options.deadline)
-            .await?;
-        let start = Tso(start.as_u64());
+        let at = self.inner.io.now();
+        let start =
+            self.inner.io.timestamps(1 + RESERVED_TIMESTAMPS, self.inner.options.deadline).await?;
         let shared = TxnShared {
             client: self.clone(),
             txn_start: Mutex::new(TxnStart { start, instant: at, is_fixed: false }),
             resolved_locks: ResolvedLocks::default(),
-            lock_requests: tokio::sync::Mutex::default(),
+            lock_requests: AsyncMutex::default(),
             open: Mutex::new(Some(PendingTxn::default())),
         };
         Ok(Transaction { shared: Arc::new(shared) })
@@ -159,19 +168,19 @@ impl Client {
     where
         F: Future<Output = TxnResult<T>>,
     {
-        let started_at = Instant::now();
+        let started_at = self.inner.io.now();
         let time_limit = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
-        let mut backoff = RetryDelays::new(rand::random());
+        let mut backoff = RetryDelays::new(self.inner.io.random());
         loop {
             let error = match self.run_once(&body).await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
-            if !error.is_retryable() || started_at.elapsed() + wait >= time_limit {
+            if !error.is_retryable() || self.inner.io.now() - started_at + wait >= time_limit {
                 return Err(error);
             }
-            tokio::time::sleep(wait).await;
+            self.inner.io.sleep(wait).await;
         }
     }
 

@@ -24,7 +24,7 @@ use quorate_proto::{
 
 use super::{
     TxnError, TxnResult, TxnShared,
-    commit_driver::{HEARTBEAT_INTERVAL, heartbeat, lock_ttl_ms},
+    commit_driver::{heartbeat, heartbeat_interval, lock_ttl_ms},
     error::from_key_error,
     lock::TxnOutcome,
     resolve::LockResolver,
@@ -80,7 +80,7 @@ impl TxnShared {
                     }],
                     primary_lock: primary.clone(),
                     start_version: start.0,
-                    lock_ttl: lock_ttl_ms(at),
+                    lock_ttl: lock_ttl_ms(client, at),
                     for_update_ts: start.0,
                     is_first_lock: is_first,
                     return_values: true,
@@ -129,8 +129,8 @@ impl TxnShared {
     /// Replaces the start timestamp with a fresh one. Returns false if the transaction has already
     /// read something.
     async fn advance_start(&self) -> TxnResult<bool> {
-        let at = Instant::now();
-        let start = Tso(self.client.placement().timestamp().await?.as_u64());
+        let at = self.client.inner.io.now();
+        let start = self.client.inner.io.timestamp().await?;
         let mut txn_start = self.txn_start.lock();
         let can_advance = !txn_start.is_fixed;
         if can_advance {
@@ -143,9 +143,9 @@ impl TxnShared {
     fn keep_alive(self: &Arc<Self>, start: Tso, at: Instant, primary: Bytes) {
         let transaction: Weak<Self> = Arc::downgrade(self);
         let client = self.client.clone();
-        self.runtime().spawn(async move {
+        self.client.inner.io.spawn(async move {
             loop {
-                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+                heartbeat_interval(&client).await;
                 if transaction.upgrade().is_none_or(|shared| shared.open.lock().is_none()) {
                     return;
                 }
@@ -170,14 +170,10 @@ impl TxnShared {
             return;
         }
         let client = self.client.clone();
-        self.runtime().spawn(async move {
+        self.client.inner.io.spawn(async move {
             let attempt = client.inner.txn_retry_state("rollback");
             client.release(&attempt, locks, TxnOutcome::RolledBack).await;
         });
-    }
-
-    fn runtime(&self) -> tokio::runtime::Handle {
-        self.client.inner.stores.directory().runtime().clone()
     }
 }
 

@@ -89,7 +89,7 @@ impl Client {
         caller: LockResolver<'a>,
     ) -> BoxFuture<'a, TxnResult<()>> {
         Box::pin(async move {
-            let now = Tso(self.placement().timestamp().await?.as_u64());
+            let now = self.inner.io.timestamp().await?;
             let mut waits_for = None;
             for locks in by_transaction(locks) {
                 let start = locks[0].lock_version;
@@ -110,7 +110,7 @@ impl Client {
                     TxnOutcome::Committed(_) | TxnOutcome::RolledBack if can_bypass => {
                         let (client, attempt) = (self.clone(), attempt.for_part());
                         let release = async move { client.release(&attempt, locks, outcome).await };
-                        self.inner.stores.directory().runtime().spawn(release);
+                        self.inner.io.spawn(release);
                     }
                     TxnOutcome::Committed(_) | TxnOutcome::RolledBack => {
                         self.release(attempt, locks, outcome).await
@@ -119,7 +119,9 @@ impl Client {
             }
             match waits_for {
                 None => Ok(()),
-                Some(lock) => attempt.pause_for_lock().await.map_err(|_| blocked_by(&lock)),
+                Some(lock) => {
+                    attempt.pause_for_lock(&self.inner.io).await.map_err(|_| blocked_by(&lock))
+                }
             }
         })
     }
@@ -268,7 +270,8 @@ impl Client {
             ..LockInfo::default()
         };
         let timeout = self.inner.options.deadline.saturating_mul(super::DEADLINE_MULTIPLIER);
-        let mut attempt = RetryState::new("commit", OperationKind::Transactional, timeout);
+        let mut attempt =
+            RetryState::new("commit", OperationKind::Transactional, timeout, self.inner.io.now());
         loop {
             let last = match self
                 .resolve_txn_status(&mut attempt, &abandoned_lock, Tso::ZERO, Tso::MAX)
@@ -288,7 +291,9 @@ impl Client {
                 Err(error @ TxnError::Failed(_)) if error.is_retryable() => error,
                 Err(error) => return Err(error),
             };
-            let pause = attempt.pause(BackoffKind::Ordinary, std::time::Duration::ZERO).await;
+            let pause = attempt
+                .pause(&self.inner.io, BackoffKind::Ordinary, std::time::Duration::ZERO)
+                .await;
             pause.map_err(|_| last)?;
         }
     }

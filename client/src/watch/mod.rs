@@ -156,7 +156,11 @@ impl Client {
 
     /// Polls for the changes at `cursor`. The upper 32 bits of `limit_bytes` may hold
     /// `TIMED_WATCH_TAG`.
-    async fn poll_changes(&self, cursor: &Cursor, limit_bytes: u64) -> Result<WatchResponse> {
+    pub(crate) async fn poll_changes(
+        &self,
+        cursor: &Cursor,
+        limit_bytes: u64,
+    ) -> Result<WatchResponse> {
         let mut attempt = self.inner.read_retry_state("watch", ReadOptions::default());
         let make = |context| {
             RequestCmd::Watch(Box::new(WatchRequest {
@@ -204,7 +208,7 @@ impl Watcher {
             let response = client.poll_changes(&cursor, limit as u64).await;
             (cursor, history.check_responses().await.and(response))
         };
-        self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());
+        self.polls.spawn_on(poll, self.client.inner.io.directory().runtime());
     }
 }
 

@@ -256,7 +256,7 @@ impl TimedWatcher {
             let page = client.timed_page(&cursor, Some(progress), limit as u64).await;
             (cursor, history.check_responses().await.and(page), None)
         };
-        self.polls.spawn_on(poll, self.client.inner.stores.directory().runtime());
+        self.polls.spawn_on(poll, self.client.inner.io.directory().runtime());
     }
 }
 

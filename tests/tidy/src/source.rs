@@ -2,7 +2,7 @@
 //! logic), does no IO.
 
 /// Names banned in cores, each with the reason.
-const BANNED_IN_CORES: [(&str, &str); 11] = [
+const BANNED_IN_CORES: [(&str, &str); 13] = [
     ("tokio", "deterministic code must not use an async runtime"),
     ("tonic::", "deterministic code must not make RPCs"),
     ("quorate_server", "deterministic code must not use threads or sockets"),
@@ -11,6 +11,8 @@ const BANNED_IN_CORES: [(&str, &str); 11] = [
     ("std::net", "deterministic code must not use sockets"),
     ("Instant::now", "pass the time as an argument"),
     ("SystemTime", "pass the time as an argument"),
+    (".elapsed()", "pass the time as an argument"),
+    ("rand::random", "pass the random generator as an argument"),
     ("thread_rng", "pass the random generator as an argument"),
     ("rand::rng", "pass the random generator as an argument"),
     ("from_os_rng", "pass the random generator as an argument"),
@@ -19,8 +21,30 @@ const BANNED_IN_CORES: [(&str, &str); 11] = [
 /// The parts of `consensus` and `engine` that may do IO (threads, sockets and disks).
 const SHELLS: [&str; 3] = ["consensus/src/node/", "engine/src/rocks/", "engine/src/writeback.rs"];
 
+/// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
+const CLIENT_SHELLS: [&str; 13] = [
+    "change_feed/driver.rs",
+    "change_feed/mod.rs",
+    "client.rs",
+    "fake/",
+    "health_check.rs",
+    "history.rs",
+    "ingest.rs",
+    "io.rs",
+    "lane/",
+    "placement/",
+    "stores.rs",
+    "watch/mod.rs",
+    "watch/timed.rs",
+];
+
 /// Returns whether a file belongs to a core: deterministic logic without IO.
 pub fn is_core(path: &str) -> bool {
+    if let Some(file) = path.strip_prefix("client/src/") {
+        // Tests need the clock for the origin of their virtual time.
+        return !file.ends_with("tests.rs")
+            && !CLIENT_SHELLS.iter().any(|shell| file.starts_with(shell));
+    }
     path.contains("/src/core/")
         || ((path.starts_with("consensus/src/") || path.starts_with("engine/src/"))
             && !SHELLS.iter().any(|shell| path.starts_with(shell)))
@@ -74,6 +98,8 @@ mod tests {
         assert!(is_core("engine/src/memory/mod.rs"));
         assert!(!is_core("engine/src/rocks/mod.rs"));
         assert!(!is_core("store/src/run.rs"));
+        assert!(is_core("client/src/txn/resolve.rs"));
+        assert!(!is_core("client/src/lane/mod.rs"));
     }
 
     #[test]
