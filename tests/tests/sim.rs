@@ -236,6 +236,9 @@ fn seeds_violate_no_invariant() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     let outcomes: Vec<SeedOutcome> = results.into_iter().flatten().collect();
     let sum = |field: fn(&SeedOutcome) -> u64| outcomes.iter().map(field).sum::<u64>();
+    let client_event = |what: &'static str, min: u64| {
+        (what, outcomes.iter().filter_map(|it| it.client_events.get(what)).sum::<u64>(), min)
+    };
     // Minimum coverage of each kind of event, well below the typical counts. If one is missed,
     // provoke the event more often instead of lowering its minimum.
     let mut rare = Vec::new();
@@ -250,6 +253,16 @@ fn seeds_violate_no_invariant() {
             sum(|outcome| outcome.client_commit_ts_used),
             count / 10,
         ),
+        client_event("commits by the SDK", count * 2),
+        client_event("commits of old transactions", count / 10),
+        client_event("commits after a failed first lock", count / 10),
+        client_event("cached transaction statuses", count / 10),
+        client_event("late primary prewrites", count / 5),
+        client_event("range deletes", count),
+        client_event("raw reverse scans", count),
+        client_event("transactional reverse scans", count / 2),
+        client_event("API V2 requests", count),
+        client_event("streamed responses", count),
         ("follower reads", sum(|outcome| outcome.follower_reads), count),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected_versions), count),

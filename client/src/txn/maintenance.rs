@@ -38,7 +38,8 @@ pub struct ResolvedTransaction {
 impl Client {
     /// Removes all versions and locks of the transactional keys in `[start, end)`, region by
     /// region. An empty `end` is unbounded. This is **not transactional**, so use it only on ranges
-    /// that are no longer in use.
+    /// that are no longer in use. During a continuous backup, or after very many such calls, a
+    /// region deletes key by key instead, and old versions remain until GC.
     ///
     /// # Errors
     /// As [`Client::get`]. Part of the range may have been removed. The call can be repeated.

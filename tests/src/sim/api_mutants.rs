@@ -5,8 +5,8 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_engine::Cf;
-use quorate_proto::Tso;
 use quorate_proto::wire::placement::StoreOrders;
+use quorate_proto::{RegionId, Tso, memcomparable};
 use quorate_store::core::command::Commands;
 use quorate_wire::command::{Command, StoredLock, Write, stored_lock};
 use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
@@ -15,6 +15,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::cx::SimContext;
 use super::mutant::Mutant;
+use super::transactor::all_keys;
 
 /// Mutates a client's request to a store.
 pub(super) fn mutate_request(request: &mut RequestCmd, cx: &SimContext) {
@@ -57,7 +58,13 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &SimContext) {
             req.return_values = req.for_update_ts == req.start_version;
         }
         RequestCmd::CheckTxnStatus(req) if cx.has_mutant(Mutant::StatusCheckedOnSecondary) => {
-            req.verify_is_primary = false;
+            (req.verify_is_primary, req.resolving_pessimistic_lock) = (false, false);
+        }
+        RequestCmd::CheckTxnStatus(req) if cx.has_mutant(Mutant::FormerPrimaryRolledBack) => {
+            req.resolving_pessimistic_lock = false;
+        }
+        RequestCmd::CheckTxnStatus(req) if cx.has_mutant(Mutant::LatePrimaryRolledBack) => {
+            req.rollback_if_not_exist = true;
         }
         RequestCmd::PessimisticLock(req) if cx.has_mutant(Mutant::OrphanedLocksNeverExpire) => {
             req.lock_ttl = u32::MAX.into();
@@ -69,7 +76,14 @@ pub(super) fn mutate_request(request: &mut RequestCmd, cx: &SimContext) {
                 && (req.current_ts >> 18).is_multiple_of(2) =>
         {
             let (context, start_version) = (req.context.take(), req.lock_ts);
-            let all = ResolveLockRequest { context, start_version, ..Default::default() };
+            // List the keys, because a store verifies a rollback that has none.
+            let region =
+                context.as_ref().and_then(|it| cx.checks.newest_region(RegionId(it.region_id)));
+            let is_in_region = |key: &Bytes| {
+                region.as_ref().is_some_and(|it| it.range.contains(&memcomparable::encode(key)))
+            };
+            let keys = all_keys(cx.settings.accounts).filter(is_in_region).collect();
+            let all = ResolveLockRequest { context, keys, start_version, ..Default::default() };
             *request = RequestCmd::ResolveLock(Box::new(all));
         }
         _ => {}

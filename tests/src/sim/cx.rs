@@ -112,6 +112,8 @@ pub(crate) struct SimContext {
     pub(crate) stale_locks: Vec<LockInfo>,
     /// A pending SST ingestion, whose files the region's replicas have yet to stage.
     pub(crate) ingestion: Option<Box<super::store::SimIngestion>>,
+    /// How often each kind of client activity has occurred.
+    pub(crate) client_events: BTreeMap<&'static str, u64>,
     /// Number of ingestions staged on all replicas.
     pub(crate) ingested: u64,
     /// Number of regions that were split by load.
@@ -147,6 +149,7 @@ impl SimContext {
             pending_stops: Vec::new(),
             stale_locks: Vec::new(),
             ingestion: None,
+            client_events: BTreeMap::new(),
             ingested: 0,
             load_splits: 0,
             delayed_writes: 0,
@@ -157,6 +160,10 @@ impl SimContext {
 
     pub(crate) fn now(&self) -> u64 {
         self.events.now()
+    }
+
+    pub(crate) fn count_client_event(&mut self, event: &'static str) {
+        *self.client_events.entry(event).or_default() += 1;
     }
 
     pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {

@@ -12,8 +12,6 @@ use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, S
 use quorate_proto::wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
 use quorate_proto::wire::recovery::PrepareResponse;
 use quorate_proto::{KeyRange, NodeId, Peer, Region, RegionId, StoreId};
-use quorate_store::core::RegionError;
-use quorate_wire::kvrpcpb::Context;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -109,10 +107,8 @@ pub(crate) enum SnapshotStep {
 pub(crate) enum ClientWake {
     /// The next operation is due.
     Next,
-    /// A retry of the operation with this number is due.
-    Retry(u64),
-    /// The operation with this number has timed out.
-    Deadline(u64),
+    /// The timer of the IO request with this number has expired.
+    Timer(u64),
 }
 
 /// A message in transit.
@@ -141,13 +137,6 @@ pub(crate) enum Body {
     /// A liveness heartbeat.
     Beat(Box<Beat>),
     SnapshotPacket(Box<SnapshotPacket>),
-    /// A raw request to a store.
-    Request(Box<StoreRequest>),
-    /// The response to a raw request.
-    Response {
-        call: u64,
-        result: Result<OpOutput, OpFailure>,
-    },
     /// A `BatchCommands` request to a store.
     KvRequest {
         call: u64,
@@ -157,6 +146,13 @@ pub(crate) enum Body {
     KvResponse {
         call: u64,
         response: Option<Box<ResponseCmd>>,
+    },
+    /// The response to a stale read, which must include all writes acknowledged before the virtual
+    /// time `fresh_as_of`.
+    StaleResponse {
+        call: u64,
+        response: Box<ResponseCmd>,
+        fresh_as_of: u64,
     },
     /// A read of a change feed.
     FeedRequest {
@@ -278,57 +274,13 @@ pub(crate) enum SnapshotMessage {
     Unknown,
 }
 
-/// A raw request to a store.
-#[derive(Debug, Clone)]
-pub(crate) struct StoreRequest {
-    pub(crate) call: u64,
-    pub(crate) context: Context,
-    pub(crate) operation: ClientOp,
-}
-
 /// An operation of a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ClientOp {
     Get { key: Bytes },
     Put { key: Bytes, value: Bytes },
     Delete { key: Bytes },
-    Scan { start: Bytes },
-}
-
-impl ClientOp {
-    pub(crate) fn key(&self) -> &Bytes {
-        match self {
-            ClientOp::Get { key } | ClientOp::Put { key, .. } | ClientOp::Delete { key } => key,
-            ClientOp::Scan { start } => start,
-        }
-    }
-
-    pub(crate) fn is_write(&self) -> bool {
-        match self {
-            ClientOp::Put { .. } | ClientOp::Delete { .. } => true,
-            ClientOp::Get { .. } | ClientOp::Scan { .. } => false,
-        }
-    }
-}
-
-/// The result of an operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum OpOutput {
-    Done,
-    Value(Option<Bytes>),
-    /// The result of a stale read: a value at least as fresh as the given virtual time.
-    Stale(Option<Bytes>, u64),
-    /// All pairs of a range.
-    Pairs(KeyRange, Vec<(Bytes, Bytes)>),
-}
-
-/// The error of a failed operation.
-#[derive(Debug, Clone)]
-pub(crate) enum OpFailure {
-    /// Definitely not applied.
-    Region(RegionError),
-    /// The store is down, so definitely not applied.
-    Unreachable,
-    /// The operation may have been applied.
-    Undetermined,
+    BatchGet { keys: Vec<Bytes> },
+    Scan { range: KeyRange, limit: usize, reverse: bool },
+    DeleteRange { range: KeyRange },
 }

@@ -206,7 +206,7 @@ mutants! {
     /// A prewrite that fell back to 2PC responds as an async commit (tikv #9884, tidb #24384).
     FallbackReportedAsAsync(Transactions) => "Torn" | "AbortedWriteVisible" | "read a wrong total",
     /// A prewrite that meets its own rollback succeeds (tikv #10468, #10551, #10552).
-    PrewriteIgnoresRollback(Transactions) => "prewritten after its rollback",
+    PrewriteIgnoresRollback(Transactions) => "was reported committed",
     /// A read at the maximum timestamp ignores async commit locks (tikv #8589, #14715).
     MaxTsReadSkipsAsyncLocks(Transactions) => "WrongRead" | "read a wrong total",
     /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264). The effect
@@ -217,7 +217,7 @@ mutants! {
     /// A pessimistic lock acquired after a conflict does not return the newest value (tikv #10570).
     StaleValueAfterConflict(Transactions) => "WrongRead" | "read a wrong total",
     /// Lock resolution checks the status on a key that is not the primary (tidb #42937, #43243).
-    StatusCheckedOnSecondary(Transactions) => "Torn" | "AbortedWriteVisible" | "read a wrong total",
+    StatusCheckedOnSecondary(Transactions) => "its status was a final rollback" | "Torn" | "AbortedWriteVisible" | "read a wrong total",
     /// GC removes a delete marker but keeps the older value (tikv #8439).
     GcResurrectsDeletedValue(Gc) => "WrongRead" | "read a wrong total",
     /// A commit gets a timestamp that placement has not issued yet (tidb #25680, #57769).
@@ -225,12 +225,17 @@ mutants! {
     /// The async commit of a crashed client is never resolved (client-rust #528).
     AsyncLocksOrphaned(Transactions) => "waiting for the end of all transactions" | "waiting for the final read",
     /// A status check fails if the primary was never written (client-rust #543).
-    UnknownTransactionFails(Transactions) => "waiting for the end of all transactions" | "waiting for the final read",
+    UnknownTransactionFails(Transactions) => "CheckTxnStatus of",
     /// An orphaned or late pessimistic lock never expires (client-rust #547, tidb #40114, #43540).
     OrphanedLocksNeverExpire(Transactions) => "waiting for the end of all transactions" | "waiting for the final read",
     /// Resolving a pessimistic lock rolls back its transaction in the whole region
     /// (client-rust #561).
     LockResolutionRollsBackRegion(Transactions) => "Torn" | "AbortedWriteVisible" | "read a wrong total",
+    /// The status check for a pessimistic lock reports a final rollback, although the transaction
+    /// may go on with a new primary.
+    FormerPrimaryRolledBack(Transactions) => "its status was a final rollback" | "Torn" | "read a wrong total",
+    /// A status check rolls back a live transaction whose primary is not prewritten yet.
+    LatePrimaryRolledBack(Transactions) => "rolled back before its lock expired",
     /// A consistency check takes its snapshot at the end of the apply batch, not at the check's log
     /// index.
     ChecksumAfterBatch => "raised a false alarm",

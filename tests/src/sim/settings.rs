@@ -8,11 +8,13 @@
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::SplitOptions;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 
+use super::client::api_v2;
 use super::event_queue::MS;
 use super::random::{Span, pick, stream};
 
@@ -98,6 +100,8 @@ pub(crate) struct SimSettings {
     pub(crate) snapshots: SnapshotSettings,
     /// Every nth key sorts at the end of the key space, near the last region. Zero for none.
     pub(crate) tail_key_interval: u64,
+    /// Whether the raw keys lie in a keyspace, and most requests for them use API V2.
+    pub(crate) api_v2: bool,
     /// The number of transactional clients, and of their bank accounts.
     pub(crate) txn_clients: u64,
     pub(crate) accounts: u64,
@@ -391,6 +395,7 @@ impl SimSettings {
             zones: pick(&mut rng_for("zones"), &[0, 3, 3, 4]),
             failover: false,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
+            api_v2: rng_for("API V2").random_bool(0.15),
             txn_clients,
             single_writers,
             accounts: pick(&mut rng_for("accounts"), &[2, 5, 12]),
@@ -404,13 +409,27 @@ impl SimSettings {
 
     /// Returns the key with this number.
     pub(crate) fn key(&self, number: u64) -> Bytes {
+        self.key_after(number, 0)
+    }
+
+    /// Returns a range that starts at the key with this number and holds at most `width` keys.
+    pub(crate) fn key_range(&self, number: u64, width: u64) -> KeyRange {
+        KeyRange::new(self.key(number), self.key_after(number, width))
+    }
+
+    /// Returns the key `number + offset`, but with the prefix of the key `number`.
+    fn key_after(&self, number: u64, offset: u64) -> Bytes {
+        let name = format!("k{:03}", number + offset);
+        if self.api_v2 {
+            return memcomparable::encode(&[api_v2::KEYSPACE, name.as_bytes()].concat()).into();
+        }
         let is_tail_key =
             self.tail_key_interval > 0 && number.is_multiple_of(self.tail_key_interval);
         let prefix: &[u8] = match is_tail_key {
             true => &[0xff; 3][..1 + number as usize % 3],
             false => b"",
         };
-        [prefix, format!("k{number:03}").as_bytes()].concat().into()
+        [prefix, name.as_bytes()].concat().into()
     }
 
     /// Returns the cluster version at which the run starts. Only plain raw clients work at the

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_proto::{RegionId, Tso};
 use quorate_store::core::admission::{MAX_DELAY, WriteDemand};
-use quorate_store::core::request::{PendingOp, RequestKind};
+use quorate_store::core::request::PendingOp;
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller, TokenWaiter};
@@ -19,7 +19,6 @@ const BYTE_WEIGHT: usize = 200;
 /// A raw write or a transactional request that has not started yet.
 pub(super) struct PendingWrite {
     pub(super) caller: SimCaller,
-    pub(super) kind: RequestKind,
     pub(super) region: RegionId,
     pub(super) op: PendingOp,
     /// The check that the simulator applies to the response, such as that a prewrite must fail
@@ -50,14 +49,14 @@ impl StoreRole {
     }
 
     pub(super) fn start_write(&mut self, write: PendingWrite, host: &mut Host<'_>) {
-        let PendingWrite { caller, kind, region, op, expected, offered_commit_ts: offered } = write;
+        let PendingWrite { caller, region, op, expected, offered_commit_ts: offered } = write;
         if let PendingOp::Propose(command) = op {
             let token = self.new_token(TokenWaiter::Write { caller, region });
             host.propose(region, command, token, false);
             // Does nothing unless the injected bug `Mutant::AcknowledgedBeforeApplied` is enabled.
             self.ack_before_apply(caller, host);
         } else if let PendingOp::Transaction(task) = op {
-            let task = self.begin_task(TaskOrigin::Client(caller, kind), expected, task, host);
+            let task = self.begin_task(TaskOrigin::Client(caller), expected, task, host);
             self.tasks.entry(task).and_modify(|task| task.offered_commit_ts = offered);
         } else {
             unreachable!("{op:?} is not a write");

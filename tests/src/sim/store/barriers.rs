@@ -55,9 +55,8 @@ impl StoreRole {
             // A read behind the GC safe point is an expected error. Respond directly, because
             // `fail` treats an invalid request as a bug and fails the simulation.
             Err(RequestFailure::Invalid(reason)) if reason.contains("is too old") => {
-                let kind = read.caller.kind.expect("only transactions send barriers");
-                let refusal = to_wire(kind, Err(RequestFailure::Invalid(reason)));
-                self.respond_wire(read.caller, kind, Ok(refusal.into()), host);
+                let refusal = to_wire(read.caller.kind, Err(RequestFailure::Invalid(reason)));
+                self.respond(read.caller, Ok(refusal.into()), host);
             }
             Err(failure) => self.fail(read.caller, failure, host),
         }

@@ -12,7 +12,7 @@ use quorate_store::core::change_feed::{FeedLimits, FeedRead};
 use quorate_store::core::txn_scheduler::TxnRuntime;
 
 use super::StoreRole;
-use super::serving::{ServingJob, SimCaller};
+use super::serving::ServingJob;
 use super::transactions::TaskOrigin;
 use crate::sim::messages::Body;
 use crate::sim::mutant::Mutant;
@@ -22,7 +22,8 @@ use crate::sim::txn_guarantees::Expected;
 
 /// A validated feed read that has not been executed yet.
 pub(super) struct PendingFeedRead {
-    caller: SimCaller,
+    /// The client and the number of its call.
+    caller: (NodeId, u64),
     read: FeedRead,
     running_tasks: usize,
 }
@@ -44,7 +45,7 @@ impl StoreRole {
         mut request: ReadRequest,
         host: &mut Host<'_>,
     ) {
-        let caller = SimCaller { client, call, kind: None };
+        let caller = (client, call);
         if host.cx.has_mutant(Mutant::FeedIgnoresSplits) {
             for route in &mut request.regions {
                 let region = self.directory.get(RegionId(route.id)).and_then(|it| it.region());
@@ -105,7 +106,7 @@ impl StoreRole {
     }
 }
 
-fn respond(caller: SimCaller, result: ReadResult, host: &mut Host<'_>) {
-    let body = Body::FeedResponse { call: caller.call, result: Box::new(result) };
-    host.cx.send(host.node, caller.client, LinkLane::Services, body);
+fn respond((client, call): (NodeId, u64), result: ReadResult, host: &mut Host<'_>) {
+    let body = Body::FeedResponse { call, result: Box::new(result) };
+    host.cx.send(host.node, client, LinkLane::Services, body);
 }

@@ -8,11 +8,11 @@ use quorate_store::core::RegionError;
 use quorate_store::core::ingest::{self, IngestPlan};
 use quorate_wire::command::IngestFiles;
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
+use quorate_wire::kvrpcpb::RawPutRequest;
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller};
 use crate::sim::event_queue::MS;
-use crate::sim::messages::{ClientOp, StoreRequest};
 use crate::sim::process::role::Host;
 use crate::sim::random::StreamId;
 
@@ -31,19 +31,22 @@ impl StoreRole {
     pub(super) fn begin_ingestion(
         &mut self,
         caller: SimCaller,
-        request: &StoreRequest,
+        request: &RawPutRequest,
         host: &mut Host<'_>,
     ) -> bool {
         let (cx, leader) = (&mut *host.cx, host.node);
-        let ClientOp::Put { key, value } = &request.operation else { return false };
+        let RawPutRequest { context: Some(context), key, value, .. } = request else {
+            return false;
+        };
         if !(cx.settings.ingestion
+            && context.api_version == 0
             && cx.net.faulty
             && cx.random_bool(StreamId::Services(leader), 0.1))
         {
             return false;
         }
         let header = IngestHeader {
-            context: Some(request.context),
+            context: Some(*context),
             // Names the files. Unique among proposed ingestions, like a timestamp from placement.
             start_ts: cx.ingested + 1,
             ..IngestHeader::default()
@@ -52,7 +55,7 @@ impl StoreRole {
         let records =
             vec![IngestRecord { key: key.clone(), value: value.clone(), expires_ms: None }];
         let (records, region) =
-            (IngestRecords { records }.encode_to_vec().into(), RegionId(request.context.region_id));
+            (IngestRecords { records }.encode_to_vec().into(), RegionId(context.region_id));
         cx.ingestion = Some(Box::new(SimIngestion { leader, plan, records, region, caller }));
         true
     }

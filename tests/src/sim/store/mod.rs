@@ -15,6 +15,7 @@ mod mutants;
 mod read_mutants;
 mod reading;
 mod serving;
+mod streaming;
 mod transactions;
 mod versions;
 mod watch;
@@ -49,7 +50,7 @@ use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
 use crate::sim::checks::{ignore_damage, region_hash};
 use crate::sim::cx::SimContext;
-use crate::sim::messages::{OpOutput, SimToken};
+use crate::sim::messages::SimToken;
 use crate::sim::mutant::Mutant;
 use crate::sim::placement::MEMBER_ID_BASE;
 use crate::sim::process::role::Host;
@@ -223,11 +224,7 @@ impl StoreRole {
                 TokenWaiter::Transaction(task, region) => {
                     self.on_proposal_result(task, result(region).map(drop), host)
                 }
-                TokenWaiter::Write { caller, region } => match (caller.kind, result(region)) {
-                    (Some(kind), result) => self.respond_wire(caller, kind, result, host),
-                    (None, Ok(_)) => self.respond(caller, Ok(OpOutput::Done), host),
-                    (None, Err(failure)) => self.fail(caller, failure, host),
-                },
+                TokenWaiter::Write { caller, region } => self.respond(caller, result(region), host),
                 TokenWaiter::Read(read) => match result(read.read.region()) {
                     // The read's no-op command advanced the region's clock, so retry the read.
                     Ok(_) => self.schedule(ServingJob::Next(read), host),

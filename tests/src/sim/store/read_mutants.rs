@@ -4,13 +4,14 @@
 use std::sync::Arc;
 
 use quorate_engine::{Cf, Reader};
-use quorate_store::core::request::{ReadRequest, ReadStep, RequestFailure, RequestOutput};
+use quorate_store::core::request::{
+    ReadRequest, ReadStep, RequestFailure, RequestKind, RequestOutput,
+};
 use quorate_store::core::{AdmittedRead, ReadError, ReadMode, ReadPath, RegionError, keys};
 
 use super::StoreRole;
-use super::reading::PendingRead;
+use super::reading::{PendingRead, RawRead};
 use super::serving::SimCaller;
-use crate::sim::messages::{ClientOp, OpOutput};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
@@ -70,7 +71,7 @@ impl StoreRole {
         next: ReadStep,
         host: &Host<'_>,
     ) -> ReadStep {
-        let is_follower = read.caller.kind.is_none() && read.request.context.replica_read;
+        let is_follower = read.raw.as_ref().is_some_and(|raw| raw.context.replica_read);
         if host.cx.has_mutant(Mutant::FollowerSkipsReadIndex)
             && is_follower
             && matches!(next, ReadStep::ReadIndex(_))
@@ -79,9 +80,9 @@ impl StoreRole {
             return read.read.next(&self.reads, host.now);
         }
         if host.cx.has_mutant(Mutant::ServedWhileFrozen)
-            && read.caller.kind.is_none()
+            && matches!(read.caller.kind, RequestKind::Get)
             && let ReadStep::Respond(Err(RequestFailure::Region(RegionError::Merging(_)))) = next
-            && let ClientOp::Get { key } = &read.request.operation
+            && let Some(RawRead { key, .. }) = &read.raw
             && let Ok(stored) = host.disk.get(Cf::Data, key)
             && let Ok(value) = stored.map(keys::user_value).transpose()
         {
@@ -92,8 +93,10 @@ impl StoreRole {
 
     /// For a mutant: acknowledges a write that has only been proposed.
     pub(super) fn ack_before_apply(&self, caller: SimCaller, host: &mut Host<'_>) {
-        if caller.kind.is_none() && host.cx.has_mutant(Mutant::AcknowledgedBeforeApplied) {
-            self.respond(caller, Ok(OpOutput::Done), host);
+        if matches!(caller.kind, RequestKind::Put | RequestKind::Delete)
+            && host.cx.has_mutant(Mutant::AcknowledgedBeforeApplied)
+        {
+            self.respond(caller, Ok(RequestOutput::Done), host);
         }
     }
 }

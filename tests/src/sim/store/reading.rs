@@ -1,19 +1,22 @@
 //! The state of a read in progress, and checks on its result.
 
-use quorate_proto::KeyRange;
+use bytes::Bytes;
+use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::StaleClock;
 use quorate_store::core::request::{self, ReadStep};
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
 use super::serving::SimCaller;
-use crate::sim::messages::{ClientOp, OpOutput, StoreRequest};
 use crate::sim::process::role::Host;
-use crate::sim::transactor::SINGLE_WRITER_MARKER;
 
 /// A read in progress.
 pub(crate) struct PendingRead {
     pub(super) caller: SimCaller,
-    pub(super) request: StoreRequest,
+    pub(super) raw: Option<RawRead>,
+    /// The snapshot to stream the response from, until the read is validated.
+    pub(super) paged: Option<request::PagedRead>,
     pub(super) read: request::ReadRequest,
     /// The region's range at the time of the engine read, or `None` if it was not hosted then.
     pub(super) range_at_read: Option<KeyRange>,
@@ -27,23 +30,45 @@ pub(crate) struct PendingRead {
     /// barrier makes the leader record the read's timestamp and wait for commits in flight.
     pub(super) is_on_follower: bool,
     /// For a stale read: it must see all writes acknowledged before this virtual time.
-    fresh_as_of: Option<u64>,
+    pub(super) fresh_as_of: Option<u64>,
+}
+
+/// The parts of a raw read that checks and mutants need.
+pub(super) struct RawRead {
+    pub(super) context: Context,
+    /// The lowest key that is read, in its stored form.
+    pub(super) key: Bytes,
+}
+
+impl RawRead {
+    pub(super) fn of(request: &RequestCmd) -> Option<Self> {
+        let (context, key) = match request {
+            RequestCmd::RawGet(it) => (it.context?, &it.key),
+            RequestCmd::RawBatchGet(it) => (it.context?, it.keys.first()?),
+            RequestCmd::RawScan(it) if it.reverse => (it.context?, &it.end_key),
+            RequestCmd::RawScan(it) => (it.context?, &it.start_key),
+            _ => return None,
+        };
+        let is_v1 = context.api_version == 0;
+        Some(Self {
+            context,
+            key: if is_v1 { key.clone() } else { memcomparable::encode(key).into() },
+        })
+    }
 }
 
 impl PendingRead {
-    /// Creates a read. `plain` is the original request of a client that expects an [`OpOutput`].
     pub(super) fn new(
         caller: SimCaller,
-        plain: Option<StoreRequest>,
+        raw: Option<RawRead>,
         read: request::ReadRequest,
         host: &Host<'_>,
     ) -> Box<Self> {
         let arrived_after_merge = host.cx.checks.is_merged_away(read.region());
-        let (context, operation) = (Default::default(), ClientOp::Get { key: Default::default() });
-        let request = plain.unwrap_or(StoreRequest { call: caller.call, context, operation });
         Box::new(Self {
             caller,
-            request,
+            raw,
+            paged: None,
             read,
             range_at_read: None,
             arrived_after_merge,
@@ -62,32 +87,13 @@ impl PendingRead {
     /// Checks that the read was served by a region that was not merged away and that held the key.
     /// Otherwise it could miss writes to the key's current region.
     pub(super) fn check_result(&self, host: &mut Host<'_>) {
-        let (node, region, key) = (host.node, self.read.region(), self.request.operation.key());
+        let Some(RawRead { key, .. }) = &self.raw else { return };
+        let (node, region) = (host.node, self.read.region());
         if self.arrived_after_merge && self.fresh_as_of.is_none() {
             host.cx.checks.fail(|| format!("{node} served a read from {region}, which was merged"));
         }
         if self.range_at_read.as_ref().is_none_or(|range| !range.contains(key)) {
             host.cx.checks.fail(|| format!("{node} read {key:?} outside the range of {region}"));
-        }
-    }
-
-    pub(super) fn output(self, found: request::RequestOutput) -> OpOutput {
-        match found {
-            request::RequestOutput::Done => OpOutput::Done,
-            request::RequestOutput::Value(value) => match self.fresh_as_of {
-                Some(fresh_as_of) => OpOutput::Stale(value, fresh_as_of),
-                None => OpOutput::Value(value),
-            },
-            request::RequestOutput::Pairs(mut pairs) => {
-                pairs.retain(|pair| !pair.key.contains(&SINGLE_WRITER_MARKER));
-                let end = self.range_at_read.map(|range| range.end).unwrap_or_default();
-                let range = KeyRange::new(self.request.operation.key().clone(), end);
-                OpOutput::Pairs(
-                    range,
-                    pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(),
-                )
-            }
-            request::RequestOutput::Wire(response) => panic!("unexpected raw output: {response:?}"),
         }
     }
 }
@@ -102,7 +108,7 @@ impl StoreRole {
         let quiescence_proof = |quiesced| host.liveness.proof(quiesced);
         let latest_ms = self.time.upper_bound_at(host.now);
         let clock = StaleClock { now: host.now, latest_ms, quiescence_proof: &quiescence_proof };
-        let bound_ms = pending.request.context.stale_ms;
+        let bound_ms = pending.raw.as_ref().map_or(0, |raw| raw.context.stale_ms);
         let fresh_as_of = host.cx.checks.clock.first_reached_at(latest_ms.saturating_sub(bound_ms));
         pending.fresh_as_of =
             fresh_as_of.into_iter().chain(pending.fresh_as_of).min().or(Some(host.cx.now()));

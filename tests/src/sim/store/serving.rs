@@ -7,20 +7,20 @@
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_engine::EngineError;
 use quorate_proto::{NodeId, RegionId};
-use quorate_store::core::request::{self, FirstStep, PendingOp, ReadStep, RequestKind};
+use quorate_store::core::request::{
+    self, FirstStep, PagedRead, PendingOp, ReadStep, RequestFailure, RequestKind, ResponseSize,
+    to_wire,
+};
 use quorate_store::core::{AdmittedRead, ReadError};
-use quorate_wire::kvrpcpb::{RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
 use super::admission::PendingWrite;
 use super::background::RequestPurpose;
-use super::reading::PendingRead;
+use super::reading::{PendingRead, RawRead};
 use crate::sim::api_mutants;
 use crate::sim::event_queue::MS;
-use crate::sim::messages::{
-    Body, ClientOp, OpFailure, OpOutput, PdRequest, SimToken, StoreRequest,
-};
+use crate::sim::messages::{Body, PdRequest, SimToken};
 use crate::sim::process::role::Host;
 use crate::sim::random::{LinkLane, Span, StreamId};
 
@@ -38,8 +38,7 @@ const PAUSE: Span = (700 * MS, 2_500 * MS);
 pub(crate) struct SimCaller {
     pub(super) client: NodeId,
     pub(super) call: u64,
-    /// The request kind, if the client expects a wire response instead of an [`OpOutput`].
-    pub(super) kind: Option<RequestKind>,
+    pub(super) kind: RequestKind,
 }
 
 /// A request that waits for a reply, such as a proposal's result, identified by a `SimToken`.
@@ -60,6 +59,10 @@ pub(super) enum ServingJob {
     Execute(Box<PendingRead>, AdmittedRead),
     /// Rechecks the lease and the region after the engine read.
     Validate(Box<PendingRead>, AdmittedRead, Result<request::RequestOutput, ReadError>),
+    /// Measures a streamed response.
+    Measure(Box<PendingRead>, Box<PagedRead>),
+    /// Encodes a streamed response.
+    Encode(Box<PendingRead>, Box<PagedRead>, ResponseSize),
     /// The read is blocked by a commit in flight.
     AwaitCommit(Box<PendingRead>),
     /// Times out the read barrier with this token, if it is still pending. A read barrier is a
@@ -104,41 +107,38 @@ impl StoreRole {
     pub(super) fn respond(
         &self,
         caller: SimCaller,
-        result: Result<OpOutput, OpFailure>,
+        result: request::RequestResult,
         host: &mut Host<'_>,
     ) {
-        let body = Body::Response { call: caller.call, result };
-        host.cx.send(host.node, caller.client, LinkLane::Services, body);
-    }
-
-    /// Handles a raw client's request.
-    pub(crate) fn on_raw_request(
-        &mut self,
-        client: NodeId,
-        incoming: StoreRequest,
-        host: &mut Host<'_>,
-    ) {
-        let caller = SimCaller { client, call: incoming.call, kind: None };
-        if !self.begin_ingestion(caller, &incoming, host) {
-            self.serve(client, incoming.call, to_wire_request(&incoming), Some(incoming), host);
+        let SimCaller { client, call, kind } = caller;
+        if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &result
+            && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))
+        {
+            host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));
         }
+        let response = Some(Box::new(api_mutants::mutate_response(to_wire(kind, result), host.cx)));
+        host.cx.send(host.node, client, LinkLane::Services, Body::KvResponse { call, response });
     }
 
-    /// Handles a wire request. `plain` is the original request of a client that expects an
-    /// [`OpOutput`]. Other clients get the wire response.
+    /// Handles a request.
     pub(crate) fn serve(
         &mut self,
         client: NodeId,
         call: u64,
         incoming: RequestCmd,
-        plain: Option<StoreRequest>,
         host: &mut Host<'_>,
     ) {
+        if let RequestCmd::RawPut(put) = &incoming
+            && self.begin_ingestion(SimCaller { client, call, kind: RequestKind::Put }, put, host)
+        {
+            return;
+        }
+        let raw = RawRead::of(&incoming);
         let expected = host.cx.checks.txn_guarantees.expect(&incoming);
         let offered = api_mutants::offered_commit_ts(&incoming);
         let Some((kind, request)) = request::ClientRequest::parse(incoming) else { return };
-        let caller = SimCaller { client, call, kind: plain.is_none().then_some(kind) };
-        let pending = |read, host: &Host<'_>| PendingRead::new(caller, plain.clone(), read, host);
+        let caller = SimCaller { client, call, kind };
+        let pending = |read, host: &Host<'_>| PendingRead::new(caller, raw, read, host);
         let full = host.monitor.full.nodes();
         match request.and_then(|it| it.begin(&self.directory, &full, &self.time, host.now)) {
             Ok(FirstStep::Read(read)) => self.schedule(ServingJob::Next(pending(read, host)), host),
@@ -159,14 +159,7 @@ impl StoreRole {
             )) => {
                 if self.may_wait(caller, region, host) {
                     self.admit_write(
-                        PendingWrite {
-                            caller,
-                            kind,
-                            region,
-                            op,
-                            expected,
-                            offered_commit_ts: offered,
-                        },
+                        PendingWrite { caller, region, op, expected, offered_commit_ts: offered },
                         host,
                     );
                 }
@@ -207,7 +200,7 @@ impl StoreRole {
     /// Runs a scheduled step.
     pub(crate) fn run_job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(job) = self.jobs.remove(&job) else { return };
-        let (mut read, next) = match job {
+        let (read, next) = match job {
             ServingJob::Next(read) => {
                 let next = self.next_read_step(&read.read, host);
                 if !read.has_read_index && matches!(next, ReadStep::Execute(_)) {
@@ -218,7 +211,7 @@ impl StoreRole {
             ServingJob::Execute(mut read, admitted) => {
                 let region = self.directory.get(admitted.region()).and_then(|local| local.region());
                 read.range_at_read = region.map(|region| region.range.clone());
-                let found = self.execute_read(&read.read, &admitted, host);
+                let found = self.execute_or_snapshot(&mut read, &admitted, host);
                 if !matches!(found, Err(ReadError::CommitPending)) {
                     self.schedule(ServingJob::Validate(read, admitted, found), host);
                 } else if self.read_may_wait(&mut read, host) {
@@ -226,6 +219,8 @@ impl StoreRole {
                 }
                 return;
             }
+            ServingJob::Measure(read, paged) => return self.measure(read, paged, host),
+            ServingJob::Encode(read, paged, size) => return self.encode(read, &paged, size, host),
             ServingJob::AwaitCommit(read) => return self.await_commit(read, host),
             ServingJob::BarrierTimeout(token) => {
                 return self.on_barrier_response(token, None, host);
@@ -247,6 +242,16 @@ impl StoreRole {
                 (read, next)
             }
         };
+        self.advance_read(read, next, host);
+    }
+
+    /// Takes the next step of a read.
+    pub(super) fn advance_read(
+        &mut self,
+        mut read: Box<PendingRead>,
+        next: ReadStep,
+        host: &mut Host<'_>,
+    ) {
         let next = if matches!(next, ReadStep::Stale) {
             self.advance_stale_read(&mut read, host)
         } else {
@@ -277,45 +282,25 @@ impl StoreRole {
                 host.propose(group, command, self.new_token(TokenWaiter::Read(read)), false)
             }
             ReadStep::Stale => unreachable!("stale reads were resolved above"),
-            ReadStep::Respond(response) if read.caller.kind.is_some() => {
-                let kind = read.caller.kind.expect("checked by the guard");
-                host.cx.checks.follower_reads += u64::from(read.is_on_follower && response.is_ok());
-                self.respond_wire(read.caller, kind, response, host);
-            }
             ReadStep::Respond(Ok(found)) => {
+                if let Some(paged) = read.paged.take() {
+                    return self.schedule(ServingJob::Measure(read, Box::new(paged)), host);
+                }
                 read.check_result(host);
-                self.respond(read.caller, Ok(read.output(found)), host);
+                host.cx.checks.follower_reads += u64::from(read.is_on_follower);
+                let Some(fresh_as_of) = read.fresh_as_of else {
+                    return self.respond(read.caller, Ok(found), host);
+                };
+                let SimCaller { client, call, kind } = read.caller;
+                let response = Box::new(to_wire(kind, Ok(found)));
+                let body = Body::StaleResponse { call, response, fresh_as_of };
+                host.cx.send(host.node, client, LinkLane::Services, body);
             }
             ReadStep::Respond(Err(failure)) => self.fail(read.caller, failure, host),
         }
     }
 
-    pub(super) fn fail(
-        &self,
-        caller: SimCaller,
-        failure: request::RequestFailure,
-        host: &mut Host<'_>,
-    ) {
-        if let Some(kind) = caller.kind {
-            return self.respond_wire(caller, kind, Err(failure), host);
-        }
-        let node = host.node;
-        let failure = match failure {
-            request::RequestFailure::Region(refused) => OpFailure::Region(refused),
-            request::RequestFailure::Undetermined(_) => OpFailure::Undetermined,
-            request::RequestFailure::Invalid(message) => {
-                return host
-                    .cx
-                    .checks
-                    .fail(|| format!("{node} rejected a request as invalid: {message}"));
-            }
-            request::RequestFailure::Engine(EngineError::Damaged { .. }) => {
-                OpFailure::Region(quorate_store::core::RegionError::Busy("the data is damaged"))
-            }
-            request::RequestFailure::Engine(error) => {
-                return host.cx.checks.fail(|| format!("{node} cannot read: {error}"));
-            }
-        };
+    pub(super) fn fail(&self, caller: SimCaller, failure: RequestFailure, host: &mut Host<'_>) {
         self.respond(caller, Err(failure), host);
     }
 
@@ -353,27 +338,5 @@ impl StoreRole {
                 host.cx.checks.fail(|| format!("{node} got a read index for a write"));
             }
         }
-    }
-}
-
-/// Converts a raw client's request to its wire form.
-fn to_wire_request(request: &StoreRequest) -> RequestCmd {
-    let context = Some(request.context);
-    match request.operation.clone() {
-        ClientOp::Get { key } => {
-            RequestCmd::RawGet(RawGetRequest { context, key, ..RawGetRequest::default() })
-        }
-        ClientOp::Put { key, value } => {
-            RequestCmd::RawPut(RawPutRequest { context, key, value, ..RawPutRequest::default() })
-        }
-        ClientOp::Delete { key } => {
-            RequestCmd::RawDelete(RawDeleteRequest { context, key, ..RawDeleteRequest::default() })
-        }
-        ClientOp::Scan { start } => RequestCmd::RawScan(RawScanRequest {
-            context,
-            start_key: start,
-            limit: 1_000,
-            ..RawScanRequest::default()
-        }),
     }
 }

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft;
-use quorate_engine::EngineError;
 use quorate_proto::wire::placement::LockWait;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::agent::AgentEvent;
 use quorate_store::core::mvcc::WaitFor;
-use quorate_store::core::request::{self, MemoryLockStep, RequestFailure, RequestKind, to_wire};
+use quorate_store::core::request::{self, MemoryLockStep, RequestFailure};
 use quorate_store::core::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
 
 use super::StoreRole;
@@ -19,10 +18,10 @@ use super::reading::PendingRead;
 use super::serving::{ServingJob, SimCaller, TokenWaiter};
 use crate::sim::api_mutants;
 use crate::sim::event_queue::MS;
-use crate::sim::messages::{Body, PdRequest};
+use crate::sim::messages::PdRequest;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
-use crate::sim::random::{LinkLane, StreamId};
+use crate::sim::random::StreamId;
 use crate::sim::txn_guarantees::Expected;
 
 /// A transactional request in progress.
@@ -47,7 +46,7 @@ const RESOLVE_WAIT: Duration = Duration::from_millis(300);
 /// The receiver of a task's result.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum TaskOrigin {
-    Client(SimCaller, RequestKind),
+    Client(SimCaller),
     /// The store's background state machine (`Agent`), with the id of its request.
     Agent(u64),
     /// A blocked read, with its job number.
@@ -99,23 +98,6 @@ impl StoreRole {
     pub(super) fn begin_maintenance(&mut self, call: u64, task: Box<TxnTask>, host: &mut Host<'_>) {
         let expected = Expected::LocksAfter(host.cx.checks.txn_guarantees.collected_up_to);
         self.begin_task(TaskOrigin::Agent(call), expected, task, host);
-    }
-
-    pub(super) fn respond_wire(
-        &self,
-        caller: SimCaller,
-        kind: RequestKind,
-        reply: request::RequestResult,
-        host: &mut Host<'_>,
-    ) {
-        if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &reply
-            && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))
-        {
-            host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));
-        }
-        let reply = Some(Box::new(api_mutants::mutate_response(to_wire(kind, reply), host.cx)));
-        let body = Body::KvResponse { call: caller.call, response: reply };
-        host.cx.send(host.node, caller.client, LinkLane::Services, body);
     }
 
     /// Runs the next step of a task, unless it is blocked.
@@ -293,9 +275,7 @@ impl StoreRole {
                     host.cx.checks.fail(|| message);
                 }
                 match task.origin {
-                    TaskOrigin::Client(caller, kind) => {
-                        self.respond_wire(caller, kind, response, host)
-                    }
+                    TaskOrigin::Client(caller) => self.respond(caller, response, host),
                     TaskOrigin::Agent(call) => {
                         self.step_agent(AgentEvent::Maintenance(call, response), host)
                     }

@@ -2,7 +2,6 @@
 
 use quorate_proto::RegionId;
 use quorate_store::core::read::FeedPoll;
-use quorate_store::core::request::RequestKind;
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller};
@@ -30,7 +29,7 @@ impl StoreRole {
     pub(super) fn serve_feed(&mut self, region: RegionId, host: &mut Host<'_>) {
         let Some(mut polls) = self.polls.remove(&region) else { return };
         let next = polls.run_round(&self.reads, host.now, |caller, response| {
-            self.respond_wire(caller, RequestKind::Watch, response, host)
+            self.respond(caller, response, host)
         });
         if next.deadline.is_some() {
             self.polls.insert(region, polls);

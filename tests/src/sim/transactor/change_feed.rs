@@ -1,15 +1,20 @@
 //! A consumer of the change feed, which runs the SDK's [`FeedMerger`]. It sometimes pauses, and
 //! sometimes crashes and resumes from the timestamp up to which it has received all commits.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use futures::future::join_all;
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};
+use quorate_client::router::Route;
+use quorate_client::{Client, simulation};
 use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
-use quorate_proto::{KeyRange, StoreId, Tso};
+use quorate_proto::{KeyRange, StoreId, Tso, memcomparable};
 
-use super::client::TxnClient;
-use super::routes::CachedRegion;
-use super::{IoRequest, IoResult};
+use crate::sim::client::environment::SdkEnvironment;
+use crate::sim::client::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};
 use crate::sim::feed_checker::FeedLog;
+use crate::sim::messages::Body;
 use crate::sim::mutant::Mutant;
 
 /// The reason why a consumer stops reading.
@@ -21,8 +26,17 @@ enum FeedEnd {
     Finished,
 }
 
-impl TxnClient {
-    pub(super) async fn follow_feed(self, mutant: Option<Mutant>) {
+pub(super) struct FeedConsumer {
+    sdk: Client,
+    sim: SimHandle,
+}
+
+impl FeedConsumer {
+    pub(super) fn new(sim: SimHandle) -> Self {
+        Self { sdk: SdkEnvironment::new(&sim).client(), sim }
+    }
+
+    pub(super) async fn run(self, mutant: Option<Mutant>) {
         let mut after = 0;
         loop {
             let (start, end) = if self.sim.once_in(3) { ("k001", "k004") } else { ("", "") };
@@ -32,7 +46,7 @@ impl TxnClient {
                 end = self.consume(&mut log, mutant).await;
                 log.discard_partial_commit();
             }
-            self.sim.0.borrow_mut().feeds.push(log);
+            self.sim.state().feeds.push(log);
             if matches!(end, FeedEnd::Finished) {
                 return;
             }
@@ -45,20 +59,26 @@ impl TxnClient {
         let options = FeedOptions::default().previous_values(true).buffer_bytes(buffer_bytes);
         let ids = (0, self.sim.random_below(u64::MAX));
         let mut merger = FeedMerger::new(ids, log.range.clone(), Tso(log.position), options);
-        let (mut routes, mut last_ts) = (Vec::new(), u64::MAX);
+        let mut last_ts = u64::MAX;
         while log.position < last_ts {
-            if routes.is_empty() {
-                routes = self.covering_routes(&log.range).await;
-                merger.set_routes(routes.iter().map(|it| (&it.region, it.target(&self.sim))));
-            }
+            let Some(routes) = self.covering_routes(&log.range).await else { continue };
+            merger
+                .set_routes(routes.iter().filter_map(|(_, it)| Some((&*it.region, it.target()?))));
             let to_ts = self.sim.timestamp().await;
             let requests = merger.start_round(Tso(to_ts), self.sim.once_in(4));
             let reads = requests.into_iter().map(|request| async {
-                (StoreId(request.store_id), self.sim.io(IoRequest::Feed(request.into())).await)
+                (
+                    StoreId(request.store_id),
+                    self.sim.io(IoRequest::Feed(request.into()), REQUEST_TIMEOUT).await,
+                )
             });
-            let mut locks = Vec::new();
+            let (mut locks, mut failed_stores) = (Vec::new(), Vec::new());
             for (store, response) in join_all(reads).await {
-                let result = if let IoResult::Feed(it) = response { Some(*it) } else { None };
+                let result = if let Some(Body::FeedResponse { result: it, .. }) = response {
+                    Some(*it)
+                } else {
+                    None
+                };
                 match result {
                     Some(ReadResult::Page(mut page)) => {
                         locks.append(&mut page.locks);
@@ -68,18 +88,25 @@ impl TxnClient {
                     // Usually keep the routes to a store that does not respond, so that reads also
                     // reach a leader that was deposed while it was paused.
                     None if !self.sim.once_in(6) => {}
-                    Some(ReadResult::Retry(_)) | None => {
-                        routes.drain(..).for_each(|route| self.routes.forget(&route.region));
-                    }
-                    Some(other) => self.fail(format!("a feed failed with {other:?}")),
+                    Some(ReadResult::Retry(_)) | None => failed_stores.push(store),
+                    Some(other) => self.sim.fail(format!("a feed failed with {other:?}")),
                 }
             }
-            for lock in locks {
-                if mutant == Some(Mutant::FeedPassesLocks)
-                    || self.resolve_for_read(&lock, to_ts).await.is_some()
-                {
-                    merger.on_pushed(Tso(lock.lock_version), Tso(to_ts));
-                }
+            let stale = routes.iter().filter(|(_, route)| {
+                route.target().is_none_or(|peer| failed_stores.contains(&peer.store))
+            });
+            join_all(
+                stale.map(|(key, _)| {
+                    simulation::refresh_txn_route(&self.sdk, key.clone(), Tso(to_ts))
+                }),
+            )
+            .await;
+            let pushed = match mutant == Some(Mutant::FeedPassesLocks) {
+                true => locks.iter().map(|lock| Tso(lock.lock_version)).collect(),
+                false => simulation::resolve_or_push(&self.sdk, locks, Tso(to_ts)).await,
+            };
+            for start in pushed {
+                merger.on_pushed(start, Tso(to_ts));
             }
             for event in merger.take_events() {
                 if self.sim.once_in(if matches!(event, FeedEvent::Commit(_)) { 12 } else { 150 }) {
@@ -88,9 +115,9 @@ impl TxnClient {
                     }
                     return FeedEnd::Crashed;
                 }
-                log.record(event).unwrap_or_else(|violation| self.fail(violation));
+                log.record(event).unwrap_or_else(|violation| self.sim.fail(violation));
             }
-            if self.sim.0.borrow().stopped {
+            if self.sim.is_stopped() {
                 last_ts = last_ts.min(to_ts);
             }
             if merger.next_round() != NextRound::Now {
@@ -101,14 +128,15 @@ impl TxnClient {
         FeedEnd::Finished
     }
 
-    async fn covering_routes(&self, range: &KeyRange) -> Vec<CachedRegion> {
-        let (mut routes, mut key) = (Vec::new(), range.start.to_vec());
+    /// Returns the routes of `range`, each with its first key, or `None` if placement is down.
+    async fn covering_routes(&self, range: &KeyRange) -> Option<Vec<(Bytes, Arc<Route>)>> {
+        let (mut routes, mut key) = (Vec::new(), range.start.clone());
         loop {
-            let route = self.routes.find(&self.sim, &key).await;
-            key = route.end();
-            routes.push(route);
+            let route = simulation::txn_route(&self.sdk, &key).await.ok()?;
+            let end = memcomparable::decode(&route.region.range.end).unwrap_or_default();
+            routes.push((std::mem::replace(&mut key, end.into()), route));
             if key.is_empty() || !range.contains(&key) {
-                return routes;
+                return Some(routes);
             }
         }
     }

@@ -95,7 +95,7 @@ impl World {
         }
         let stores = (1..=cx.settings.stores).map(NodeId);
         let nodes: Vec<NodeId> = stores.chain(cx.members.iter().copied()).collect();
-        let clients = clients(&cx.settings);
+        let clients = clients(seed, &cx.settings);
         let history = ClientHistory::new(|| 0);
         let ts_clients = timestamp_clients(&cx.settings);
         // The last client only resolves locks that the others left.
@@ -318,13 +318,13 @@ impl World {
     }
 }
 
-fn clients(settings: &SimSettings) -> Vec<SimClient> {
+fn clients(seed: u64, settings: &SimSettings) -> Vec<SimClient> {
     let unpinned = (0..settings.clients).map(|_| None);
     let pinned_clients =
         (1..=settings.stores).filter(|_| settings.pinned_clients).map(|store| Some(StoreId(store)));
     (1..)
         .zip(unpinned.chain(pinned_clients))
-        .map(|(number, store)| SimClient::new(number, store))
+        .map(|(number, store)| SimClient::new(number, seed, store))
         .collect()
 }
 

@@ -1,5 +1,7 @@
 //! Runs a simulation and collects its result and statistics.
 
+use std::collections::BTreeMap;
+
 use super::{DisasterOutcome, World};
 use crate::sim::checks::Transfers;
 use crate::sim::event_queue::MS;
@@ -16,6 +18,8 @@ pub struct SeedOutcome {
     pub violation: Option<String>,
     /// Completed client operations.
     pub completed: u64,
+    /// How often each kind of client activity occurred, by its name.
+    pub client_events: BTreeMap<&'static str, u64>,
     /// Completed stale reads.
     pub stale_reads: u64,
     /// Requests redirected by a store with a stalled disk.
@@ -114,6 +118,7 @@ impl World {
             lines: 0,
             violation: None,
             completed: self.clients.iter().map(|client| client.completed).sum(),
+            client_events: self.cx.client_events.clone(),
             stale_reads: self.clients.iter().map(|client| client.stale_reads).sum(),
             transactions: self.txn_clients.iter().map(TxnClientDriver::committed).sum(),
             client_commit_ts_used: self

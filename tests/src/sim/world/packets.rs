@@ -7,7 +7,7 @@ use super::World;
 use super::nemesis::NEMESIS_NODE;
 use crate::sim::client::CLIENTS;
 use crate::sim::event_queue::MS;
-use crate::sim::messages::{Body, OpFailure, Packet, PdReply, SimEvent};
+use crate::sim::messages::{Body, Packet, PdReply, SimEvent};
 use crate::sim::process::role::SimRole;
 use crate::sim::random::LinkLane;
 use crate::sim::timestamp_client::FIRST_TIMESTAMP_CLIENT;
@@ -29,8 +29,7 @@ impl World {
                 | Body::Frame(_)
                 | Body::Beat(_)
                 | Body::SnapshotPacket(_)
-                | Body::Request(_)
-                | Body::Response { .. }
+                | Body::StaleResponse { .. }
                 | Body::KvRequest { .. }
                 | Body::FeedRequest { .. }
                 | Body::FeedResponse { .. }
@@ -66,9 +65,6 @@ impl World {
                     .on_snapshot_packet(from, *snapshot_packet, cx)
                     .map_err(|error| (to, error))?;
             }
-            Body::Request(request) => {
-                process.with_store(cx, |store, host| store.on_raw_request(from, *request, host));
-            }
             Body::PdRequest { call, request: req } => process.with_role(cx, |role, host| {
                 if let SimRole::Member(member) = role {
                     member.on_request(from, call, *req, host);
@@ -79,7 +75,7 @@ impl World {
                 SimRole::Member(member) => member.on_placement_reply(call, reply, host),
             }),
             Body::KvRequest { call, request } => {
-                process.with_store(cx, |store, host| store.serve(from, call, *request, None, host));
+                process.with_store(cx, |store, host| store.serve(from, call, *request, host));
             }
             Body::KvResponse { call, response } => {
                 let response = response.as_deref();
@@ -89,7 +85,7 @@ impl World {
             Body::FeedRequest { call, request } => {
                 process.with_store(cx, |store, host| store.read_feed(from, call, *request, host));
             }
-            Body::Response { .. } | Body::FeedResponse { .. } => {}
+            Body::StaleResponse { .. } | Body::FeedResponse { .. } => {}
         }
         Ok(())
     }
@@ -110,19 +106,7 @@ impl World {
         let Packet { from, to, body, .. } = packet;
         if to.0 > FIRST_TXN_CLIENT {
             let client = &mut self.txn_clients[(to.0 - FIRST_TXN_CLIENT) as usize - 1];
-            match body {
-                Body::PdResponse { call, reply } => {
-                    client.placement_reply(call, reply, &mut self.cx)
-                }
-                Body::KvResponse { call, response } => {
-                    client.on_response(call, response, &mut self.cx)
-                }
-                Body::FeedResponse { call, result } => {
-                    client.on_feed_response(call, result, &mut self.cx)
-                }
-                other => panic!("unexpected packet for a transactional client: {other:?}"),
-            }
-            return;
+            return client.on_response(body, &mut self.cx);
         }
         if to.0 > FIRST_TIMESTAMP_CLIENT {
             if let Body::PdResponse { call, reply } = body
@@ -133,20 +117,7 @@ impl World {
             }
             return;
         }
-        let client = &mut self.clients[(to.0 - CLIENTS) as usize - 1];
-        match body {
-            Body::Response { call, result } => client.on_response(call, result, &mut self.cx),
-            Body::PdResponse { call, reply } => client.placement_reply(call, reply, &mut self.cx),
-            Body::Frame(_)
-            | Body::Beat(_)
-            | Body::SnapshotPacket(_)
-            | Body::Request(_)
-            | Body::KvRequest { .. }
-            | Body::FeedRequest { .. }
-            | Body::FeedResponse { .. }
-            | Body::KvResponse { .. }
-            | Body::PdRequest { .. } => {}
-        }
+        self.clients[(to.0 - CLIENTS) as usize - 1].on_response(body, &mut self.cx);
     }
 
     /// Simulates a refused connection: the receiver is down, or knows that the sender is a
@@ -167,11 +138,6 @@ impl World {
                     SimEvent::StreamBroken { node: from, call: snapshot_packet.call },
                 );
             }
-            Body::Request(request) => {
-                let body =
-                    Body::Response { call: request.call, result: Err(OpFailure::Unreachable) };
-                self.cx.send(to, from, LinkLane::Services, body);
-            }
             Body::PdRequest { call, .. } => {
                 let body = Body::PdResponse { call, reply: PdReply::NotLeader(None) };
                 self.cx.send(to, from, LinkLane::Services, body);
@@ -180,7 +146,7 @@ impl World {
                 let body = Body::KvResponse { call, response: None };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::Response { .. }
+            Body::StaleResponse { .. }
             | Body::KvResponse { .. }
             | Body::FeedResponse { .. }
             | Body::PdResponse { .. } => {}

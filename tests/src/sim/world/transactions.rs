@@ -57,6 +57,9 @@ impl World {
             let message: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
             self.cx.checks.fail(|| message.join("; "));
         }
+        if let Err(violation) = self.cx.checks.txn_guarantees.check_history(&history) {
+            self.cx.checks.fail(|| violation);
+        }
         for feed in self.txn_clients.iter().flat_map(TxnClientDriver::take_feeds) {
             if let Err(violation) = feed.check(&self.cx.checks.versions) {
                 self.cx.checks.fail(|| violation);

@@ -7,32 +7,62 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::client::{OpenTxn, TTL_MS, TxnClient, balance};
+use super::GoClient;
 use super::routes::Undetermined;
-use crate::snapshot_isolation::Step;
+use crate::sim::client::environment::TTL_MS;
+use crate::sim::transactor::workload::{OpenTxn, account_key, balance};
 
-/// The suffix of an [`index_key`].
-pub(super) const INDEX_SUFFIX: &str = "/note";
+/// The `wait_timeout` of a lock request that fails at once if the key is locked.
+const NO_WAIT: i64 = -1;
 
-/// Returns a key that, like a row's index entry, is written under its account's lock but never
-/// locked itself.
-pub(super) fn index_key(account: u64) -> Bytes {
-    format!("k{account:03}{INDEX_SUFFIX}").into()
-}
-
-/// Returns whether this transaction imitates a TiDB transaction whose first statement failed. It
-/// leaves a lock whose primary later becomes a secondary, so resolvers must verify the primary.
+/// Returns whether the first `LockKeys` of this transaction fails, if it is pessimistic. That leaves
+/// locks whose primary later becomes a secondary, or is no part of the transaction.
 pub(super) fn changes_primary(start: u64) -> bool {
     (start >> 18).is_multiple_of(3)
 }
 
-impl TxnClient {
-    /// Locks an account and returns its balance. On `Err` the transaction must abort.
+impl GoClient {
+    /// Runs a `LockKeys` call without waiting that fails, at the latest after it has locked its
+    /// primary and one more key. Returns those two. `next_keys` are the keys of the next call.
+    pub(super) async fn fail_first_lock(
+        &self,
+        txn: &mut OpenTxn,
+        next_keys: &[Bytes],
+    ) -> [Bytes; 2] {
+        let random_key = || account_key(self.sim.random_below(self.accounts));
+        let primary =
+            next_keys.last().filter(|_| self.sim.once_in(2)).cloned().unwrap_or_else(random_key);
+        let other = random_key();
+        if self.lock(txn, &primary, &primary, false).await.is_ok() {
+            let _ = self.lock(txn, &primary, &other, false).await;
+        }
+        [primary, other]
+    }
+
+    /// Releases the locks of a failed `LockKeys` (`asyncPessimisticRollback`). The request for the
+    /// second key is late or lost.
+    pub(super) async fn unlock_late(
+        &self,
+        [primary, other]: [Bytes; 2],
+        start: u64,
+        for_update: u64,
+    ) {
+        if !self.sim.once_in(4) {
+            self.unlock_key(&primary, start, for_update).await;
+        }
+        if self.sim.once_in(3) {
+            self.sim.sleep(self.sim.random_below(2 * TTL_MS)).await;
+            self.unlock_key(&other, start, for_update).await;
+        }
+    }
+
+    /// Locks an account and returns its balance.
     pub(super) async fn lock(
         &self,
         txn: &mut OpenTxn,
         primary: &Bytes,
         key: &Bytes,
+        waits: bool,
     ) -> Result<i64, Undetermined> {
         txn.for_update = txn.for_update.max(txn.start);
         loop {
@@ -46,6 +76,8 @@ impl TxnClient {
                     lock_ttl: self.lock_ttl(txn),
                     for_update_ts: txn.for_update,
                     return_values: true,
+                    wait_timeout: if waits { 0 } else { NO_WAIT },
+                    min_commit_ts: txn.for_update + 1,
                     ..PessimisticLockRequest::default()
                 }))
             });
@@ -56,20 +88,27 @@ impl TxnClient {
                 None => {
                     let found = response.not_founds.first() == Some(&false);
                     let value = response.values.pop().filter(|_| found).map(|value| value.to_vec());
-                    let (balance, key) = (balance(value.as_deref()), key.to_vec());
-                    txn.steps.push(Step::Read { key, at: txn.for_update, value });
+                    txn.record_read(key, value.as_deref());
                     if self.sim.once_in(6) {
                         self.heartbeat_past_ttl(txn, primary).await;
+                    } else if key == primary {
+                        // Give another transaction time to complete a deadlock.
+                        self.sim.sleep(self.sim.random_below(80)).await;
                     }
-                    return Ok(balance);
+                    return Ok(balance(value.as_deref()));
                 }
                 Some(error) if error.conflict.is_some() => {
                     txn.for_update = self.sim.timestamp().await;
                 }
                 Some(error) => match &error.locked {
-                    Some(lock) => self.resolve(lock).await,
+                    Some(lock) => {
+                        let is_released = self.resolve(lock).await;
+                        if !is_released && !waits {
+                            return Err(Undetermined);
+                        }
+                    }
                     None => {
-                        let mut shared = self.sim.0.borrow_mut();
+                        let mut shared = self.sim.state();
                         shared.deadlocks += u64::from(error.deadlock.is_some());
                         return Err(Undetermined);
                     }

@@ -1,4 +1,5 @@
-//! The region cache and retry loop of transactional clients.
+//! The region cache and retry loop of the Go client. Unlike the SDK, it marks retries and reads
+//! from followers.
 
 use std::cell::RefCell;
 
@@ -8,9 +9,9 @@ use quorate_wire::kvrpcpb::TxnContext;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::{IoRequest, IoResult, SimHandle};
+use crate::sim::client::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};
 use crate::sim::event_queue::MS;
-use crate::sim::messages::{PdReply, PdRequest};
+use crate::sim::messages::{Body, PdReply, PdRequest};
 
 /// How long a request is retried.
 const RETRY_TIMEOUT: u64 = 5_000 * MS;
@@ -25,12 +26,6 @@ pub(super) struct CachedRegion {
 impl CachedRegion {
     pub(super) fn has(&self, user_key: &[u8]) -> bool {
         self.region.range.contains(&memcomparable::encode(user_key))
-    }
-
-    /// Returns the leader, or a random peer if it is unknown.
-    pub(super) fn target(&self, sim: &SimHandle) -> Peer {
-        let peers = &self.region.peers;
-        self.leader.unwrap_or_else(|| peers[sim.random_below(peers.len() as u64) as usize])
     }
 
     /// Returns the region's exclusive end as a user key, or empty if it is unbounded.
@@ -52,16 +47,11 @@ pub(super) struct Undetermined;
 #[derive(Default)]
 pub(super) struct RegionCache {
     known: RefCell<Vec<CachedRegion>>,
-    is_raw: bool,
 }
 
 impl RegionCache {
-    pub(super) fn raw() -> Self {
-        Self { is_raw: true, ..Self::default() }
-    }
-
     pub(super) async fn find(&self, sim: &SimHandle, user_key: &[u8]) -> CachedRegion {
-        let key = if self.is_raw { user_key.to_vec() } else { memcomparable::encode(user_key) };
+        let key = memcomparable::encode(user_key);
         loop {
             let known =
                 self.known.borrow().iter().find(|route| route.region.range.contains(&key)).cloned();
@@ -69,17 +59,15 @@ impl RegionCache {
                 return route;
             }
             let request = PdRequest::Region(key.clone().into());
-            match sim.io(IoRequest::Placement(request.into())).await {
-                IoResult::PlacementReply(PdReply::Region(Some((region, leader)))) => {
-                    self.forget(&region);
-                    self.known.borrow_mut().push(CachedRegion { region, leader });
-                }
-                _ => sim.sleep(20).await,
+            let parse = |reply| if let PdReply::Region(found) = reply { found } else { None };
+            if let Some((region, leader)) = sim.ask_placement(request, u64::MAX, parse).await {
+                self.forget(&region);
+                self.known.borrow_mut().push(CachedRegion { region, leader });
             }
         }
     }
 
-    pub(super) fn forget(&self, region: &Region) {
+    fn forget(&self, region: &Region) {
         self.known.borrow_mut().retain(|known| !known.region.range.overlaps(&region.range));
     }
 
@@ -119,7 +107,7 @@ impl RegionCache {
             let route = self.find(sim, user_key).await;
             let peers = &route.region.peers;
             let random_peer = peers[sim.random_below(peers.len() as u64) as usize];
-            let replica_read = !self.is_raw && !is_retry_request && sim.once_in(replica_odds);
+            let replica_read = !is_retry_request && sim.once_in(replica_odds);
             let peer = route.leader.filter(|_| !replica_read).unwrap_or(random_peer);
             let context = TxnContext {
                 region_id: route.region.id.0,
@@ -130,9 +118,10 @@ impl RegionCache {
                 ..TxnContext::default()
             };
             let request = make(&route, context);
-            let result = sim.io(IoRequest::Store(peer.store, Box::new(request))).await;
+            let result =
+                sim.io(IoRequest::Store(peer.store, Box::new(request)), REQUEST_TIMEOUT).await;
             is_retry_request = true;
-            let IoResult::StoreResponse(mut response) = result else {
+            let Some(Body::KvResponse { response: Some(mut response), .. }) = result else {
                 self.forget(&route.region);
                 sim.sleep(10).await;
                 continue;
@@ -173,12 +162,6 @@ fn region_error(response: &mut ResponseCmd) -> Option<Box<errorpb::Error>> {
         ResponseCmd::PessimisticLock(response) => response.region_error.take(),
         ResponseCmd::PessimisticRollback(response) => response.region_error.take(),
         ResponseCmd::TxnHeartBeat(response) => response.region_error.take(),
-        ResponseCmd::RawGet(response) => response.region_error.take(),
-        ResponseCmd::RawDelete(response) => response.region_error.take(),
-        ResponseCmd::RawBatchPut(response) => response.region_error.take(),
-        ResponseCmd::RawCas(response) => response.region_error.take(),
-        ResponseCmd::Increment(response) => response.region_error.take(),
-        ResponseCmd::Watch(response) => response.region_error.take(),
         other => panic!("unexpected response {other:?}"),
     }
 }

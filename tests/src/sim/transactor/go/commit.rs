@@ -1,4 +1,4 @@
-//! The commit protocols of a simulated client: 2PC, async commit and 1PC.
+//! The commit protocols of the Go client: 2PC, async commit and 1PC.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::prewrite_request::PessimisticAction;
@@ -8,12 +8,13 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::client::{OpenTxn, RESERVED_TIMESTAMPS, TxnClient};
-use super::lock::INDEX_SUFFIX;
+use super::GoClient;
 use super::routes::Undetermined;
+use crate::sim::client::environment::TTL_MS;
+use crate::sim::transactor::workload::{INDEX_SUFFIX, OpenTxn};
 use crate::snapshot_isolation::Outcome;
 
-/// The distance of `max_commit_ts` from the start timestamp, in milliseconds.
+/// The distance of `max_commit_ts` from the transaction's latest timestamp, in milliseconds.
 const MAX_COMMIT_WINDOW_MS: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,7 @@ enum PrewriteOutcome {
     Refused,
 }
 
-impl TxnClient {
+impl GoClient {
     pub(super) async fn commit(&self, txn: &OpenTxn, puts: &[Mutation]) -> Outcome {
         let route = self.routes.find(&self.sim, &puts[0].key).await;
         let is_one_region = puts.iter().all(|Mutation { key, .. }| route.has(key));
@@ -42,18 +43,28 @@ impl TxnClient {
             _ => CommitProtocol::TwoPhase,
         };
         let (mut async_commit_ts, mut is_async) = (0, protocol == CommitProtocol::Async);
-        let mut rest: &[Mutation] = puts;
+        let (mut rest, mut parts) = (puts, Vec::new());
         while let Some(Mutation { key: first, .. }) = rest.first() {
             let route = self.routes.find(&self.sim, first).await;
             let part = rest.iter().take_while(|Mutation { key, .. }| route.has(key)).count();
-            match self.prewrite(txn, puts, &rest[..part], protocol).await {
+            parts.push(&rest[..part]);
+            rest = &rest[part..];
+        }
+        let is_primary_late = parts.len() > 1 && self.sim.once_in(3);
+        parts.rotate_left(usize::from(is_primary_late));
+        let sets_bounds = self.sim.once_in(2);
+        for part in parts {
+            if is_primary_late && part[0].key == puts[0].key {
+                self.sim.count("late primary prewrites");
+                self.sim.sleep(self.sim.random_below(2 * TTL_MS)).await;
+            }
+            match self.prewrite(txn, puts, part, protocol, sets_bounds).await {
                 Ok(PrewriteOutcome::Locked) => is_async = false,
                 Ok(PrewriteOutcome::Async(at)) => async_commit_ts = async_commit_ts.max(at),
                 Ok(PrewriteOutcome::Committed(at)) => return Outcome::Committed(at),
                 Ok(PrewriteOutcome::Refused) => return self.rollback(txn, puts).await,
                 Err(Undetermined) => return Outcome::Unknown,
             }
-            rest = &rest[part..];
             if self.sim.once_in(10) {
                 // The client crashes, leaving some or all of its locks.
                 return Outcome::Unknown;
@@ -124,30 +135,15 @@ impl TxnClient {
         all: &[Mutation],
         part: &[Mutation],
         protocol: CommitProtocol,
+        sets_bounds: bool,
     ) -> Result<PrewriteOutcome, Undetermined> {
-        // Like the Go client: readers may push `min_commit_ts`, and a commit beyond `max_commit_ts`
-        // falls back to 2PC.
-        let (min_commit_ts, max_commit_ts) = match txn.sets_bounds {
-            true => (txn.start + 1, txn.start + (MAX_COMMIT_WINDOW_MS << 18)),
-            // Like the SDK: suggest the 1PC commit timestamp in `min_commit_ts`, possibly with a
-            // delay before sending.
-            false
-                if protocol == CommitProtocol::OnePhase
-                    && txn.for_update == 0
-                    && !self.sim.once_in(4) =>
-            {
-                let offered = match self.sim.once_in(2) {
-                    true => txn.start + u64::from(RESERVED_TIMESTAMPS),
-                    false => self.sim.timestamp().await,
-                };
-                if self.sim.once_in(2) {
-                    self.sim.sleep(self.sim.random_below(300)).await;
-                }
-                (offered, 0)
-            }
+        // Readers may push `min_commit_ts`, and a commit beyond `max_commit_ts` falls back to 2PC.
+        // TiKV's other clients set neither.
+        let latest = txn.start.max(txn.for_update);
+        let (min_commit_ts, max_commit_ts) = match sets_bounds {
+            true => (latest + 1, latest + (MAX_COMMIT_WINDOW_MS << 18)),
             false => (0, 0),
         };
-        let offered = min_commit_ts;
         let locked = part.iter().filter(|_| txn.for_update > 0);
         let actions =
             locked.map(|Mutation { key, .. }| match key.ends_with(INDEX_SUFFIX.as_bytes()) {
@@ -182,14 +178,14 @@ impl TxnClient {
             let PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, .. } = *response;
             match errors.first() {
                 None if one_pc_commit_ts > 0 => {
-                    let used_offered_ts = !txn.sets_bounds && one_pc_commit_ts == offered;
-                    self.sim.0.borrow_mut().client_commit_ts_used += u64::from(used_offered_ts);
                     return Ok(PrewriteOutcome::Committed(one_pc_commit_ts));
                 }
                 None if min_commit_ts > 0 => return Ok(PrewriteOutcome::Async(min_commit_ts)),
                 None => return Ok(PrewriteOutcome::Locked),
                 Some(error) => match &error.locked {
-                    Some(lock) => self.resolve(lock).await,
+                    Some(lock) => {
+                        self.resolve(lock).await;
+                    }
                     None => return Ok(PrewriteOutcome::Refused),
                 },
             }

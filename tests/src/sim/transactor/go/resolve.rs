@@ -8,9 +8,10 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::client::TxnClient;
+use super::GoClient;
 use super::lock::changes_primary;
 use super::routes::Undetermined;
+use crate::sim::txn_guarantees::is_final_rollback;
 
 /// The status of a lock's transaction.
 enum TxnStatus {
@@ -24,56 +25,70 @@ enum TxnStatus {
     StalePessimisticLock,
 }
 
-impl TxnClient {
-    /// Resolves a lock or backs off. After a failure, the next client to hit the lock retries.
-    pub(super) async fn resolve(&self, lock: &LockInfo) {
-        self.resolve_for_read(lock, 0).await;
+impl GoClient {
+    /// Resolves a lock, or backs off and returns false if its transaction may be alive.
+    pub(super) async fn resolve(&self, lock: &LockInfo) -> bool {
+        !matches!(self.resolve_at(lock, 0).await, TxnStatus::Alive | TxnStatus::Pushed)
     }
 
     /// Like `resolve`, for a read at `read_ts`. Returns the transaction's start timestamp if its
     /// locks can be bypassed.
     pub(super) async fn resolve_for_read(&self, lock: &LockInfo, read_ts: u64) -> Option<u64> {
-        let now = self.sim.timestamp().await;
-        self.resolve_at(lock, read_ts, now).await
+        let status = self.resolve_at(lock, read_ts).await;
+        matches!(status, TxnStatus::Pushed | TxnStatus::Ended(0)).then_some(lock.lock_version)
     }
 
-    /// Resolves the transactions of these locks, regardless of their TTL.
-    pub(super) async fn end_all(self, locks: Vec<LockInfo>) {
-        for lock in &locks {
-            self.resolve_at(lock, 0, u64::MAX).await;
+    async fn resolve_at(&self, lock: &LockInfo, read_ts: u64) -> TxnStatus {
+        let start = lock.lock_version;
+        let cached = self.resolved.borrow().get(&start).copied();
+        let status = if let Some(commit_version) = cached {
+            self.sim.count("cached transaction statuses");
+            TxnStatus::Ended(commit_version)
+        } else {
+            let now = self.sim.timestamp().await;
+            self.txn_status(lock, read_ts, now).await.unwrap_or(TxnStatus::Alive)
+        };
+        let commit_version = match status {
+            TxnStatus::Pushed => return status,
+            TxnStatus::Alive => {
+                self.sim.sleep(20).await;
+                return status;
+            }
+            TxnStatus::StalePessimisticLock => 0,
+            TxnStatus::Ended(commit_version) => {
+                self.resolved.borrow_mut().insert(start, commit_version);
+                commit_version
+            }
+        };
+        if self.sim.once_in(3) {
+            // The Rust client always resolves the whole region, even if the status is not final.
+            self.resolve_keys(lock, commit_version, &[]).await;
+        } else if lock.lock_type() == Op::PessimisticLock {
+            self.unlock_key(&lock.key, start, lock.lock_for_update_ts).await;
+        } else {
+            self.resolve_keys(lock, commit_version, std::slice::from_ref(&lock.key)).await;
         }
+        status
     }
 
-    async fn resolve_at(&self, lock: &LockInfo, read_ts: u64, now: u64) -> Option<u64> {
-        match self.txn_status(lock, read_ts, now).await {
-            Ok(TxnStatus::Pushed) => return Some(lock.lock_version),
-            Ok(TxnStatus::StalePessimisticLock) => {
-                self.unlock_key(&lock.key, lock.lock_version, lock.lock_for_update_ts).await;
-            }
-            Ok(TxnStatus::Ended(commit_version)) => {
-                let start_version = lock.lock_version;
-                // Resolve either this key or all of the transaction's locks in the region.
-                let keys = if self.sim.once_in(2) { vec![lock.key.clone()] } else { Vec::new() };
-                let request = self.routes.call(&self.sim, &lock.key, |_, context| {
-                    RequestCmd::ResolveLock(Box::new(ResolveLockRequest {
-                        context: Some(context),
-                        start_version,
-                        commit_version,
-                        keys: keys.clone(),
-                        ..ResolveLockRequest::default()
-                    }))
-                });
-                if let Ok(ResponseCmd::ResolveLock(response)) = request.await
-                    && let Some(error) = response.error
-                {
-                    self.fail(format!(
-                        "ResolveLock failed for transaction {start_version}: {error:?}"
-                    ));
-                }
-            }
-            Ok(TxnStatus::Alive) | Err(Undetermined) => self.sim.sleep(20).await,
+    /// Resolves `keys`, or all of the transaction's locks in the region of `lock` if there are none.
+    /// After a failure, the next client to hit the lock retries.
+    async fn resolve_keys(&self, lock: &LockInfo, commit_version: u64, keys: &[Bytes]) {
+        let start_version = lock.lock_version;
+        let request = self.routes.call(&self.sim, &lock.key, |_, context| {
+            RequestCmd::ResolveLock(Box::new(ResolveLockRequest {
+                context: Some(context),
+                start_version,
+                commit_version,
+                keys: keys.to_vec(),
+                ..ResolveLockRequest::default()
+            }))
+        });
+        if let Ok(ResponseCmd::ResolveLock(response)) = request.await
+            && let Some(error) = response.error
+        {
+            self.sim.fail(format!("ResolveLock failed for transaction {start_version}: {error:?}"));
         }
-        None
     }
 
     /// Resolves a lock with the `Cleanup` RPC, as SurrealDB's client does.
@@ -91,7 +106,7 @@ impl TxnClient {
             None => Ok(TxnStatus::Ended(response.commit_version)),
             Some(error) if error.locked.is_some() => Ok(TxnStatus::Alive),
             Some(error) => {
-                self.fail(format!(
+                self.sim.fail(format!(
                     "Cleanup failed for transaction {}: {error:?}",
                     lock.lock_version
                 ));
@@ -106,16 +121,16 @@ impl TxnClient {
         caller_start_ts: u64,
         current_ts: u64,
     ) -> Result<TxnStatus, Undetermined> {
-        let mut force_sync_commit = false;
+        let (mut force_sync_commit, mut rollback_if_not_exist) = (false, false);
         let is_expired = (current_ts >> 18).saturating_sub(lock.lock_version >> 18) > lock.lock_ttl;
-        let ignores_ttl = current_ts == u64::MAX;
+        // Older clients do not verify the primary, which is safe if it never changes.
         let verify_is_primary = changes_primary(lock.lock_version);
         let resolving_pessimistic_lock = lock.lock_type() == Op::PessimisticLock;
-        if is_expired && !ignores_ttl && !verify_is_primary && self.sim.once_in(4) {
+        if is_expired && !verify_is_primary && self.sim.once_in(4) {
             return self.clean_up(lock).await;
         }
-        // Some clients neither roll back missing primaries nor check secondaries.
-        let checks_secondaries = ignores_ttl || self.sim.once_in(2);
+        // Some other clients do not check secondaries.
+        let checks_secondaries = self.sim.once_in(2);
         loop {
             let request = self.routes.call(&self.sim, &lock.primary_lock, |_, context| {
                 RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
@@ -124,7 +139,7 @@ impl TxnClient {
                     lock_ts: lock.lock_version,
                     caller_start_ts,
                     current_ts,
-                    rollback_if_not_exist: is_expired && checks_secondaries,
+                    rollback_if_not_exist,
                     force_sync_commit,
                     resolving_pessimistic_lock,
                     verify_is_primary,
@@ -137,14 +152,30 @@ impl TxnClient {
                 if error.primary_mismatch.is_some() && resolving_pessimistic_lock {
                     return Ok(TxnStatus::StalePessimisticLock);
                 }
-                self.fail(format!("CheckTxnStatus of {} failed: {error:?}", lock.lock_version));
+                if error.txn_not_found.is_some() && !rollback_if_not_exist {
+                    if !is_expired {
+                        return Ok(TxnStatus::Alive);
+                    }
+                    rollback_if_not_exist = true;
+                    continue;
+                }
+                self.sim.fail(format!("CheckTxnStatus of {} failed: {error:?}", lock.lock_version));
                 return Err(Undetermined);
             }
             if status.action() == Action::MinCommitTsPushed {
                 return Ok(TxnStatus::Pushed);
             }
-            let Some(primary) = status.lock_info else {
+            if status.action() == Action::LockNotExistRollback && !is_expired {
+                self.sim.fail(format!(
+                    "transaction {} was rolled back before its lock expired",
+                    lock.lock_version
+                ));
+            }
+            if status.commit_version > 0 || is_final_rollback(&status) {
                 return Ok(TxnStatus::Ended(status.commit_version));
+            }
+            let Some(primary) = status.lock_info else {
+                return Ok(TxnStatus::StalePessimisticLock);
             };
             let age_ms = (current_ts >> 18).saturating_sub(lock.lock_version >> 18);
             let is_within_ttl = age_ms <= primary.lock_ttl;
