@@ -180,7 +180,7 @@ mutants! {
     /// A starting placement member counts learners as voters.
     LearnersCountedAsVoters(PlacementGrowth) => "even placement voter count",
     /// Rollback records are not written (tikv #1649, #7364).
-    RollbackRecordNotWritten(Transactions) => "prewritten after its rollback",
+    RollbackRecordNotWritten(Transactions) => "prewritten after its rollback" | "read a wrong total",
     /// A commit record lacks its start timestamp (tikv #10600, #12369, #12615, tidb #26359).
     CommitWithoutStartTs(Transactions) => "Torn" | "AbortedWriteVisible" | "read a wrong total",
     /// A transaction that needs a fresh timestamp gets one that was requested earlier (tikv #8508,
@@ -200,7 +200,7 @@ mutants! {
     /// A command evaluated by an earlier leader is applied in any term.
     AppliedInAnyTerm(Transactions) => "evaluated in an old term",
     /// GC removes old versions, but the region still serves reads below the safe point.
-    SafePointNotEnforced(Gc) => "WrongRead" | "read a wrong total",
+    SafePointNotEnforced(Gc) => "GC would remove versions above the safe point",
     /// GC runs before all regions have resolved older locks.
     GcBeforeLocksResolved(Gc) => "still has a lock",
     /// A prewrite that fell back to 2PC responds as an async commit (tikv #9884, tidb #24384).
@@ -242,11 +242,11 @@ mutants! {
     /// A consistency check compares raw data only.
     ChecksumOfRawOnly => "as divergent",
     /// Operation ids (the idempotency keys of writes) are ignored, so duplicates are applied.
-    OperationIdIgnored(SingleWriters) => "an increment of",
+    OperationIdIgnored(SingleWriters) => "an increment of" | "a repeated write of",
     /// Operation ids are forgotten in a split or merge.
-    OperationIdsLostInSplit(SingleWriters) => "an increment of",
+    OperationIdsLostInSplit(SingleWriters) => "an increment of" | "a repeated write of",
     /// Only the leader that accepted an operation remembers its id.
-    OperationIdsNotReplicated(SingleWriters) => "an increment of",
+    OperationIdsNotReplicated(SingleWriters) => "an increment of" | "a repeated write of",
     /// A watch misses the first change after a split or merge.
     WatchMissesChangeAtSplit(SingleWriters) => "watch",
     /// A resumed watch repeats its last change.

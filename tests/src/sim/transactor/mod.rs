@@ -115,7 +115,10 @@ impl TxnClientDriver {
     }
 
     /// Ends the transactions of these locks as a store does, unless the client is busy.
-    pub(crate) fn end_transactions(&mut self, locks: Vec<LockInfo>, cx: &mut SimContext) {
+    pub(crate) fn end_transactions(&mut self, mut locks: Vec<LockInfo>, cx: &mut SimContext) {
+        if cx.has_mutant(Mutant::AsyncLocksOrphaned) {
+            locks.iter_mut().for_each(|lock| lock.use_async_commit = false);
+        }
         if self.is_idle() {
             let sdk = SdkEnvironment::new(&self.host.sim).client();
             // After a failure, the store finds the locks again.

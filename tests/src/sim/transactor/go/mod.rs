@@ -76,6 +76,7 @@ impl GoClient {
                     }
                 }
                 1 => self.read_latest(name).await,
+                7 if self.sim.once_in(2) => self.transfer_both_ways(&name).await,
                 choice => {
                     if self.sim.once_in(4) {
                         idle.push_back(self.begin(format!("{name}.old")).await);
@@ -262,6 +263,17 @@ impl GoClient {
             self.sim.count("commits after a failed first lock");
         }
         outcome
+    }
+
+    /// Runs two transfers that lock the same accounts in opposite orders, and so often deadlock.
+    async fn transfer_both_ways(&self, name: &str) {
+        let first = self.sim.random_below(self.accounts - 1);
+        let transfer = |from: u64, to: u64| async move {
+            let mut txn = self.begin(format!("{name}.{from}")).await;
+            let outcome = self.run_transfer(&mut txn, &[from, to].map(account_key), true).await;
+            txn.end(outcome, &self.sim);
+        };
+        join(transfer(first, first + 1), transfer(first + 1, first)).await;
     }
 
     async fn run_transfer(
