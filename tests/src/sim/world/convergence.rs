@@ -42,15 +42,13 @@ impl World {
             }
             due && world.convergence_problem().is_none()
         };
-        if !self.wait_or_fail(timeout, "equal replicas of all regions", has_converged) {
-            let convergence_problem = self.convergence_problem().unwrap_or_default();
-            self.cx.checks.violation = self
-                .cx
-                .checks
-                .violation
-                .take()
-                .map(|message| format!("{message}: {convergence_problem}"));
-            return;
+        if !self.wait(timeout, has_converged) {
+            let (ms, problem) = (timeout / MS, self.convergence_problem().unwrap_or_default());
+            return self.cx.checks.fail(|| {
+                format!(
+                    "timed out after {ms} ms waiting for equal replicas of all regions: {problem}"
+                )
+            });
         }
         if self.cx.settings.raft.sleep_after_ticks == 0 {
             return;
@@ -59,14 +57,11 @@ impl World {
         // Raft messages must stop.
         let mut sent = 0;
         for _ in 0..6 {
-            if !self.wait_or_fail(20_000 * MS, "all regions to become quiescent", |world| {
-                world.awake_replicas().is_empty()
-            }) {
+            if !self.wait(20_000 * MS, |world| world.awake_replicas().is_empty()) {
                 let awake = self.awake_replicas();
-                let first_violation = self.cx.checks.violation.take();
-                self.cx.checks.violation =
-                    first_violation.map(|message| format!("{message}: {awake:?}"));
-                return;
+                return self.cx.checks.fail(|| {
+                    format!("timed out waiting for all regions to become quiescent: {awake:?}")
+                });
             }
             let before = self.cx.envelopes;
             self.run_for(3_000 * MS);
