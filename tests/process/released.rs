@@ -63,6 +63,31 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
     stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
+/// This archive also has a transactional key, a value in a blob file, and a journal that has been
+/// through a split and a merge.
+#[test]
+fn version_12_cluster_keeps_its_data_through_the_upgrade() {
+    let up = open("617739b");
+    let stdout_of = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout;
+    let check = || {
+        assert_eq!(stdout_of("kv get --txn account"), "before\n");
+        assert_eq!(stdout_of("kv get large --raw"), "v".repeat(100_000));
+        assert_eq!(stdout_of("kv get key/0599"), "value 599\n");
+        assert!(stdout_of("kv ttl lease").trim().parse::<u64>().unwrap() > 0);
+    };
+    check();
+    // A feed that starts before the upgrade resumes after it.
+    let watch_stderr = up.run(&["kv", "watch", "--txn", "--limit", "0"]).with_code(0).stderr;
+    let position = &watch_stderr[watch_stderr.rfind("--").unwrap()..];
+    stdout_of("settings set cluster_version=13");
+    up.down().with_code(0);
+    up.up(&[]).with_code(0);
+    check();
+    stdout_of("kv put --txn account after");
+    let commit = stdout_of(&format!("kv watch --txn --previous --limit 1 {}", position.trim()));
+    assert!(commit.starts_with("put\taccount\tafter\tbefore\n"), "{commit}");
+}
+
 /// This archive also has a transactional key, and an encrypted backup (format 3) with its key.
 #[test]
 fn version_11_cluster_upgrades_and_then_has_a_change_feed() {
