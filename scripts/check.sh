@@ -10,32 +10,33 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-# Test targets that need no other process and no network.
-declare -A core_tests=(
-    [proto]="" [wire]="" [server]="" [client]="" [commands]="" [workloads]="" [cli]=""
-    [engine]="--test engine"
-    [consensus]="--test raft"
-    [placement]="--test core"
-    [store]="--test core_scripts --test txn"
-)
-
-# This model takes minutes; scripts/test.sh runs it.
-skip=(--skip ten_thousand_regions_get_a_fourth_store)
+# Prints the test targets of the crate $1 that need no other process and no network.
+core_tests() {
+    case "$1" in
+    proto | wire | server | client | commands | workloads | cli) ;;
+    engine) echo "--test engine" ;;
+    consensus) echo "--test raft" ;;
+    placement) echo "--test core" ;;
+    store) echo "--test core_scripts --test txn" ;;
+    *) fail "unknown crate '$1': see --help" ;;
+    esac
+}
 
 if [ $# -gt 0 ]; then
     case "$1" in -h | --help) sed -n '2,8s/^# \{0,1\}//p' "$0" && exit ;; esac
-    [[ -n "$1" && -n "${core_tests[$1]+known}" ]] || fail "unknown crate '$1': see --help"
     crate="$1"
     shift
+    selected="$(core_tests "$crate")"
+    read -ra targets <<<"--lib $selected"
     set_up
-    read -ra targets <<<"${core_tests[$crate]}"
     # With the second package, dependencies get the same features as in a run of the whole workspace.
-    exec cargo test --locked -p "quorate-$crate" -p quorate-process-tests --lib "${targets[@]}" \
-        -- "${skip[@]}" "$@"
+    exec cargo test --locked -p "quorate-$crate" -p quorate-process-tests "${targets[@]}" -- "$@"
 fi
 
 set_up
-lint
-read -ra targets <<<"${core_tests[*]}"
-cargo test --locked --workspace --no-fail-fast --lib "${targets[@]}" --test tidy -- "${skip[@]}"
+lint_text
+lint_compat
+lint_rust
+read -ra targets <<<"$(for crate in engine consensus placement store; do core_tests "$crate"; done | xargs)"
+cargo test --locked --workspace --no-fail-fast --lib "${targets[@]}" --test tidy
 QUORATE_SEEDS="${QUORATE_SEEDS:-4}" cargo test --locked --workspace --test sim seeds_violate_no_invariant

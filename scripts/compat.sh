@@ -3,7 +3,7 @@
 # A store is killed in every part except quickstart and rust, and in most parts regions split.
 #
 #   scripts/compat.sh [--regions default|small] [PART...]   default: all parts, with both region sizes
-#   scripts/compat.sh --quick                               what scripts/test.sh runs
+#   scripts/compat.sh --quick [PART...]                     short forms, with default regions; CI runs this
 #
 #   go, go-tls     client-go: its features, and histories checked with Porcupine
 #   ycsb           go-ycsb, workloads A to F, raw and transactional
@@ -43,7 +43,6 @@ while [ $# -gt 0 ]; do
     shift
 done
 if "$quick"; then
-    [ "${#parts[@]}" -gt 0 ] || parts=(go quickstart feed juicefs-data)
     [ "${#sizes[@]}" -gt 0 ] || sizes=(default)
 fi
 [ "${#parts[@]}" -gt 0 ] || parts=("${all[@]}")
@@ -83,6 +82,10 @@ crate_tests() {
         cp -r "$(dirname "$manifest")" "$copy"
     fi
     pkg-config --exists openssl || install_packages "OpenSSL's headers" libssl-dev pkg-config
+    if "$quick"; then
+        some_crate_tests --skip _million
+        return
+    fi
     # raw_write_million scans backwards, so it runs before other tests split the raw key range.
     some_crate_tests raw_write_million &&
         some_crate_tests --skip raw_write_million
@@ -179,6 +182,7 @@ failed=()
 for part in "${parts[@]}"; do
     for size in "${sizes[@]}"; do
         say "== $part, $size regions"
+        started=$SECONDS
         mkdir "$COMPAT_WORK"
         start_cluster "$part" "$size"
         prepare "$part"
@@ -191,6 +195,7 @@ for part in "${parts[@]}"; do
         fi
         "$QUORATE" down --force >/dev/null
         rm -rf "$QUORATE_CLUSTER" "$COMPAT_WORK"
+        say "== $part took $((SECONDS - started)) s"
     done
 done
 if [ "${#failed[@]}" -gt 0 ]; then

@@ -104,20 +104,33 @@ set_up() {
     set_up_rocksdb
 }
 
-# Checks the format and runs the linters.
-lint() {
-    local part
-    for part in fmt clippy; do
-        cargo "$part" --version >/dev/null 2>&1 ||
-            fail "cargo $part is missing: rustup component add rustfmt clippy"
-    done
-    command -v shellcheck >/dev/null || install_packages "ShellCheck" shellcheck
+# Runs the checks that compile nothing.
+lint_text() {
+    need_component fmt
+    set_up_shellcheck
     cargo fmt --all --check
     shellcheck --external-sources scripts/{cargo,check,compat,compat-lib,lib,licences,rocksdb-lib,test}.sh \
-        scripts/{bench,bench-etcd-lib,bench-report-lib,conditions}.sh
+        scripts/{bench,bench-etcd-lib,bench-report-lib,conditions,phases-lib}.sh
     scripts/licences.sh
-    lint_compat
+}
+
+lint_rust() {
+    need_component clippy
     cargo clippy --locked --workspace --all-targets -- -D warnings
+}
+
+need_component() {
+    cargo "$1" --version >/dev/null 2>&1 || fail "cargo $1 is missing: rustup component add rustfmt clippy"
+}
+
+# Unpacks ShellCheck into the cache, which needs no root.
+set_up_shellcheck() {
+    local dir="$QUORATE_CACHE/shellcheck"
+    export PATH="$PATH:$dir/usr/bin"
+    command -v shellcheck >/dev/null && return
+    command -v apt-get >/dev/null || fail "the lints need shellcheck on the PATH: install it"
+    rm -rf "$dir" && mkdir -p "$dir"
+    unpack_package shellcheck "$dir"
 }
 
 # The console is tested in a real browser.
@@ -170,8 +183,12 @@ set_up_prometheus() {
 unpack_package() (
     cd "$2" || exit
     if ! apt-get download "$1" >&2; then
-        as_root apt-get update >&2
-        apt-get download "$1" >&2
+        # Updating the system's package lists would need root.
+        mkdir -p apt/partial
+        options=(-o "Dir::State::Lists=$PWD/apt" -o "Dir::Cache=$PWD/apt")
+        apt-get "${options[@]}" update >&2
+        apt-get "${options[@]}" download "$1" >&2
+        rm -rf apt
     fi
     dpkg-deb --extract "$1"_*.deb .
 )

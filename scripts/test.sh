@@ -1,30 +1,133 @@
 #!/usr/bin/env bash
-# Every check and every test: format, lints, unit and core tests in the dev profile, then seed sweeps,
-# process tests and TiKV's clients on the release build. Installs what is missing.
-# With arguments, runs `cargo test --workspace` with them instead of all tests.
+# Runs the checks and tests, and prints the time of each phase. Installs what is missing.
+#
+#   scripts/test.sh          lints, unit and core tests, seed sweeps and process tests
+#   scripts/test.sh --ci     also the tests that need root, a browser or other programs, the mutants,
+#                            a short form of every compatibility suite, and a rolling upgrade
+#   scripts/test.sh --full   also the long forms
+#
+# Further arguments go to `cargo test --workspace`, which then runs instead of the phases.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/phases-lib.sh
+. "$QUORATE_ROOT/scripts/phases-lib.sh"
+
+previous_release=617739b
+mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)
+
+ci=false full=false
+while [ $# -gt 0 ]; do
+    case "$1" in
+    --ci) ci=true ;;
+    --full) ci=true full=true ;;
+    -h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;;
+    *) break ;;
+    esac
+    shift
+done
+
+cargo_test() { cargo test --locked --workspace --no-fail-fast "$@"; }
+
+simulator() { cargo test --locked --release -p quorate-tests --test sim "$@"; }
+
+# Sorts the test targets into those that run servers, and so have timeouts, and those that only compute.
+find_targets() {
+    local file name
+    loopback_targets=() core_targets=()
+    for file in */tests/*.rs */tests/*/main.rs; do
+        name="$(basename "${file%/main.rs}" .rs)"
+        case "$name" in
+        sim) ;;
+        engine | node | scripted | shell) loopback_targets+=(--test "$name") ;;
+        *) core_targets+=(--test "$name") ;;
+        esac
+    done
+}
+
+# The process tests run the SDK's examples.
+build_tests() {
+    cargo build --locked --workspace --tests --example={counter,lease,configuration,transfer}
+}
+
+root_tests() {
+    local runner=()
+    if [ "$(id -u)" -ne 0 ] && sudo -n true; then
+        runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
+    fi
+    cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored disk::
+}
+
+# These phases spend much of their time waiting for servers.
+server_phases() {
+    phase "unit and loopback tests" cargo_test --lib --bins "${loopback_targets[@]}"
+    if ! "$ci"; then
+        phase "process tests" cargo_test --test process
+        return
+    fi
+    phase "process tests" cargo_test --test process -- --include-ignored \
+        --skip disk:: --skip upgrade:: --skip crashed_clients::crashing_client
+    if "$full"; then
+        phase "compatibility suites" scripts/compat.sh
+    else
+        phase "compatibility suites" scripts/compat.sh --quick
+    fi
+}
+
+# These phases use the CPU time that the others leave. Those that lock the dev profile's build
+# directory come last, when the process tests have started.
+compute_phases() {
+    if "$ci"; then
+        phase "core tests" cargo_test "${core_targets[@]}" -- --include-ignored
+    else
+        phase "core tests" cargo_test "${core_targets[@]}"
+    fi
+    phase "build the simulator" simulator --no-run
+    phase "seed sweeps" simulator -- "${mutant_tests[@]/#/--skip=}"
+    phase "clippy" lint_rust
+    phase "doc tests" cargo_test --doc
+    "$ci" || return 0
+    phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+    phase "mutants" simulator -- "${mutant_tests[@]}"
+    phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
+}
 
 set_up
-set_up_browser
-set_up_s3
-set_up_prometheus
-set_up_packaging
 command -v openssl >/dev/null || install_packages "OpenSSL" openssl
-lint
-build
-QUORATE_PROGRAM="$(realpath "$QUORATE")"
-export QUORATE_PROGRAM
-# The process tests also run the SDK's examples.
-cargo build --locked --workspace --example counter --example lease --example configuration --example transfer
+if "$ci"; then
+    set_up_browser
+    set_up_s3
+    set_up_prometheus
+    set_up_packaging
+    set_up_go
+    set_up_java
+fi
 if [ $# -gt 0 ]; then
-    exec cargo test --locked --workspace --no-fail-fast "$@"
+    cargo_test "$@"
+    exit
 fi
 
-status=0
-cargo test --locked --workspace --exclude quorate-tests --no-fail-fast || status=$?
-RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps || status=$?
-cargo test --locked --release -p quorate-tests --no-fail-fast || status=$?
-scripts/compat.sh --quick || status=$?
-exit "$status"
+begin_phases
+phase_row ok "$SECONDS" "set up"
+phase "format and script lints" lint_text
+if "$ci"; then
+    phase "Go and Python lints" lint_compat
+fi
+phases_passed || end_phases
+phase "build the program" build
+phase "build the tests" build_tests
+phases_passed || end_phases
+QUORATE_PROGRAM="$(realpath "$QUORATE")"
+export QUORATE_PROGRAM QUORATE_EXAMPLES="$CARGO_TARGET_DIR/debug/examples"
+
+find_targets
+run_with_background server_phases compute_phases
+if "$ci"; then
+    phase "tests that need root" root_tests
+    phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
+fi
+if "$full"; then
+    phase "upgrade from the oldest release" scripts/upgrade.sh
+    phase "install from git" scripts/outside.sh
+fi
+end_phases

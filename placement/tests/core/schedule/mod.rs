@@ -120,7 +120,7 @@ fn stores_with_equal_replica_counts_are_balanced_by_bytes() {
 }
 
 #[test]
-#[ignore = "takes minutes: scripts/test.sh --full"]
+#[ignore = "takes minutes: scripts/test.sh --ci"]
 fn ten_thousand_regions_get_a_fourth_store() {
     let mut model = Model::without_labels(3);
     model.fill(&even(10_000, 2 * MIB));

@@ -1,0 +1,75 @@
+# shellcheck shell=bash
+# Runs, times and counts the phases of scripts/test.sh. Sourced, not run.
+
+# Creates the directory for this run's logs.
+begin_phases() {
+    mkdir -p "$QUORATE_ROOT/data"
+    phase_logs="$(mktemp -d "$QUORATE_ROOT/data/test-logs.XXXXXX")"
+    echo "logs: $phase_logs"
+}
+
+# Prints a row of the report. $1: the result, $2: seconds, $3: a description.
+phase_row() { printf '%-6s %3d:%02d  %s\n' "$1" $(($2 / 60)) $(($2 % 60)) "$3"; }
+
+# Runs a command as the phase $1, and prints its result and time. A failure does not end the script.
+phase() {
+    local name="$1" log="$phase_logs/${1// /-}.log" started=$SECONDS status
+    shift
+    # In a condition, `set -e` would not apply to the command.
+    set +e
+    (
+        set -e
+        "$@"
+    ) >"$log" 2>&1 </dev/null
+    status=$?
+    set -e
+    if [ "$status" -eq 0 ]; then
+        phase_row ok $((SECONDS - started)) "$name"
+    else
+        grep -av '^test .* \.\.\. ok$' "$log" || true
+        phase_row FAILED $((SECONDS - started)) "$name" | tee -a "$phase_logs/failed"
+    fi
+}
+
+phases_passed() { [ ! -e "$phase_logs/failed" ]; }
+
+# Runs the function $1, and meanwhile the function $2 at the lowest CPU priority.
+run_with_background() {
+    # A process group of its own lets an interrupted run end all of the background work.
+    set -m
+    (
+        renice -n 19 -p "$(exec sh -c 'echo "$PPID"')" >/dev/null
+        "$2"
+    ) &
+    background_group=$!
+    set +m
+    trap 'kill -- "-$background_group" 2>/dev/null' EXIT
+    trap 'exit 130' INT
+    "$1"
+    wait "$background_group"
+    trap - EXIT INT
+}
+
+# Prints the skipped tests and the totals, and exits if a phase has failed.
+end_phases() {
+    local result=ok failed_phases=0
+    if ! phases_passed; then
+        result=FAILED failed_phases="$(wc -l <"$phase_logs/failed")"
+        cat "$phase_logs/failed"
+    fi
+    phase_row "$result" "$SECONDS" total
+    awk -v failed_phases="$failed_phases" '
+        /^SKIPPED / { print; skipped++; passed-- }
+        /^test .* \.\.\. ignored, .*scripts\// {
+            name = $2
+            sub(/.* ignored, /, "")
+            print "SKIPPED " name ": " $0
+            skipped++
+        }
+        /^test result: / { passed += $4; failed += $6 }
+        END {
+            if (failed < failed_phases + 0) failed = failed_phases
+            printf "%d passed, %d failed, %d skipped\n", passed, failed, skipped
+        }' "$phase_logs"/*.log
+    phases_passed || exit 1
+}
