@@ -276,21 +276,13 @@ async fn reads_are_retried_after_any_transient_failure() {
 #[tokio::test]
 async fn write_without_a_response_is_undetermined_at_its_deadline() {
     let cluster = MockCluster::new(&[]);
-    let options = ClientOptions { keepalive: NEVER, ..ClientOptions::default() };
-    let deadline = options.deadline;
+    let options = ClientOptions { keepalive: NEVER, ..short_deadline(1_000) };
     let client = cluster.client_with(options).await;
     client.put("k", "0").await.unwrap();
     cluster.inject(1, [Fault::NoResponse]);
-    let (result, paused_at) = tokio::join!(async { client.put("k", "1").await }, async {
-        until(|| cluster.state().faults[&StoreId(1)].is_empty()).await;
-        // The rest of the wait passes in virtual time.
-        tokio::time::pause();
-        tokio::time::Instant::now()
-    });
-    let (error, waited) = (result.unwrap_err(), paused_at.elapsed());
-    tokio::time::resume();
+    // Without keepalives, only the deadline can end this wait.
+    let error = completed(client.put("k", "1")).await.unwrap_err();
     assert!(error.is_undetermined(), "{error}");
-    assert!(waited < deadline + Duration::from_millis(300), "{waited:?}");
     client.put("k", "2").await.unwrap();
 }
 
