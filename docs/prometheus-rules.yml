@@ -9,7 +9,7 @@
 #       static_configs: [{ targets: ["10.0.0.7:20190"] }]
 #
 # The rules need these job names. Leader-only metrics are multiplied by
-# quorate_placement_leading, which is 0 on followers. For each alert's runbook, see docs/operations.md.
+# quorate_placement_leading, which is 0 on followers. For each alert's runbook, see docs/troubleshooting.md.
 groups:
   - name: quorate
     rules:

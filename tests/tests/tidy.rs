@@ -81,6 +81,7 @@ fn scripts_can_be_run_and_stop_at_errors() {
     let workspace = Workspace::open().unwrap();
     let mut scripts = workspace.files_under("scripts");
     scripts.extend(workspace.files_under(".ci"));
+    scripts.retain(|(path, _)| path != "scripts/README.md");
     assert!(scripts.iter().any(|(path, _)| path == "scripts/up.sh"));
     let mut problems = Vec::new();
     for (path, full) in &scripts {
