@@ -7,7 +7,7 @@ use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
+use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use crate::{
     Client, Error, KvPair, ReadOptions, Result,
@@ -117,6 +117,7 @@ impl Client {
                         error: None,
                         key: key.clone(),
                         value: value.clone(),
+                        commit_ts: 0,
                     };
                     RequestCmd::RawBatchPut(kvrpcpb::RawBatchPutRequest {
                         context: Some(context),

@@ -4,10 +4,8 @@
 //! special handling.
 
 use bytes::{Buf as _, Bytes};
-use quorate_proto::{
-    limits::EXPIRY_CF,
-    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
-};
+use quorate_proto::limits::EXPIRY_CF;
+use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 pub use crate::ingest::Ingestion;
 use crate::{
@@ -143,6 +141,7 @@ impl Client {
             error: None,
             key: record.key.clone(),
             value: record.value.clone(),
+            commit_ts: 0,
         };
         let spec = BatchSpec {
             key: |record: &BulkRecord| &record.key,

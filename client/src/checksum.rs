@@ -1,13 +1,11 @@
 //! Checksums, and other reads that send one request to each region of a range.
 
-use quorate_proto::{
-    KeyRange, Region,
-    wire::{
-        kvrpcpb::{self, Context, RawChecksumRequest},
-        tikvpb::{
-            batch_commands_request::request::Cmd as RequestCmd,
-            batch_commands_response::response::Cmd as ResponseCmd,
-        },
+use quorate_proto::{KeyRange, Region};
+use quorate_wire::{
+    kvrpcpb::{self, Context, RawChecksumRequest},
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
     },
 };
 

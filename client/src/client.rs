@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use quorate_proto::{
     Peer, Region, RegionId, key,
     limits::{self, OutOfBounds},
-    wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
+};
+use quorate_wire::{
+    kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 use tokio::runtime::Handle;
 

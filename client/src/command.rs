@@ -2,15 +2,12 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_proto::{
-    Peer,
-    limits::PAIR_OVERHEAD,
-    wire::{
-        errorpb, kvrpcpb,
-        tikvpb::{
-            batch_commands_request::request::Cmd as RequestCmd,
-            batch_commands_response::response::Cmd as ResponseCmd,
-        },
+use quorate_proto::{Peer, limits::PAIR_OVERHEAD};
+use quorate_wire::{
+    errorpb, kvrpcpb,
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
     },
 };
 
@@ -32,6 +29,7 @@ pub(crate) fn context(route: &Route, peer: Peer, mode: RequestMode) -> kvrpcpb::
         stale_read: stale_ms > 0,
         api_version: 0,
         stale_ms,
+        cluster_id: 0,
     }
 }
 
@@ -76,7 +74,17 @@ pub(crate) fn size(command: &RequestCmd) -> usize {
             RequestCmd::Operation(m) => m.encoded_len(),
             RequestCmd::Watch(m) => m.encoded_len(),
             RequestCmd::Once(m) => m.write.as_ref().and_then(|it| it.cmd.as_ref()).map_or(0, size),
-            RequestCmd::Empty(_) => 0,
+            RequestCmd::Empty(_)
+            | RequestCmd::Gc(_)
+            | RequestCmd::Coprocessor(_)
+            | RequestCmd::RawCoprocessor(_)
+            | RequestCmd::FlashbackToVersion(_)
+            | RequestCmd::PrepareFlashbackToVersion(_)
+            | RequestCmd::Flush(_)
+            | RequestCmd::BufferBatchGet(_)
+            | RequestCmd::Import(_)
+            | RequestCmd::GetHealthFeedback(_)
+            | RequestCmd::BroadcastTxnStatus(_) => 0,
         }
 }
 
@@ -230,7 +238,17 @@ impl From<ResponseCmd> for StoreResponse {
             ResponseCmd::Increment(mut m) => other!(Increment, m),
             ResponseCmd::Operation(mut m) => other!(Operation, m),
             ResponseCmd::Watch(mut m) => other!(Watch, m),
-            ResponseCmd::Empty(_) => Self::Unsupported,
+            ResponseCmd::Empty(_)
+            | ResponseCmd::Gc(_)
+            | ResponseCmd::Coprocessor(_)
+            | ResponseCmd::RawCoprocessor(_)
+            | ResponseCmd::FlashbackToVersion(_)
+            | ResponseCmd::PrepareFlashbackToVersion(_)
+            | ResponseCmd::Flush(_)
+            | ResponseCmd::BufferBatchGet(_)
+            | ResponseCmd::Import(_)
+            | ResponseCmd::GetHealthFeedback(_)
+            | ResponseCmd::BroadcastTxnStatus(_) => Self::Unsupported,
         }
     }
 }

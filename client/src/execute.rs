@@ -13,9 +13,9 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{
-    Peer, Region, Role,
-    wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
+use quorate_proto::{Peer, Region, Role};
+use quorate_wire::{
+    kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 
 use crate::{
@@ -286,7 +286,7 @@ impl Inner {
                     self.operation_ids.issue(attempt.named_operation_id.as_deref(), self.io.now());
             }
             let request = match &attempt.operation_id {
-                Some(operation_id) => idempotency::wrap(&operation_id.id, request),
+                Some(operation_id) => idempotency::with_id(&operation_id.id, request),
                 None => request,
             };
             let latency_timer = (mode != RequestMode::Leader)

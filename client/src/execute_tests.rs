@@ -2,9 +2,9 @@
 
 use futures::{FutureExt, executor::block_on};
 use parking_lot::Mutex;
-use quorate_proto::{
-    StoreId, Tso,
-    wire::{errorpb, metapb, tikvpb::batch_commands_response::response::Cmd as ResponseCmd},
+use quorate_proto::{StoreId, Tso};
+use quorate_wire::{
+    errorpb, metapb, tikvpb::batch_commands_response::response::Cmd as ResponseCmd,
 };
 
 use super::*;

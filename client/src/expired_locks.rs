@@ -1,6 +1,6 @@
 //! Resolves expired locks on behalf of another client.
 
-use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_wire::kvrpcpb::LockInfo;
 
 use crate::{Client, TxnResult};
 

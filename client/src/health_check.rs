@@ -15,11 +15,8 @@ use std::{
     time::Duration,
 };
 
-use quorate_proto::{
-    StoreId,
-    tls::LinkActivity,
-    wire::health::{HealthCheckRequest, health_client::HealthClient},
-};
+use quorate_proto::{StoreId, tls::LinkActivity};
+use quorate_wire::health::{HealthCheckRequest, health_client::HealthClient};
 use tonic::transport::Channel;
 use tracing::info;
 

@@ -15,7 +15,10 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_proto::wire::{
+use quorate_proto::wire::tikvpb::{
+    self as public, batch_commands_request::request::Cmd as PublicCmd,
+};
+use quorate_wire::{
     raw::OperationId,
     tikvpb::{
         OnceRequest,
@@ -78,7 +81,13 @@ pub fn named(name: &str, fingerprint: u64) -> OperationId {
 }
 
 /// Wraps a write request with its operation id.
-pub fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
+pub fn wrap(id: &OperationId, write: PublicCmd) -> PublicCmd {
+    let write = Some(Box::new(public::batch_commands_request::Request { cmd: Some(write) }));
+    PublicCmd::Once(Box::new(public::OnceRequest { id: Some(id.clone()), write }))
+}
+
+/// Like [`wrap`], for the internal request type.
+pub(crate) fn with_id(id: &OperationId, write: RequestCmd) -> RequestCmd {
     let write = Some(Box::new(Request { cmd: Some(write) }));
     RequestCmd::Once(Box::new(OnceRequest { id: Some(id.clone()), write }))
 }

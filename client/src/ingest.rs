@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use prost::Message as _;
-use quorate_proto::wire::ingest::{
+use quorate_proto::{limits::PAIR_OVERHEAD, memcomparable};
+use quorate_wire::ingest::{
     IngestChunk, IngestHeader, IngestRecord, IngestRecords, ingest_chunk::Part,
     ingest_client::IngestClient,
 };
-use quorate_proto::{limits::PAIR_OVERHEAD, memcomparable, wire::kvrpcpb::Context};
+use quorate_wire::kvrpcpb::Context;
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};

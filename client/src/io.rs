@@ -15,9 +15,8 @@ use futures::{
     FutureExt,
     future::{Either, select},
 };
-use quorate_proto::{
-    StoreId, Tso, wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd,
-};
+use quorate_proto::{StoreId, Tso};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 // These two are fair and need no runtime, so deterministic code may use them.
 pub(crate) use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 

@@ -4,16 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
-use quorate_proto::{
-    KeyRange,
-    limits::MAX_OPERATION_NAME_BYTES,
-    wire::{
-        kvrpcpb::Context,
-        raw::{OperationRequest, operation_response::Status},
-        tikvpb::{
-            batch_commands_request::request::Cmd as RequestCmd,
-            batch_commands_response::response::Cmd as ResponseCmd,
-        },
+use quorate_proto::{KeyRange, limits::MAX_OPERATION_NAME_BYTES};
+use quorate_wire::{
+    kvrpcpb::Context,
+    raw::{OperationRequest, operation_response::Status},
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
     },
 };
 

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
+use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use crate::{
     Error, Result,

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_proto::{Peer, Region, StoreId, wire::errorpb};
+use quorate_proto::{Peer, Region, StoreId};
+use quorate_wire::errorpb;
 
 /// A parsed region error.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,10 +15,8 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
-use quorate_proto::{
-    KeyRange, Region, key, limits,
-    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
-};
+use quorate_proto::{KeyRange, Region, key, limits};
+use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use crate::{
     Client, Error, IntoKeyRange, KvPair, ReadOptions, Result,

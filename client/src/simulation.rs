@@ -11,15 +11,13 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{
-    StoreId, Tso,
-    wire::{
-        kvrpcpb::LockInfo,
-        raw::{Cursor, OperationId, WatchResponse},
-        tikvpb::{
-            batch_commands_request::request::Cmd as RequestCmd,
-            batch_commands_response::response::Cmd as ResponseCmd,
-        },
+use quorate_proto::{StoreId, Tso, wire::raw::WatchResponse};
+use quorate_wire::{
+    kvrpcpb::LockInfo,
+    raw::{Cursor, OperationId},
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
     },
 };
 
@@ -98,7 +96,8 @@ pub async fn poll_changes(
     cursor: &Cursor,
     limit_bytes: u64,
 ) -> Result<WatchResponse> {
-    client.poll_changes(cursor, limit_bytes).await
+    let page = client.poll_changes(cursor, limit_bytes, false).await?;
+    Ok(WatchResponse { changes: page.changes, next: page.next, ..WatchResponse::default() })
 }
 
 /// Returns the route of a transactional key, from the cache if possible.

@@ -3,18 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::{
-    checksum::crc64,
-    limits::MAX_VALUE_BYTES,
-    wire::{
-        kvrpcpb::{
-            self, Context, RawCasRequest, RawDeleteRequest, RawGetKeyTtlRequest, RawPutRequest,
-        },
-        raw::IncrementRequest,
-        tikvpb::{
-            batch_commands_request::request::Cmd as RequestCmd,
-            batch_commands_response::response::Cmd as ResponseCmd,
-        },
+use quorate_proto::{checksum::crc64, limits::MAX_VALUE_BYTES};
+use quorate_wire::{
+    kvrpcpb::{self, Context, RawCasRequest, RawDeleteRequest, RawGetKeyTtlRequest, RawPutRequest},
+    raw::IncrementRequest,
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
     },
 };
 
@@ -249,6 +244,7 @@ impl Inner {
                 previous_value: expected.clone().unwrap_or_default(),
                 cf: String::new(),
                 ttl,
+                delete: false,
             }))
         };
         let parse = |response: &StoreResponse| match response.other()? {

@@ -22,8 +22,8 @@ use quorate_proto::{
     backoff::Backoff,
     limits::STREAM_WINDOW_BYTES,
     tls::{self, LinkActivity},
-    wire::metapb,
 };
+use quorate_wire::metapb;
 use tokio::{runtime::Handle, sync::OnceCell};
 use tonic::transport::{Channel, Endpoint};
 use tracing::debug;

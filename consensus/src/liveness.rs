@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::NodeId;
-use quorate_proto::wire::peer::{Beat, Vouch};
+use quorate_wire::peer::{Beat, Vouch};
 
 use crate::quiescence::QuiescentGroups;
 use crate::support::StoreSupport;
@@ -132,14 +132,15 @@ impl StoreLiveness {
             let (echo_incarnation, echo_sequence) =
                 self.to_confirm.get(&node).copied().unwrap_or_default();
             // On the wire, `sleepers` is the digest and `echo_*` names the heartbeat that we
-            // confirm. `vouches` has the confirmed times, then the entries that renew leases.
+            // confirm. `vouches` has the confirmed times.
             let heartbeat = Beat {
                 incarnation: self.incarnation,
                 sequence: self.sequence,
                 sleepers: digest,
                 echo_incarnation,
                 echo_sequence,
-                vouches: [vouches.as_slice(), &self.support.echo(node)].concat(),
+                vouches: vouches.clone(),
+                support: Some(self.support.echo(node)),
                 ..Beat::default()
             };
             (node, heartbeat)

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quorate_engine::WriteDebt;
 use quorate_proto::NodeId;
-use quorate_proto::wire::peer::{Beat, Vouch};
+use quorate_wire::peer::Beat;
 
 use crate::time::Instant;
 
@@ -30,9 +30,6 @@ const REPORT_EXPIRY: Duration = Duration::from_secs(2);
 /// were forgotten, leaders would throttle writes for it for another [`OVERLOAD_TIMEOUT`] each time
 /// it returned.
 const OVERLOAD_EXPIRY: Duration = Duration::from_secs(60);
-/// The node id of the heartbeat entry (`Vouch`) that carries the pressure, because the released
-/// `Beat` message cannot gain fields. No process has this id, so older releases ignore the entry.
-const PRESSURE_NODE_ID: u64 = u64::MAX - 64;
 
 /// An engine's flush and compaction debt in percent: 0 while flushes and compactions keep up, and
 /// 100 where the engine starts to stall writers.
@@ -57,16 +54,14 @@ impl Pressure {
         self.0
     }
 
-    /// Adds the pressure to an outgoing heartbeat. [`Self::NONE`] adds nothing.
+    /// Adds the pressure to an outgoing heartbeat.
     pub fn attach(self, heartbeat: &mut Beat) {
-        let vouch = Vouch { node: PRESSURE_NODE_ID, time_ms: self.0.into() };
-        heartbeat.vouches.extend((self != Self::NONE).then_some(vouch));
+        heartbeat.write_pressure = self.0.into();
     }
 
     /// Returns the pressure that a heartbeat reports.
     pub fn reported_by(heartbeat: &Beat) -> Self {
-        let vouch = heartbeat.vouches.iter().rfind(|vouch| vouch.node == PRESSURE_NODE_ID);
-        vouch.map_or(Self::NONE, |vouch| Self::from_percent(vouch.time_ms))
+        Self::from_percent(heartbeat.write_pressure)
     }
 }
 

@@ -15,14 +15,14 @@ fn report(pressures: &mut NodePressures, seconds: u64, percent: u8) -> WriteLoad
 
 #[test]
 fn heartbeats_carry_only_nonzero_pressure() {
-    let plain = Beat { vouches: vec![Vouch { node: 1, time_ms: 77 }], ..Beat::default() };
+    let plain = Beat::default();
     let mut heartbeat = plain.clone();
     Pressure::NONE.attach(&mut heartbeat);
     assert_eq!((&heartbeat, Pressure::reported_by(&heartbeat)), (&plain, Pressure::NONE));
     Pressure(40).attach(&mut heartbeat);
     assert_eq!(Pressure::reported_by(&heartbeat), Pressure(40));
-    // The pressure is sent in the `time_ms` field of an extra entry. Excessive values are capped.
-    heartbeat.vouches[1].time_ms = u64::MAX;
+    // Excessive values are capped.
+    heartbeat.write_pressure = u64::MAX;
     assert_eq!(Pressure::reported_by(&heartbeat), Pressure::MAX);
 }
 

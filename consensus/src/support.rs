@@ -25,18 +25,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
-use quorate_proto::wire::peer::{Beat, Vouch};
+use quorate_wire::peer::{Beat, SupportEcho};
 
 use crate::multi_raft::LeaseTiming;
 use crate::time::Instant;
 
-/// The epoch is sent in a heartbeat's list of per-node entries (`Vouch`), under this reserved node
-/// id. The heartbeat's wire format has shipped and cannot gain fields (`docs/adr/0057`), and older
-/// releases ignore entries for nodes that are not voters.
-pub const EPOCH_ENTRY: u64 = 1 << 62;
-/// The reserved node ids of the entries that identify the echoed heartbeat.
-const INCARNATION_ENTRY: u64 = EPOCH_ENTRY + 1;
-const SEQUENCE_ENTRY: u64 = EPOCH_ENTRY + 2;
 /// Number of sent heartbeats for which an echo is still accepted.
 const MAX_UNECHOED: usize = 128;
 
@@ -112,22 +105,19 @@ impl StoreSupport {
         sent.push_back((sequence, now));
     }
 
-    /// Returns the entries for a heartbeat to `node`. All values are 0 if there is nothing to echo.
-    pub(crate) fn echo(&self, node: NodeId) -> [Vouch; 3] {
-        let state = self.state.lock();
-        let (epoch, incarnation, sequence) = match state.given.get(&node) {
-            Some((given, incarnation, sequence)) => (given.epoch, *incarnation, *sequence),
-            None => (0, 0, 0),
-        };
-        [(EPOCH_ENTRY, epoch), (INCARNATION_ENTRY, incarnation), (SEQUENCE_ENTRY, sequence)]
-            .map(|(node, time_ms)| Vouch { node, time_ms })
+    /// Returns the echo for a heartbeat to `node`. All values are 0 if there is nothing to echo.
+    pub(crate) fn echo(&self, node: NodeId) -> SupportEcho {
+        match self.state.lock().given.get(&node) {
+            Some((given, incarnation, sequence)) => {
+                SupportEcho { epoch: given.epoch, incarnation: *incarnation, sequence: *sequence }
+            }
+            None => SupportEcho::default(),
+        }
     }
 
     /// Handles a heartbeat: extends the support for its sender, and records its echo.
     pub(crate) fn on_heartbeat(&self, from: NodeId, heartbeat: &Beat, now: Instant) {
-        let entry =
-            |id: u64| heartbeat.vouches.iter().find(|it| it.node == id).map(|it| it.time_ms);
-        let Some(epoch) = entry(EPOCH_ENTRY) else { return };
+        let Some(SupportEcho { epoch, incarnation, sequence }) = heartbeat.support else { return };
         let mut state = self.state.lock();
         let given = match state.given.remove(&from) {
             Some((given, ..)) if given.extend(now) => given,
@@ -143,9 +133,11 @@ impl StoreSupport {
         };
         state.given.insert(from, (given, heartbeat.incarnation, heartbeat.sequence));
 
-        let echoed = entry(SEQUENCE_ENTRY)
-            .filter(|_| entry(INCARNATION_ENTRY) == Some(self.incarnation))
-            .and_then(|echoed| state.sent.iter().rfind(|(sequence, _)| *sequence == echoed));
+        let echoed = state
+            .sent
+            .iter()
+            .rfind(|(sent, _)| *sent == sequence)
+            .filter(|_| incarnation == self.incarnation);
         let Some(until) = echoed.map(|(_, sent)| *sent + self.lease) else { return };
         match state.received.get(&from) {
             // A duplicate, or an echo that was reordered in transit.

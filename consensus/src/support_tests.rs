@@ -18,8 +18,8 @@ fn start(incarnation: u64) -> StoreSupport {
 /// Builds a heartbeat at `millis`, which is also its sequence number.
 fn heartbeat(from: &StoreSupport, to: NodeId, millis: u64) -> Beat {
     from.record_send(millis, at(millis));
-    let vouches = from.echo(to).to_vec();
-    Beat { incarnation: from.incarnation, sequence: millis, vouches, ..Beat::default() }
+    let support = Some(from.echo(to));
+    Beat { incarnation: from.incarnation, sequence: millis, support, ..Beat::default() }
 }
 
 /// Sends a heartbeat at `millis` and delivers the follower's acknowledgement (echo) 50 ms later.

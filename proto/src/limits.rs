@@ -21,6 +21,8 @@ pub const KEYSPACES_SINCE: u32 = 11;
 /// The first cluster version that detects slow stores: older placement members accept no disk
 /// latency reports, and would drop the list of slow stores.
 pub const SLOW_STORES_SINCE: u32 = 11;
+/// The first cluster version with splits by load, which older stores reject.
+pub const LOAD_SPLITS_SINCE: u32 = 11;
 /// The first cluster version with `RawCASRequest.delete`: older stores would write an empty value.
 pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
 /// The cluster version that introduced the change feed of transactional keys.

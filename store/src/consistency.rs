@@ -8,8 +8,8 @@ use quorate_consensus::multi_raft::GroupMember;
 use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalChecks};
 use quorate_consensus::node::{SnapshotSource, clock};
 use quorate_engine::EngineError;
-use quorate_proto::wire::consistency::StateChecksum;
 use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_wire::consistency::StateChecksum;
 
 use crate::core::command::{self, Stamp};
 use crate::core::directory::members;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::node::Node;
 use quorate_engine::{Engine, EngineError};
-use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{PeerId, RegionId};
+use quorate_wire::placement::incident::Level;
 
 use crate::core::quarantine::{DamageFinding, rebuilding_regions, repair};
 use crate::core::{RegionDirectory, SharedApplier};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use quorate_engine::{Engine, MemoryEngine, WriteBatch};
 use quorate_proto::StoreId;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::wire::placement::JoinResponse;
 use quorate_wire::command::StoreIdent;
+use quorate_wire::placement::JoinResponse;
 
 use super::StoreIdentity;
 use crate::core::{Applier, keys};

@@ -9,7 +9,7 @@ use quorate_consensus::multi_raft::{LeaderChange, OutgoingMessage, Reply, Unknow
 use quorate_consensus::node::{RaftCallbacks, RecentSyncs};
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
-use quorate_proto::wire::peer::Envelope;
+use quorate_wire::peer::Envelope;
 use tokio::sync::{Notify, mpsc};
 
 use crate::core::RegionDirectory;

@@ -19,13 +19,13 @@ use quorate_consensus::pressure::NodePressures;
 use quorate_consensus::view::QuiescentPeriod;
 use quorate_engine::{Engine, MemoryEngine};
 use quorate_proto::limits::{INITIAL_INDEX, KNOWN_VERSION};
-use quorate_proto::wire::metapb;
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
 };
 use quorate_wire::command::Command;
 use quorate_wire::kvrpcpb;
 use quorate_wire::kvrpcpb::LockInfo;
+use quorate_wire::metapb;
 use quorate_wire::tikvpb::BatchCommandsRequest;
 use quorate_wire::tikvpb::batch_commands_request::Request;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;

@@ -1,4 +1,5 @@
-//! Wire messages as the servers see them. Internal: this crate is not a stable API.
+//! Wire messages with all their fields, for the servers and the internals of the SDK. This crate is
+//! not a stable API.
 //!
 //! The structs and enums of [`quorate_proto::wire`] are public and exhaustive, so they cannot gain
 //! fields. A line that is added to a released definition in `proto/proto` is marked `// [server]`
@@ -6,10 +7,11 @@
 //! same type in both crates. See ADR 0057 for the reasons.
 
 pub mod footprint;
-pub mod load_split;
+pub mod legacy;
 pub mod route;
 
 use prost::Message;
+pub use quorate_proto::wire::metapb;
 use quorate_proto::wire::tikvpb::batch_commands_request as public_request;
 
 use crate::tikvpb::batch_commands_request::{Request, request::Cmd};
@@ -28,19 +30,30 @@ macro_rules! package {
 
 package!(errorpb, "errorpb");
 package!(etcdserverpb, "etcdserverpb");
+package!(health, "grpc.health.v1");
 package!(keyspacepb, "keyspacepb");
 package!(kvrpcpb, "kvrpcpb");
+package!(meta_storagepb, "meta_storagepb");
 package!(pdpb, "pdpb");
 package!(tikvpb, "tikvpb");
 
 /// Quorate's own packages, nested as in protobuf so that generated relative paths resolve.
 mod quorate {
+    package!(access, "quorate.access");
+    package!(change_feed, "quorate.change_feed");
     package!(command, "quorate.command");
+    package!(consistency, "quorate.consistency");
     package!(ingest, "quorate.ingest");
+    package!(peer, "quorate.peer");
+    package!(placement, "quorate.placement");
     package!(placement_state, "quorate.placement_state");
     package!(raw, "quorate.raw");
+    package!(recovery, "quorate.recovery");
 }
-pub use quorate::{command, ingest, placement_state, raw};
+pub use quorate::{
+    access, change_feed, command, consistency, ingest, peer, placement, placement_state, raw,
+    recovery,
+};
 
 /// Converts a message between its public and its server type by encoding and decoding it.
 /// Fields that `To` lacks are dropped.
@@ -51,8 +64,7 @@ pub fn transcode<To: Message + Default>(from: &impl Message) -> Result<To, prost
     To::decode(from.encode_to_vec().as_slice())
 }
 
-/// Applies `map`, which works on the SDK's public type, to a server-side command. For tests and the
-/// simulator.
+/// Applies `map`, which works on the SDK's public type, to a server-side command. For tests.
 ///
 /// # Panics
 /// Panics if the command is server-only.

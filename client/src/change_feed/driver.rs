@@ -17,17 +17,14 @@ use futures::{
     stream,
 };
 use quorate_proto::{
-    KeyRange, StoreId, Tso,
-    history::tag_of,
-    key,
-    limits::MAX_FEED_RESPONSE_BYTES,
-    wire::{
-        change_feed::{
-            ReadRequest, Retry, feed_source_client::FeedSourceClient,
-            read_response::Result as ReadResult,
-        },
-        kvrpcpb::LockInfo,
+    KeyRange, StoreId, Tso, history::tag_of, key, limits::MAX_FEED_RESPONSE_BYTES,
+};
+use quorate_wire::{
+    change_feed::{
+        ReadRequest, Retry, feed_source_client::FeedSourceClient,
+        read_response::Result as ReadResult,
     },
+    kvrpcpb::LockInfo,
 };
 use tokio::{
     sync::mpsc,

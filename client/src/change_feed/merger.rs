@@ -11,9 +11,9 @@ use prost::Message as _;
 use quorate_proto::{
     KeyRange, Peer, Region, StoreId, Tso,
     limits::{MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES},
-    wire::change_feed::{
-        Change, Page, Position, ReadRequest, WaitRequest, page::Entry, read_request,
-    },
+};
+use quorate_wire::change_feed::{
+    Change, Page, Position, ReadRequest, WaitRequest, page::Entry, read_request,
 };
 
 use super::{Commit, FeedEvent, FeedOptions, KeyChange};

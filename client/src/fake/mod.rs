@@ -16,10 +16,8 @@ use std::{
 
 use futures::{Stream, task::AtomicWaker};
 use parking_lot::Mutex;
-use quorate_proto::{
-    KeyRange,
-    wire::raw::{Bookmark, Cursor},
-};
+use quorate_proto::KeyRange;
+use quorate_wire::raw::{Bookmark, Cursor};
 
 use self::state::FakeState;
 use crate::{Error, Result, Revision, WatchEvent, WatchStream};

@@ -29,11 +29,11 @@ use quorate_proto::{
     StoreId,
     limits::BACKGROUND_PERCENT,
     tls::{LinkActivity, with_causes},
-    wire::tikvpb::{
-        BatchCommandsResponse,
-        batch_commands_request::{Request, request::Cmd as RequestCmd},
-        tikv_client::TikvClient,
-    },
+};
+use quorate_wire::tikvpb::{
+    BatchCommandsResponse,
+    batch_commands_request::{Request, request::Cmd as RequestCmd},
+    tikv_client::TikvClient,
 };
 use tokio::{
     sync::{Notify, oneshot},

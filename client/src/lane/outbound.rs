@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::Stream;
-use quorate_proto::wire::tikvpb::BatchCommandsRequest;
+use quorate_wire::tikvpb::BatchCommandsRequest;
 
 use super::Lane;
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{Outcome, RequestCmd, StoreResponse, TikvClient, status_message};
@@ -147,6 +147,16 @@ async fn dispatch(
             ResponseCmd::RawChecksum(client.raw_checksum(with_timeout(m, left)).await?.into_inner())
         }
         RequestCmd::Empty(_)
+        | RequestCmd::Gc(_)
+        | RequestCmd::Coprocessor(_)
+        | RequestCmd::RawCoprocessor(_)
+        | RequestCmd::FlashbackToVersion(_)
+        | RequestCmd::PrepareFlashbackToVersion(_)
+        | RequestCmd::Flush(_)
+        | RequestCmd::BufferBatchGet(_)
+        | RequestCmd::Import(_)
+        | RequestCmd::GetHealthFeedback(_)
+        | RequestCmd::BroadcastTxnStatus(_)
         | RequestCmd::Increment(_)
         | RequestCmd::Operation(_)
         | RequestCmd::Watch(_)

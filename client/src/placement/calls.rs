@@ -7,6 +7,7 @@ use quorate_proto::{
     Region, RegionId, StoreId,
     wire::placement::{self as wire, placement_client::PlacementClient as Wire},
 };
+use quorate_wire::placement as internal;
 use tonic::{Streaming, transport::Channel};
 
 use super::PlacementClient;
@@ -41,6 +42,19 @@ impl PlacementClient {
         reports: impl Stream<Item = wire::StoreReport> + Send + 'static,
     ) -> Result<Streaming<wire::StoreOrders>> {
         let call = |channel| async move { admin(channel).heartbeat(reports).await };
+        self.core.call_once("heartbeat", call).await
+    }
+
+    /// Like [`Self::heartbeat`], with all fields of the messages. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn store_heartbeat(
+        &self,
+        reports: impl Stream<Item = internal::StoreReport> + Send + 'static,
+    ) -> Result<Streaming<internal::StoreOrders>> {
+        let call = |channel| async move {
+            let client = internal::placement_client::PlacementClient::new(channel);
+            client.max_decoding_message_size(DECODE_BYTES).heartbeat(reports).await
+        };
         self.core.call_once("heartbeat", call).await
     }
 

@@ -1,14 +1,12 @@
 //! Typed transactional requests and responses, sent through the ordinary retry loop.
 
 use bytes::Bytes;
-use quorate_proto::{
-    Region,
-    wire::{
-        kvrpcpb::{self, Context, TxnContext},
-        tikvpb::{
-            batch_commands_request::request::Cmd as RequestCmd,
-            batch_commands_response::response::Cmd as ResponseCmd,
-        },
+use quorate_proto::Region;
+use quorate_wire::{
+    kvrpcpb::{self, Context, TxnContext},
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
     },
 };
 

@@ -16,12 +16,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_proto::{
-    Tso,
-    wire::kvrpcpb::{
-        Assertion, AssertionLevel, CommitResponse, KeyError, LockInfo, Mutation, Op,
-        PrewriteRequest, PrewriteResponse, prewrite_request::PessimisticAction,
-    },
+use quorate_proto::Tso;
+use quorate_wire::kvrpcpb::{
+    Assertion, AssertionLevel, CommitResponse, KeyError, LockInfo, Mutation, Op, PrewriteRequest,
+    PrewriteResponse, prewrite_request::PessimisticAction,
 };
 
 use super::{

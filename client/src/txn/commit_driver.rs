@@ -9,11 +9,9 @@ use futures::{
     channel::oneshot,
     future::{BoxFuture, Either, select},
 };
-use quorate_proto::{
-    Tso,
-    wire::kvrpcpb::{
-        BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest,
-    },
+use quorate_proto::Tso;
+use quorate_wire::kvrpcpb::{
+    BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest,
 };
 use tracing::debug;
 

@@ -3,7 +3,8 @@
 use std::{error::Error as StdError, sync::Arc};
 
 use bytes::Bytes;
-use quorate_proto::{key::display, wire::kvrpcpb};
+use quorate_proto::key::display;
+use quorate_wire::kvrpcpb;
 use thiserror::Error as ThisError;
 
 use crate::{Error, Timestamp};

@@ -4,12 +4,9 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::{
-    Tso,
-    wire::kvrpcpb::{
-        CheckTxnStatusRequest, GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest,
-        TxnContext,
-    },
+use quorate_proto::Tso;
+use quorate_wire::kvrpcpb::{
+    CheckTxnStatusRequest, GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, TxnContext,
 };
 
 use super::{TxnError, TxnResult, call::RegionResponse, error::from_key_error, lock::is_expired};
@@ -71,7 +68,8 @@ impl Client {
             // Read committed ignores locks, which `txn_locks` shows instead.
             let isolation_level = IsolationLevel::Rc.into();
             let context = Some(TxnContext { isolation_level, ..TxnContext::default() });
-            let request = GetRequest { context, key: key.clone(), version: at.0 };
+            let request =
+                GetRequest { context, key: key.clone(), version: at.0, need_commit_ts: false };
             let response = self.inner.call_one(&mut attempt, &key, request).await?;
             match response.error {
                 // Older versions have been garbage-collected.

@@ -3,9 +3,9 @@
 //! The primary key determines a transaction's outcome, so it is checked first. An async-commit
 //! transaction is committed once all its locks exist, so its secondaries must be checked too.
 
-use quorate_proto::{
-    Tso,
-    wire::kvrpcpb::{Action, CheckSecondaryLocksResponse, CheckTxnStatusResponse, LockInfo, Op},
+use quorate_proto::Tso;
+use quorate_wire::kvrpcpb::{
+    Action, CheckSecondaryLocksResponse, CheckTxnStatusResponse, LockInfo, Op,
 };
 
 use super::error::{TxnError, from_key_error};

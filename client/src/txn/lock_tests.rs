@@ -1,7 +1,7 @@
 //! Tests of the lock resolution rules.
 #![allow(clippy::unwrap_used)]
 
-use quorate_proto::wire::kvrpcpb::{KeyError, PrimaryMismatch, TxnNotFound};
+use quorate_wire::kvrpcpb::{KeyError, PrimaryMismatch, TxnNotFound};
 
 use super::*;
 

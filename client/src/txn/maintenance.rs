@@ -2,11 +2,9 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream};
+use quorate_proto::Tso;
 use quorate_proto::text::plural;
-use quorate_proto::{
-    Tso,
-    wire::kvrpcpb::{CheckTxnStatusRequest, DeleteRangeRequest, LockInfo},
-};
+use quorate_wire::kvrpcpb::{CheckTxnStatusRequest, DeleteRangeRequest, LockInfo};
 
 use super::{
     TxnLock, TxnResult,

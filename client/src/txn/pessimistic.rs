@@ -17,10 +17,8 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{
-    Tso,
-    wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest},
-};
+use quorate_proto::Tso;
+use quorate_wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest};
 
 use super::{
     TxnError, TxnResult, TxnShared,

@@ -2,10 +2,8 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{
-    Region, Tso, limits,
-    wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanRequest},
-};
+use quorate_proto::{Region, Tso, limits};
+use quorate_wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanRequest};
 
 use super::{
     call::RegionResponse,
@@ -31,7 +29,12 @@ impl TxnSnapshot<'_> {
         let mut attempt = self.client.inner.txn_retry_state("get");
         loop {
             let context = Some(self.resolved_locks.context());
-            let request = GetRequest { context, key: key.clone(), version: self.read_ts.0 };
+            let request = GetRequest {
+                context,
+                key: key.clone(),
+                version: self.read_ts.0,
+                need_commit_ts: false,
+            };
             let response = self.client.inner.call_one(&mut attempt, key, request).await?;
             match response.error {
                 None => return Ok((!response.not_found).then_some(response.value)),

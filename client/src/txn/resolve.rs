@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_proto::{
-    Tso,
-    wire::{
-        kvrpcpb::{
-            CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, Context,
-            LockInfo, PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
-        },
-        tikvpb::batch_commands_request::request::Cmd as RequestCmd,
+use quorate_proto::Tso;
+use quorate_wire::{
+    kvrpcpb::{
+        CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, Context,
+        LockInfo, PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
     },
+    tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 use tracing::debug;
 

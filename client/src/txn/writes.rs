@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::{Assertion, Mutation, Op};
+use quorate_wire::kvrpcpb::{Assertion, Mutation, Op};
 
 use crate::KvPair;
 

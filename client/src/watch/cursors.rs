@@ -7,10 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_proto::{
-    KeyRange,
-    wire::raw::{Change, Cursor, WatchResponse, change::Kind},
-};
+use quorate_proto::KeyRange;
+use quorate_proto::wire::raw as public;
+use quorate_wire::raw::{Change, Cursor, WatchResponse, change::Kind};
 
 use super::WatchEvent;
 
@@ -63,7 +62,13 @@ impl Cursors {
     ///
     /// # Panics
     /// Panics if the previous response still has events.
-    pub fn handle_response(&mut self, polled: &Cursor, mut response: WatchResponse) {
+    pub fn handle_response(&mut self, polled: &Cursor, response: public::WatchResponse) {
+        let public::WatchResponse { changes, next, .. } = response;
+        self.accept(polled, WatchResponse { changes, next, ..WatchResponse::default() });
+    }
+
+    /// Implements [`Self::handle_response`] for the internal response type.
+    pub(super) fn accept(&mut self, polled: &Cursor, mut response: WatchResponse) {
         assert!(self.current_page.is_none(), "the previous response still has events");
         if self.all.get(&polled.start) == Some(polled) {
             // Do not advance past an adjacent cursor that waits further ahead in the same region's
@@ -92,7 +97,7 @@ impl Cursors {
 
     /// The former name of [`Self::handle_response`].
     #[deprecated(since = "0.1.1", note = "renamed to `handle_response`")]
-    pub fn answered(&mut self, polled: &Cursor, response: WatchResponse) {
+    pub fn answered(&mut self, polled: &Cursor, response: public::WatchResponse) {
         self.handle_response(polled, response);
     }
 

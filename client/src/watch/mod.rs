@@ -20,15 +20,13 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD as BASE64};
 use bytes::Bytes;
 use futures::Stream;
 use prost::Message;
-use quorate_proto::{
-    KeyRange, Tso,
-    checksum::crc64,
-    wire::{
-        raw::{Bookmark, Cursor, WatchRequest, WatchResponse},
-        tikvpb::{
-            batch_commands_request::request::Cmd as RequestCmd,
-            batch_commands_response::response::Cmd as ResponseCmd,
-        },
+use quorate_proto::{KeyRange, Tso, checksum::crc64};
+use quorate_wire::{
+    legacy,
+    raw::{Bookmark, Cursor, WatchRequest, WatchResponse},
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
     },
 };
 use tokio::task::JoinSet;
@@ -117,20 +115,19 @@ impl Client {
     /// # Errors
     /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 8.
     pub async fn watch(&self, range: impl IntoKeyRange) -> Result<Watcher> {
-        let (cursors, history) = self.subscribe(range.into_key_range(), 0).await?;
+        let (cursors, history) = self.subscribe(range.into_key_range(), false).await?;
         Ok(Watcher::new(self, cursors, history))
     }
 
-    /// Makes every region of `keys` record changes. `tag` is 0, or `TIMED_WATCH_TAG` to record the
-    /// time of each change too.
-    async fn subscribe(&self, keys: KeyRange, tag: u64) -> Result<(Cursors, HistoryGuard)> {
+    /// Makes every region of `keys` record changes. If `is_timed`, it records their times too.
+    async fn subscribe(&self, keys: KeyRange, is_timed: bool) -> Result<(Cursors, HistoryGuard)> {
         check_range(&keys.start, &keys.end)?;
         let mut cursors = Cursors::new(keys);
         let history = HistoryGuard::new(self, Tso::ZERO);
         loop {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
             let Some(rest) = rest else { return Ok((cursors, history)) };
-            cursors.handle_response(&rest, self.poll_changes(&rest, tag).await?);
+            cursors.accept(&rest, self.poll_changes(&rest, 0, is_timed).await?);
             history.check_responses().await?;
             // Discard the initial `Missed` event: a new watch reports no earlier changes.
             cursors.next_event();
@@ -154,26 +151,33 @@ impl Client {
         })
     }
 
-    /// Polls for the changes at `cursor`. The upper 32 bits of `limit_bytes` may hold
-    /// `TIMED_WATCH_TAG`.
+    /// Polls for the changes at `cursor`. If `is_timed`, the response has their times.
     pub(crate) async fn poll_changes(
         &self,
         cursor: &Cursor,
         limit_bytes: u64,
+        is_timed: bool,
     ) -> Result<WatchResponse> {
         let mut attempt = self.inner.read_retry_state("watch", ReadOptions::default());
         let make = |context| {
-            RequestCmd::Watch(Box::new(WatchRequest {
+            let mut request = WatchRequest {
                 context: Some(context),
                 cursor: Some(cursor.clone()),
                 limit_bytes,
-            }))
+                is_timed,
+            };
+            legacy::encode_watch_request(&mut request);
+            RequestCmd::Watch(Box::new(request))
         };
         let response =
             self.inner.send_single_key(&mut attempt, cursor.feed_start.clone(), make).await?;
         match response.other() {
             Some(ResponseCmd::Watch(changes)) if !changes.next.is_empty() => {
-                Ok(WatchResponse::clone(changes))
+                let mut changes = WatchResponse::clone(changes);
+                if is_timed {
+                    legacy::decode_watch_response(&mut changes);
+                }
+                Ok(changes)
             }
             Some(_) | None => Err(unexpected_response(&attempt, &response)),
         }
@@ -205,7 +209,7 @@ impl Watcher {
         let history = self.history.clone();
         let poll = async move {
             let _permit = client.inner.poll_permits.acquire().await;
-            let response = client.poll_changes(&cursor, limit as u64).await;
+            let response = client.poll_changes(&cursor, limit as u64, false).await;
             (cursor, history.check_responses().await.and(response))
         };
         self.polls.spawn_on(poll, self.client.inner.io.directory().runtime());
@@ -226,7 +230,7 @@ impl Stream for Watcher {
             }
             self.cursors.due().into_iter().for_each(|cursor| self.spawn_poll(cursor));
             match ready!(self.polls.poll_join_next(cx)) {
-                Some(Ok((cursor, Ok(response)))) => self.cursors.handle_response(&cursor, response),
+                Some(Ok((cursor, Ok(response)))) => self.cursors.accept(&cursor, response),
                 Some(Ok((cursor, Err(error)))) => {
                     if error.is_retryable() {
                         self.spawn_poll(cursor)

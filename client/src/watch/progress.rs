@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_proto::{Tso, wire::raw::Cursor};
+use quorate_proto::Tso;
+use quorate_wire::raw::Cursor;
 
 /// Maps the start key of each part to its end key and its time.
 #[derive(Debug)]

@@ -8,12 +8,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use prost::Message as _;
-use quorate_proto::{
-    Tso,
-    limits::{PAIR_OVERHEAD, TIMED_WATCH_TAG},
-    wire::raw::{Bookmark, Change, ChangeTime, Cursor, WatchResponse, WatchTimes},
-};
+use quorate_proto::{Tso, limits::PAIR_OVERHEAD};
+use quorate_wire::raw::{Bookmark, Change, ChangeTime, Cursor, WatchResponse, WatchTimes};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
@@ -79,7 +75,7 @@ impl Client {
     /// # Errors
     /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 12.
     pub async fn timed_watch(&self, range: impl IntoKeyRange) -> Result<TimedWatcher> {
-        let (cursors, history) = self.subscribe(range.into_key_range(), TIMED_WATCH_TAG).await?;
+        let (cursors, history) = self.subscribe(range.into_key_range(), true).await?;
         Ok(TimedWatcher::new(self, cursors, history))
     }
 
@@ -103,7 +99,7 @@ impl Client {
         limit: u64,
     ) -> Result<TimedPage> {
         if cursor.revision == 0 {
-            let response = self.poll_changes(cursor, TIMED_WATCH_TAG).await?;
+            let response = self.poll_changes(cursor, 0, true).await?;
             return Ok(TimedPage {
                 response,
                 times: Vec::new(),
@@ -115,12 +111,11 @@ impl Client {
         let is_overdue =
             progress.is_some_and(|at| poll_ts.physical_ms() > at.physical_ms() + CONFIRM_BY_LOG_MS);
         let end = if is_overdue { self.next_revision(cursor).await } else { None };
-        let mut response = self.poll_changes(cursor, TIMED_WATCH_TAG | limit).await?;
-        // The times arrive in an extra last change, which has revision 0.
-        let trailer = response.changes.pop_if(|last| last.revision == 0);
-        let WatchTimes { mut times, is_current } = trailer
-            .and_then(|trailer| WatchTimes::decode(trailer.value).ok())
-            .filter(|trailer| trailer.times.len() == response.changes.len())
+        let mut response = self.poll_changes(cursor, limit, true).await?;
+        let WatchTimes { mut times, is_current } = response
+            .times
+            .take()
+            .filter(|it| it.times.len() == response.changes.len())
             .ok_or_else(|| Error::Refused {
                 operation: "watch",
                 reason: "the store returned no change timestamps: upgrade the store".to_owned(),
@@ -153,7 +148,7 @@ impl Client {
     async fn next_revision(&self, cursor: &Cursor) -> Option<u64> {
         let unsubscribed =
             Cursor { revision: 0, feed_start: cursor.start.clone(), ..cursor.clone() };
-        match &self.poll_changes(&unsubscribed, TIMED_WATCH_TAG).await.ok()?.next[..] {
+        match &self.poll_changes(&unsubscribed, 0, true).await.ok()?.next[..] {
             [only] => Some(only.revision),
             _ => None,
         }
@@ -216,7 +211,7 @@ impl TimedWatcher {
             self.backlogged.insert(polled.start.clone());
         }
         let count = response.changes.len();
-        self.cursors.handle_response(&polled, response);
+        self.cursors.accept(&polled, response);
         let (mut times, mut events) = (times.into_iter(), Vec::with_capacity(count));
         while let Some(event) = self.cursors.next_event() {
             let ChangeTime { time_ms, expires_ms } = times.next().unwrap_or_default();
@@ -226,7 +221,7 @@ impl TimedWatcher {
                 expires_ms: (expires_ms != 0).then_some(expires_ms),
             });
         }
-        // After a region merge, `handle_response` may drop the page's last changes, which a later
+        // After a region merge, `accept` may drop the page's last changes, which a later
         // poll reads again. `complete_until` holds only if none were dropped.
         if events.len() == count {
             self.progress.advance(&polled, complete_until);

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::checksum::crc64;
-use quorate_proto::wire::consistency::StateChecksum;
+use quorate_wire::consistency::StateChecksum;
 
 use crate::snapshot::SnapshotSource;
 

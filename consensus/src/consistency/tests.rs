@@ -8,9 +8,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, MemoryEngine, WriteBatch};
-use quorate_proto::wire::command::Command;
-use quorate_proto::wire::consistency::{CheckReport, StateChecksum};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term, memcomparable};
+use quorate_wire::command::Command;
+use quorate_wire::consistency::{CheckReport, StateChecksum};
 
 use super::*;
 use crate::multi_raft::{ApplyTask, CommittedEntry, GroupMember};

@@ -1,7 +1,7 @@
 //! Derives the result of a consistency check from the replicas' checksums.
 
 use quorate_proto::PeerId;
-use quorate_proto::wire::consistency::{CheckReport, CheckedReplica, StateChecksum};
+use quorate_wire::consistency::{CheckReport, CheckedReplica, StateChecksum};
 
 use crate::multi_raft::GroupMember;
 

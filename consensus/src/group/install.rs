@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
-use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, PeerId, Term};
+use quorate_wire::peer::Envelope;
 use raft::eraftpb::Message;
 use raft::prelude::Ready;
 use raft::{ProgressState, Storage};

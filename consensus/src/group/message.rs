@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_proto::wire::peer::{self, Envelope};
 use quorate_proto::{PeerId, RegionId};
+use quorate_wire::peer::{self, Envelope};
 use raft::eraftpb::{ConfState, Entry, Message, MessageType, Snapshot};
 
 use super::install::StagedSnapshot;
@@ -135,6 +135,7 @@ pub(crate) fn pack(group: RegionId, message: Message) -> Envelope {
         fresh_commit: 0,
         merged_into: 0,
         applied: 0,
+        support_epoch: 0,
     }
 }
 
@@ -145,9 +146,7 @@ pub(super) fn is_response(kind: u32) -> bool {
 }
 
 /// Returns true for the responses that carry a *support epoch*, which identifies the period during
-/// which the sender has promised its leader not to vote (see `support.rs`). The `Envelope` format
-/// cannot gain fields (`docs/adr/0057`), so the epoch is sent in `merged_into`, which older
-/// releases leave at 0.
+/// which the sender has promised its leader not to vote (see `support.rs`).
 fn carries_support(kind: u32) -> bool {
     is_response(kind) || kind == HIBERNATE_ACK
 }
@@ -155,13 +154,14 @@ fn carries_support(kind: u32) -> bool {
 /// Returns the support epoch of a response, or `None` if its sender has not promised to withhold
 /// its vote.
 pub(super) fn support_epoch(envelope: &Envelope) -> Option<u64> {
-    (carries_support(envelope.kind) && envelope.merged_into != 0).then_some(envelope.merged_into)
+    (carries_support(envelope.kind) && envelope.support_epoch != 0)
+        .then_some(envelope.support_epoch)
 }
 
 /// Sets the support epoch, if this kind of message carries one.
 pub(super) fn set_support_epoch(envelope: &mut Envelope, epoch: u64) {
     if carries_support(envelope.kind) {
-        envelope.merged_into = epoch;
+        envelope.support_epoch = epoch;
     }
 }
 

@@ -31,8 +31,8 @@ pub use members::{
 };
 pub use options::{LeaseTiming, RaftOptions};
 use quorate_engine::{Engine, EngineError, WriteBatch};
-use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
+use quorate_wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 use rustc_hash::FxBuildHasher;
 pub use unknown_peer::{MergeNotice, UnknownPeer};

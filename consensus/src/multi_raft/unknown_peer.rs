@@ -1,8 +1,8 @@
 //! Messages for peers that are not hosted here, and notices about merged groups.
 
-use quorate_proto::wire::metapb;
-use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_wire::metapb;
+use quorate_wire::peer::Envelope;
 
 use super::{OutgoingMessage, Plane};
 

@@ -1,8 +1,8 @@
 //! The callbacks and the address resolver that a process provides to its [`Node`](super::Node).
 
 use quorate_proto::tls::Dialer;
-use quorate_proto::wire::peer::{Envelope, Whereabouts};
 use quorate_proto::{NodeId, RegionId};
+use quorate_wire::peer::{Envelope, Whereabouts};
 
 use super::RecentSyncs;
 use crate::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};

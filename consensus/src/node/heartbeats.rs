@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_engine::EngineError;
 use quorate_proto::NodeId;
-use quorate_proto::wire::peer::Beat;
+use quorate_wire::peer::Beat;
 use tokio::sync::watch;
 
 use super::links::{Links, NodeIdentity};
@@ -87,7 +87,7 @@ pub(super) async fn send_heartbeats(
             pressure.attach(&mut heartbeat);
             // Add the sequence number of our latest fsync, so that peers can detect if this node
             // later restarts from an older copy of its data directory.
-            heartbeat.vouches.push(witness.heartbeat_entry());
+            heartbeat.sync_number = Some(witness.durable_sync_number());
             links.send_heartbeat(node, Beat { disk_full, ..heartbeat });
         }
     }

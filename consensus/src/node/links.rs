@@ -8,9 +8,11 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use quorate_proto::NodeId;
 use quorate_proto::backoff::Backoff;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tls::{Dialer, endpoint};
-use quorate_proto::wire::peer::peer_client::PeerClient;
-use quorate_proto::wire::peer::{self, Beat, Frame, Hello};
+use quorate_wire::legacy::{self, NAMED_FIELDS_SINCE};
+use quorate_wire::peer::peer_client::PeerClient;
+use quorate_wire::peer::{self, Beat, Frame, Hello};
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
@@ -58,6 +60,7 @@ impl NodeIdentity {
             plane: plane.into(),
             lease_ms: self.lease_timing.lease_ms,
             vote_promise_ms: self.lease_timing.vote_promise_ms,
+            known_version: KNOWN_VERSION,
         }
     }
 }
@@ -70,6 +73,8 @@ pub(super) struct Links {
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FxBuildHasher>>,
+    /// The newest cluster version that each node supports, from its last handshake.
+    known_versions: RwLock<HashMap<NodeId, u32, FxBuildHasher>>,
     on_unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 }
 
@@ -90,8 +95,19 @@ impl Links {
             counters,
             witness,
             outboxes,
+            known_versions: RwLock::default(),
             on_unreachable: unreachable,
         }
+    }
+
+    /// Records the version in a node's handshake.
+    pub(super) fn set_known_version(&self, node: NodeId, version: u32) {
+        self.known_versions.write().insert(node, version);
+    }
+
+    /// Returns true unless the node is known to read the fields that replace [`legacy`] encodings.
+    fn may_be_older(&self, node: NodeId) -> bool {
+        self.known_versions.read().get(&node).is_none_or(|version| *version < NAMED_FIELDS_SINCE)
     }
 
     fn outbox(&self, to: NodeId, plane: Plane) -> Arc<Outbox> {
@@ -133,7 +149,10 @@ impl Links {
                 }
             }
         }
-        for ((to, plane), envelopes) in batches {
+        for ((to, plane), mut envelopes) in batches {
+            if self.may_be_older(to) {
+                envelopes.iter_mut().for_each(legacy::encode_envelope);
+            }
             let dropped = self.outbox(to, plane).push(envelopes);
             if dropped > 0 {
                 self.counters.messages_dropped.add(dropped as u64);
@@ -143,7 +162,10 @@ impl Links {
     }
 
     /// Sends a liveness heartbeat.
-    pub(super) fn send_heartbeat(&self, to: NodeId, heartbeat: Beat) {
+    pub(super) fn send_heartbeat(&self, to: NodeId, mut heartbeat: Beat) {
+        if self.may_be_older(to) {
+            legacy::encode_beat(&mut heartbeat);
+        }
         self.outbox(to, Plane::Control).set_heartbeat(heartbeat);
     }
 

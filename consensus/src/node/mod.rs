@@ -32,8 +32,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_engine::{Engine, EngineError};
-use quorate_proto::wire::peer::peer_server::PeerServer;
 use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_wire::peer::peer_server::PeerServer;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -353,6 +353,7 @@ impl<T: Send + 'static> Node<T> {
             mailboxes: self.mailboxes.clone(),
             receiver: self.snapshot_receiver.clone(),
             heartbeats: self.heartbeats.clone(),
+            links: self.links.clone(),
             witness: self.witness.clone(),
         };
         PeerServer::new(service).max_decoding_message_size(outbox::MAX_ACCEPTED_FRAME_BYTES)

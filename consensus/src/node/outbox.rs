@@ -11,7 +11,7 @@ use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_proto::limits::MAX_FRAME_BYTES;
-use quorate_proto::wire::peer::{Beat, Envelope, Frame};
+use quorate_wire::peer::{Beat, Envelope, Frame};
 
 /// Maximum number of queued messages while the link is up.
 const CAPACITY: usize = 16_384;

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use quorate_proto::NodeId;
-use quorate_proto::wire::peer::peer_server::Peer;
-use quorate_proto::wire::peer::{Closed, Frame, Hello, SnapshotAnswer, SnapshotChunk};
 use quorate_server::listen::{self, Caller};
+use quorate_wire::legacy;
+use quorate_wire::peer::peer_server::Peer;
+use quorate_wire::peer::{Closed, Frame, Hello, SnapshotAnswer, SnapshotChunk};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::AddressResolver;
 use super::heartbeats::Heartbeats;
-use super::links::{NodeIdentity, PROTOCOL};
+use super::links::{Links, NodeIdentity, PROTOCOL};
 use super::mailbox::Mailboxes;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::witness::Witness;
@@ -28,6 +29,7 @@ pub struct PeerService<T> {
     pub(super) mailboxes: Arc<Mailboxes<T>>,
     pub(super) receiver: Arc<SnapshotReceiver>,
     pub(super) heartbeats: Arc<Heartbeats>,
+    pub(super) links: Arc<Links>,
     pub(super) witness: Arc<Witness>,
 }
 
@@ -96,6 +98,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         // Reject a peer that runs on an older copy of its data directory.
         let run = self.witness.admit(from, &metadata)?;
         mark_peer_connection(caller);
+        self.links.set_known_version(from, first.hello.map_or(0, |hello| hello.known_version));
         if let Some(at) = first.at.filter(|at| listen::check_dialable(&at.address).is_ok()) {
             self.addresses.learn_address(from, at);
         }
@@ -103,9 +106,11 @@ impl<T: Send + 'static> Peer for PeerService<T> {
             self.check_fence(from)?;
             // Snapshot messages are accepted only through the snapshot RPC, after their data.
             frame.envelopes.retain(|envelope| envelope.snapshot.is_none());
+            frame.envelopes.iter_mut().for_each(legacy::decode_envelope);
             if let Some(mut heartbeat) = frame.beat {
-                if let Some(run) = run {
-                    self.witness.observe(from, run, &mut heartbeat);
+                legacy::decode_beat(&mut heartbeat);
+                if let Some((run, sync_number)) = run.zip(heartbeat.sync_number) {
+                    self.witness.observe(from, run, sync_number);
                 }
                 self.heartbeats.on_heartbeat(from, &heartbeat);
                 self.mailboxes.deliver_heartbeat(from, heartbeat.incarnation);

@@ -12,8 +12,8 @@ use parking_lot::{Condvar, Mutex};
 use quorate_engine::Engine;
 use quorate_proto::NodeId;
 use quorate_proto::rate_limit::ByteLimiter;
-use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_server::background;
+use quorate_wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::{Status, Streaming};
 

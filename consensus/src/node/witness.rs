@@ -7,10 +7,6 @@
 //! and a sync number form a *point*. A witness accepts no messages from a stale peer. That peer
 //! durably marks its directory, stops, and refuses to start again. Stores also send their history
 //! and sync number to every placement member, in an [`ObserveRequest`].
-//!
-//! The released peer messages cannot gain fields (`docs/adr/0057`). So the history is sent as
-//! request metadata, and the sync number as a heartbeat's per-node entry (`Vouch`) for node 0,
-//! which older releases ignore.
 
 use std::fmt::Display;
 use std::ops::ControlFlow;
@@ -21,10 +17,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
-use quorate_proto::wire::peer::{Beat, Vouch};
-use quorate_proto::wire::placement::ObserveRequest;
 use quorate_proto::{KeyRange, NodeId};
 use quorate_server::listen::Caller;
+use quorate_wire::placement::ObserveRequest;
 use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Status};
@@ -44,8 +39,6 @@ pub const ACCEPTED_STALE_KEY: &[u8] = b"stale-accepted";
 /// Creating this file in a stale data directory lets the process use the directory anyway.
 const ACCEPT_FILE: &str = "ACCEPT_STALE";
 const HISTORY_METADATA_KEY: &str = "quorate-runs-bin";
-/// The node id of the `Vouch` that carries the sync number. No process has this id.
-const SYNC_NUMBER_NODE_ID: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refuses a data directory that a peer has found to be stale, unless it contains `ACCEPT_STALE`.
@@ -177,12 +170,8 @@ impl Witness {
         request
     }
 
-    /// Returns the entry that carries the sync number in a heartbeat.
-    pub(super) fn heartbeat_entry(&self) -> Vouch {
-        Vouch { node: SYNC_NUMBER_NODE_ID, time_ms: self.durable_sync_number() }
-    }
-
-    fn durable_sync_number(&self) -> u64 {
+    /// Returns the number of the last completed fsync.
+    pub(super) fn durable_sync_number(&self) -> u64 {
         self.engine.upgrade().map_or(0, |engine| engine.sync_numbers().durable)
     }
 
@@ -197,18 +186,10 @@ impl Witness {
         Ok(check(&self.peers.lock(), from, &history)?.current())
     }
 
-    /// Removes the sync number from a peer's heartbeat and records it for `run`, the peer's current
-    /// run as returned by `admit`.
-    pub(super) fn observe(&self, from: NodeId, run: RunPoint, heartbeat: &mut Beat) {
-        let Some(vouch) = heartbeat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER_NODE_ID)
-        else {
-            return;
-        };
-        self.peers.lock().observe(
-            from,
-            RunPoint { sync_number: vouch.time_ms, ..run },
-            clock::now(),
-        );
+    /// Records the sync number of a peer's heartbeat for `run`, the peer's current run as returned
+    /// by `admit`.
+    pub(super) fn observe(&self, from: NodeId, run: RunPoint, sync_number: u64) {
+        self.peers.lock().observe(from, RunPoint { sync_number, ..run }, clock::now());
     }
 
     /// Marks the data directory as stale and stops the process, if `status` is a witness's

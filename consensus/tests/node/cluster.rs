@@ -11,9 +11,9 @@ use quorate_consensus::multi_raft::{GroupMember, NewGroup, RaftOptions, UnknownP
 use quorate_consensus::node::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
 use quorate_consensus::view::GroupView;
 use quorate_engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
-use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use quorate_server::listen::grpc_server;
+use quorate_wire::peer::Whereabouts;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;

@@ -9,9 +9,9 @@ mod snapshots;
 use std::time::Duration;
 
 use quorate_consensus::multi_raft::{GroupMember, RaftOptions, RaftRefusal, Reply};
-use quorate_proto::wire::peer::peer_client::PeerClient;
-use quorate_proto::wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whereabouts};
 use quorate_proto::{NodeId, PeerId, Role};
+use quorate_wire::peer::peer_client::PeerClient;
+use quorate_wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whereabouts};
 
 use cluster::{CLUSTER, Cluster, Setup, eventually};
 use machine::Response;
@@ -126,6 +126,7 @@ async fn the_handshake_is_validated_and_announces_an_address() {
         plane: Plane::Control.into(),
         lease_ms: 400,
         vote_promise_ms: 600,
+        known_version: 0,
     };
     let cases = [
         (Hello { cluster_id: 8, ..good }, "belongs to cluster 7, the caller to cluster 8"),

@@ -7,12 +7,11 @@ use quorate_consensus::multi_raft::{
     OutgoingMessage, Plane, RaftEvent, RaftOptions, SnapshotRequest, conf_of,
 };
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
-use quorate_consensus::support::EPOCH_ENTRY;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{Lane, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
-use quorate_proto::wire::peer::{Beat, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
+use quorate_wire::peer::{Beat, Envelope, SnapshotMeta};
 
 use crate::host::{Host, framed, members, parse_members};
 use crate::show::describe;
@@ -178,7 +177,7 @@ impl Cluster {
                 let is_old =
                     |node: u64| self.hosts.get(&node).is_some_and(|host| host.is_old_version);
                 if is_old(*node) || is_old(to.0) {
-                    beat.vouches.retain(|vouch| vouch.node < EPOCH_ENTRY);
+                    beat.support = None;
                 }
                 self.post(*node, to.0, InFlight::Heartbeat(Box::new(beat)));
             }

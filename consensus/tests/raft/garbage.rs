@@ -9,8 +9,8 @@ use proptest::option;
 use proptest::prelude::*;
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions};
 use quorate_consensus::worker::Lane;
-use quorate_proto::wire::peer::{ConfState, Entry, Envelope, SnapshotMeta};
 use quorate_proto::{NodeId, RegionId};
+use quorate_wire::peer::{ConfState, Entry, Envelope, SnapshotMeta};
 
 use crate::cluster::Cluster;
 use crate::host::framed;
@@ -112,6 +112,7 @@ prop_compose! {
             group: 1, from_peer, to_peer, kind, term, log_term, index, commit, commit_term, reject,
             reject_hint, request_snapshot, priority, context, entries, snapshot,
             region: None, safe_truncate: index, fresh_ms: index, fresh_commit: commit, merged_into: 0,
+            support_epoch: 0,
             applied: commit,
         }
     }

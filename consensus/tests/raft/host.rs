@@ -19,8 +19,8 @@ use quorate_consensus::worker::{
     ApplyOutcome, ApplyProgress, DiskJob, DiskLimits, STORE_HANG_TIMEOUT, Worker, WorkerMsg,
 };
 use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
-use quorate_proto::wire::peer::Beat;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
+use quorate_wire::peer::Beat;
 
 use crate::show::abbreviate;
 

@@ -5,8 +5,8 @@ use quorate_consensus::multi_raft::{RaftEvent, RaftOptions, durable_entries};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{DiskJob, TurnStep, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
-use quorate_proto::wire::peer::{Entry, Envelope};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId};
+use quorate_wire::peer::{Entry, Envelope};
 
 use crate::host::{BACKLOG_BYTES, Host, framed, members};
 

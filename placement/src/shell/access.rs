@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_proto::StoreId;
 use quorate_proto::access::{AccessRole, Permissions, Principal};
-use quorate_proto::wire::access::access_client::AccessClient;
-use quorate_proto::wire::access::access_server::Access;
-use quorate_proto::wire::access::{
+use quorate_server::listen::Caller;
+use quorate_wire::access::access_client::AccessClient;
+use quorate_wire::access::access_server::Access;
+use quorate_wire::access::{
     RoleBindings, RoleChange, RolesRequest, RolesResponse, TransportRequest, TransportStatus,
 };
-use quorate_proto::wire::placement::StoreOrders;
-use quorate_server::listen::Caller;
+use quorate_wire::placement::StoreOrders;
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;

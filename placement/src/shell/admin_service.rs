@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use quorate_proto::wire::placement::{self as wire, admin_server};
 use quorate_server::listen::Caller;
+use quorate_wire::placement::{self as wire, admin_server};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};

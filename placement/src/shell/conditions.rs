@@ -8,10 +8,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorate_consensus::node::Monitor;
 use quorate_engine::EngineError;
-use quorate_proto::wire::placement::conditions_client::ConditionsClient;
-use quorate_proto::wire::placement::conditions_server::Conditions;
-use quorate_proto::wire::placement::disk_latency_server::DiskLatency;
-use quorate_proto::wire::placement::{
+use quorate_wire::placement::conditions_client::ConditionsClient;
+use quorate_wire::placement::conditions_server::Conditions;
+use quorate_wire::placement::disk_latency_server::DiskLatency;
+use quorate_wire::placement::{
     ConditionReport, ConditionReportResponse, DiskLatencyReport, DiskLatencyResponse,
 };
 use tokio::time::timeout;

@@ -11,8 +11,8 @@ use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalC
 use quorate_consensus::node::{Monitor, SnapshotSource, clock};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::CONSISTENCY_SINCE;
-use quorate_proto::wire::consistency::{CheckRequest, StateChecksum};
 use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_wire::consistency::{CheckRequest, StateChecksum};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use quorate_proto::access::{AccessRole, Principal, authorize_hold};
-use quorate_proto::wire::placement::gc_holds_server::GcHolds;
-use quorate_proto::wire::placement::{
-    ListGcHoldsRequest, ListGcHoldsResponse, RemoveGcHoldRequest, RemoveGcHoldResponse,
-};
 use quorate_server::listen::Caller;
 use quorate_wire::pdpb::{self, pd_client::PdClient};
+use quorate_wire::placement::gc_holds_server::GcHolds;
+use quorate_wire::placement::{
+    ListGcHoldsRequest, ListGcHoldsResponse, RemoveGcHoldRequest, RemoveGcHoldResponse,
+};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 

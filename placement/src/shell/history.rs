@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_proto::wire::placement::history_server::{History, HistoryServer};
-use quorate_proto::wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
+use quorate_wire::placement::history_server::{History, HistoryServer};
+use quorate_wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
 use tonic::Request;
 
 use super::GrpcResult;

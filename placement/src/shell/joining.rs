@@ -5,7 +5,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use quorate_proto::tls::Dialer;
-use quorate_proto::wire::placement::{
+use quorate_wire::placement::{
     JoinPlacementRequest, JoinPlacementResponse, placement_client::PlacementClient,
 };
 

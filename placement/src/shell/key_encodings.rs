@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use quorate_proto::wire::placement::routes_server::Routes;
-use quorate_proto::wire::placement::{RawClientReport, RawClientReportResponse};
 use quorate_server::listen::Caller;
+use quorate_wire::placement::routes_server::Routes;
+use quorate_wire::placement::{RawClientReport, RawClientReportResponse};
 use quorate_wire::route::{MAX_CONNECTION, TAGS_SINCE};
 use tonic::{Request, Response};
 

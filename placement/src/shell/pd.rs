@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use futures::Stream;
 use quorate_proto::access::Requirement;
-use quorate_proto::wire::metapb;
 use quorate_server::inbound::RequestStream;
 use quorate_server::listen::Caller;
+use quorate_wire::metapb;
 use quorate_wire::pdpb::{self, pd_server::Pd};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;

@@ -2,12 +2,12 @@
 
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::memcomparable;
-use quorate_proto::wire::health::health_client::HealthClient;
-use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
-use quorate_proto::wire::placement::{RawClientReport, routes_client::RoutesClient};
 use quorate_wire::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use quorate_wire::health::health_client::HealthClient;
+use quorate_wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
 use quorate_wire::keyspacepb::{LoadKeyspaceRequest, keyspace_client::KeyspaceClient};
 use quorate_wire::pdpb;
+use quorate_wire::placement::{RawClientReport, routes_client::RoutesClient};
 use quorate_wire::route::RouteTag;
 use tokio_stream::StreamExt as _;
 

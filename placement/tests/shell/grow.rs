@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_placement::PlacementConfig;
-use quorate_proto::wire::placement::change_member_request::Action;
-use quorate_proto::wire::placement::{self as wire, admin_client::AdminClient};
 use quorate_wire::pdpb::pd_client::PdClient;
+use quorate_wire::placement::change_member_request::Action;
+use quorate_wire::placement::{self as wire, admin_client::AdminClient};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

@@ -10,10 +10,10 @@ use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
-use quorate_proto::wire::metapb;
-use quorate_proto::wire::placement::{JoinResponse, StoreOrders};
-use quorate_proto::wire::recovery::StoreSurvey;
+use quorate_wire::metapb;
 use quorate_wire::pdpb;
+use quorate_wire::placement::{JoinResponse, StoreOrders};
+use quorate_wire::recovery::StoreSurvey;
 
 use super::{RegionDirectory, keys};
 

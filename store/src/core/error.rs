@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::view::LostQuorum;
-use quorate_proto::wire::metapb;
 use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, key};
 use quorate_wire::errorpb;
+use quorate_wire::metapb;
 use thiserror::Error;
 
 /// A rejection that guarantees that the request had no effect. Sent as a response's `region_error`.

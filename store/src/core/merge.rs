@@ -23,11 +23,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{MAX_BEHIND, is_joint};
 use quorate_proto::limits::{INITIAL_INDEX, SENTINEL_START};
-use quorate_proto::wire::metapb::RegionEpoch;
-use quorate_proto::wire::placement::{
+use quorate_proto::{Epoch, KeyRange, LogIndex, Region, RegionId};
+use quorate_wire::metapb::RegionEpoch;
+use quorate_wire::placement::{
     CommitMergeStep, PrepareMergeStep, RefuseMergeStep, RollbackMergeStep,
 };
-use quorate_proto::{Epoch, KeyRange, LogIndex, Region, RegionId};
 use thiserror::Error;
 
 use super::command::{self, CommandError, Stamp};

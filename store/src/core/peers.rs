@@ -9,8 +9,8 @@ use quorate_consensus::multi_raft::{
     GroupMember, MAX_BEHIND, MembersRefusal, check_members, replaces_only_voter,
 };
 use quorate_consensus::view::GroupView;
-use quorate_proto::wire::placement::change_peers_step::Change as ConfChange;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Role, StoreId};
+use quorate_wire::placement::change_peers_step::Change as ConfChange;
 use thiserror::Error;
 
 use super::command::{self, CommandError};

@@ -24,8 +24,8 @@ use quorate_consensus::multi_raft::MAX_BEHIND;
 use quorate_consensus::node::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
-use quorate_proto::wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
 use quorate_proto::{Region, RegionId, Term, Tso};
+use quorate_wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
 
 use super::directory::{LocalRegion, RegionDirectory};
 use super::follower_report::ReplicaCycle;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quorate_consensus::node::Monitor;
-use quorate_proto::wire::placement::ConditionReport;
+use quorate_wire::placement::ConditionReport;
 
 use super::{AgentDriver, PlacementHandle};
 use crate::config::StoreConfig;

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quorate_consensus::node::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::SLOW_STORES_SINCE;
-use quorate_proto::wire::placement::DiskLatencyReport;
+use quorate_wire::placement::DiskLatencyReport;
 use tokio::time::MissedTickBehavior;
 
 use super::AgentDriver;

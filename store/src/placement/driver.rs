@@ -14,8 +14,8 @@ use quorate_consensus::multi_raft::UnknownPeer;
 use quorate_consensus::node::{Node, clock};
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
-use quorate_proto::wire::placement::{StoreOrders, StoreReport};
 use quorate_server::processor_time;
+use quorate_wire::placement::{StoreOrders, StoreReport};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -154,7 +154,7 @@ impl AgentDriver {
     async fn open_heartbeat_stream(&self, work: &mut DriverTasks) {
         let (reports, outbox) = mpsc::channel(MAX_QUEUED_REPORTS);
         let client = self.placement.client().await.clone();
-        let call = async move { client.heartbeat(ReceiverStream::new(outbox)).await };
+        let call = async move { client.store_heartbeat(ReceiverStream::new(outbox)).await };
         let orders = futures::stream::once(call)
             .map_err(|error| error.to_string())
             .map_ok(|orders| orders.map_err(|status| status.message().to_owned()))

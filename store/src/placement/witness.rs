@@ -17,8 +17,8 @@ use quorate_consensus::node::{
     ACCEPTED_STALE_KEY, ALIVE_WINDOW, AddressResolver as _, Witness, mark_stale, next_history,
 };
 use quorate_engine::{Cf, EngineError, WriteBatch};
-use quorate_proto::wire::placement::witness_client::WitnessClient;
-use quorate_proto::wire::placement::{ConditionReport, ObserveRequest};
+use quorate_wire::placement::witness_client::WitnessClient;
+use quorate_wire::placement::{ConditionReport, ObserveRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};

@@ -3,21 +3,21 @@
 
 use quorate_consensus::multi_raft::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
-use quorate_proto::wire::placement::change_peers_step::Change;
-use quorate_proto::wire::placement::order::Step;
-use quorate_proto::wire::placement::{
+use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
+use quorate_store::core::agent::{AgentEffect, AgentEvent};
+use quorate_wire::placement::change_peers_step::Change;
+use quorate_wire::placement::order::Step;
+use quorate_wire::placement::{
     self as wire, AddLearner, ChangePeersStep, CommitMergeStep, DestroyPeerStep, EnterJoint,
     LeaveJoint, PrepareMergeStep, RefuseMergeStep, RemoveLearner, RollbackMergeStep, SplitStep,
     StoreOrders, TransferLeaderStep,
 };
-use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
-use quorate_store::core::agent::{AgentEffect, AgentEvent};
 
 use super::agent::{Script, describe, ids, reports};
 use super::world::peer_progress;
 
 /// Returns an epoch with this `conf_ver`.
-fn epoch_at(conf_ver: u64) -> Option<quorate_proto::wire::metapb::RegionEpoch> {
+fn epoch_at(conf_ver: u64) -> Option<quorate_wire::metapb::RegionEpoch> {
     Some(Epoch { conf_ver, version: 1 }.into())
 }
 
@@ -27,7 +27,7 @@ fn transfer(region_id: u64, conf_ver: u64, to_store: u64) -> Step {
 
 fn split(region_id: u64, keys: &[&'static str]) -> Step {
     let keys = keys.iter().map(|key| key.as_bytes().into()).collect();
-    Step::Split(SplitStep { region_id, epoch: epoch_at(1), keys })
+    Step::Split(SplitStep { region_id, epoch: epoch_at(1), keys, load_parts: 0 })
 }
 
 fn change(conf_ver: u64, change: Change) -> Step {
@@ -99,7 +99,7 @@ fn any_order_without_an_epoch_is_refused() {
     let target = Some(script.world.region(2).as_ref().into());
     for step in [
         Step::TransferLeader(TransferLeaderStep { region_id, epoch, to_store: 3 }),
-        Step::Split(SplitStep { region_id, epoch, keys: vec!["b".into()] }),
+        Step::Split(SplitStep { region_id, epoch, keys: vec!["b".into()], load_parts: 0 }),
         Step::ChangePeers(ChangePeersStep { region_id, epoch, change: Some(add(4, 14)) }),
         Step::DestroyPeer(DestroyPeerStep { region_id, epoch, peer_id: 11 }),
         Step::PrepareMerge(PrepareMergeStep {
@@ -135,7 +135,8 @@ fn a_region_that_waits_for_its_merge_is_not_split() {
     assert_eq!(describe(&prepare_effects), ["propose to r1"]);
     script.apply(prepare_effects);
     let epoch = Some(script.world.local(1).merging().unwrap().0.epoch.into());
-    let split = Step::Split(SplitStep { region_id: 1, epoch, keys: vec!["b".into()] });
+    let split =
+        Step::Split(SplitStep { region_id: 1, epoch, keys: vec!["b".into()], load_parts: 0 });
     assert!(
         script.order_result(split).starts_with("refused: r1 is"),
         "a frozen merge source must refuse to split"

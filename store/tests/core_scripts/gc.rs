@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, WriteBatch};
-use quorate_proto::wire::placement::{SafePoints, StoreOrders};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::agent::{AgentEffect, AgentEvent};
 use quorate_store::core::command::txn_writes;
@@ -18,6 +17,7 @@ use quorate_store::core::txn_scheduler::{
 };
 use quorate_store::core::{ApplyResponse, ReadMode};
 use quorate_wire::kvrpcpb::LockInfo;
+use quorate_wire::placement::{SafePoints, StoreOrders};
 
 use super::agent::{Script, reports};
 use super::transactions::puts;

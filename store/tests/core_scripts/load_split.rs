@@ -3,8 +3,6 @@
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::placement::order::Step;
-use quorate_proto::wire::placement::{Order, SplitStep, StoreOrders};
 use quorate_proto::{PeerId, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::agent::{AgentEffect, AgentEvent};
 use quorate_store::core::mvcc::ReadAt;
@@ -12,7 +10,9 @@ use quorate_store::core::read::TxnRead;
 use quorate_store::core::request::{ClientRequest, ReadStep};
 use quorate_store::core::{AdmittedRead, RawScan, ReadMode, ReadPath};
 use quorate_wire::kvrpcpb::{RawGetRequest, RawPutRequest};
-use quorate_wire::load_split::placeholders;
+use quorate_wire::legacy::load_split_keys;
+use quorate_wire::placement::order::Step;
+use quorate_wire::placement::{Order, SplitStep, StoreOrders};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::agent::{Script, describe, ids, reports};
@@ -80,10 +80,17 @@ impl<'a> Client<'a> {
     }
 }
 
-/// Delivers placement's order to split r1 at `keys`. Passing [`placeholders`] as the keys requests
-/// a split by load.
-fn order(script: &mut Script, operator_id: u64, keys: Vec<Bytes>) -> Vec<AgentEffect> {
-    let step = SplitStep { region_id: 1, epoch: Some(script.world.region(1).epoch.into()), keys };
+fn by_load(load_parts: u32) -> SplitStep {
+    SplitStep { load_parts, ..SplitStep::default() }
+}
+
+fn at_keys(keys: Vec<Bytes>) -> SplitStep {
+    SplitStep { keys, ..SplitStep::default() }
+}
+
+/// Delivers placement's order to split r1.
+fn order(script: &mut Script, operator_id: u64, step: SplitStep) -> Vec<AgentEffect> {
+    let step = SplitStep { region_id: 1, epoch: Some(script.world.region(1).epoch.into()), ..step };
     let order = Order { operator_id, reason: String::new(), step: Some(Step::Split(step)) };
     script.step(AgentEvent::Orders(StoreOrders { orders: vec![order], ..StoreOrders::default() }))
 }
@@ -113,10 +120,10 @@ fn asks_for_ids(effects: &[AgentEffect]) -> Option<usize> {
 
 /// Orders a split of r1 into three parts under a load. Returns the new boundaries, or the refusal.
 fn split(mut script: Script, send: impl Fn(&Client<'_>, u64)) -> Result<Vec<Bytes>, String> {
-    order(&mut script, 9, placeholders(3));
+    order(&mut script, 9, by_load(3));
     let mut effects = run_period(&mut script, 0, &send);
     // A repeated order does not restart the sampling.
-    effects.extend(order(&mut script, 9, placeholders(3)));
+    effects.extend(order(&mut script, 9, at_keys(load_split_keys(3))));
     effects.extend(run_period(&mut script, 1, &send));
     if let Some(why) = refusal(&effects) {
         return Err(why);
@@ -190,9 +197,9 @@ fn sampling_yields_to_other_changes_of_the_region() {
 
     // A manually requested split.
     let mut script = Script::connected();
-    order(&mut script, 9, placeholders(3));
+    order(&mut script, 9, by_load(3));
     run_period(&mut script, 0, uniform);
-    assert_eq!(describe(&order(&mut script, 10, vec!["b".into()])), ["ask to split r1 1"]);
+    assert_eq!(describe(&order(&mut script, 10, at_keys(vec!["b".into()]))), ["ask to split r1 1"]);
     let effects = run_period(&mut script, 1, uniform);
     assert_eq!((asks_for_ids(&effects), refusal(&effects)), (None, None));
 
@@ -201,12 +208,12 @@ fn sampling_yields_to_other_changes_of_the_region() {
     for number in 0..20 {
         script.world.put(1, &format!("k{number:06}"), "v");
     }
-    order(&mut script, 9, placeholders(3));
+    order(&mut script, 9, by_load(3));
     assert_eq!(refusal(&script.advance_ms(2_100)).unwrap(), "the region is already being split");
 
     // A new leader, to which placement sends the order again.
     let mut script = Script::connected();
-    order(&mut script, 9, placeholders(3));
+    order(&mut script, 9, by_load(3));
     run_period(&mut script, 0, uniform);
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
     let effects = script.advance_ms(2_000);

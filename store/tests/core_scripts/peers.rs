@@ -5,13 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{GroupMember, Reconfigured};
 use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
-use quorate_proto::wire::placement::change_peers_step::Change as Step;
-use quorate_proto::wire::placement::{EnterJoint, LeaveJoint};
 use quorate_proto::{Epoch, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};
 use quorate_store::core::command::{self, Stamp};
 use quorate_store::core::directory::RegionConflict;
 use quorate_store::core::peers::{PeersPlan, plan};
 use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, RegionError, ReplicaState, keys};
+use quorate_wire::placement::change_peers_step::Change as Step;
+use quorate_wire::placement::{EnterJoint, LeaveJoint};
 
 use super::world::{STORE, World, context, dump, peer_progress, region, stamp};
 

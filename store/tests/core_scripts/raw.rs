@@ -253,6 +253,7 @@ fn watch_with(cursor: &Cursor, limit_bytes: u64) -> impl Fn(Option<Context>) -> 
             context,
             cursor: Some(cursor.clone()),
             limit_bytes,
+            is_timed: false,
         }))
     }
 }

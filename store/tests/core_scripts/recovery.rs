@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::Cf;
-use quorate_proto::wire::recovery::RecoveryOrder;
 use quorate_proto::{Epoch, LogIndex, Region};
 use quorate_store::core::merge::MERGE_VERSION_GAP;
 use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};
 use quorate_store::core::{Applier, ApplyResponse, command};
+use quorate_wire::recovery::RecoveryOrder;
 
 use super::merge::commit_command;
 use super::merge_catch_up::write_log;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use quorate_consensus::node::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::PeerProgress;
-use quorate_proto::wire::placement::{HostedReplica, RegionReport, StoreReport};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use quorate_store::core::{Reporter, add_snapshots, leaderless_region};
+use quorate_wire::placement::{HostedReplica, RegionReport, StoreReport};
 
 use super::world::{World, child, peer_progress, region};
 

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::SENTINEL_START;
-use quorate_proto::wire::placement::SplitIds;
 use quorate_proto::{KeyRange, Region};
 use quorate_store::core::command::{Commands, delete_all, put_all};
 use quorate_store::core::split::{
@@ -11,6 +10,7 @@ use quorate_store::core::split::{
 };
 use quorate_store::core::{ApplyResponse, RegionError};
 use quorate_wire::command::SplitTo;
+use quorate_wire::placement::SplitIds;
 
 use super::world::{World, child, region, stamp};
 

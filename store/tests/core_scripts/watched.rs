@@ -50,7 +50,12 @@ impl Script {
         let context = Some(context(&self.world.region(id)));
         self.write(
             id,
-            RequestCmd::Watch(Box::new(WatchRequest { context, cursor, limit_bytes: 0 })),
+            RequestCmd::Watch(Box::new(WatchRequest {
+                context,
+                cursor,
+                limit_bytes: 0,
+                is_timed: false,
+            })),
         );
     }
 
@@ -85,8 +90,12 @@ impl Script {
         let (mut due, mut puts) = (cursors.due(), 0);
         while let Some(cursor) = due.pop() {
             let context = Some(context(&self.world.region(1)));
-            let request =
-                WatchRequest { context, cursor: Some(cursor.clone()), limit_bytes: 1 << 20 };
+            let request = WatchRequest {
+                context,
+                cursor: Some(cursor.clone()),
+                limit_bytes: 1 << 20,
+                is_timed: false,
+            };
             // After missed changes, the request is a new subscription.
             let ClientRequest::Watch(poll) =
                 ClientRequest::parse(RequestCmd::Watch(request.into())).unwrap().1.unwrap()

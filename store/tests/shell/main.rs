@@ -7,13 +7,13 @@ mod placement;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_proto::wire::health::HealthCheckRequest;
-use quorate_proto::wire::health::health_client::HealthClient;
-use quorate_proto::wire::metapb;
-use quorate_proto::wire::placement::order::Step;
-use quorate_proto::wire::placement::{Order, SplitStep};
 use quorate_store::{StoreConfig, StoreError, run};
+use quorate_wire::health::HealthCheckRequest;
+use quorate_wire::health::health_client::HealthClient;
 use quorate_wire::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest};
+use quorate_wire::metapb;
+use quorate_wire::placement::order::Step;
+use quorate_wire::placement::{Order, SplitStep};
 use quorate_wire::tikvpb::BatchCommandsRequest;
 use quorate_wire::tikvpb::batch_commands_request::{Request, request};
 use quorate_wire::tikvpb::batch_commands_response::response;
@@ -177,7 +177,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
 
     // The store splits on placement's order, and reports both parts.
     let keys = vec!["m".into()];
-    let step = SplitStep { region_id: first.id, epoch: first.region_epoch, keys };
+    let step = SplitStep { region_id: first.id, epoch: first.region_epoch, keys, load_parts: 0 };
     let reason = "requested by the test".to_owned();
     placement.send_order(Order { operator_id: 1, reason, step: Some(Step::Split(step)) });
     let regions = placement

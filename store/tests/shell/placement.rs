@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures::Stream;
 use parking_lot::Mutex;
-use quorate_proto::wire::metapb;
-use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
-use quorate_proto::wire::placement::*;
+use quorate_wire::metapb;
 use quorate_wire::pdpb;
 use quorate_wire::pdpb::pd_server::{Pd, PdServer};
 use quorate_wire::pdpb::*;
+use quorate_wire::placement::placement_server::{Placement, PlacementServer};
+use quorate_wire::placement::*;
 use tokio::sync::broadcast;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -5,11 +5,11 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_engine::Cf;
-use quorate_proto::wire::placement::StoreOrders;
 use quorate_proto::{RegionId, Tso, memcomparable};
 use quorate_store::core::command::Commands;
 use quorate_wire::command::{Command, StoredLock, Write, stored_lock};
 use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
+use quorate_wire::placement::StoreOrders;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 

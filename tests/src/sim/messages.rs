@@ -7,11 +7,11 @@ use quorate_consensus::multi_raft::SnapshotRequest;
 use quorate_consensus::worker::Lane;
 use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::replicated::command::{MemberJoinRequest, StoreJoinRequest};
-use quorate_proto::wire::change_feed;
-use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
-use quorate_proto::wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
-use quorate_proto::wire::recovery::PrepareResponse;
 use quorate_proto::{KeyRange, NodeId, Peer, Region, RegionId, StoreId};
+use quorate_wire::change_feed;
+use quorate_wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
+use quorate_wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
+use quorate_wire::recovery::PrepareResponse;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 

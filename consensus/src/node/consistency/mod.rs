@@ -18,10 +18,10 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use quorate_engine::EngineError;
 use quorate_proto::tls::Dialer;
-use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
-use quorate_proto::wire::consistency::consistency_server::{Consistency, ConsistencyServer};
-use quorate_proto::wire::consistency::{CheckReport, CheckRequest, CheckStep, StateChecksum};
 use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_wire::consistency::consistency_client::ConsistencyClient;
+use quorate_wire::consistency::consistency_server::{Consistency, ConsistencyServer};
+use quorate_wire::consistency::{CheckReport, CheckRequest, CheckStep, StateChecksum};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -7,8 +7,8 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use quorate_engine::EngineError;
-use quorate_proto::wire::placement::ConditionReport;
 use quorate_server::background;
+use quorate_wire::placement::ConditionReport;
 use tokio::time::{sleep, timeout};
 
 use super::Monitor;

@@ -6,8 +6,8 @@
 //! with the log index of the confirmation. The leader never confirms a process that runs on an old
 //! copy of the data directory, so such a process cannot take over the member's traffic.
 
-use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId};
+use quorate_wire::peer::Whereabouts;
 
 use super::{MembershipStatus, PlacementDriver};
 use crate::core::replicated::state::ClusterState;

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::checksum::crc64;
-use quorate_proto::wire::placement as wire;
-use quorate_proto::wire::placement_state::BeginEra;
 use quorate_proto::{RegionId, StoreId};
+use quorate_wire::legacy;
+use quorate_wire::placement as wire;
+use quorate_wire::placement_state::BeginEra;
 
 use super::gc::advance_safe_points;
 use super::stalls::StallDetector;
@@ -280,11 +281,13 @@ impl LeaderContext<'_> {
             let (region, reason): (RegionId, _) = (order.region, &order.reason);
             tracing::debug!(%store, %region, step = ?order.step, reason, "sending order");
         }
-        wire::StoreOrders {
+        let mut orders = wire::StoreOrders {
             orders: orders.into_iter().map(Into::into).collect(),
             cluster_version: self.leader.common_version(self.state, self.at.now),
             ..wire::StoreOrders::default()
-        }
+        };
+        legacy::encode_orders(&mut orders);
+        orders
     }
 }
 

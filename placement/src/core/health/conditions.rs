@@ -11,8 +11,8 @@ use std::time::Duration;
 use quorate_consensus::conditions::MAX_INCIDENTS;
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
-use quorate_proto::wire::placement::incident::Level;
-use quorate_proto::wire::placement::{Condition, ConditionReport, Incident};
+use quorate_wire::placement::incident::Level;
+use quorate_wire::placement::{Condition, ConditionReport, Incident};
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::KeyRange;
-use quorate_proto::wire::placement::Condition;
+use quorate_wire::placement::Condition;
 
 use crate::core::cluster::stores::SUSPECT_AFTER;
 use crate::core::cluster::tree::RegionTree;

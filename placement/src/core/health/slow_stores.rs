@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
-use quorate_proto::wire::placement::DiskLatencyReport;
+use quorate_wire::placement::DiskLatencyReport;
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::policy::SlowStoreSettings;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use quorate_consensus::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::placement::Condition;
 use quorate_proto::{Peer, RegionId, Role, StoreId};
+use quorate_wire::placement::Condition;
 
 use super::Leader;
 use crate::core::cluster::rule::unmet::unmet_rules;

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::placement::{Condition, NeededStore};
 use quorate_proto::{Peer, RegionId, Role, StoreId, Term};
+use quorate_wire::placement::{Condition, NeededStore};
 
 use super::availability::{LiveStores, ReplicaHealth, majority, voter_sets};
 use super::{Leader, StatusCounts};

@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 use quorate_consensus::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
-use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{RegionId, StoreId};
+use quorate_wire::placement::ConditionReport;
 
 use super::Leader;
 use crate::core::changes::operators::{OperatorOutcome, OperatorStep, Order};

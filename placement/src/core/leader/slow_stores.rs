@@ -3,7 +3,7 @@
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 use quorate_proto::limits::SLOW_STORES_SINCE;
-use quorate_proto::wire::placement::{Condition, DiskLatencyReport};
+use quorate_wire::placement::{Condition, DiskLatencyReport};
 
 use super::Leader;
 use crate::core::cluster::rule::RuleRole;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::text::plural;
-use quorate_proto::wire::placement::list_regions_request::Order;
-use quorate_proto::wire::placement::{self as wire, Condition};
 use quorate_proto::{KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
+use quorate_wire::placement::list_regions_request::Order;
+use quorate_wire::placement::{self as wire, Condition};
 
 use super::Leader;
 use super::availability::ReplicaHealth;

@@ -14,8 +14,8 @@ use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::{HISTORY_SINCE, TimestampHistory};
-use quorate_proto::wire::placement::KeyspaceEntry;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
+use quorate_wire::placement::KeyspaceEntry;
 use quorate_wire::placement_state::{self as wire, record::Kind};
 
 use super::command::{

@@ -10,7 +10,6 @@ use quorate_placement::core::cluster::tree::{
     RegionStats, RegionStatus, ReplicaProgress, ReportedMerge,
 };
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
-use quorate_wire::load_split;
 
 use super::{Cluster, ModelRegion};
 use crate::support::status_led_by;
@@ -64,9 +63,7 @@ impl Cluster {
             let refusal = OrderRefusal { operator: order.operator, region: order.region, reason };
             return self.report(store.0, &[], false, vec![refusal]);
         }
-        if let OperatorStep::Split { keys } = &order.step
-            && let Some(parts) = load_split::parts(keys)
-        {
+        if let OperatorStep::SplitByLoad { parts } = order.step {
             return self.split_by_load(store, &order, parts);
         }
         // A dead store cannot take over leadership.
@@ -103,7 +100,9 @@ impl Cluster {
                 hosted.term += 1;
                 format!("leader {to}")
             }
-            OperatorStep::Split { .. } | OperatorStep::Destroy { .. } => {
+            OperatorStep::Split { .. }
+            | OperatorStep::SplitByLoad { .. }
+            | OperatorStep::Destroy { .. } => {
                 panic!("unexpected order")
             }
             OperatorStep::Change(change) => {

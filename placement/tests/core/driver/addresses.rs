@@ -3,8 +3,8 @@
 use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, MemberResponse, MembershipStatus,
 };
-use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId};
+use quorate_wire::peer::Whereabouts;
 
 use super::TestMember;
 

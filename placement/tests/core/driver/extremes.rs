@@ -10,8 +10,8 @@ use quorate_placement::core::driver::requests::resilience::MeasureResilience;
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::settings::{DEFINITIONS, SettingKind, SettingUnit};
-use quorate_proto::wire::{placement as wire, recovery};
 use quorate_wire::pdpb;
+use quorate_wire::{placement as wire, recovery};
 
 use super::TestMember;
 use super::key_lookup::with_boundaries;

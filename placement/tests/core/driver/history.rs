@@ -3,7 +3,7 @@
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_proto::Tso;
 use quorate_proto::history::{HISTORY_SINCE, MAX_ERAS, TimestampHistory, tag_of};
-use quorate_proto::wire::placement::{ForkRequest, HistoryRequest};
+use quorate_wire::placement::{ForkRequest, HistoryRequest};
 
 use super::*;
 

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::metapb::RegionEpoch;
-use quorate_proto::wire::placement::order::Step;
-use quorate_proto::wire::placement::{self as wire, DestroyPeerStep};
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId};
-use quorate_wire::load_split;
+use quorate_wire::legacy;
+use quorate_wire::metapb::RegionEpoch;
+use quorate_wire::placement::order::Step;
+use quorate_wire::placement::{self as wire, DestroyPeerStep};
 
 use super::{Agent, AgentEffect, OUTCOME_UNKNOWN};
 use crate::core::RegionError;
@@ -124,12 +124,14 @@ impl Agent {
                 self.effects.push(AgentEffect::TransferLeader(id, to.into()));
                 return Ok("transferring leadership");
             }
-            Step::Split(step) => {
+            Step::Split(mut step) => {
+                legacy::decode_split(&mut step);
                 if local.merging().is_some() {
                     return Err(refused(RegionError::Merging(id)));
                 }
                 let admitted = AdmittedRegion { local, region };
-                if let Some(parts) = load_split::parts(&step.keys) {
+                if step.load_parts > 0 {
+                    let parts = step.load_parts as usize;
                     self.split_by_load(operator, admitted, parts, now).map_err(refused)?;
                     return Ok("sampling requests for a split by load");
                 }

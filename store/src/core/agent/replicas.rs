@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use quorate_consensus::multi_raft::{OutgoingMessage, UnknownPeer};
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{PeerId, Region, RegionId};
+use quorate_wire::peer::Envelope;
 
 use super::{Agent, AgentEffect};
 use crate::core::directory::{LocalRegion, PeerAdmission, RegionDirectory};

@@ -10,8 +10,8 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::wire::change_feed::HistoryGap;
 use quorate_proto::{KeyRange, StoreId, memcomparable, region::lower_end};
+use quorate_wire::change_feed::HistoryGap;
 
 use crate::core::LocalRegion;
 use crate::core::txn_scheduler::{MaintenanceTask, TxnTask};

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
-use quorate_proto::wire::change_feed::{Position, ReadRequest};
 use quorate_proto::{KeyRange, Region, RegionId, Tso};
+use quorate_wire::change_feed::{Position, ReadRequest};
 
 use super::scan::ScanCursor;
 use crate::core::mvcc::history::{HistoryUpdate, PendingChange};

@@ -25,8 +25,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::time::Instant;
 use quorate_engine::Engine;
-use quorate_proto::wire::change_feed::Position;
 use quorate_proto::{KeyRange, RegionId};
+use quorate_wire::change_feed::Position;
 
 use self::index::FeedIndex;
 pub use self::read::FeedRead;

@@ -13,11 +13,11 @@ use prost::Message as _;
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
 use quorate_proto::limits::{CHANGE_FEED_SINCE, MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES, check_bound};
-use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
-use quorate_proto::wire::change_feed::{Page, Position, ReadRequest, Retry, page, read_request};
-use quorate_proto::wire::metapb;
 use quorate_proto::{KeyRange, RegionId, Tso};
+use quorate_wire::change_feed::read_response::Result as ReadResult;
+use quorate_wire::change_feed::{Page, Position, ReadRequest, Retry, page, read_request};
 use quorate_wire::kvrpcpb::Context;
+use quorate_wire::metapb;
 
 use super::{CachedFeed, ChangeFeeds, gaps, scan};
 use crate::core::mvcc::history::{read_change, read_lock};

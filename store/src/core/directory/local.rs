@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use quorate_consensus::view::GroupView;
-use quorate_proto::wire::change_feed::HistoryGap;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
+use quorate_wire::change_feed::HistoryGap;
 
 use super::merging::{MergedRegion, PendingMerge};
 use crate::core::change_feed::FeedSubscribers;

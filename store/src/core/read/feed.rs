@@ -19,6 +19,7 @@ use quorate_proto::RegionId;
 use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_wire::command::FeedRecord;
 use quorate_wire::kvrpcpb::Context;
+use quorate_wire::legacy;
 use quorate_wire::raw::{Change, ChangeTime, Cursor, WatchResponse, WatchTimes, change::Kind};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -42,6 +43,8 @@ pub struct FeedPoll {
     cursor: Cursor,
     limit_bytes: usize,
     is_timed: bool,
+    /// The client reads the times in their [`legacy`] encoding.
+    is_older_client: bool,
     /// The times of the changes in the response to a timed poll.
     times: Vec<ChangeTime>,
     /// The feed's last revision, read under the lease after the poll arrived.
@@ -139,9 +142,18 @@ impl FeedPoll {
         cursor: Cursor,
         limit_bytes: u64,
         is_timed: bool,
+        is_older_client: bool,
     ) -> Self {
         let limit_bytes = limit_bytes.min(2 * PAGE_BYTES as u64) as usize;
-        Self { context, cursor, limit_bytes, is_timed, times: Vec::new(), confirmed_revision: None }
+        Self {
+            context,
+            cursor,
+            limit_bytes,
+            is_timed,
+            is_older_client,
+            times: Vec::new(),
+            confirmed_revision: None,
+        }
     }
 
     /// Returns the polled region.
@@ -196,9 +208,10 @@ impl FeedPoll {
             let is_current = self
                 .confirmed_revision
                 .is_some_and(|last| response.next.iter().all(|next| next.revision > last));
-            let times = WatchTimes { times: self.times, is_current };
-            let value = prost::Message::encode_to_vec(&times).into();
-            response.changes.push(Change { value, ..Change::default() });
+            response.times = Some(WatchTimes { times: self.times, is_current });
+        }
+        if self.is_older_client {
+            legacy::encode_watch_response(&mut response);
         }
         response
     }

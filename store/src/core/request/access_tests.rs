@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::useless_conversion)]
 
 use quorate_proto::access::{AccessRules, Principal, RoleGrant};
-use quorate_proto::wire::access::RoleBindings;
+use quorate_wire::access::RoleBindings;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::raw::{Cursor, IncrementRequest, WatchRequest};
 use quorate_wire::tikvpb::{OnceRequest, batch_commands_request::Request};

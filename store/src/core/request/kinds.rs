@@ -6,6 +6,7 @@
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES};
 use quorate_wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
+use quorate_wire::legacy;
 use quorate_wire::raw::{OperationId, WatchRequest};
 use quorate_wire::tikvpb::OnceRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -202,14 +203,13 @@ fn checksum(req: RawChecksumRequest) -> Result<ClientRequest, RequestFailure> {
     read(req.context, "", ReadOp::Checksum { ranges: ranges.collect(), is_v2 })
 }
 
-fn watch(req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
+fn watch(mut req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
+    let is_older_client = legacy::decode_watch_request(&mut req);
+    let WatchRequest { limit_bytes, is_timed, .. } = req;
     let (context, cursor) = (req.context.unwrap_or_default(), req.cursor.unwrap_or_default());
     for bound in [&cursor.start, &cursor.end, &cursor.feed_start, &cursor.feed_end] {
         limits::check_bound(bound).map_err(CommandError::from)?;
     }
-    // A tag in the upper 32 bits of the limit asks for each change's time and expiry.
-    let is_timed = req.limit_bytes >> 32 == limits::TIMED_WATCH_TAG >> 32;
-    let limit_bytes = req.limit_bytes - if is_timed { limits::TIMED_WATCH_TAG } else { 0 };
     if context.api_version != 0 {
         invalid("watches are supported only in API V1")
     } else if !cursor.end.is_empty() && cursor.start >= cursor.end {
@@ -217,7 +217,8 @@ fn watch(req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
     } else if cursor.revision == 0 {
         write(req.context, "", RawWrite::Subscribe(Box::new(cursor), is_timed))
     } else {
-        Ok(ClientRequest::Watch(Box::new(FeedPoll::new(context, cursor, limit_bytes, is_timed))))
+        let poll = FeedPoll::new(context, cursor, limit_bytes, is_timed, is_older_client);
+        Ok(ClientRequest::Watch(Box::new(poll)))
     }
 }
 

@@ -18,9 +18,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{Engine, EngineError};
-use quorate_proto::wire::placement::{AskSplitRequest, SplitIds};
 use quorate_proto::{Region, RegionId, key};
 use quorate_wire::command::SplitTo;
+use quorate_wire::placement::{AskSplitRequest, SplitIds};
 use thiserror::Error;
 
 pub(in crate::core) use self::load::plan_by_load;

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message as _;
 use quorate_client::change_feed::PageBudget;
-use quorate_proto::wire::change_feed::Page;
+use quorate_wire::change_feed::Page;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::budget::share_name;

@@ -9,15 +9,9 @@ use futures::future::{BoxFuture, pending};
 use parking_lot::Mutex;
 use quorate_client::simulation::{self, Environment, SendError, TxnLimits};
 use quorate_client::{Client, ClientOptions, Error, RegionInfo, Result};
-use quorate_proto::wire::tikvpb::batch_commands_request::{
-    self as sdk_request, request::Cmd as SdkRequest,
-};
-use quorate_proto::wire::tikvpb::batch_commands_response::{
-    self as sdk_response, response::Cmd as SdkResponse,
-};
 use quorate_proto::{StoreId, Tso};
-use quorate_wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
-use quorate_wire::tikvpb::batch_commands_response::{Response, response::Cmd as ResponseCmd};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::api_v2;
 use super::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};
@@ -188,16 +182,10 @@ impl Environment for SdkEnvironment {
     fn send(
         &self,
         store: StoreId,
-        request: SdkRequest,
+        request: RequestCmd,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<SdkResponse, SendError>> {
-        let request: Request = convert(&sdk_request::Request { cmd: Some(request) });
-        let request = request.cmd.expect("stores should know every request of the SDK");
-        Box::pin(async move {
-            let response = self.exchange(store, request, self.virtual_time(deadline)).await?;
-            let response: sdk_response::Response = convert(&Response { cmd: Some(response) });
-            Ok(response.cmd.expect("the SDK should know the response to its request"))
-        })
+    ) -> BoxFuture<'_, Result<ResponseCmd, SendError>> {
+        Box::pin(self.exchange(store, request, self.virtual_time(deadline)))
     }
 
     fn timestamps(&self, count: u8, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
@@ -230,9 +218,4 @@ impl Environment for SdkEnvironment {
 
 fn placement_unavailable() -> Error {
     Error::Unavailable { what: "placement".to_owned(), last: "no response in time".to_owned() }
-}
-
-/// Converts a message between the SDK's type and the server's, as the network would.
-fn convert<To: prost::Message + Default>(message: &impl prost::Message) -> To {
-    quorate_wire::transcode(message).expect("both types must have the same wire format")
 }

@@ -8,8 +8,8 @@ use futures::executor::LocalPool;
 use futures::future::BoxFuture;
 use futures::task::LocalSpawnExt;
 use parking_lot::{Mutex, MutexGuard};
-use quorate_proto::wire::change_feed::ReadRequest;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::change_feed::ReadRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::rngs::SmallRng;
 

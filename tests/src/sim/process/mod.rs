@@ -22,15 +22,15 @@ use quorate_consensus::multi_raft::{self, MultiRaft};
 use quorate_consensus::node::raft_logger;
 use quorate_consensus::pressure::Pressure;
 use quorate_consensus::quiescence::QuiescentGroups;
-use quorate_consensus::support::{EPOCH_ENTRY, StoreSupport};
+use quorate_consensus::support::StoreSupport;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{
     DiskLimits, PLACEMENT_HANG_TIMEOUT, STORE_HANG_TIMEOUT, Worker, WorkerMsg, worker_index,
 };
 use quorate_engine::{Engine, EngineError, MemoryEngine};
-use quorate_proto::wire::peer::{Beat, Envelope};
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_store::core::agent::admit_snapshot;
+use quorate_wire::peer::{Beat, Envelope};
 use raft::eraftpb::MessageType;
 
 use self::monitor::SimMonitor;
@@ -315,11 +315,9 @@ impl Process {
             if cx.has_mutant(Mutant::ClosedTimestampBeforeApplied) {
                 envelope.fresh_commit = 0;
             }
-            // Make all epochs of the node-level lease (`StoreSupport`) look equal. Responses reuse
-            // the field `merged_into` for that epoch. Skip merge notifications (the messages that
-            // set `region`), in which the field is a region id.
-            if cx.has_mutant(Mutant::SupportEpochIgnored) && envelope.region.is_none() {
-                envelope.merged_into = envelope.merged_into.min(1);
+            // Make all epochs of the node-level lease (`StoreSupport`) look equal.
+            if cx.has_mutant(Mutant::SupportEpochIgnored) {
+                envelope.support_epoch = envelope.support_epoch.min(1);
             }
             if cx.has_mutant(Mutant::RestartUnnoticed)
                 && self.is_prevote_from_quiescent_leader(&envelope)
@@ -367,8 +365,7 @@ impl Process {
         for (to, mut beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
             pressure.attach(&mut beat);
             if cx.has_mutant(Mutant::SupportEpochIgnored) {
-                let epochs = beat.vouches.iter_mut().filter(|vouch| vouch.node == EPOCH_ENTRY);
-                epochs.for_each(|epoch| epoch.time_ms = 1);
+                beat.support.get_or_insert_default().epoch = 1;
             }
             if self.knows_address_of(to) {
                 cx.send(

@@ -12,11 +12,11 @@ use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::backoff::Backoff;
-use quorate_proto::wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_store::core::agent::{AgentEffect, AgentEvent, AgentOptions, merged_response};
 use quorate_store::core::split;
 use quorate_store::identity::{StoreIdentity, bootstrap_regions};
+use quorate_wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 
 use super::{StoreRole, mutants};
 use crate::sim::clock::WALL_MS;

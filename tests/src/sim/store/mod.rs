@@ -28,7 +28,6 @@ use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, NewGroup, SnapshotI
 use quorate_consensus::node::{ApplyOutcome, InstallOutcome};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
-use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::admission::WriteAdmission;
 use quorate_store::core::agent::placement_time::PlacementTime;
@@ -41,6 +40,7 @@ use quorate_store::core::{
     Applier, ApplyResponse, ReadPath, RegionDirectory, keys, request as requests,
 };
 use quorate_store::identity::StoreIdentity;
+use quorate_wire::placement::StoreReport;
 
 use self::background::RequestPurpose;
 pub(crate) use self::background::store_join_request;

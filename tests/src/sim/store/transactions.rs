@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft;
-use quorate_proto::wire::placement::LockWait;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::agent::AgentEvent;
 use quorate_store::core::mvcc::WaitFor;
 use quorate_store::core::request::{self, MemoryLockStep, RequestFailure};
 use quorate_store::core::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
+use quorate_wire::placement::LockWait;
 
 use super::StoreRole;
 use super::background::RequestPurpose;

@@ -8,8 +8,8 @@ use futures::future::join_all;
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};
 use quorate_client::router::Route;
 use quorate_client::{Client, simulation};
-use quorate_proto::wire::change_feed::read_response::Result as ReadResult;
 use quorate_proto::{KeyRange, StoreId, Tso, memcomparable};
+use quorate_wire::change_feed::read_response::Result as ReadResult;
 
 use crate::sim::client::environment::SdkEnvironment;
 use crate::sim::client::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};

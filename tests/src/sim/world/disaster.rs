@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock};
 use quorate_consensus::multi_raft::RaftEvent;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery;
-use quorate_proto::wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
 use quorate_proto::{NodeId, Region, StoreId};
 use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};
+use quorate_wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
 
 use super::World;
 use crate::sim::event_queue::MS;

@@ -4,7 +4,7 @@
 //! parses it are kept together.
 
 use quorate_proto::RegionId;
-use quorate_proto::wire::placement::Event;
+use quorate_wire::placement::Event;
 
 /// A promotion of learners to voters, as reported once the configuration is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Orders: the individual operator steps that are sent to stores.
 
 use bytes::Bytes;
-use quorate_proto::wire::placement as wire;
-use quorate_proto::wire::placement::change_peers_step::Change;
-use quorate_proto::wire::placement::order::Step;
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId};
+use quorate_wire::placement as wire;
+use quorate_wire::placement::change_peers_step::Change;
+use quorate_wire::placement::order::Step;
 
 use crate::core::changes::lifecycle::ConfChange;
 
@@ -17,6 +17,8 @@ pub enum OperatorStep {
     /// Splits the region at these keys, which ascend and lie strictly inside it. Without keys,
     /// splits it in half by size.
     Split { keys: Vec<Bytes> },
+    /// Splits the region into up to this many parts of equal load. The store chooses the keys.
+    SplitByLoad { parts: usize },
     /// Changes the Raft configuration.
     Change(ConfChange),
     /// Destroys the data of a removed replica. Sent to the store that hosted it.
@@ -59,7 +61,13 @@ impl From<Order> for wire::Order {
                 let to_store = to.0;
                 Step::TransferLeader(wire::TransferLeaderStep { region_id, epoch, to_store })
             }
-            OperatorStep::Split { keys } => Step::Split(wire::SplitStep { region_id, epoch, keys }),
+            OperatorStep::Split { keys } => {
+                Step::Split(wire::SplitStep { region_id, epoch, keys, load_parts: 0 })
+            }
+            OperatorStep::SplitByLoad { parts } => {
+                let (keys, load_parts) = (Vec::new(), parts as u32);
+                Step::Split(wire::SplitStep { region_id, epoch, keys, load_parts })
+            }
             OperatorStep::Change(change) => {
                 let change = Some(change_to_wire(change));
                 Step::ChangePeers(wire::ChangePeersStep { region_id, epoch, change })

@@ -1,7 +1,6 @@
 //! The execution state of a running operator.
 
 use quorate_proto::{Epoch, RegionId, StoreId};
-use quorate_wire::load_split;
 
 use super::{Operator, OperatorGoal, OperatorStep, Order, RESEND_AFTER, millis};
 use crate::core::changes::lifecycle::ConfChange;
@@ -37,7 +36,7 @@ impl RunningOperator {
             }
             OperatorGoal::Split { keys } => Some(OperatorStep::Split { keys: keys.clone() }),
             OperatorGoal::SplitByLoad { parts } => {
-                Some(OperatorStep::Split { keys: load_split::placeholders(*parts) })
+                Some(OperatorStep::SplitByLoad { parts: *parts })
             }
             OperatorGoal::Members(_)
             | OperatorGoal::LeaveJoint

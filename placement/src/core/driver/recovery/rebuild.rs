@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_consensus::multi_raft::{ApplyTask, durable_entries, last_entry};
 use quorate_engine::{Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
-use quorate_proto::wire::metapb;
-use quorate_proto::wire::recovery::StoreSurvey;
 use quorate_proto::{Region, StoreId, Term};
+use quorate_wire::metapb;
+use quorate_wire::recovery::StoreSurvey;
 
 use crate::core::changes::lifecycle::MemberState;
 use crate::core::cluster::events::{ClusterEvent, PendingEvent, Severity};

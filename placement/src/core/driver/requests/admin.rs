@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::StoreId;
-use quorate_proto::wire::placement as wire;
+use quorate_wire::placement as wire;
 
 use super::RequestResult;
 use super::{convert, explain};

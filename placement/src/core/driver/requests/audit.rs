@@ -2,8 +2,8 @@
 
 use quorate_proto::access::RoleGrant;
 use quorate_proto::key;
-use quorate_proto::wire::access::{RoleBinding, RoleChange};
-use quorate_proto::wire::placement as wire;
+use quorate_wire::access::{RoleBinding, RoleChange};
+use quorate_wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest};

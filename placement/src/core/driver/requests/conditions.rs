@@ -1,8 +1,8 @@
 //! Handles reports of host problems (such as a full disk) from stores and placement members, and of
 //! disk latency from stores.
 
-use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::driver::{

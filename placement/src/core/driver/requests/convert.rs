@@ -1,6 +1,6 @@
 //! Conversions from domain types to protobuf messages.
 
-use quorate_proto::wire::metapb;
+use quorate_wire::metapb;
 use quorate_wire::pdpb;
 
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};

@@ -1,7 +1,7 @@
 //! Requests for GC holds (service safe points) beyond PD's: owners, listing and removal.
 
-use quorate_proto::wire::placement as wire;
 use quorate_wire::pdpb;
+use quorate_wire::placement as wire;
 
 use super::RequestResult;
 use crate::core::cluster::safe_points::{HOLD_OWNERS_SINCE, SafePointChange, ServiceSafePoint};

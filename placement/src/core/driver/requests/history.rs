@@ -1,7 +1,7 @@
 //! The requests by which consumers of changes detect a forked history (`docs/adr/0075`).
 
 use quorate_proto::access::BACKUP_SERVICE;
-use quorate_proto::wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
+use quorate_wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
 
 use super::RequestResult;
 use super::recovery::RECOVERY_DONE_EVENT;

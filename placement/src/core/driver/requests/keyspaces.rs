@@ -2,13 +2,13 @@
 
 use quorate_proto::keyspace::MAX_NAME_BYTES;
 use quorate_proto::limits::KEYSPACES_SINCE;
-use quorate_proto::wire::placement::keyspace_entry::State;
-use quorate_proto::wire::placement::{
+use quorate_wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
+use quorate_wire::pdpb;
+use quorate_wire::placement::keyspace_entry::State;
+use quorate_wire::placement::{
     KeyspaceChange, KeyspaceChangeResponse, KeyspaceEntry, ListKeyspacesRequest,
     ListKeyspacesResponse,
 };
-use quorate_wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
-use quorate_wire::pdpb;
 
 use super::RequestResult;
 use super::audit::AdminAction;

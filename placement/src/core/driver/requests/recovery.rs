@@ -2,7 +2,7 @@
 //! recording events.
 
 use quorate_proto::StoreId;
-use quorate_proto::wire::recovery as wire;
+use quorate_wire::recovery as wire;
 
 use super::{RequestResult, convert};
 use crate::core::cluster::events::Severity;

@@ -1,7 +1,7 @@
 //! Administrative requests about regions: splits, merges, transfers and replica changes.
 
-use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, Region, RegionId, StoreId};
+use quorate_wire::placement as wire;
 
 use super::RequestResult;
 use super::group::action;

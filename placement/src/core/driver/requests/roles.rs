@@ -1,7 +1,7 @@
 //! Requests that list and change access control roles.
 
 use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
-use quorate_proto::wire::access::{RoleBindings, RoleChange, RolesRequest};
+use quorate_wire::access::{RoleBindings, RoleChange, RolesRequest};
 
 use super::RequestResult;
 use crate::core::driver::{

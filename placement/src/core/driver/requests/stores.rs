@@ -1,7 +1,7 @@
 //! Requests from stores: joins, heartbeats, and id allocation for splits.
 
-use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, StoreId, Term};
+use quorate_wire::placement as wire;
 
 use super::{RequestResult, convert};
 use crate::core::cluster::report::ReceivedReport;

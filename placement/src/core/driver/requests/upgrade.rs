@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_proto::NodeId;
 use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
-use quorate_proto::wire::placement as wire;
+use quorate_wire::placement as wire;
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
 use crate::core::driver::{

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::wire::metapb;
 use quorate_proto::{Region, StoreId, Term};
+use quorate_wire::metapb;
 use quorate_wire::placement_state::{self as wire, command::Kind};
 
 use super::{

@@ -1,8 +1,8 @@
 //! Members of the placement group, their join requests, and the reasons for refusing a join.
 
 use quorate_consensus::multi_raft;
-use quorate_proto::wire::metapb::PeerRole;
 use quorate_proto::{NodeId, PeerId, Role};
+use quorate_wire::metapb::PeerRole;
 use quorate_wire::placement_state as wire;
 use thiserror::Error;
 

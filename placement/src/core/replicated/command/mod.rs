@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_proto::wire::access::RoleChange;
-use quorate_proto::wire::placement::KeyspaceChange;
-use quorate_proto::wire::placement_state::BeginEra;
 use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
+use quorate_wire::access::RoleChange;
+use quorate_wire::placement::KeyspaceChange;
+use quorate_wire::placement_state::BeginEra;
 use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};

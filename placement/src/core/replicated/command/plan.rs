@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
-use quorate_wire::load_split;
+use quorate_wire::legacy;
 use quorate_wire::placement_state::goal::{self, Kind};
 use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
 
@@ -149,7 +149,7 @@ fn goal_to_wire(goal: &OperatorGoal) -> Kind {
         }
         OperatorGoal::Split { keys } => Kind::Split(goal::Split { keys: keys.clone() }),
         OperatorGoal::SplitByLoad { parts } => {
-            Kind::Split(goal::Split { keys: load_split::placeholders(*parts) })
+            Kind::Split(goal::Split { keys: legacy::load_split_keys(*parts) })
         }
         OperatorGoal::Members(MemberChange::Add { to, role }) => {
             let analytics = *role == ReplicaRole::PermanentLearner;
@@ -184,7 +184,7 @@ fn goal_from_wire(goal: Kind) -> OperatorGoal {
             return OperatorGoal::TransferLeader { from: StoreId(goal.from), to: StoreId(goal.to) };
         }
         Kind::Split(goal::Split { keys }) => {
-            return match load_split::parts(&keys) {
+            return match legacy::load_split_parts(&keys) {
                 Some(parts) => OperatorGoal::SplitByLoad { parts },
                 None => OperatorGoal::Split { keys },
             };

@@ -2,7 +2,7 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::history::{HISTORY_SINCE, MAX_ERAS, TAGS, TimestampEra, TimestampHistory};
-use quorate_proto::wire::placement_state::BeginEra;
+use quorate_wire::placement_state::BeginEra;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

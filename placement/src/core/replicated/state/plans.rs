@@ -3,7 +3,7 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;
-use quorate_wire::load_split::LOAD_SPLITS_SINCE;
+use quorate_proto::limits::LOAD_SPLITS_SINCE;
 
 use super::ClusterState;
 use crate::core::replicated::command::{CLUSTER_VERSION, OUTCOMES_SINCE, Plan};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_engine::WriteBatch;
 use quorate_proto::access::AccessRules;
-use quorate_proto::wire::access::RoleChange;
+use quorate_wire::access::RoleChange;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;

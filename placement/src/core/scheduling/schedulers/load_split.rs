@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::backoff::Backoff;
+use quorate_proto::limits::LOAD_SPLITS_SINCE;
 use quorate_proto::{KeyRange, Region, RegionId, Role, StoreId};
-use quorate_wire::load_split::LOAD_SPLITS_SINCE;
 
 use super::round::{MAX_TRANSFERS, RoundState, is_settled};
 use crate::core::changes::operators::{OperatorController, OperatorGoal, OperatorOutcome};
