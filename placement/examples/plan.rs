@@ -208,5 +208,7 @@ fn report(store: StoreId, tree: &RegionTree) -> ReceivedReport {
         hosted: Vec::new(),
         traffic: Vec::new(),
         unreachable: Vec::new(),
+        heard: Vec::new(),
+        unreachable_members: Vec::new(),
     }
 }

@@ -1,8 +1,10 @@
 //! Resolves the addresses of other stores and connects to them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use parking_lot::Mutex;
 use quorate_consensus::node::AddressResolver;
 use quorate_proto::NodeId;
 use quorate_proto::tls::Dialer;
@@ -15,11 +17,18 @@ pub(crate) struct AddressBook {
     dialer: Dialer,
     /// True while a placement leader responds on the open heartbeat stream.
     pub(crate) placement_connected: AtomicBool,
+    /// The addresses of the placement members to which the last direct call failed.
+    pub(crate) unreachable_members: Mutex<BTreeSet<String>>,
 }
 
 impl AddressBook {
     pub(crate) fn new(cluster: ClusterCache, dialer: Dialer) -> Arc<Self> {
-        Arc::new(Self { cluster, dialer, placement_connected: AtomicBool::new(false) })
+        Arc::new(Self {
+            cluster,
+            dialer,
+            placement_connected: AtomicBool::new(false),
+            unreachable_members: Mutex::default(),
+        })
     }
 }
 

@@ -1,20 +1,28 @@
 //! The query for the number of failures that the cluster currently tolerates.
 
-use quorate_proto::wire::placement::resilience_client::ResilienceClient;
-use quorate_proto::wire::placement::{ResilienceRequest, ResilienceResponse};
+use quorate_proto::wire::placement as public;
+use quorate_wire::placement::resilience_client::ResilienceClient;
+use quorate_wire::placement::{ResilienceRequest, ResilienceResponse};
 
 use super::PlacementClient;
 use super::calls::DECODE_BYTES;
-use crate::Result;
+use crate::{Error, Result};
 
 impl PlacementClient {
     /// Returns the cluster status, the number of store failures that the least resilient region
     /// tolerates, and the stores without which some region would lose its quorum.
     ///
     /// # Errors
-    /// As [`Self::join`]. [`Error::Refused`](crate::Error::Refused) if the placement leader runs a
+    /// As [`Self::join`]. [`Error::Refused`] if the placement leader runs a
     /// release without this call.
-    pub async fn resilience(&self) -> Result<ResilienceResponse> {
+    pub async fn resilience(&self) -> Result<public::ResilienceResponse> {
+        quorate_wire::transcode(&self.full_resilience().await?)
+            .map_err(|error| Error::Refused { operation: "status", reason: error.to_string() })
+    }
+
+    /// Like [`Self::resilience`], with all fields of the response. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn full_resilience(&self) -> Result<ResilienceResponse> {
         let call = |channel| async move {
             let mut client = ResilienceClient::new(channel).max_decoding_message_size(DECODE_BYTES);
             client.measure(ResilienceRequest {}).await

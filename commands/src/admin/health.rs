@@ -4,8 +4,9 @@ use std::fmt;
 
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_placement::core::health::links::largest_connected;
 use quorate_placement::core::health::slow_stores::STORE_SLOW;
-use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
+use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT, quorum_advice};
 use quorate_proto::StoreId;
 use quorate_proto::store_state;
 use quorate_proto::wire::metapb;
@@ -132,11 +133,12 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     if status.leaderless > 0 {
         severe.push(format!("{} without a leader", output::plural(status.leaderless, "region")));
     }
-    if status.without_quorum > 0 {
-        let regions = output::plural(status.without_quorum, "region");
-        severe.push(format!(
-            "{regions} without a majority: start their stores, or see `quorate recover plan`"
-        ));
+    let lost = report.lost_majorities();
+    for (count, is_running) in [(lost, false), (status.without_quorum - lost, true)] {
+        if count > 0 {
+            let regions = output::plural(count, "region");
+            severe.push(format!("{regions} without a majority: {}", quorum_advice(is_running)));
+        }
     }
     if status.stopped > 0 {
         let regions = output::plural(status.stopped, "region");
@@ -162,7 +164,9 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     if status.under_replicated > 0 && minor.is_empty() {
         minor.push("replicas are missing".to_owned());
     }
-    for member in &status.members {
+    let leader = status.members.iter().find(|it| it.leader).map_or("", |it| &it.name);
+    // A broken link is already listed as a condition.
+    for member in status.members.iter().filter(|it| !report.is_link_broken(leader, &it.name)) {
         if !member.healthy {
             minor.push(format!("{} is unreachable", member.name));
         } else if !member.learner && is_lagging(report, member) {
@@ -180,7 +184,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     severe.extend(unknown);
     severe.extend(minor);
     let voters = status.members.iter().filter(|member| !member.learner);
-    let caught_up = voters.clone().filter(|member| member.healthy && !is_lagging(report, member));
+    let connected = connected_members(report, None);
     Health {
         level,
         problems: severe,
@@ -191,7 +195,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
             None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
             None => 0,
         },
-        tolerated_member_failures: caught_up.count().saturating_sub(voters.count() / 2 + 1) as u64,
+        tolerated_member_failures: connected.saturating_sub(voters.count() / 2 + 1) as u64,
         tolerable_problems,
         regions: status.regions,
         under_replicated: status.under_replicated,
@@ -212,6 +216,9 @@ fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> 
             .resilience
             .is_none()
             .then(|| format!("another store has the address of {id}"));
+    }
+    if report.is_link_broken(&id.to_string(), "placement") {
+        return None;
     }
     match entry.state.as_str() {
         store_state::UP | store_state::LEAVING | store_state::LEFT => None,
@@ -239,6 +246,16 @@ pub(super) fn is_lagging(report: &ClusterReport, member: &MemberStatus) -> bool 
     report.resilience.as_ref().is_some_and(|it| it.lagging_member_ids.contains(&member.id))
 }
 
+/// Counts the voters of placement that are live, caught up and connected to each other, without the
+/// member `stopped`.
+pub(super) fn connected_members(report: &ClusterReport, stopped: Option<u64>) -> usize {
+    let voters = report.status.members.iter().filter(|it| {
+        !it.learner && it.healthy && !is_lagging(report, it) && Some(it.id) != stopped
+    });
+    let names: Vec<&str> = voters.map(|member| member.name.as_str()).collect();
+    largest_connected(&names, &|one, other| report.is_link_broken(one, other))
+}
+
 /// Returns the store's disk usage in percent.
 pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
     let report = store.last.as_ref().filter(|report| report.capacity_bytes > 0)?;
@@ -249,9 +266,8 @@ pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use quorate_proto::wire::metapb::Store;
-    use quorate_proto::wire::placement::{
-        Condition, ResilienceResponse, StatusResponse, StoreReport,
-    };
+    use quorate_proto::wire::placement::{Condition, StatusResponse, StoreReport};
+    use quorate_wire::placement::ResilienceResponse;
 
     use super::*;
 
@@ -342,6 +358,17 @@ mod tests {
         let health = evaluate(&status);
         assert!(health.to_string().starts_with("DEGRADED · s2 has a slow disk ·"), "{health}");
         assert!(health.is_settled());
+    }
+
+    #[test]
+    fn recovery_is_not_recommended_while_a_majority_runs() {
+        for (disconnected_regions, is_recommended) in [(1, true), (2, false)] {
+            let status = StatusResponse { without_quorum: 2, ..status() };
+            let measured = ResilienceResponse { disconnected_regions, ..Default::default() };
+            let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
+            assert_eq!(health.level, Level::Unavailable);
+            assert_eq!(health.to_string().contains("recover"), is_recommended, "{health}");
+        }
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! `quorate may-stop`: whether a store or a placement member can be stopped without an outage.
 //!
 //! A process may stop if every Raft group in which it votes keeps a majority of live, caught-up
-//! voters without it. The check takes no lock, so check and stop only one process at a time.
+//! voters without it, all connected to each other. The check takes no lock, so check and stop only
+//! one process at a time.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_placement::core::health::links;
 use quorate_proto::store_state;
 use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
 use quorate_proto::{RegionId, StoreId};
@@ -155,19 +157,28 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
     if count == 1 {
         return StopSafety::OnlyVoter(format!("{name} is the only voter of placement"));
     }
-    let mut remaining = 0;
+    let remaining = health::connected_members(report, Some(member.id));
     let mut causes = String::new();
     for other in voters.filter(|other| other.id != member.id) {
         if !other.healthy {
             causes += &format!("; {} is unreachable", other.name);
         } else if health::is_lagging(report, other) {
             causes += &format!("; {} is catching up", other.name);
-        } else {
-            remaining += 1;
         }
     }
-    let reason =
-        format!("without {name}, placement has {remaining} of {count} voters live and caught up");
+    if let Some(broken) = links::condition(report.broken_links()) {
+        causes += &format!("; {} {}", broken.process, broken.text);
+    }
+    for store in report.status.stores.iter().map(|entry| health::store_id(entry).to_string()) {
+        let members = report.status.members.iter().filter(|it| it.healthy);
+        let reached = members.filter(|it| !report.is_link_broken(&store, &it.name));
+        if remaining > count / 2 && reached.map(|it| it.id).eq([member.id]) {
+            return StopSafety::Unsafe(format!("{store} reaches only {name}{causes}"));
+        }
+    }
+    let reason = format!(
+        "without {name}, placement has {remaining} of {count} voters live, caught up and connected"
+    );
     match remaining > count / 2 {
         true => StopSafety::Safe(reason),
         false => StopSafety::Unsafe(format!("{reason}, which is not a majority{causes}")),
@@ -202,8 +213,8 @@ fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> 
         }
         Some(NeededStore { region_id, voters, remaining_voters, .. }) => {
             StopSafety::Unsafe(format!(
-                "without {store}, {} has {remaining_voters} of {voters} voters live and caught up, \
-                 which is not a majority{causes}",
+                "without {store}, {} has {remaining_voters} of {voters} voters live, caught up and \
+                 connected, which is not a majority{causes}",
                 RegionId(*region_id)
             ))
         }
@@ -245,11 +256,21 @@ async fn check_with_older_leader(
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
+    use quorate_proto::wire::metapb::Store;
+    use quorate_proto::wire::placement::StatusResponse;
+    use quorate_wire::placement::ResilienceResponse;
 
     use super::*;
 
     fn safety(members: &[(bool, bool)], lagging: &[u64]) -> StopSafety {
+        safety_with_links(members, lagging, &[])
+    }
+
+    fn safety_with_links(
+        members: &[(bool, bool)],
+        lagging: &[u64],
+        broken: &[(&str, &str)],
+    ) -> StopSafety {
         let member = |(id, &(healthy, learner)): (u64, &(bool, bool))| MemberStatus {
             id,
             name: format!("p{id}"),
@@ -258,11 +279,31 @@ mod tests {
             ..MemberStatus::default()
         };
         let members = (1..).zip(members).map(member).collect();
-        let resilience =
-            ResilienceResponse { lagging_member_ids: lagging.to_vec(), ..Default::default() };
-        let report =
-            ClusterReport::new(StatusResponse { members, ..Default::default() }, Some(resilience));
+        let store = Some(Store { id: 1, ..Store::default() });
+        let stores = vec![StoreStatus { store, ..StoreStatus::default() }];
+        let broken_links = broken.iter().map(|(from, to)| links::one_way(from, to)).collect();
+        let resilience = ResilienceResponse {
+            lagging_member_ids: lagging.to_vec(),
+            broken_links,
+            ..Default::default()
+        };
+        let report = ClusterReport::new(
+            StatusResponse { members, stores, ..Default::default() },
+            Some(resilience),
+        );
         member_safety(&report, &report.status.members[0])
+    }
+
+    #[test]
+    fn a_member_may_not_stop_if_it_bridges_a_broken_link() {
+        let refusal =
+            |broken: &[(&str, &str)]| match safety_with_links(&[(true, false); 3], &[], broken) {
+                StopSafety::Unsafe(reason) | StopSafety::OnlyVoter(reason) => reason,
+                StopSafety::Safe(_) => String::new(),
+            };
+        assert!(refusal(&[("p3", "p2")]).ends_with("; network link p3 → p2 is broken"));
+        assert!(refusal(&[("s1", "p2"), ("s1", "p3")]).starts_with("s1 reaches only p1"));
+        assert_eq!(refusal(&[("p1", "p2"), ("s1", "p2")]), "");
     }
 
     #[test]
@@ -274,8 +315,8 @@ mod tests {
         assert!(matches!(safety(&[learner, up], &[]), StopSafety::Safe(_)));
         assert!(matches!(safety(&[up, learner], &[]), StopSafety::OnlyVoter(_)));
         assert!(matches!(safety(&[up, up, stopped, learner], &[]), StopSafety::Unsafe(_)));
-        let reason = "without p1, placement has 1 of 3 voters live and caught up, which is not \
-                      a majority; p3 is catching up";
+        let reason = "without p1, placement has 1 of 3 voters live, caught up and connected, \
+                      which is not a majority; p3 is catching up";
         assert_eq!(safety(&[up, up, up], &[3]), StopSafety::Unsafe(reason.to_owned()));
     }
 }

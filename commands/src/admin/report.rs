@@ -5,7 +5,8 @@ use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::responsiveness::SILENT_AFTER;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::store_state;
-use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
+use quorate_proto::wire::placement::StatusResponse;
+use quorate_wire::placement::{BrokenLink, ResilienceResponse};
 
 use crate::output;
 
@@ -25,9 +26,14 @@ impl ClusterReport {
     /// # Errors
     /// No placement leader responds, or the leader rejects the request.
     pub(crate) async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
-        match placement.resilience().await {
+        match placement.full_resilience().await {
             Ok(mut resilience) => {
-                Ok(Self::new(resilience.status.take().unwrap_or_default(), Some(resilience)))
+                let status = quorate_wire::transcode(&resilience.status.take().unwrap_or_default())
+                    .map_err(|error| Error::Refused {
+                        operation: "status",
+                        reason: error.to_string(),
+                    })?;
+                Ok(Self::new(status, Some(resilience)))
             }
             // An older leader lacks this RPC. Any other rejection recurs in the fallback call.
             Err(Error::Refused { .. }) => Ok(Self::new(placement.status().await?, None)),
@@ -51,6 +57,23 @@ impl ClusterReport {
             }
         }
         Self { status, resilience }
+    }
+
+    /// Returns the broken links between running processes.
+    pub(crate) fn broken_links(&self) -> &[BrokenLink] {
+        self.resilience.as_ref().map_or(&[], |it| &it.broken_links)
+    }
+
+    /// Returns whether the link between two named processes is broken in either direction.
+    pub(crate) fn is_link_broken(&self, one: &str, other: &str) -> bool {
+        let mut ends = self.broken_links().iter().map(|it| (it.from.as_str(), it.to.as_str()));
+        ends.any(|ends| ends == (one, other) || ends == (other, one))
+    }
+
+    /// Returns the number of regions in which no majority of the voters is known to run.
+    pub(crate) fn lost_majorities(&self) -> u64 {
+        let disconnected = self.resilience.as_ref().map_or(0, |it| it.disconnected_regions);
+        self.status.without_quorum.saturating_sub(disconnected)
     }
 }
 

@@ -78,6 +78,7 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
 /// Returns the status as JSON, for `-o json` and the console.
 pub(super) fn to_json(report: &ClusterReport, health: &Health) -> Value {
     let (status, builds) = (&report.status, builds(report));
+    let links = report.broken_links().iter().map(|it| json!({ "from": it.from, "to": it.to }));
     json!({
         "cluster_id": status.cluster_id.to_string(),
         "cluster_version": status.cluster_version,
@@ -93,6 +94,8 @@ pub(super) fn to_json(report: &ClusterReport, health: &Health) -> Value {
         "under_replicated": status.under_replicated,
         "leaderless": status.leaderless,
         "without_quorum": status.without_quorum,
+        "lost_majorities": report.lost_majorities(),
+        "broken_links": links.collect::<Value>(),
         "stopped": status.stopped,
         "unreported": status.unreported,
         "reported_stores": status.reported_stores,
@@ -174,7 +177,8 @@ fn members(members: &[MemberStatus]) -> Table {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
+    use quorate_proto::wire::placement::StatusResponse;
+    use quorate_wire::placement::ResilienceResponse;
 
     use super::*;
 

@@ -388,6 +388,13 @@ impl<T: Send + 'static> Node<T> {
             .collect()
     }
 
+    /// Returns the nodes that share a group with this one and whose heartbeats have not timed out.
+    pub fn heard_nodes(&self) -> BTreeSet<NodeId> {
+        let unreachable = self.unreachable_nodes();
+        let neighbours = self.worker_statuses.iter().flat_map(|it| it.neighbours.lock().clone());
+        neighbours.filter(|node| !unreachable.contains(node)).collect()
+    }
+
     /// Returns the times up to which liveness heartbeats confirm that a local group stayed
     /// quiescent. `quiesced` is the group's current period of quiescence.
     pub fn quiescence_proof(&self, quiesced: QuiescentPeriod) -> Option<QuiescenceProof> {

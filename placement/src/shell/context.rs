@@ -26,6 +26,7 @@ use crate::core::driver::{
     self, CallStep, DriverEffect, DriverEvent, ExitReason, LeaderCall, LocalMember, MemberResponse,
     MembershipStatus, PlacementDriver, RaftOutcome, TICK_INTERVAL,
 };
+use crate::core::health::links::MemberLinks;
 use crate::core::leader::health_scan::{HealthScan, STEP_PAUSE};
 use crate::core::leader::oracle::ClockReading;
 use crate::core::leader::{Leader, StatusCounts};
@@ -45,6 +46,8 @@ pub(crate) struct ServiceContext {
     pub(crate) transports: watch::Sender<StoreTransports>,
     /// The heartbeat streams of the stores connected to this member.
     pub(crate) streams: Streams,
+    /// What this member receives directly from other processes.
+    pub(crate) links: Mutex<MemberLinks>,
     /// Client connections that were given region boundaries rounded to memcomparable keys.
     pub(crate) connections: NumberedConnections,
     /// Set when shutdown begins.
@@ -88,6 +91,7 @@ impl ServiceContext {
             security: Arc::clone(security),
             transports: watch::Sender::default(),
             streams: Streams::default(),
+            links: Mutex::default(),
             connections: NumberedConnections::default(),
             stopping: watch::Sender::new(false),
             exit_reason: watch::Sender::new(None),
@@ -115,6 +119,11 @@ impl ServiceContext {
     /// Returns the monitor of the machine's health, which exists once the Raft node is attached.
     pub(crate) fn monitor(&self) -> Option<&Arc<Monitor>> {
         self.raft.get().map(|raft| raft.monitor())
+    }
+
+    /// Returns the Raft node, once it is attached.
+    pub(crate) fn raft_node(&self) -> Option<&Arc<Node<ProposalToken>>> {
+        self.raft.get()
     }
 
     /// Returns the Raft node's counters, once it is attached.

@@ -233,6 +233,7 @@ async fn run_member(
     let result = tokio::select! {
         result = serve(&config, &context, &node, server, health, shutdown) => result,
         error = checks.run() => Err(error.into()),
+        never = status::track_links(&context) => match never {},
         never = supervisor::report(move || readiness.ready()) => match never {},
     };
     if let Err(PlacementError::Engine(error)) = &result {

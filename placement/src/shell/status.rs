@@ -1,5 +1,7 @@
 //! The cluster status: the leader's view, plus health probes of the other members.
 
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use super::GrpcResult;
 use super::context::ServiceContext;
 use crate::core::cluster::stores::StoreState;
 use crate::core::driver::requests::resilience::MeasureResilience;
+use crate::core::health::links;
 
 /// Timeout for probing another member.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,10 +30,16 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if this member is not the leader.
 pub(crate) async fn status(context: &ServiceContext) -> Result<wire::StatusResponse, Status> {
-    let mut status =
-        context.execute(MeasureResilience::default()).await?.status.unwrap_or_default();
-    probe_members(context, &mut status).await;
-    Ok(status)
+    Ok(measure(context).await?.status.unwrap_or_default())
+}
+
+/// Tracks which members' heartbeats this member misses.
+pub(crate) async fn track_links(context: &ServiceContext) -> Infallible {
+    loop {
+        tokio::time::sleep(links::TICK_INTERVAL).await;
+        let unheard = context.raft_node().map(|it| it.unreachable_nodes()).unwrap_or_default();
+        context.links.lock().tick(&unheard);
+    }
 }
 
 /// The service that returns the status together with how many failures the cluster can tolerate.
@@ -42,16 +51,33 @@ impl Resilience for ResilienceService {
         &self,
         _: Request<wire::ResilienceRequest>,
     ) -> GrpcResult<wire::ResilienceResponse> {
-        let mut response = self.0.execute(MeasureResilience::default()).await?;
-        if let Some(status) = &mut response.status {
-            response.builds.extend(probe_members(&self.0, status).await);
-        }
-        Ok(Response::new(response))
+        measure(&self.0).await.map(Response::new)
+    }
+
+    async fn links(&self, _: Request<wire::LinksRequest>) -> GrpcResult<wire::LinksResponse> {
+        Ok(Response::new(own_links(&self.0)))
     }
 
     async fn build(&self, _: Request<wire::BuildRequest>) -> GrpcResult<wire::ProcessBuild> {
         Ok(Response::new(own_build()))
     }
+}
+
+async fn measure(context: &ServiceContext) -> Result<wire::ResilienceResponse, Status> {
+    let mut response = context.execute(MeasureResilience::default()).await?;
+    if let Some(status) = &mut response.status {
+        let (builds, views) = probe_members(context, status).await;
+        response.builds.extend(builds);
+        response.broken_links.extend(links::of_members(status, &views));
+        status.conditions.extend(links::condition(&response.broken_links));
+    }
+    Ok(response)
+}
+
+fn own_links(context: &ServiceContext) -> wire::LinksResponse {
+    let heard = context.raft_node().map(|it| it.heard_nodes()).unwrap_or_default();
+    let state = context.state.read();
+    context.links.lock().view(&heard, state.stores().keys().copied())
 }
 
 fn own_build() -> wire::ProcessBuild {
@@ -65,20 +91,22 @@ struct MemberProbe {
     is_healthy: bool,
     transport: Option<TransportStatus>,
     build: Option<wire::ProcessBuild>,
+    links: Option<wire::LinksResponse>,
 }
 
 /// Adds the other members' health, and the TLS status of members and stores, to `status`. Returns
-/// the members' versions.
+/// the members' versions, and their views of their links by member id.
 async fn probe_members(
     context: &ServiceContext,
     status: &mut wire::StatusResponse,
-) -> Vec<wire::ProcessBuild> {
+) -> (Vec<wire::ProcessBuild>, BTreeMap<u64, wire::LinksResponse>) {
     let members = status.members.iter_mut().map(|member| async move {
-        let MemberProbe { is_healthy, transport, build } = match member.leader {
+        let MemberProbe { is_healthy, transport, build, links } = match member.leader {
             true => MemberProbe {
                 is_healthy: true,
                 transport: Some(context.security.status()),
                 build: Some(own_build()),
+                links: Some(own_links(context)),
             },
             false => {
                 let result =
@@ -90,9 +118,11 @@ async fn probe_members(
         (
             transport.map(|it| TransportStatus { process: member.name.clone(), ..it }),
             build.map(|it| wire::ProcessBuild { process: member.name.clone(), ..it }),
+            links.map(|it| (member.id, it)),
         )
     });
-    let (transports, builds): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
+    let (transports, builds, views): (Vec<_>, Vec<_>, Vec<_>) =
+        join_all(members).await.into_iter().collect();
     status.transports = transports.into_iter().flatten().collect();
     let reported = context.transports.borrow();
     let left = StoreState::Left.name();
@@ -101,22 +131,25 @@ async fn probe_members(
         let store = StoreId(entry.store.as_ref()?.id);
         Some(TransportStatus { process: store.to_string(), ..reported.get(&store)?.clone() })
     }));
-    builds.into_iter().flatten().collect()
+    (builds.into_iter().flatten().collect(), views.into_iter().flatten().collect())
 }
 
-/// Queries a member's health, TLS status and version.
+/// Queries a member's health, TLS status, version and links.
 async fn probe(context: &ServiceContext, address: &str) -> Option<MemberProbe> {
     let channel = context.security.dialer().dial(address).await.ok()?;
     let mut resilience = ResilienceClient::new(channel.clone());
+    let mut links = resilience.clone();
     let (mut health, mut access) = (HealthClient::new(channel.clone()), AccessClient::new(channel));
-    let (health, transport, build) = tokio::join!(
+    let (health, transport, build, links) = tokio::join!(
         health.check(HealthCheckRequest::default()),
         access.transport(TransportRequest {}),
-        resilience.build(wire::BuildRequest {})
+        resilience.build(wire::BuildRequest {}),
+        links.links(wire::LinksRequest {})
     );
     Some(MemberProbe {
         is_healthy: health.ok()?.into_inner().status() == ServingStatus::Serving,
         transport: transport.ok().map(Response::into_inner),
         build: build.ok().map(Response::into_inner),
+        links: links.ok().map(Response::into_inner),
     })
 }

@@ -38,6 +38,7 @@ impl witness_server::Witness for WitnessService {
             let message = format!("{store} of cluster {cluster_id} is not known to this member");
             return Err(Status::not_found(message));
         }
+        self.context.links.lock().record_call(store);
         self.witness.observe_store(&request)?;
         Ok(Response::new(ObserveResponse {}))
     }

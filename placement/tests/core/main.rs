@@ -12,6 +12,7 @@ mod keyspaces;
 mod labels;
 mod lifecycle;
 mod limits;
+mod links;
 mod loads;
 mod operators;
 mod oracle;

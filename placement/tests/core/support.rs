@@ -171,6 +171,8 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
         hosted: Vec::new(),
         traffic: Vec::new(),
         unreachable: Vec::new(),
+        heard: Vec::new(),
+        unreachable_members: Vec::new(),
     }
 }
 

@@ -103,7 +103,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         // Only a node may report a lock wait. A client may list the waits for keys that it can read.
         ("quorate.placement.Placement", "DetectDeadlock") => Reader,
         ("quorate.placement.Placement", "Status") => Monitor,
-        ("quorate.placement.Resilience", "Measure" | "Build") => Monitor,
+        ("quorate.placement.Resilience", "Measure" | "Build" | "Links") => Monitor,
         (
             "quorate.placement.Placement",
             "SplitRegion" | "TransferLeader" | "TransferPlacementLeader",

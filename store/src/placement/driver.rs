@@ -303,6 +303,9 @@ impl AgentDriver {
         report.used_bytes = used;
         report.operations = self.metrics.operations();
         report.unheard_store_ids = unreachable.take(MAX_UNREACHABLE).collect();
+        report.heard_store_ids = self.node.heard_nodes().iter().map(|node| node.0).collect();
+        report.unreachable_members =
+            self.joiner.addresses.unreachable_members.lock().iter().cloned().collect();
         report.log_truncations = counters.log_truncations.get();
         report.log_truncated_entries = counters.log_truncated_entries.get();
         report.cpu_us = processor_time().as_micros() as u64;

@@ -4,6 +4,7 @@
 //!
 //! Every member is called directly and keeps its own records. A member that is down, or runs a
 //! release without this service, cannot check the directory, and the store proceeds without it.
+//! The calls also test the link to each member, for `quorate status`.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::join_all;
 use quorate_consensus::conditions::FaultDetector;
 use quorate_consensus::node::{
@@ -33,6 +35,10 @@ use crate::identity::StoreIdentity;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of one call, and so the longest that an unresponsive member delays a start.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Makes a request larger than a jumbo frame, so that it fails on a link that loses large packets.
+static PADDING: [u8; 9_000] = [0; 9_000];
+/// One call in this many is padded, and so is every call after a failure.
+const PAD_EVERY: u64 = 10;
 /// How long a store whose directory was rejected tries to report that to placement's leader.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -117,6 +123,7 @@ pub(crate) async fn report_loop(
 ) {
     loop {
         let members = addresses.cluster.placement();
+        addresses.unreachable_members.lock().clear();
         let reports = async {
             let mut reports = Vec::new();
             for address in members.clone() {
@@ -147,6 +154,7 @@ async fn report_to(
     let mut member = Member::new(address);
     let mut request = ObserveRequest { history: witness.history(), ..empty_request(identity) };
     let (mut has_joined, mut is_recorded) = (false, false);
+    let mut successes = 0_u64;
     loop {
         // Report no progress (`point`, the latest fsync) until placement has accepted this process.
         // If it runs on a copy of a live store's directory, recording its progress would make the
@@ -155,7 +163,19 @@ async fn report_to(
         if has_joined {
             request.point = witness.run_point();
         }
-        match member.observe(addresses, request.clone()).await {
+        let padding = match successes % PAD_EVERY {
+            0 => Bytes::from_static(&PADDING),
+            _ => Bytes::new(),
+        };
+        let result = member.observe(addresses, ObserveRequest { padding, ..request.clone() }).await;
+        if result.is_ok() {
+            successes += 1;
+            addresses.unreachable_members.lock().remove(&member.address);
+        } else {
+            successes = 0;
+            addresses.unreachable_members.lock().insert(member.address.clone());
+        }
+        match result {
             Ok(()) => {
                 request.history.clear();
                 if has_joined && !is_recorded {

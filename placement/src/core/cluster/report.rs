@@ -100,6 +100,10 @@ pub struct ReceivedReport {
     pub traffic: Vec<(RegionId, KeyTraffic)>,
     /// Stores that share a region with it and that it cannot reach.
     pub unreachable: Vec<StoreId>,
+    /// Stores whose liveness heartbeats it receives. An older release reports none.
+    pub heard: Vec<StoreId>,
+    /// The addresses of the placement members that it cannot call directly.
+    pub unreachable_members: Vec<String>,
 }
 
 /// The reason why a report is rejected. The rejection ends the report stream.
@@ -177,6 +181,8 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             leaderless: leaderless.collect::<Result<_, _>>()?,
             hosted: hosted.collect(),
             traffic: traffic.collect(),
+            heard: wire.heard_store_ids.into_iter().map(StoreId).collect(),
+            unreachable_members: wire.unreachable_members,
             unreachable: wire
                 .unheard_store_ids
                 .into_iter()

@@ -206,7 +206,7 @@ impl From<OperatorError> for PlacementRefusal {
                 | OperatorError::Rule(MemberChangeError::Unsafe(UnsafeChange::OldQuorum { .. }))
         );
         let advice = match lacks_majority {
-            true => "; if most of its voters are permanently lost, see `quorate recover plan`",
+            true => "; see `quorate status`",
             false => "",
         };
         Self::new(kind, format!("{error}{advice}"))

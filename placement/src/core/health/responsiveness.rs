@@ -16,6 +16,7 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::{LogIndex, Peer, PeerId, RegionId, StoreId};
 
+use crate::core::cluster::report::ReceivedReport;
 use crate::core::cluster::tree::RegionStatus;
 
 /// Time without a report after which a store is silent. By default, stores report once a second.
@@ -53,6 +54,10 @@ pub struct FailureDetector {
 struct LastReport {
     at: Duration,
     connected: bool,
+    /// Since when the store has been reporting without interruption.
+    reporting_since: Duration,
+    heard: Vec<StoreId>,
+    unreachable_members: Vec<String>,
     /// The stores that the reporting store cannot reach, and since when.
     unreachable: BTreeMap<StoreId, Duration>,
 }
@@ -74,13 +79,22 @@ impl FailureDetector {
     }
 
     /// Records a store's report, with the peers that it cannot reach.
-    pub fn store_reported(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
-        let at = self.running_time(now);
+    pub fn store_reported(&mut self, report: &ReceivedReport, now: Instant) {
+        let (store, at) = (report.store, self.running_time(now));
         let before = self.stores.remove(&store).filter(|last| last.connected);
         let since = |other| before.as_ref().and_then(|last| last.unreachable.get(other)).copied();
         let unreachable =
-            unreachable.iter().map(|other| (*other, since(other).unwrap_or(at))).collect();
-        self.stores.insert(store, LastReport { at, connected: true, unreachable });
+            report.unreachable.iter().map(|other| (*other, since(other).unwrap_or(at))).collect();
+        let recent = before.filter(|last| at < last.at + SILENT_AFTER);
+        let last = LastReport {
+            at,
+            connected: true,
+            reporting_since: recent.map_or(at, |last| last.reporting_since),
+            heard: report.heard.clone(),
+            unreachable_members: report.unreachable_members.clone(),
+            unreachable,
+        };
+        self.stores.insert(store, last);
     }
 
     /// Records the end of a store's report stream.
@@ -146,6 +160,37 @@ impl FailureDetector {
             })
         };
         cannot_reach(one, other) || cannot_reach(other, one)
+    }
+
+    /// Iterates over the broken links, as (sender, receiver). Both stores must have been reporting
+    /// while the link was broken, which excludes a sender that has just stopped or restarted.
+    pub fn confirmed_broken_links(&self) -> impl Iterator<Item = (StoreId, StoreId)> {
+        self.stores.iter().flat_map(move |(to, receiver)| {
+            receiver.unreachable.iter().filter_map(move |(from, since)| {
+                let sender = self.stores.get(from)?;
+                let since = sender.reporting_since.max(*since);
+                (sender.at > since && receiver.at >= since + BROKEN_LINK_AFTER)
+                    .then_some((*from, *to))
+            })
+        })
+    }
+
+    /// Returns whether a store has stopped reporting although another store still hears it.
+    pub fn is_cut_from_placement(&self, store: StoreId, now: Instant) -> bool {
+        let reported_at = self.stores.get(&store).map_or(Duration::ZERO, |last| last.at);
+        // A store that has just started hears all its peers until their heartbeats time out.
+        !self.is_reporting(store, now)
+            && self.stores.iter().any(|(id, other)| {
+                other.at >= reported_at.max(other.reporting_since) + SILENT_AFTER
+                    && self.is_reporting(*id, now)
+                    && other.heard.contains(&store)
+            })
+    }
+
+    /// Returns the addresses of the members that a store cannot call, or none if it is silent.
+    pub fn unreachable_members(&self, store: StoreId, now: Instant) -> Vec<String> {
+        let last = self.stores.get(&store).filter(|_| self.is_reporting(store, now));
+        last.map(|last| last.unreachable_members.clone()).unwrap_or_default()
     }
 
     /// Iterates over the stores that another store cannot reach. Every broken link involves one of

@@ -10,13 +10,14 @@ use std::time::Duration;
 use quorate_consensus::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
 use quorate_proto::{Peer, RegionId, Role, StoreId};
-use quorate_wire::placement::Condition;
+use quorate_wire::placement::{BrokenLink, Condition};
 
 use super::Leader;
 use crate::core::cluster::rule::unmet::unmet_rules;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::health::conditions::RULE_UNSATISFIABLE;
+use crate::core::health::links;
 use crate::core::health::responsiveness::is_unreachable;
 use crate::core::replicated::state::ClusterState;
 
@@ -31,6 +32,15 @@ pub const STORE_DATA_LOST: &str = "store-data-lost";
 pub const VOTERS_UNREACHABLE: &str = "voters-unreachable";
 /// The condition of a live store with voters that are catching up.
 pub const VOTERS_LAGGING: &str = "voters-lagging";
+
+/// Returns the advice for a region without a quorum. Unsafe recovery can lose data, so it is
+/// mentioned only if no majority of the voters is known to run.
+pub fn quorum_advice(has_running_majority: bool) -> &'static str {
+    match has_running_majority {
+        true => "their stores are running, so check the network and the disks",
+        false => "start their stores, or see `quorate recover plan`",
+    }
+}
 
 /// Time allowed for an election after the last report of the leader's store. Clients retry
 /// meanwhile, so the region does not count as leaderless.
@@ -47,7 +57,33 @@ pub(super) struct LiveStores {
     stopping: BTreeSet<StoreId>,
     /// The stores that another store cannot reach.
     unreachable: BTreeSet<StoreId>,
+    /// The confirmed broken links between live stores, as (sender, receiver).
+    broken_links: BTreeSet<(StoreId, StoreId)>,
+    /// The stores that do not report, but that another store still hears.
+    cut_from_placement: BTreeSet<StoreId>,
     now: Instant,
+}
+
+impl LiveStores {
+    /// Returns whether the link between two stores is broken in either direction.
+    pub(super) fn is_link_broken(&self, one: StoreId, other: StoreId) -> bool {
+        self.broken_links.contains(&(one, other)) || self.broken_links.contains(&(other, one))
+    }
+
+    /// Returns the broken links between stores, and between stores and placement as a whole.
+    pub(super) fn broken_links(&self) -> Vec<BrokenLink> {
+        let between = self.broken_links.iter().map(|(from, to)| links::one_way(from, to));
+        let cut = self.cut_from_placement.iter().flat_map(|it| links::both_ways(it, &"placement"));
+        between.chain(cut).collect()
+    }
+
+    /// Returns whether a majority of a region's voters is known to run. Such a region needs no
+    /// unsafe recovery, even if it has no quorum.
+    pub(super) fn has_running_majority(&self, info: &RegionStatus) -> bool {
+        has_majority(info, |peer| {
+            self.live.contains(&peer.store) || self.cut_from_placement.contains(&peer.store)
+        })
+    }
 }
 
 /// How much a replica can be relied on, from worst to best.
@@ -101,7 +137,30 @@ impl Leader {
             |store: &&StoreId| self.stores.last(**store).is_some_and(|it| it.stats.stopping);
         let stopping = live.iter().filter(is_stopping).copied().collect();
         let unreachable = self.responsiveness.unreachable_stores().collect();
-        LiveStores { live, unreported, stopping, unreachable, now }
+        let broken_links = self
+            .responsiveness
+            .confirmed_broken_links()
+            .filter(|(from, to)| live.contains(from) && live.contains(to))
+            .collect();
+        let is_cut = |store: &StoreId| {
+            self.tree.hosted_by(*store).next().is_some()
+                && self.responsiveness.is_cut_from_placement(*store, now)
+        };
+        let cut_from_placement = state.stores().keys().copied().filter(is_cut).collect();
+        LiveStores {
+            live,
+            unreported,
+            stopping,
+            unreachable,
+            broken_links,
+            cut_from_placement,
+            now,
+        }
+    }
+
+    /// Returns the addresses of the placement members that a store cannot call directly.
+    pub fn unreachable_members(&self, store: StoreId, now: Instant) -> Vec<String> {
+        self.responsiveness.unreachable_members(store, now)
     }
 
     /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All

@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{Peer, RegionId, Role, StoreId, Term};
-use quorate_wire::placement::{Condition, NeededStore};
+use quorate_wire::placement::{BrokenLink, Condition, NeededStore};
 
 use super::availability::{LiveStores, ReplicaHealth, majority, voter_sets};
 use super::{Leader, StatusCounts};
 use crate::core::cluster::tree::RegionStatus;
+use crate::core::health::links::largest_connected;
 use crate::core::replicated::state::ClusterState;
 
 /// Maximum number of regions that one step examines.
@@ -34,6 +35,10 @@ pub struct ClusterHealth {
     pub store_conditions: Vec<Condition>,
     /// The stores without which some region has no majority of caught-up voters.
     pub needed_stores: Vec<NeededStore>,
+    /// The broken links of running stores, except those to single placement members.
+    pub broken_links: Vec<BrokenLink>,
+    /// The number of regions that have no quorum although a majority of their voters runs.
+    pub disconnected_regions: u64,
 }
 
 /// A scan in progress; see [`Leader::scan_health`].
@@ -49,6 +54,7 @@ pub struct HealthScan {
     /// The number of unreachable and of lagging voters on each live store.
     unhealthy_voters: BTreeMap<(StoreId, ReplicaHealth), u64>,
     needed_stores: BTreeMap<StoreId, NeededStore>,
+    disconnected_regions: u64,
 }
 
 impl Leader {
@@ -113,6 +119,8 @@ impl Leader {
             },
             store_conditions: self.store_conditions(&scan.unhealthy_voters, state, now),
             needed_stores: scan.needed_stores.into_values().collect(),
+            broken_links: stores.broken_links(),
+            disconnected_regions: scan.disconnected_regions,
         }
     }
 }
@@ -127,7 +135,10 @@ impl HealthScan {
             found.map_or(ReplicaHealth::Unreachable, |(_, health)| *health)
         };
         self.counts.under_replicated += u64::from(leader.is_under_replicated(info, health));
-        self.counts.without_quorum += u64::from(!leader.has_quorum(info, stores, health));
+        if !leader.has_quorum(info, stores, health) {
+            self.counts.without_quorum += 1;
+            self.disconnected_regions += u64::from(stores.has_running_majority(info));
+        }
         match leader.has_live_leader(info, stores) {
             true => {}
             false if leader.may_have_leader(info, &stores.unreported) => {
@@ -136,22 +147,39 @@ impl HealthScan {
             false => self.counts.leaderless += 1,
         }
         for (peer, health) in &voters {
-            if *health <= ReplicaHealth::Lagging && stores.live.contains(&peer.store) {
+            // A broken link is reported as such, and not as a problem of the follower.
+            let is_cut_off =
+                info.reported_leader().is_some_and(|it| stores.is_link_broken(it, peer.store));
+            if *health <= ReplicaHealth::Lagging && stores.live.contains(&peer.store) && !is_cut_off
+            {
                 *self.unhealthy_voters.entry((peer.store, *health)).or_default() += 1;
             }
         }
-        self.record_tolerance(info, |peer| health(peer) == ReplicaHealth::CaughtUp);
+        self.record_tolerance(info, stores, |peer| health(peer) == ReplicaHealth::CaughtUp);
     }
 
     /// Records how many voter failures a region tolerates, and the stores that its quorum needs.
-    fn record_tolerance(&mut self, info: &RegionStatus, is_caught_up: impl Fn(&Peer) -> bool) {
+    fn record_tolerance(
+        &mut self,
+        info: &RegionStatus,
+        stores: &LiveStores,
+        is_caught_up: impl Fn(&Peer) -> bool,
+    ) {
         // Outside a joint configuration, the two sets are equal.
         for half in voter_sets(info).into_iter().take(1 + usize::from(info.is_joint())) {
             let voters = half.clone().count();
-            let caught_up = half.clone().filter(|peer| is_caught_up(peer)).count();
-            self.record_spare_voters(caught_up.saturating_sub(majority(voters)));
-            for peer in half {
-                let remaining = caught_up - usize::from(is_caught_up(peer));
+            let connected_without = |stopped: Option<StoreId>| {
+                let rest = half.clone().filter(|it| is_caught_up(it) && Some(it.store) != stopped);
+                let rest: Vec<StoreId> = rest.map(|peer| peer.store).collect();
+                largest_connected(&rest, &|one, other| stores.is_link_broken(one, other))
+            };
+            let spare = connected_without(None).saturating_sub(majority(voters));
+            self.record_spare_voters(spare);
+            if spare > 0 {
+                continue;
+            }
+            for peer in half.clone() {
+                let remaining = connected_without(Some(peer.store));
                 if remaining < majority(voters)
                     && self.needed_stores.get(&peer.store).is_none_or(|known| known.voters == 1)
                 {

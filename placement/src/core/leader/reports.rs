@@ -69,10 +69,10 @@ impl Leader {
         self.loads.record_report(&report, now);
         self.schedulers.load_split.record_report(&report, &self.policy.hot, now);
         self.stores.record_report(&report, now);
+        self.responsiveness.store_reported(&report, now);
         let ReceivedReport { regions, full, refusals, leaderless, hosted, unreachable, .. } =
             report;
         self.partitions.record_unreachable(store.id, &unreachable, now);
-        self.responsiveness.store_reported(store.id, &unreachable, now);
         let mut effects = ReportEffects {
             needs_activation: store.persisted_state == PersistedStoreState::Joining,
             ..ReportEffects::default()

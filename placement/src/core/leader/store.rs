@@ -10,7 +10,7 @@ use quorate_proto::text::plural;
 use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
 use thiserror::Error;
 
-use super::availability::has_majority;
+use super::availability::{has_majority, quorum_advice};
 use super::{Leader, PLACEMENT_GROUP};
 use crate::core::changes::lifecycle::{MemberIntent, MemberRecord, MemberState};
 use crate::core::changes::operators::OperatorError;
@@ -53,10 +53,10 @@ pub enum RemoveRefusal {
     )]
     NeededAsTarget { store: StoreId, other: StoreId, region: RegionId },
     #[error(
-        "{store} cannot leave: {region} has no live majority, so its replicas cannot be changed. Start \
-         the stores that are down; if they are permanently lost, see `quorate recover plan`"
+        "{store} cannot leave: {region} has no live majority, so its replicas cannot be changed: \
+         {advice}"
     )]
-    NoMajority { store: StoreId, region: RegionId },
+    NoMajority { store: StoreId, region: RegionId, advice: &'static str },
     #[error(
         "{0} is alive: stop it first, or remove it without `--dead` so it serves while draining"
     )]
@@ -219,7 +219,10 @@ impl Leader {
                 && !(dead && (peer.store == store || self.is_silent(peer.store, now)))
         };
         match self.tree.hosted_by(store).find(|info| !has_majority(info, is_live)) {
-            Some(info) => Err(RemoveRefusal::NoMajority { store, region: info.region.id }),
+            Some(info) => {
+                let advice = quorum_advice(self.live_stores(state, now).has_running_majority(info));
+                Err(RemoveRefusal::NoMajority { store, region: info.region.id, advice })
+            }
             None => Ok(()),
         }
     }

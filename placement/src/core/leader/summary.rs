@@ -12,7 +12,7 @@ use quorate_wire::placement::list_regions_request::Order;
 use quorate_wire::placement::{self as wire, Condition};
 
 use super::Leader;
-use super::availability::ReplicaHealth;
+use super::availability::{ReplicaHealth, quorum_advice};
 use crate::core::changes::lifecycle::{Group, MemberStatus};
 use crate::core::changes::operators::RunningOperator;
 use crate::core::cluster::heat::{TrafficMetric, WINDOW_MS};
@@ -144,10 +144,8 @@ impl Leader {
         let alive = voters - with_health(ReplicaHealth::Unreachable);
         let mut problems = Vec::new();
         if alive * 2 <= voters {
-            problems.push(format!(
-                "no quorum: {alive} of {voters} voters are alive (start their stores, or see \
-                 `quorate recover plan`)"
-            ));
+            let advice = quorum_advice(stores.has_running_majority(info));
+            problems.push(format!("no quorum: {alive} of {voters} voters are alive ({advice})"));
         } else if alive < voters {
             problems.push(format!("{alive} of {voters} voters are alive"));
         }

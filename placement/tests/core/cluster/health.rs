@@ -4,6 +4,7 @@
 use quorate_consensus::conditions::FaultDetector;
 use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::cluster::tree::RegionStatus;
+use quorate_placement::core::health::links;
 use quorate_placement::core::leader::health_scan::{HealthScan, REGIONS_PER_STEP};
 use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
 use quorate_proto::{LogIndex, PeerId, StoreId};
@@ -32,6 +33,15 @@ impl Cluster {
     fn quorum_critical_stores(&self) -> Vec<u64> {
         let needed = health(&self.leader, &self.machine.state, self.now).needed_stores;
         needed.iter().map(|it| it.store_id).collect()
+    }
+
+    /// Describes the broken links, and counts the regions without a quorum whose majority runs.
+    fn network(&self) -> (String, u64) {
+        let health = health(&self.leader, &self.machine.state, self.now);
+        (
+            links::condition(&health.broken_links).unwrap_or_default().text,
+            health.disconnected_regions,
+        )
     }
 
     /// Advances one second, in which these stores send reports that omit their quiescent regions.
@@ -110,7 +120,64 @@ fn a_voter_that_is_cut_off_from_its_leader_does_not_count() {
         (cluster.health_counts(), cluster.quorum_critical_stores()),
         ((0, 1, 0), vec![1, 2])
     );
+    assert_eq!(cluster.network().0, "link s3 → s1 is broken");
+    assert_eq!(cluster.conditions(), [""; 0]);
+}
+
+#[test]
+fn a_broken_link_between_followers_makes_the_third_store_necessary() {
+    let mut cluster = Cluster::settled(3, 1);
+    for (receiver, sender, link) in [(3, 2, "s2 → s3"), (2, 3, "s2 ↔ s3")] {
+        cluster.stores.get_mut(&receiver).unwrap().unreachable_stores = vec![StoreId(sender)];
+        for id in Vec::from_iter(cluster.regions.keys().copied()) {
+            let led = status_led_by(&cluster.regions[&id].region, 1, 99);
+            cluster.deliver_report(report(1, false, vec![led]));
+        }
+        (0..2).for_each(|_| cluster.idle_second(&[1, 2, 3]));
+        assert_eq!(
+            (cluster.health_counts(), cluster.quorum_critical_stores()),
+            ((0, 0, 0), vec![1])
+        );
+        assert_eq!(cluster.network().0, format!("link {link} is broken"));
+    }
+    cluster.stores.values_mut().for_each(|store| store.unreachable_stores.clear());
+    cluster.idle_second(&[1, 2, 3]);
+    assert_eq!((cluster.health_counts(), cluster.network().0), ((0, 0, 1), String::new()));
+}
+
+#[test]
+fn an_isolated_leader_is_not_blamed_on_its_followers_and_needs_no_recovery() {
+    let mut cluster = Cluster::settled(3, 1);
+    for store in [2, 3] {
+        cluster.stores.get_mut(&store).unwrap().unreachable_stores = vec![StoreId(1)];
+    }
+    (0..2).for_each(|_| cluster.idle_second(&[1, 2, 3]));
+    assert_eq!(cluster.health_counts().0, 1);
+    assert_eq!(cluster.network(), ("links s1 → s2, s1 → s3 are broken".to_owned(), 1));
+    assert_eq!(cluster.conditions(), [""; 0]);
+}
+
+#[test]
+fn a_restart_is_not_a_broken_link() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
+    for reporting in [&[1, 2][..], &[1, 2], &[1, 2], &[1, 2, 3]] {
+        cluster.idle_second(reporting);
+        assert_eq!(cluster.network().0, "");
+    }
     assert_eq!(cluster.conditions(), ["s3 voters-unreachable"]);
+}
+
+#[test]
+fn stores_that_only_placement_cannot_hear_need_no_recovery() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.stores.get_mut(&1).unwrap().heard_stores = vec![StoreId(2), StoreId(3)];
+    (0..4).for_each(|_| cluster.idle_second(&[1]));
+    let links = "links placement ↔ s2, placement ↔ s3 are broken";
+    assert_eq!(cluster.network(), (links.to_owned(), 2));
+    cluster.stores.get_mut(&1).unwrap().heard_stores.clear();
+    cluster.idle_second(&[1]);
+    assert_eq!((cluster.health_counts().0, cluster.network()), (2, (String::new(), 0)));
 }
 
 #[test]

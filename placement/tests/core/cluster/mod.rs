@@ -102,6 +102,8 @@ pub struct ModelStore {
     pub delays_all_orders: bool,
     /// Stores that it cannot reach.
     pub unreachable_stores: Vec<StoreId>,
+    /// Stores whose heartbeats it reports to receive.
+    pub heard_stores: Vec<StoreId>,
     /// Its learners replicate at half the write rate.
     pub slow: bool,
     /// Its disk is full.
@@ -364,6 +366,7 @@ impl Cluster {
             acked: if self.stores[&store].runs_old_binary { None } else { Some(sequence - 1) },
             refusals,
             unreachable: self.stores[&store].unreachable_stores.clone(),
+            heard: self.stores[&store].heard_stores.clone(),
             ..report(store, full, regions)
         }
     }

@@ -83,7 +83,14 @@ function health(status, outage) {
 function advice(status) {
   const command = (text) => h("code.command", `quorate ${text}`);
   const steps = [];
-  const away = status.stores.filter(({ state }) => ["silent", "suspect", "down"].includes(state));
+  // Both ends of a broken link are running.
+  const linked = new Set(status.broken_links.flatMap(({ from, to }) => [from, to]));
+  if (linked.size) {
+    steps.push(`Check the firewalls, routes and MTU between ${[...linked].join(", ")}.`);
+  }
+  const away = status.stores.filter(
+    ({ store, state }) => ["silent", "suspect", "down"].includes(state) && !linked.has(store),
+  );
   for (const { store, address } of away) {
     if (status.without_quorum) {
       // Without a majority no replica can be replaced.
@@ -96,13 +103,14 @@ function advice(status) {
       steps.push([`Another store has the address of ${store}. Remove the old store: `, remove]);
     }
   }
-  if (status.without_quorum) {
+  if (status.lost_majorities) {
     const lost = away.map(({ store }) => store).join(",") || "STORES";
-    const reason = `Without a majority: ${plural(status.without_quorum, "region")}. `;
+    const reason = `Without a majority: ${plural(status.lost_majorities, "region")}. `;
     steps.push([reason, "If the stores are permanently lost: ", command(`recover plan --lost ${lost}`)]);
   }
   for (const { placement, address, state } of status.placement) {
-    if (state !== "up") steps.push(`Start ${placement} at ${address}, or repair its network.`);
+    if (state === "up" || linked.has(placement)) continue;
+    steps.push(`Start ${placement} at ${address}, or repair its network.`);
   }
   if (status.stores.filter(({ state }) => state !== "left").length < status.replicas) {
     const reason = `Add stores: ${plural(status.replicas, "replica")} need as many. `;

@@ -1,6 +1,7 @@
 //! Reports the cluster status and the failures that it can tolerate, also for `quorate may-stop`.
 
 use quorate_consensus::multi_raft::MAX_BEHIND;
+use quorate_proto::StoreId;
 use quorate_wire::placement as wire;
 
 use super::RequestResult;
@@ -30,9 +31,17 @@ impl LeaderRequest for MeasureResilience {
             let (version, commit) = (version.to_owned(), commit.to_owned());
             wire::ProcessBuild { process: store.id.to_string(), version, commit }
         });
+        let builds = builds.collect();
+        let mut status = ctx.status(&health);
+        for report in status.stores.iter_mut().filter_map(|store| store.last.as_mut()) {
+            report.unreachable_members =
+                ctx.leader.unreachable_members(StoreId(report.store_id), ctx.at.now);
+        }
         Ok(RequestStep::Response(wire::ResilienceResponse {
-            builds: builds.collect(),
-            status: Some(ctx.status(&health)),
+            builds,
+            status: Some(status),
+            broken_links: health.broken_links,
+            disconnected_regions: health.disconnected_regions,
             tolerated_store_failures: health.counts.tolerated_failures,
             needed_stores: health.needed_stores,
             lagging_member_ids: lagging.map(|other| other.member.0).collect(),
