@@ -121,3 +121,18 @@ async fn health_covers_placement_members_and_rules() {
     await_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");
     await_metric(&cluster.placements[leader], "quorate_placement_unsatisfiable_rules 1");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_names_the_links_to_a_store_that_receives_nothing() {
+    let mut cluster = start(1).await;
+    let ids = cluster.store_ids();
+    // The store reaches the others, but their messages go to a socket that is never read.
+    let unread = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    cluster.stores[2].kill();
+    cluster.stores[2].replace_flag(&format!("--advertise={}", unread.local_addr().unwrap()));
+    cluster.stores[2].start();
+    let [first, second] = [0, 1].map(|from| format!("{} → {}", ids[from], ids[2]));
+    await_output(&cluster, "status", 2, &[&first, &second, "survives no store failure"]);
+    await_output(&cluster, &format!("may-stop {}", ids[0]), 2, &[&second]);
+    await_output(&cluster, &format!("may-stop {}", ids[2]), 0, &["yes"]);
+}
