@@ -9,7 +9,7 @@ use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 use quorate_workloads::{bench, demo};
 
-use crate::{manual, process};
+use crate::{help, manual, process};
 
 // All commands except `placement`, `store` and `config`. Those three have flags generated from the
 // settings, so `command` adds them. (A doc comment would become the program's help text.)
@@ -21,7 +21,7 @@ enum ClientCommand {
     Down(cluster::DownArgs),
     /// Read and write raw and transactional keys
     Kv(kv::KvCommand),
-    /// Manage TLS certificates: the certificate authority, nodes and clients
+    /// Manage the TLS certificates of the CA, nodes and clients
     Cert(cert::CertArgs),
     /// Manage role-based access control
     #[command(subcommand, after_help = admin::ROLE_HELP)]
@@ -29,7 +29,7 @@ enum ClientCommand {
     /// Create, list and remove keyspaces for API V2 clients
     #[command(subcommand)]
     Keyspace(admin::KeyspaceCommand),
-    /// Inspect MVCC versions and locks, and resolve stuck transactions
+    /// Inspect versions and locks, and resolve stuck transactions
     #[command(
         subcommand,
         after_help = "To read and write transactional keys, use the kv commands with --txn."
@@ -38,18 +38,18 @@ enum ClientCommand {
     /// List and remove the holds that delay MVCC garbage collection
     #[command(subcommand)]
     GcHold(admin::GcHoldCommand),
-    /// Create, stream, list, verify, restore and prune backups in a directory or an S3 bucket
+    /// Back up to a directory or an S3 bucket, and restore
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Show cluster health and all processes; exit code 0 healthy, 2 degraded or unknown, 3
     /// unavailable
     Status(admin::StatusArgs),
-    /// Check whether a store or placement member can be stopped safely; exit code 0 yes, 2 no, 3 no
+    /// Check whether a store or placement member can stop safely; exit code 0 yes, 2 no, 3 no
     /// response
     MayStop(admin::MayStopArgs),
     /// Show a live view of stores, regions and hot ranges
     Top(admin::TopArgs),
-    /// Restart the local cluster's processes one at a time, without downtime
+    /// Restart the local cluster online, one process at a time
     RollingRestart(cluster::RestartArgs),
     /// Inspect, split, merge and move regions
     #[command(subcommand)]
@@ -60,22 +60,22 @@ enum ClientCommand {
     /// List, pause and resume schedulers and checkers
     #[command(subcommand)]
     Scheduler(admin::SchedulerCommand),
-    /// Manage Raft membership changes of a region's replica (r7/s4: region 7 on store 4) or a
-    /// placement member (placement/4)
+    /// Manage Raft membership changes; a member is a region's replica (r7/s4: region 7 on store 4)
+    /// or a placement member (placement/4)
     #[command(subcommand)]
     Member(admin::MemberCommand),
-    /// Plan and apply unsafe recovery after the permanent loss of a majority
+    /// Run an unsafe recovery after the permanent loss of a majority
     #[command(subcommand)]
     Recover(admin::RecoverCommand),
     /// List cluster events, or stream them with --follow
     Events(admin::EventsArgs),
-    /// View and change cluster-wide settings at runtime
+    /// View and change cluster-wide settings at runtime; for one process, see `quorate config get`
     #[command(subcommand)]
     Settings(admin::SettingsCommand),
-    /// Run a demo scenario on a temporary cluster and report PASS or FAIL
+    /// Run a demo on a temporary cluster and report PASS or FAIL
     #[command(subcommand)]
     Demo(demo::Demo),
-    /// Benchmark the throughput and latency of this cluster, or of etcd
+    /// Measure the throughput and latency of this cluster or etcd
     Bench(bench::BenchArgs),
     /// Print a shell completion script
     #[command(after_help = "\
@@ -127,7 +127,7 @@ pub(crate) fn command() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true);
     let store = StoreCommand::augment_subcommands(process_command::<StoreConfig>("store"))
-        .about("Run a store (--join HOST:PORT joins a running cluster), or manage stores")
+        .about("Run a store, or manage stores; --join HOST:PORT joins a running cluster")
         .args_conflicts_with_subcommands(true);
     let placement =
         PlacementCommand::augment_subcommands(process_command::<PlacementConfig>("placement"))
@@ -146,7 +146,7 @@ pub(crate) fn command() -> Command {
             show_command("store", "Show store settings").args(settings::flags::<StoreConfig>()),
         );
     let config = admin::ConfigCommand::augment_subcommands(Command::new("config"))
-        .about("View and change the settings of individual processes")
+        .about("View and change the settings of individual processes; see also `quorate settings list`")
         .subcommand_required(true)
         .subcommand(show);
     ClientCommand::augment_subcommands(root)
@@ -248,7 +248,7 @@ fn parsed<T>(result: Result<T, clap::Error>) -> CliResult<T> {
 /// Fails after printing help, the version or a usage error. The process should then exit with the
 /// returned code.
 pub(crate) fn parse() -> CliResult<ArgMatches> {
-    command().try_get_matches().map_err(|error| {
+    help::arrange(command()).try_get_matches().map_err(|error| {
         if error.use_stderr() {
             output::note(error.to_string().trim_end());
             CliFailure::quiet(Code::Error)

@@ -5,6 +5,7 @@
 //! are in [`quorate_workloads`].
 
 mod args;
+mod help;
 mod manual;
 mod process;
 
