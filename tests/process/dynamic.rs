@@ -34,11 +34,19 @@ async fn dynamic_settings_apply_at_once_and_persist() {
         ("s1 split.concurrent=many", "a whole number"),
         ("s1 split.concurent=2", "did you mean split.concurrent?"),
         ("s1 merge.enabled=off", "cluster-wide"),
+        ("merge.enabled=off", "quorate settings set merge.enabled="),
+        ("placement replicas=5", "quorate settings set replicas="),
         ("s1 engine.block_cache_mib=7", "1 to 6"),
         ("placement log.level=debgu", "is invalid"),
         ("s9 log.level=debug", "no such process"),
     ] {
         run_cli(&cluster, &format!("config set {line}")).assert_fails(1, &[expected_error]);
+    }
+    for (line, advice) in [
+        ("settings set log.level=debug", "quorate config set stores log.level="),
+        ("settings reset save_interval_ms", "quorate config get placement save_interval_ms"),
+    ] {
+        run_cli(&cluster, line).assert_fails(1, &[advice]);
     }
     assert!(!run_cli(&cluster, "config get s1").with_code(0).stdout.contains("config set"));
 

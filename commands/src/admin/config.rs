@@ -12,6 +12,7 @@ use super::common::AdminArgs;
 use super::id::{self, MemberId};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
+use crate::settings::dynamic::cluster_setting_advice;
 
 /// Maximum number of processes contacted concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
@@ -79,7 +80,9 @@ fn selector(text: &str) -> Result<ProcessSelector, String> {
         (_, Ok(store), _) => (false, Some(store.0)),
         (_, _, Ok(MemberId::Placement(member))) => (true, Some(member)),
         _ => {
-            return Err("expected a process: s2, placement/1, stores or placement".to_owned());
+            let key = text.split_once('=').map_or(text, |(key, _)| key);
+            let expected = "expected a process: s2, placement/1, stores or placement";
+            return Err(cluster_setting_advice(key).unwrap_or_else(|| expected.to_owned()));
         }
     };
     Ok(ProcessSelector { placement, node })

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
+use crate::settings::dynamic::process_setting_advice;
 
 /// Manages cluster-wide settings.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -30,7 +31,7 @@ pub enum SettingsCommand {
     /// Reset settings to their defaults
     Reset {
         /// Setting names, such as gc.retention_ms
-        #[arg(required = true, value_name = "NAME")]
+        #[arg(required = true, value_name = "NAME", value_parser = setting_name)]
         names: Vec<String>,
         #[command(flatten)]
         common: AdminArgs,
@@ -50,12 +51,21 @@ fn defaults(names: Vec<String>, known: &[Setting]) -> CliResult<Vec<(String, Str
     names.into_iter().map(default).collect()
 }
 
+/// Rejects the name of a process setting. Placement checks all others, because it may run a newer
+/// release with more settings.
+fn setting_name(name: &str) -> Result<String, String> {
+    process_setting_advice(name).map_or_else(|| Ok(name.to_owned()), Err)
+}
+
 fn assignment(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.trim().is_empty() => {
-            Ok((name.trim().to_owned(), value.trim().to_owned()))
+            Ok((setting_name(name.trim())?, value.trim().to_owned()))
         }
-        Some(_) | None => Err("expected NAME=VALUE, such as replicas=5".to_owned()),
+        Some(_) | None => Err(
+            "expected NAME=VALUE, such as replicas=5; for one process, use `quorate config set`"
+                .to_owned(),
+        ),
     }
 }
 

@@ -8,9 +8,11 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 use quorate_engine::{RocksEngine, write_durably};
+use quorate_placement::PlacementConfig;
 use quorate_placement::core::replicated::settings::DEFINITIONS;
 use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigChange, ConfigEntry};
 use quorate_server::config::ConfigSource;
+use quorate_store::StoreConfig;
 use toml::Value;
 
 use super::{Layered, Layers, SLOW_REQUEST, Setting, Settings};
@@ -33,6 +35,36 @@ pub(super) fn keys<S: Settings>() -> impl Iterator<Item = &'static str> {
 
 fn is_dynamic<S: Settings>(key: &str) -> bool {
     keys::<S>().any(|dynamic| dynamic == key)
+}
+
+/// Returns advice on how to change `key`, if it is a cluster-wide setting.
+pub(crate) fn cluster_setting_advice(key: &str) -> Option<String> {
+    DEFINITIONS.iter().any(|known| known.name == key).then(|| {
+        format!(
+            "{key} is a cluster-wide setting: use `quorate settings list` or \
+             `quorate settings set {key}=VALUE`"
+        )
+    })
+}
+
+/// Returns advice on how to change `key`, if it is a setting of processes and not of the cluster.
+pub(crate) fn process_setting_advice(key: &str) -> Option<String> {
+    fn advice<S: Settings>(key: &str, processes: &str) -> Option<String> {
+        help::<S>().any(|(known, _)| *known == key).then(|| {
+            if is_dynamic::<S>(key) {
+                format!("use `quorate config set {processes} {key}=VALUE`")
+            } else {
+                let flag = flag(key);
+                format!("see `quorate config get {processes} {key}`, and restart with --{flag}")
+            }
+        })
+    }
+    if cluster_setting_advice(key).is_some() {
+        return None;
+    }
+    let advice = advice::<StoreConfig>(key, "stores")
+        .or_else(|| advice::<PlacementConfig>(key, "placement"))?;
+    Some(format!("{key} is a setting of each process: {advice}"))
 }
 
 /// Loads the overrides stored in a data directory.
@@ -161,6 +193,10 @@ fn with_changes<S: Settings>(mut layers: Layers, changes: &[ConfigChange]) -> Cl
     let mut table = defaults::<S>()?;
     for ConfigChange { key, value } in changes {
         check_known::<S>(key)?;
+        // Placement's own `replicas` is only the initial value of the cluster's.
+        if let Some(advice) = cluster_setting_advice(key) {
+            return Err(CliFailure::error(advice));
+        }
         if !is_dynamic::<S>(key) {
             return Err(CliFailure::error(format!(
                 "{key} cannot be changed at runtime: set it in the configuration file, in {} or with \
@@ -182,8 +218,8 @@ fn check_known<S: Settings>(key: &str) -> CliResult {
     if known.iter().any(|known| known == key) {
         return Ok(());
     }
-    let advice = if DEFINITIONS.iter().any(|known| known.name == key) {
-        "it is a cluster-wide setting, see `quorate settings list`".to_owned()
+    let advice = if let Some(advice) = cluster_setting_advice(key) {
+        advice
     } else if let Some(near) = file::nearest(key, &known) {
         format!("did you mean {near}?")
     } else {

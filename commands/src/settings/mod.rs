@@ -309,7 +309,7 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
         .value_name("FILE")
         .env("QUORATE_CONFIG")
         .value_parser(clap::value_parser!(PathBuf))
-        .help("TOML file with any of the settings below (raft.tick_ms = --raft-tick-ms)");
+        .help("TOML file with any of the settings (raft.tick_ms = --raft-tick-ms)");
     let settings = help::<S>().map(|(key, help)| {
         // clap needs a static string. The leak is a few dozen short strings, created once.
         let long: &'static str = Box::leak(flag(key).into_boxed_str());
