@@ -110,7 +110,7 @@ lint_text() {
     set_up_shellcheck
     cargo fmt --all --check
     shellcheck --external-sources scripts/{cargo,check,compat,compat-lib,lib,licences,rocksdb-lib,test}.sh \
-        scripts/{bench,bench-etcd-lib,bench-report-lib,conditions,phases-lib}.sh
+        scripts/{bench,bench-etcd-lib,bench-report-lib,conditions,faults,phases-lib}.sh
     scripts/licences.sh
 }
 

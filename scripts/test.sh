@@ -3,7 +3,7 @@
 #
 #   scripts/test.sh          lints, unit and core tests, seed sweeps and process tests
 #   scripts/test.sh --ci     also the tests that need root, a browser or other programs, the mutants,
-#                            a short form of every compatibility suite, and a rolling upgrade
+#                            short forms of the compatibility suites and fault tests, and a rolling upgrade
 #   scripts/test.sh --full   also the long forms
 #
 # Further arguments go to `cargo test --workspace`, which then runs instead of the phases.
@@ -45,9 +45,9 @@ find_targets() {
     done
 }
 
-# The process tests run the SDK's examples.
+# The process tests run the SDK's examples, and faults.sh runs the last one.
 build_tests() {
-    cargo build --locked --workspace --tests --example={counter,lease,configuration,transfer}
+    cargo build --locked --workspace --tests --example={counter,lease,configuration,transfer,faults}
 }
 
 root_tests() {
@@ -124,9 +124,11 @@ find_targets
 run_with_background server_phases compute_phases
 if "$ci"; then
     phase "tests that need root" root_tests
+    phase "faults" scripts/faults.sh --quick
     phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
 fi
 if "$full"; then
+    phase "all faults" scripts/faults.sh
     phase "upgrade from the oldest release" scripts/upgrade.sh
     phase "install from git" scripts/outside.sh
 fi

@@ -77,6 +77,14 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with another binary for all processes.
     pub async fn start_program(shape: ClusterShape, program: &Path) -> Cluster {
+        Cluster::start_with(shape, |node| node.program = program.to_owned()).await
+    }
+
+    /// Like [`Cluster::start`], but first lets `prepare` change each process, including its address.
+    pub async fn start_with(
+        shape: ClusterShape,
+        mut prepare: impl FnMut(&mut TestProcess),
+    ) -> Cluster {
         let permit =
             tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a cluster permit");
         let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp directory");
@@ -85,6 +93,7 @@ impl Cluster {
         let mut placements: Vec<TestProcess> = (1..=shape.placements)
             .map(|number| TestProcess::new(dir, "placement", number, shape.placement_flags.clone()))
             .collect();
+        placements.iter_mut().for_each(&mut prepare);
         let members: Vec<String> =
             (1..).zip(&placements).map(|(id, node)| format!("{id}={}", node.address)).collect();
         for (id, node) in (1..).zip(&mut placements) {
@@ -98,10 +107,10 @@ impl Cluster {
         flags.extend(shape.store_flags);
         let stores =
             (1..=shape.stores).map(|number| TestProcess::new(dir, "store", number, flags.clone()));
-        let stores = stores.collect();
+        let mut stores: Vec<TestProcess> = stores.collect();
+        stores.iter_mut().for_each(prepare);
         let mut cluster = Cluster { placements, stores, home: Some(home), _permit: permit };
         for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
-            node.program = program.to_owned();
             node.start();
         }
         cluster.wait_healthy().await;

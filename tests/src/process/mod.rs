@@ -15,7 +15,7 @@
 //! - Tests wait for conditions instead of sleeping, and every wait has a timeout.
 //! - At most [`MAX_CLUSTERS`] clusters run at once, however many tests do.
 //!
-//! Network faults and lost disk writes are deliberately left to the simulator.
+//! `tests/examples/faults` adds network faults and lost disk writes, which need root.
 
 mod background;
 mod build;

@@ -43,6 +43,7 @@ pub struct TestProcess {
     /// The binary for the next start.
     pub program: PathBuf,
     home: PathBuf,
+    launcher: Vec<String>,
     arguments: Vec<String>,
     environment: Vec<(&'static str, OsString)>,
     log: PathBuf,
@@ -89,6 +90,7 @@ impl TestProcess {
             data,
             program: program(),
             home,
+            launcher: Vec::new(),
             arguments,
             environment,
             log,
@@ -112,6 +114,11 @@ impl TestProcess {
     /// Replaces all arguments for the next start.
     pub fn set_arguments(&mut self, arguments: Vec<String>) {
         self.arguments = arguments;
+    }
+
+    /// Sets a command that runs the program from the next start, such as `nsenter`. It must not fork.
+    pub fn set_launcher(&mut self, launcher: Vec<String>) {
+        self.launcher = launcher;
     }
 
     /// Changes the listen and status addresses for the next start.
@@ -145,7 +152,10 @@ impl TestProcess {
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.unwrap_or_else(|error| panic!("{}: {error}", self.log.display()));
         let errors = log.try_clone().expect("cannot duplicate the log file handle");
-        let mut command = program::isolated(std::process::Command::new(&self.program), &self.home);
+        let words: Vec<&Path> =
+            self.launcher.iter().map(Path::new).chain([&*self.program]).collect();
+        let mut command = program::isolated(std::process::Command::new(words[0]), &self.home);
+        command.args(&words[1..]);
         command.envs(self.environment.iter().cloned());
         command.args(&self.arguments).stdin(Stdio::null()).stdout(log).stderr(errors);
         if let Some((rlim_cur, rlim_max)) = self.open_files {

@@ -7,6 +7,7 @@
 use std::fs;
 use std::io::{self, Error};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use super::{TestProcess, preload};
@@ -53,6 +54,8 @@ impl WallClock {
     /// # Errors
     /// If there is no C compiler or no `LD_PRELOAD` support.
     pub fn new(home: &Path) -> io::Result<WallClock> {
+        // Each clock has its own files, so that a test can use several.
+        let home = &tempfile::Builder::new().prefix("clock-").tempdir_in(home)?.keep();
         let library = preload::build(home, "wall", SOURCE)?;
         let clock = WallClock { library, offset_file: home.join("ahead") };
         fs::write(&clock.offset_file, [0; 16])?;
@@ -64,7 +67,15 @@ impl WallClock {
     /// # Errors
     /// If the offset file cannot be written.
     pub fn set_ahead(&self, by: Duration) -> io::Result<()> {
-        self.set(0, by)
+        self.shift(i64::try_from(by.as_secs()).map_err(Error::other)?)
+    }
+
+    /// Sets the clock ahead of the system clock by `seconds`, or behind it if that is negative.
+    ///
+    /// # Errors
+    /// If the offset file cannot be written.
+    pub fn shift(&self, seconds: i64) -> io::Result<()> {
+        self.set(0, seconds)
     }
 
     /// Makes paused processes observe a system suspend of duration `time`.
@@ -72,15 +83,19 @@ impl WallClock {
     /// # Errors
     /// If the offset file cannot be written.
     pub fn set_suspended(&self, time: Duration) -> io::Result<()> {
-        self.set(8, time)
+        self.set(8, i64::try_from(time.as_secs()).map_err(Error::other)?)
     }
 
-    fn set(&self, offset: u64, by: Duration) -> io::Result<()> {
+    fn set(&self, offset: u64, seconds: i64) -> io::Result<()> {
         use std::os::unix::fs::FileExt as _;
-        let seconds = i64::try_from(by.as_secs()).map_err(Error::other)?;
         // Write in place, because the processes have the file mapped.
         let file = fs::OpenOptions::new().write(true).open(&self.offset_file)?;
         file.write_all_at(&seconds.to_ne_bytes(), offset)
+    }
+
+    /// Makes a command use this clock.
+    pub fn apply_to(&self, command: &mut Command) {
+        command.env("LD_PRELOAD", &self.library).env("WALL_CLOCK_AHEAD", &self.offset_file);
     }
 
     /// Makes a process use this clock from its next start.

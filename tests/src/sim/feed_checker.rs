@@ -13,7 +13,7 @@ type Change = (u64, Bytes, Option<Bytes>, Option<Bytes>);
 
 /// What the consumer of one feed has received, over all of its restarts.
 #[derive(Debug)]
-pub(crate) struct FeedLog {
+pub struct FeedLog {
     pub(crate) range: KeyRange,
     /// The timestamp after which the feed started.
     after: u64,
@@ -23,12 +23,13 @@ pub(crate) struct FeedLog {
 }
 
 impl FeedLog {
-    pub(crate) fn new(range: KeyRange, after: u64) -> Self {
+    /// Creates the log of a feed of `range` that starts after the timestamp `after`.
+    pub fn new(range: KeyRange, after: u64) -> Self {
         Self { range, after, position: after, changes: Vec::new() }
     }
 
     /// Records an event, and checks that it does not contradict earlier ones.
-    pub(crate) fn record(&mut self, event: FeedEvent) -> Result<(), String> {
+    pub fn record(&mut self, event: FeedEvent) -> Result<(), String> {
         match event {
             FeedEvent::Resolved(at) if at.as_u64() >= self.position => self.position = at.as_u64(),
             FeedEvent::Commit(commit) if commit.commit_ts.as_u64() > self.position => {
@@ -49,7 +50,7 @@ impl FeedLog {
     }
 
     /// Checks that the feed has delivered exactly the versions up to its position, in order.
-    pub(crate) fn check(&self, versions: &BTreeSet<Version>) -> Result<(), String> {
+    pub fn check(&self, versions: &BTreeSet<Version>) -> Result<(), String> {
         let (mut expected, mut newest) = (BTreeSet::new(), BTreeMap::new());
         for Version { key, commit_ts, value } in versions {
             let value = value.clone().map(Bytes::from);

@@ -38,6 +38,7 @@ mod world;
 
 pub use case::Case;
 pub use checks::Transfers;
+pub use feed_checker::FeedLog;
 pub use mutant::Mutant;
 pub use world::{DisasterOutcome, SeedOutcome};
 

@@ -1,0 +1,150 @@
+//! One interface to the SDK and to the Go clients in `tests/compat/go/faultclient`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, PipeWriter, Write as _};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_client::{Client, ReadOptions, Swap, TxnResult};
+use quorate_tests::process::BackgroundCommand;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+/// An operation. In requests and replies, an empty value stands for an absent key.
+#[derive(Serialize)]
+#[serde(tag = "op", rename_all = "lowercase")]
+pub(crate) enum Request<'a> {
+    /// A raw read. Only the SDK reads from followers.
+    Get { key: &'a str, follower: bool },
+    /// A raw compare-and-swap, which returns the previous value.
+    Swap { key: &'a str, expected: &'a str, value: &'a str },
+    /// A transaction that reads some keys, and then writes `value` to others.
+    Txn { reads: &'a [String], writes: &'a [String], value: &'a str },
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reply {
+    id: u64,
+    /// The values that were read before any error.
+    pub(crate) values: Vec<String>,
+    /// Zero if no transaction began.
+    pub(crate) start_ts: u64,
+    pub(crate) commit_ts: u64,
+    pub(crate) error: Option<String>,
+    /// Whether the operation may take effect despite the error.
+    pub(crate) undetermined: bool,
+}
+
+impl Reply {
+    pub(crate) fn result(&self) -> Result<(), String> {
+        self.error.clone().map_or(Ok(()), Err)
+    }
+}
+
+pub(crate) async fn call_sdk(client: &Client, request: Request<'_>) -> Reply {
+    let mut reply = Reply::default();
+    let found = match request {
+        Request::Get { key, follower } => {
+            let options = if follower { ReadOptions::follower() } else { ReadOptions::default() };
+            client.get_with(key.to_owned(), options).await
+        }
+        Request::Swap { key, expected, value } => {
+            let expected = (!expected.is_empty()).then(|| Bytes::from(expected.to_owned()));
+            let swap = client.compare_and_swap(key.to_owned(), expected.clone(), value.to_owned());
+            swap.await.map(|swap| match swap {
+                Swap::Swapped => expected,
+                Swap::Found(found) => found,
+            })
+        }
+        Request::Txn { reads, writes, value } => {
+            if let Err(error) = transact(client, reads, writes, value, &mut reply).await {
+                reply.undetermined = error.is_undetermined();
+                reply.error = Some(error.to_string());
+            }
+            return reply;
+        }
+    };
+    match found {
+        Ok(value) => reply.values.push(text(value)),
+        Err(error) => {
+            reply.undetermined = error.is_undetermined();
+            reply.error = Some(error.to_string());
+        }
+    }
+    reply
+}
+
+async fn transact(
+    client: &Client,
+    reads: &[String],
+    writes: &[String],
+    value: &str,
+    reply: &mut Reply,
+) -> TxnResult<()> {
+    let txn = client.begin().await?;
+    reply.start_ts = txn.start().as_u64();
+    for key in reads {
+        reply.values.push(text(txn.get(key.clone()).await?));
+    }
+    for key in writes {
+        txn.put(key.clone(), value.to_owned())?;
+    }
+    reply.commit_ts = txn.commit().await?.as_u64();
+    Ok(())
+}
+
+fn text(value: Option<Bytes>) -> String {
+    String::from_utf8_lossy(&value.unwrap_or_default()).into_owned()
+}
+
+/// A Go process that runs concurrent requests through one client.
+pub(crate) struct GoClient {
+    requests: Mutex<PipeWriter>,
+    next_id: AtomicU64,
+    waiting: Arc<Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>>,
+    _process: BackgroundCommand,
+}
+
+impl GoClient {
+    /// Starts the client for `system`, which is `tikv` or `etcd`. It logs into `home`.
+    pub(crate) fn start(program: &Path, system: &str, endpoints: &[String], home: &Path) -> Self {
+        let (stdin, requests) = std::io::pipe().unwrap();
+        let (replies, stdout) = std::io::pipe().unwrap();
+        let log = File::create(home.join("go-client.log")).unwrap();
+        let mut command = Command::new(program);
+        command.env_clear().arg(system).args(endpoints).stdin(stdin).stdout(stdout).stderr(log);
+        let client = Self {
+            requests: Mutex::new(requests),
+            next_id: AtomicU64::new(0),
+            waiting: Arc::default(),
+            _process: BackgroundCommand::start(command),
+        };
+        let waiting = Arc::clone(&client.waiting);
+        std::thread::spawn(move || {
+            for line in BufReader::new(replies).lines() {
+                let reply: Reply = serde_json::from_str(&line.unwrap()).unwrap();
+                // The caller may have been cancelled.
+                let _ = waiting.lock().remove(&reply.id).unwrap().send(reply);
+            }
+            waiting.lock().clear();
+        });
+        client
+    }
+
+    pub(crate) async fn call(&self, request: impl Serialize) -> Reply {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, reply) = oneshot::channel();
+        self.waiting.lock().insert(id, sender);
+        let mut request = serde_json::to_value(request).unwrap();
+        request["id"] = id.into();
+        let line = format!("{request}\n");
+        self.requests.lock().write_all(line.as_bytes()).expect("the Go client has exited");
+        reply.await.expect("the Go client has exited")
+    }
+}

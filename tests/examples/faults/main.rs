@@ -1,0 +1,94 @@
+//! Injects network, power and clock faults into real processes. `scripts/faults.sh` runs it.
+//!
+//! Every kind of operation must succeed while a fault lasts, and all histories are checked at the
+//! end. The gaps between successes are printed, never asserted.
+//!
+//! This is a program and not a test because it must enter its own network and mount namespaces
+//! before it starts any thread. Nothing that it configures is visible outside them.
+
+#![allow(clippy::unwrap_used)]
+
+mod admin;
+mod clients;
+mod disk;
+mod etcd;
+mod fault;
+mod layout;
+mod network;
+mod progress;
+mod quorate;
+mod system;
+mod testbed;
+mod workload;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use fault::Fault;
+
+/// The options of a run, as `scripts/faults.sh` describes them.
+struct Options {
+    hosts: usize,
+    /// Number of replicas of each region, and of placement members.
+    replicas: usize,
+    /// Minimum duration of a fault. Only operations that begin after it count as progress, because
+    /// leases and caches hide a fault at first.
+    hold: Duration,
+    /// Timeout for progress during a fault.
+    timeout: Duration,
+    go_client: PathBuf,
+    etcd: Option<PathBuf>,
+    faults: Vec<Fault>,
+}
+
+impl Options {
+    fn parse(arguments: &[String]) -> Result<Self, String> {
+        let [hosts, replicas, hold, timeout, go_client, etcd, faults @ ..] = arguments else {
+            return Err("run this program through scripts/faults.sh".to_owned());
+        };
+        let number = |text: &str| text.parse::<u16>().map_err(|error| format!("{text:?}: {error}"));
+        let (hosts, replicas) = (number(hosts)?.into(), number(replicas)?.into());
+        if !matches!((hosts, replicas), (3 | 5, 3) | (5, 5)) {
+            return Err("use 3 hosts with 3 replicas, or 5 hosts with 3 or 5".to_owned());
+        }
+        let servers = network::servers(hosts, replicas);
+        let faults = faults.iter().map(|name| Fault::parse(name, &servers));
+        Ok(Self {
+            hosts,
+            replicas,
+            hold: Duration::from_secs(number(hold)?.into()),
+            timeout: Duration::from_secs(number(timeout)?.into()),
+            go_client: go_client.into(),
+            etcd: (!etcd.is_empty()).then(|| etcd.into()),
+            faults: faults.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+fn run() -> Result<(), String> {
+    let options = Options::parse(&std::env::args().skip(1).collect::<Vec<_>>())?;
+    let isolated = system::isolate().map_err(|error| {
+        format!("cannot create namespaces, which needs Linux and root: {error}")
+    })?;
+    let mut testbed = testbed::Testbed::new(isolated, options.hosts, options.replicas);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let failures = match &options.etcd {
+        Some(program) => runtime.block_on(etcd::run(&options, &mut testbed, program)),
+        None => runtime.block_on(quorate::run(&options, &mut testbed)),
+    };
+    if failures.is_empty() { Ok(()) } else { Err(failures.join(" ")) }
+}
+
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => {
+            println!("PASS");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("FAIL: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
