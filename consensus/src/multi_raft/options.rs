@@ -97,18 +97,17 @@ impl LeaseTiming {
         self.vote_promise_ms.saturating_mul(2) >= self.lease_ms.saturating_mul(3)
     }
 
-    /// Checks that each node's lease is safe with the other node's vote promise. Zeros in `theirs`
-    /// come from older versions and are taken to mean the defaults.
+    /// Checks that each node's lease is safe with the other node's vote promise. Two zeros in
+    /// `theirs` come from older versions and are taken to mean the defaults.
     ///
     /// # Errors
     /// Fails if either lease is unsafe. The message names the settings to change.
     pub fn check_compatible(self, theirs: LeaseTiming) -> Result<(), String> {
-        let default = RaftOptions::default().lease_timing();
-        let or_default =
-            |reported: u64, default: u64| if reported == 0 { default } else { reported };
-        let theirs = LeaseTiming {
-            lease_ms: or_default(theirs.lease_ms, default.lease_ms),
-            vote_promise_ms: or_default(theirs.vote_promise_ms, default.vote_promise_ms),
+        let theirs = match theirs {
+            LeaseTiming { lease_ms: 0, vote_promise_ms: 0 } => {
+                RaftOptions::default().lease_timing()
+            }
+            reported => reported,
         };
         let our_promise_their_lease = LeaseTiming { lease_ms: theirs.lease_ms, ..self };
         let their_promise_our_lease = LeaseTiming { lease_ms: self.lease_ms, ..theirs };
@@ -127,7 +126,8 @@ impl LeaseTiming {
 impl RaftOptions {
     /// Returns the options that are compared when two nodes connect.
     pub fn lease_timing(&self) -> LeaseTiming {
-        LeaseTiming { lease_ms: self.lease_ms, vote_promise_ms: self.vote_promise_ms }
+        // A promise of 0 would be taken for an older version. One of 1 ms permits no lease either.
+        LeaseTiming { lease_ms: self.lease_ms, vote_promise_ms: self.vote_promise_ms.max(1) }
     }
     pub(crate) fn lease(&self) -> Duration {
         Duration::from_millis(self.lease_ms)
@@ -216,6 +216,17 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
+
+    #[test]
+    fn nodes_without_leases_accept_each_other_and_no_unsafe_lease() {
+        let default = RaftOptions::default();
+        for vote_promise_ms in [0, 1, 500] {
+            let options = RaftOptions { lease_ms: 0, vote_promise_ms, ..RaftOptions::default() };
+            let timing = options.lease_timing();
+            assert_eq!((options.validate(), timing.check_compatible(timing)), (Ok(()), Ok(())));
+            assert!(default.lease_timing().check_compatible(timing).is_err());
+        }
+    }
 
     #[test]
     fn a_lease_needs_a_longer_vote_promise_on_both_nodes() {
