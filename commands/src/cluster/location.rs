@@ -25,11 +25,12 @@ impl ProcessLocation {
     pub(super) fn of(pid: u32, data: &Path, log: &Path) -> Self {
         let Some(started_with) = data_dir_of(pid) else { return Self::Here };
         let (theirs, ours) = (started_with.metadata(), data.metadata());
-        match (&theirs, &ours) {
-            (Ok(theirs), Ok(ours)) if is_same(theirs, ours) => Self::Here,
-            _ if logs_to(pid, log) => Self::Moved(started_with),
-            (Ok(_), _) => Self::Elsewhere,
-            (Err(_), _) => Self::Moved(started_with),
+        let is_in_place = matches!((&theirs, &ours), (Ok(a), Ok(b)) if is_same(a, b));
+        // Open files follow a renamed directory, so they are better evidence than the path.
+        match uses_files(pid, data, log).unwrap_or(is_in_place || theirs.is_err()) {
+            true if is_in_place => Self::Here,
+            true => Self::Moved(started_with),
+            false => Self::Elsewhere,
         }
     }
 }
@@ -59,16 +60,20 @@ fn arguments(pid: u32) -> Option<Vec<String>> {
     Some(line.trim().split(" --").map(|flag| format!("--{flag}")).collect())
 }
 
-/// Returns whether the process's stdout is this file, even if the file has been moved.
-#[cfg(target_os = "linux")]
-fn logs_to(pid: u32, log: &Path) -> bool {
-    let open = std::fs::metadata(format!("/proc/{pid}/fd/1"));
-    open.is_ok_and(|open| log.metadata().is_ok_and(|log| is_same(&open, &log)))
-}
-
-#[cfg(not(target_os = "linux"))]
-fn logs_to(_pid: u32, _log: &Path) -> bool {
-    false
+/// Returns whether the process has a file open in `data` or in the directory of `log`. Returns
+/// `None` on a system without `/proc`, or if the process's own directory has been deleted, as by a
+/// move to another file system.
+fn uses_files(pid: u32, data: &Path, log: &Path) -> Option<bool> {
+    let ours: Vec<Metadata> = [data, log.parent()?].iter().flat_map(|dir| dir.metadata()).collect();
+    let is_ours =
+        |dir: &Path| dir.metadata().is_ok_and(|dir| ours.iter().any(|it| is_same(it, &dir)));
+    let descriptors = PathBuf::from(format!("/proc/{pid}/fd"));
+    let mut files = descriptors.read_dir().ok()?.flatten().flat_map(|fd| fd.path().read_link());
+    if files.any(|file| file.ancestors().any(is_ours)) {
+        return Some(true);
+    }
+    let stdout = descriptors.join("1").read_link().ok()?;
+    stdout.parent()?.exists().then_some(false)
 }
 
 #[cfg(test)]
@@ -122,6 +127,9 @@ mod tests {
         let expected = ProcessLocation::Moved(first.join("store-1"));
         assert_eq!(location(&process, &moved), expected);
         if cfg!(target_os = "linux") {
+            assert_eq!(location(&process, &copy), ProcessLocation::Elsewhere);
+            fs::rename(&copy, &first).unwrap();
+            assert_eq!(location(&process, &first), ProcessLocation::Elsewhere);
             // Another cluster now uses the old path.
             let _other = start(&first);
             assert_eq!(location(&process, &moved), expected);
