@@ -135,3 +135,13 @@ fn total_load_and_lookup_by_minimum_load_match_the_rates_of_the_regions() {
         }
     }
 }
+
+#[test]
+fn a_leader_change_does_not_revive_the_load_of_an_idle_region() {
+    let mut loads = Loads::default();
+    for at in 0..=600 {
+        report_counts(&mut loads, 1, at, 100, 0);
+    }
+    report_counts(&mut loads, 2, 1_200, 0, 0);
+    assert!(load(&loads, 1_200).written_keys < 0.01);
+}

@@ -31,6 +31,8 @@ use super::tree::{RegionStatus, RegionTree};
 
 /// The time constant of the moving average.
 pub const TIME_CONSTANT: Duration = Duration::from_secs(60);
+/// The longest gap between reports that a leader change explains. Any more counts as idle time.
+const HANDOVER: Duration = Duration::from_secs(5);
 /// Number of written bytes that cost as much as one additional written key.
 pub const BYTES_PER_WRITE: f64 = 1024.0;
 /// Number of key reads that cost as much as one write. A read is not replicated, synced or applied.
@@ -195,7 +197,8 @@ impl Loads {
         let known = regions.by_id.get(&id).copied().unwrap_or(fresh);
         let elapsed = now.since(known.at);
         if known.leader != store || elapsed.is_zero() {
-            return regions.set(id, Some(LoadEstimate { load: known.load, ..fresh }));
+            let load = known.load.scaled(decay_factor(elapsed.saturating_sub(HANDOVER)));
+            return regions.set(id, Some(LoadEstimate { load, ..fresh }));
         }
         let decay = decay_factor(elapsed);
         let seconds = elapsed.as_secs_f64();
