@@ -135,12 +135,15 @@ pub struct Isolation([u8; MAX_LEVELS]);
 impl Isolation {
     /// Counts the separated pairs that a replica at `location` forms with those at `others`.
     pub fn of(location: &Location, others: impl Iterator<Item = Location>) -> Self {
+        Self::of_pairs(others.filter_map(|other| location.separated_at(&other)))
+    }
+
+    /// Counts pairs, given the widest level that separates each.
+    pub fn of_pairs(levels: impl Iterator<Item = usize>) -> Self {
         let mut isolation = Self::default();
-        for other in others {
-            if let Some(level) = location.separated_at(&other) {
-                // Separation by zone implies separation by rack and host.
-                isolation.0[level..].iter_mut().for_each(|pairs| *pairs = pairs.saturating_add(1));
-            }
+        for level in levels {
+            // Separation by zone implies separation by rack and host.
+            isolation.0[level..].iter_mut().for_each(|pairs| *pairs = pairs.saturating_add(1));
         }
         isolation
     }

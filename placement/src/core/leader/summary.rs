@@ -83,7 +83,9 @@ impl Leader {
             let up = leaves || state == Some(StoreState::Up);
             let stopping =
                 self.stores.last(peer.store).is_none_or(|contact| contact.stats.stopping);
-            let label = |(key, value): (&String, &String)| format!("{key}={value}");
+            let label = |level: &String| {
+                store.and_then(|store| store.labels.get(level)).cloned().unwrap_or_default()
+            };
             MemberStatus {
                 node: peer.store.into(),
                 peer: peer.id,
@@ -100,7 +102,7 @@ impl Leader {
                 can_lead: alive && up && !stopping && !info.pending.contains(&peer.id),
                 is_leaving: leaves,
                 leader_count: self.leaders_of(info.region.id, peer.store),
-                domain: store.map_or(Vec::new(), |store| store.labels.iter().map(label).collect()),
+                domain: self.policy.levels.names().iter().map(label).collect(),
             }
         });
         Group {

@@ -123,3 +123,16 @@ fn the_partner_shares_a_failure_domain_with_another_voter() {
     world.run_seconds(10);
     assert_eq!(world.voters(), [1, 3, 5], "one of the two voters in zone d is removed");
 }
+
+#[test]
+fn a_shared_zone_outweighs_a_rack_name_that_recurs_in_other_zones() {
+    let mut world = World::new(5, 3);
+    for (node, zone, rack) in
+        [(1, "a", "1"), (2, "b", "1"), (3, "c", "1"), (4, "d", "2"), (5, "d", "3")]
+    {
+        world.member(node).domain = vec![zone.to_owned(), rack.to_owned()];
+    }
+    world.begin(&removes(2));
+    world.run_seconds(10);
+    assert_eq!(world.voters(), [1, 3, 5]);
+}

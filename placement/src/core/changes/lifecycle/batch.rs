@@ -1,7 +1,5 @@
 //! Chooses how many learners are promoted together, and which.
 
-use std::collections::BTreeSet;
-
 use super::MemberRecord;
 use super::group::{Group, MemberStatus};
 
@@ -14,33 +12,27 @@ pub fn safe_batch(voters: usize, candidates: usize, target: usize) -> usize {
     (1..=max).rev().find(|batch| (voters + batch) % 2 == 1).unwrap_or(0)
 }
 
-/// Returns the best `count` candidates. Prefers those with the most labels that no voter or
-/// already chosen candidate has, to spread voters over failure domains, then those that joined
-/// first.
+/// Returns the best `count` candidates. Prefers those that failure domains separate best from the
+/// voters and the candidates already chosen, then those that joined first.
 pub fn choose<'a>(
     group: &'a Group,
     mut candidates: Vec<(&'a MemberRecord, &'a MemberStatus)>,
     count: usize,
 ) -> Vec<(&'a MemberRecord, &'a MemberStatus)> {
-    let mut taken: BTreeSet<&str> = group.voters().flat_map(labels).collect();
+    let mut taken: Vec<&MemberStatus> = group.voters().collect();
     let mut chosen = Vec::new();
     candidates.sort_by_key(|(record, _)| (record.joined_ms, record.node));
     while chosen.len() < count && !candidates.is_empty() {
-        let new_domains =
-            |member: &MemberStatus| labels(member).filter(|label| !taken.contains(label)).count();
+        let isolation = |member: &MemberStatus| member.isolation(taken.iter().copied());
         let mut best = 0;
         for (number, (_, member)) in candidates.iter().enumerate() {
-            if new_domains(member) > new_domains(candidates[best].1) {
+            if isolation(member) > isolation(candidates[best].1) {
                 best = number;
             }
         }
         let (record, member) = candidates.remove(best);
-        taken.extend(labels(member));
+        taken.push(member);
         chosen.push((record, member));
     }
     chosen
-}
-
-fn labels(member: &MemberStatus) -> impl Iterator<Item = &str> {
-    member.domain.iter().map(String::as_str)
 }

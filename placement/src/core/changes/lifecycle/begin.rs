@@ -238,13 +238,8 @@ impl ChangeBuilder<'_> {
     /// leader.
     fn partner(&self, departing: &MemberStatus) -> Result<MemberStatus, MemberChangeError> {
         let group = self.group;
-        let colocated = |member: &MemberStatus| {
-            let shares_domain = |other: &&MemberStatus| {
-                other.peer != member.peer
-                    && other.peer != departing.peer
-                    && other.domain.iter().any(|label| member.domain.contains(label))
-            };
-            group.voters().filter(shares_domain).count()
+        let isolation = |member: &MemberStatus| {
+            member.isolation(group.voters().filter(|other| other.peer != departing.peer))
         };
         let is_leaving = |member: &MemberStatus| {
             self.records.iter().any(|record| {
@@ -257,7 +252,7 @@ impl ChangeBuilder<'_> {
                 && self.can_demote(&[departing.peer, member.peer])
         });
         let best = others.min_by_key(|member| {
-            (member.alive, !is_leaving(member), usize::MAX - colocated(member), member.node)
+            (member.alive, !is_leaving(member), isolation(member), member.node)
         });
         best.cloned().ok_or_else(|| MemberChangeError::NoPartner(group.title()))
     }

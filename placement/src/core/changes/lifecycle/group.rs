@@ -3,6 +3,8 @@
 use quorate_consensus::view::unapplied;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
 
+use crate::core::cluster::labels::Isolation;
+
 /// A member of the applied configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
@@ -32,9 +34,19 @@ pub struct MemberStatus {
     pub is_leaving: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.
     pub leader_count: usize,
-    /// All labels of its store as `key=value`, whether or not they are in `placement.levels`. A
-    /// placement member has only `host=HOST`.
+    /// Its store's label at each level of `placement.levels`, widest first; empty where it has none.
+    /// A placement member has one level, its host.
     pub domain: Vec<String>,
+}
+
+impl MemberStatus {
+    /// Returns how well failure domains separate this member from `others`.
+    pub(super) fn isolation<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Isolation {
+        Isolation::of_pairs(others.filter_map(|other| {
+            let mut labels = self.domain.iter().zip(&other.domain);
+            labels.position(|(a, b)| !a.is_empty() && !b.is_empty() && a != b)
+        }))
+    }
 }
 
 /// A Raft group's applied configuration and replication progress.
