@@ -12,11 +12,8 @@ pub enum Error {
     /// A write was sent but got no response, so it may have been applied or may still be. The
     /// client has retried it for as long as that was safe. A write with a caller-chosen idempotency
     /// key ([`Client::operation`](crate::Client::operation)) can be retried, or its outcome
-    /// queried.
-    #[error(
-        "{operation}: outcome unknown, the write may have been applied ({cause}); \
-         read the key to find out, or retry if the write is idempotent"
-    )]
+    /// queried. For an administrative change, `operation` is [`Error::ADMIN_CHANGE`].
+    #[error("{}", undetermined_message(operation, cause))]
     Undetermined {
         /// The name of the operation, such as `put` or `delete_range`.
         operation: &'static str,
@@ -38,8 +35,7 @@ pub enum Error {
     /// An argument is invalid, such as an empty or oversized key.
     #[error("invalid argument: {0}")]
     InvalidArgument(String),
-    /// A server was unreachable. No key was written, but an administrative change may have been
-    /// applied if only placement's response was lost.
+    /// A server was unreachable. No key was written, and no administrative change was applied.
     #[error("{what} unreachable: {last}; check that it runs and that the addresses are right")]
     Unavailable {
         /// The server, such as `placement at 127.0.0.1:2379` or `s2 at …`.
@@ -94,6 +90,9 @@ pub enum Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
+    /// The `operation` of an [`Error::Undetermined`] for a change of the cluster, such as a split.
+    pub const ADMIN_CHANGE: &'static str = "administrative change";
+
     /// Returns true if the outcome of the write, or of a part of it, is unknown.
     pub fn is_undetermined(&self) -> bool {
         match self {
@@ -148,4 +147,17 @@ impl Error {
             | Self::Refused { .. } => false,
         }
     }
+}
+
+fn undetermined_message(operation: &str, cause: &str) -> String {
+    if operation == Error::ADMIN_CHANGE {
+        return format!(
+            "outcome unknown, the change may have been applied or may still be ({cause}); check \
+             the cluster's state before you repeat it"
+        );
+    }
+    format!(
+        "{operation}: outcome unknown, the write may have been applied ({cause}); read the key to \
+         find out, or retry if the write is idempotent"
+    )
 }

@@ -70,6 +70,11 @@ impl CliFailure {
     pub fn quiet(code: Code) -> Self {
         Self::new(code, "")
     }
+    /// Marks a failure that came after the command had changed something, which `done` describes.
+    /// The exit code becomes 2, because 1 and 3 would suggest that nothing has changed.
+    pub(crate) fn after(self, done: &str) -> Self {
+        Self { code: Code::Degraded, message: format!("{done}, but: {}", self.message), ..self }
+    }
     /// Writes the message to stderr and returns the exit code.
     pub fn finish(self) -> ExitCode {
         if !self.message.is_empty() {

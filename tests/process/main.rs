@@ -8,6 +8,7 @@
 
 mod addresses;
 mod admin;
+mod admin_once;
 mod admission;
 mod background;
 mod backup;

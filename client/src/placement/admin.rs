@@ -63,11 +63,12 @@ impl PlacementClient {
     /// Cancels an operator. Its completed steps are not undone.
     ///
     /// # Errors
-    /// As [`Self::join`]. Rejected if the operator has ended or must run to completion.
+    /// As [`Self::change_settings`].
+    /// Rejected if the operator has ended or must run to completion.
     pub async fn cancel_operator(&self, operator: u64) -> Result<()> {
         let request = wire::CancelOperatorRequest { operator_id: operator };
-        let call = |channel| async move { admin(channel).cancel_operator(request).await };
-        self.core.call("cancel_operator", self.deadline(), call).await.map(|_| ())
+        let call = |channel, request| async move { admin(channel).cancel_operator(request).await };
+        self.change("cancel_operator", request, call).await.map(|_| ())
     }
 
     /// Returns the checkers and schedulers with their latest activity.
@@ -83,13 +84,12 @@ impl PlacementClient {
     /// Pauses or resumes a scheduler.
     ///
     /// # Errors
-    /// As [`Self::join`]. Rejected if no scheduler has that name.
+    /// As [`Self::change_settings`].
+    /// Rejected if no scheduler has that name.
     pub async fn set_scheduler(&self, name: &str, paused: bool) -> Result<()> {
-        let call = |channel| {
-            let request = wire::SetSchedulerRequest { name: name.to_owned(), paused };
-            async move { admin(channel).set_scheduler(request).await }
-        };
-        self.core.call("set_scheduler", self.deadline(), call).await.map(|_| ())
+        let request = wire::SetSchedulerRequest { name: name.to_owned(), paused };
+        let call = |channel, request| async move { admin(channel).set_scheduler(request).await };
+        self.change("set_scheduler", request, call).await.map(|_| ())
     }
 
     /// Returns the lifecycle state (such as joining, syncing or ready) of the replicas in a
@@ -131,26 +131,29 @@ impl PlacementClient {
     /// of the operator that performs it, or 0 if none is needed.
     ///
     /// # Errors
-    /// As [`Self::join`]. Rejected if the change violates a membership rule.
+    /// As [`Self::change_settings`].
+    /// Rejected if the change violates a membership rule.
     pub async fn change_member(&self, request: wire::ChangeMemberRequest) -> Result<u64> {
-        let call = |channel| async move { admin(channel).change_member(request).await };
-        Ok(self.core.call("change_member", self.deadline(), call).await?.operator_id)
+        let call = |channel, request| async move { admin(channel).change_member(request).await };
+        Ok(self.change("change_member", request, call).await?.operator_id)
     }
 
     /// Adds, removes or moves a replica of a region. Returns the operator's id.
     ///
     /// # Errors
-    /// As [`Self::join`]. Rejected if the change violates a placement rule.
+    /// As [`Self::change_settings`].
+    /// Rejected if the change violates a placement rule.
     pub async fn change_replica(&self, request: wire::ChangeReplicaRequest) -> Result<u64> {
-        let call = |channel| async move { admin(channel).change_replica(request).await };
-        Ok(self.core.call("change_replica", self.deadline(), call).await?.operator_id)
+        let call = |channel, request| async move { admin(channel).change_replica(request).await };
+        Ok(self.change("change_replica", request, call).await?.operator_id)
     }
 
     /// Merges a region into the neighbour `into`, or into the most suitable one if that is `None`.
     /// Returns the ids of the operator and of the target region.
     ///
     /// # Errors
-    /// As [`Self::join`]. Rejected if the merge violates a placement rule.
+    /// As [`Self::change_settings`].
+    /// Rejected if the merge violates a placement rule.
     pub async fn merge_region(
         &self,
         source: RegionId,
@@ -158,8 +161,8 @@ impl PlacementClient {
     ) -> Result<(u64, RegionId)> {
         let (source_id, target_id) = (source.0, into.map_or(0, |into| into.0));
         let request = wire::MergeRegionRequest { source_id, target_id };
-        let call = |channel| async move { admin(channel).merge_region(request).await };
-        let response = self.core.call("merge_region", self.deadline(), call).await?;
+        let call = |channel, request| async move { admin(channel).merge_region(request).await };
+        let response = self.change("merge_region", request, call).await?;
         Ok((response.operator_id, RegionId(response.target_id)))
     }
 
@@ -167,23 +170,25 @@ impl PlacementClient {
     /// number of replicas that must move.
     ///
     /// # Errors
-    /// As [`Self::join`]. Rejected if the removal could never finish.
+    /// As [`Self::change_settings`].
+    /// Rejected if the removal could never finish.
     pub async fn remove_store(&self, request: wire::RemoveStoreRequest) -> Result<u64> {
-        let call = |channel| async move { admin(channel).remove_store(request).await };
-        Ok(self.core.call("remove_store", self.deadline(), call).await?.replicas)
+        let call = |channel, request| async move { admin(channel).remove_store(request).await };
+        Ok(self.change("remove_store", request, call).await?.replicas)
     }
 
     /// Replaces a dead store with the one named in the request. Returns the number of replicas that
     /// must move, and those that cannot move to the new store, with the reasons.
     ///
     /// # Errors
-    /// As [`Self::remove_store`]. Rejected while the old store is alive or the new one is not up.
+    /// As [`Self::remove_store`].
+    /// Rejected while the old store is alive or the new one is not up.
     pub async fn replace_store(
         &self,
         request: wire::RemoveStoreRequest,
     ) -> Result<wire::RemoveStoreResponse> {
-        let call = |channel| async move { admin(channel).remove_store(request).await };
-        self.core.call("replace_store", self.deadline(), call).await
+        let call = |channel, request| async move { admin(channel).remove_store(request).await };
+        self.change("replace_store", request, call).await
     }
 
     /// Streams the retained events, followed by new ones if requested. The stream ends when the
@@ -210,6 +215,8 @@ impl PlacementClient {
     ///
     /// # Errors
     /// As [`Self::join`]. Rejected if a name is unknown or a value is invalid.
+    /// [`Error::Undetermined`](crate::Error::Undetermined) if the change may have been applied or
+    /// may still be. After any other error it was not applied, and it is never applied twice.
     pub async fn change_settings(
         &self,
         changes: Vec<(String, String)>,
@@ -218,11 +225,9 @@ impl PlacementClient {
             .into_iter()
             .map(|(name, value)| wire::Setting { name, value, ..wire::Setting::default() })
             .collect();
-        let call = |channel| {
-            let request = wire::ChangeSettingsRequest { settings: settings.clone() };
-            async move { admin(channel).change_settings(request).await }
-        };
-        Ok(self.core.call("change_settings", self.deadline(), call).await?.settings)
+        let request = wire::ChangeSettingsRequest { settings };
+        let call = |channel, request| async move { admin(channel).change_settings(request).await };
+        Ok(self.change("change_settings", request, call).await?.settings)
     }
 }
 

@@ -1,6 +1,4 @@
-//! Calls that stores and administrators make to placement. Those that are retried are safe to
-//! repeat, but a request without a fixed target (split in half, transfer to any member) may take
-//! effect twice.
+//! Calls that stores and administrators make to placement.
 
 use futures::Stream;
 use quorate_proto::{
@@ -147,16 +145,12 @@ impl PlacementClient {
     /// Splits regions at the given keys, or one region in half. Returns the resulting regions.
     ///
     /// # Errors
-    /// As [`Self::join`].
+    /// As [`Self::change_settings`].
     pub async fn split_region(&self, request: wire::SplitRegionRequest) -> Result<Vec<Region>> {
-        let call = |channel| {
-            let request = request.clone();
-            async move { admin(channel).split_region(request).await }
-        };
+        let call = |channel, request| async move { admin(channel).split_region(request).await };
         // Placement responds only after the split has finished.
         let timeout = self.core.options().deadline;
-        let response =
-            self.core.call_with_timeout("split_region", timeout, self.deadline(), call).await?;
+        let response = self.change_with_timeout("split_region", timeout, request, call).await?;
         let parsed: Result<Vec<Region>, _> =
             response.regions.into_iter().map(Region::try_from).collect();
         parsed.map_err(|invalid| Error::Refused {
@@ -168,26 +162,29 @@ impl PlacementClient {
     /// Requests a transfer of the leadership of `region` to its peer on store `to`.
     ///
     /// # Errors
-    /// As [`Self::join`].
+    /// As [`Self::change_settings`].
     pub async fn transfer_leader(&self, region: RegionId, to: StoreId) -> Result<()> {
         let request = wire::TransferLeaderRequest { region_id: region.0, to_store: to.0 };
-        let call = |channel| async move { admin(channel).transfer_leader(request).await };
-        self.core.call("transfer_leader", self.deadline(), call).await.map(|_| ())
+        let call = |channel, request| async move { admin(channel).transfer_leader(request).await };
+        // Placement responds only after the transfer has finished.
+        let timeout = self.core.options().deadline;
+        self.change_with_timeout("transfer_leader", timeout, request, call).await.map(|_| ())
     }
 
     /// Transfers placement's leadership to `to_member`, or to any other member if that is 0.
     /// Returns the new leader's id.
     ///
     /// # Errors
-    /// As [`Self::join`].
+    /// As [`Self::change_settings`].
     pub async fn transfer_placement_leader(&self, to_member: u64) -> Result<u64> {
         let request = wire::TransferPlacementLeaderRequest { to_member };
-        let call = |channel| async move { admin(channel).transfer_placement_leader(request).await };
-        // The leader responds only after the transfer. An early retry would cause a second
-        // transfer.
-        let (operation, timeout) = ("transfer_placement_leader", self.core.options().deadline);
+        let call = |channel, request| async move {
+            admin(channel).transfer_placement_leader(request).await
+        };
+        // Placement responds only after the transfer has finished.
+        let timeout = self.core.options().deadline;
         let response =
-            self.core.call_with_timeout(operation, timeout, self.deadline(), call).await?;
+            self.change_with_timeout("transfer_placement_leader", timeout, request, call).await?;
         Ok(response.leader)
     }
 }

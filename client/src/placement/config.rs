@@ -8,6 +8,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
+use super::change::{had_no_effect, undetermined};
 use crate::{Error, Result, lane::status_message, stores::endpoint};
 
 impl PlacementClient {
@@ -21,19 +22,20 @@ impl PlacementClient {
         address: &str,
         request: GetConfigRequest,
     ) -> Result<Vec<ConfigEntry>> {
-        self.config_call(address, self.config_client(address)?.get(request)).await
+        self.config_call(address, false, self.config_client(address)?.get(request)).await
     }
 
     /// Atomically changes settings of the process at `address`. Not retried, but idempotent.
     ///
     /// # Errors
-    /// As [`Self::config`]. If there is no response, the change may have been applied.
+    /// As [`Self::config`]. [`Error::Undetermined`] if the change was sent and got no response.
     pub async fn change_config(
         &self,
         address: &str,
         request: ChangeConfigRequest,
     ) -> Result<Vec<ConfigEntry>> {
-        self.config_call(address, self.config_client(address)?.change(request)).await
+        let is_change = !request.dry_run;
+        self.config_call(address, is_change, self.config_client(address)?.change(request)).await
     }
 
     fn config_client(&self, address: &str) -> Result<ConfigClient<Channel>> {
@@ -50,6 +52,7 @@ impl PlacementClient {
     async fn config_call(
         &self,
         address: &str,
+        is_change: bool,
         call: impl Future<Output = Result<Response<ConfigResponse>, Status>>,
     ) -> Result<Vec<ConfigEntry>> {
         let status = match tokio::time::timeout_at(self.deadline().into(), call).await {
@@ -57,6 +60,9 @@ impl PlacementClient {
             Ok(Err(status)) => status,
             Err(_) => Status::unavailable("no response in time"),
         };
+        if is_change && !had_no_effect(&status) {
+            return Err(undetermined("config", &status_message(&status)));
+        }
         let refused = |reason: &str| Error::Refused { operation: "config", reason: reason.into() };
         Err(match status.code() {
             Code::InvalidArgument | Code::OutOfRange => {

@@ -20,11 +20,11 @@ impl PlacementClient {
     /// Removes a GC hold, if it exists. Needs the role `admin`.
     ///
     /// # Errors
-    /// As [`Self::join`].
+    /// As [`Self::change_settings`].
     pub async fn remove_gc_hold(&self, name: &str) -> Result<()> {
-        let call = |channel| async move {
-            GcHoldsClient::new(channel).remove(RemoveGcHoldRequest { name: name.to_owned() }).await
-        };
-        self.core.call("remove_gc_hold", self.deadline(), call).await.map(drop)
+        let request = RemoveGcHoldRequest { name: name.to_owned() };
+        let call =
+            |channel, request| async move { GcHoldsClient::new(channel).remove(request).await };
+        self.change("remove_gc_hold", request, call).await.map(drop)
     }
 }

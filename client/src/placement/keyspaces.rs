@@ -42,11 +42,12 @@ impl PlacementClient {
     /// Creates a keyspace, or records a step of its removal. Neither reads nor deletes any key.
     ///
     /// # Errors
-    /// As [`Self::join`]. [`Error::Refused`](crate::Error::Refused) if the name or the id is
+    /// As [`Self::change_settings`].
+    /// [`Error::Refused`](crate::Error::Refused) if the name or the id is
     /// invalid or taken, or if `cluster_version` is below 11.
     pub async fn change_keyspace(&self, change: &KeyspaceChange) -> Result<KeyspaceChangeResponse> {
         let call =
-            |channel| async move { KeyspacesClient::new(channel).change(change.clone()).await };
-        self.core.call_with_timeout("change_keyspace", CHANGE_TIMEOUT, self.deadline(), call).await
+            |channel, request| async move { KeyspacesClient::new(channel).change(request).await };
+        self.change_with_timeout("change_keyspace", CHANGE_TIMEOUT, change.clone(), call).await
     }
 }

@@ -17,6 +17,7 @@ use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE, options::MAX_TIMEOU
 
 mod admin;
 mod calls;
+mod change;
 mod classify;
 mod config;
 mod discovery;

@@ -29,10 +29,11 @@ impl PlacementClient {
     /// Fences stores, which excludes them from the cluster permanently.
     ///
     /// # Errors
-    /// As [`Self::prepare_recovery`].
+    /// As [`Self::prepare_recovery`] and [`Self::change_settings`].
     pub async fn fence(&self, request: &wire::FenceRequest) -> Result<()> {
-        let call = |channel| async move { recovery_client(channel).fence(request.clone()).await };
-        self.core.call("fence", self.deadline(), call).await.map(drop)
+        // Fencing cannot be undone, so placement needs no receipt to recognize a retry.
+        let call = |channel, request| async move { recovery_client(channel).fence(request).await };
+        self.change("fence", request.clone(), call).await.map(drop)
     }
 
     /// Records the recovered ranges in the event log.

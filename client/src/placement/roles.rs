@@ -26,11 +26,13 @@ impl PlacementClient {
     /// Atomically grants and revokes roles.
     ///
     /// # Errors
-    /// As [`Self::join`]. Rejected if no administrator would remain, or if the cluster does not
+    /// As [`Self::change_settings`].
+    /// Rejected if no administrator would remain, or if the cluster does not
     /// require TLS.
     pub async fn change_roles(&self, change: &RoleChange) -> Result<RolesResponse> {
-        let call =
-            |channel| async move { AccessClient::new(channel).change_roles(change.clone()).await };
-        self.core.call_with_timeout("change_roles", CHANGE_TIMEOUT, self.deadline(), call).await
+        let call = |channel, request| async move {
+            AccessClient::new(channel).change_roles(request).await
+        };
+        self.change_with_timeout("change_roles", CHANGE_TIMEOUT, change.clone(), call).await
     }
 }

@@ -53,14 +53,18 @@ pub async fn gc_hold(command: GcHoldCommand) -> CliResult {
             if holds.is_empty() {
                 return Err(CliFailure::error("there is no such hold; see `quorate gc-hold list`"));
             }
-            for hold in &holds {
+            for (removed, hold) in holds.iter().enumerate() {
                 if hold.name.starts_with(&format!("{BACKUP_SERVICE}stream ")) {
                     output::note(&format!(
                         "warning: without the hold {:?}, GC may leave a gap in that stream's log",
                         hold.name
                     ));
                 }
-                placement.remove_gc_hold(&hold.name).await?;
+                let result = placement.remove_gc_hold(&hold.name).await.map_err(CliFailure::from);
+                result.map_err(|failure| match removed {
+                    0 => failure,
+                    _ => failure.after(&format!("removed {removed} of {} holds", holds.len())),
+                })?;
             }
             output::note(&format!("removed {}", output::plural(holds.len(), "hold")));
             Ok(())

@@ -17,7 +17,7 @@ use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
 use serde_json::json;
 
 use super::common::AdminArgs;
-use crate::exit::{CliFailure, CliResult};
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 
 /// Timeout for deleting a keyspace's raw keys, as a multiple of `--timeout`.
@@ -100,10 +100,31 @@ pub(super) fn find<'a>(all: &'a [KeyspaceEntry], name: &str) -> CliResult<&'a Ke
 }
 
 async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
-    let (name, client) = (&args.name, args.common.connection.client().await?);
-    let placement = client.placement();
-    let all = placement.keyspaces().await?;
-    if let Ok(existing) = find(&all, name) {
+    let client = args.common.connection.client().await?;
+    let mut all = client.placement().keyspaces().await?;
+    loop {
+        let failure = match try_create(args, &client, &all).await {
+            Err(failure) if args.id.is_none() && failure.code == Code::Error => failure,
+            result => return result,
+        };
+        // Choose again if a concurrent creation has taken the id.
+        let tried = next_id(&all);
+        all = client.placement().keyspaces().await?;
+        if next_id(&all) == tried {
+            return Err(failure);
+        }
+    }
+}
+
+/// Creates the keyspace, with an id that is unused in `all`. Placement refuses an id that has been
+/// taken since.
+async fn try_create(
+    args: &CreateArgs,
+    client: &Client,
+    all: &[KeyspaceEntry],
+) -> CliResult<KeyspaceEntry> {
+    let (name, placement) = (&args.name, client.placement());
+    if let Ok(existing) = find(all, name) {
         return Err(CliFailure::error(match existing.state() {
             State::Removing => format!(
                 "the keyspace {name} is being removed; finish that with `quorate keyspace remove`"
@@ -113,12 +134,12 @@ async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
             }
         }));
     }
-    let id = args.id.or_else(|| next_id(&all));
+    let id = args.id.or_else(|| next_id(all));
     let id = id.ok_or_else(|| CliFailure::error(format!("all {MAX_ID} keyspace ids are used")))?;
     let grants = placement.roles().await?.rules.unwrap_or_default().bindings;
     // Skip the check if the id belongs to another name: placement then gives a better error.
     if !args.adopt && all.iter().all(|other| other.id != id || other.name == *name) {
-        check_unused(&client, id, &grants).await.map_err(|failure| {
+        check_unused(client, id, &grants).await.map_err(|failure| {
             let message = format!("{name} was not created: {}", failure.message);
             CliFailure { message, ..failure }
         })?;

@@ -1,7 +1,7 @@
 //! `quorate placement transfer-leader`: transfers placement's leadership to another member.
 
 use crate::cluster::find::ConnectArgs;
-use crate::exit::CliResult;
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
 /// Transfers placement's leadership.
@@ -20,6 +20,10 @@ pub struct TransferArgs {
 pub async fn transfer_leader(args: &TransferArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
     let leader = placement.transfer_placement_leader(args.member.unwrap_or(0)).await?;
+    if let Some(wanted) = args.member.filter(|wanted| ![0, leader].contains(wanted)) {
+        let message = format!("placement/{leader} was elected instead of placement/{wanted}");
+        return Err(CliFailure::new(Code::Degraded, message));
+    }
     output::note(&format!("placement/{leader} is the leader"));
     Ok(())
 }

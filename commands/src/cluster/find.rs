@@ -135,6 +135,9 @@ impl From<quorate_client::Error> for CliFailure {
             Error::Unavailable { .. } | Error::Timeout { .. } | Error::NoQuorum { .. } => {
                 Self::unavailable(error.to_string())
             }
+            Error::Undetermined { operation: Error::ADMIN_CHANGE, .. } => {
+                Self::new(crate::exit::Code::Degraded, error.to_string())
+            }
             Error::Undetermined { .. }
             | Error::InvalidArgument(_)
             | Error::WrongCluster { .. }

@@ -13,13 +13,16 @@ use quorate_wire::access::access_server::Access;
 use quorate_wire::access::{
     RoleBindings, RoleChange, RolesRequest, RolesResponse, TransportRequest, TransportStatus,
 };
+use quorate_wire::change_id::{CHANGE_ID, CHANGE_REFUSED, ChangeId};
 use quorate_wire::placement::StoreOrders;
-use tonic::{Request, Response, Status};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
-use crate::core::driver::LeaderRequest;
 use crate::core::driver::requests::audit::{AdminAction, AuditEntry};
+use crate::core::driver::requests::once::{AdminChange, Once, recorded_refusal};
+use crate::core::driver::{PlacementRefusal, RefusalKind};
 
 /// Maximum time that a role change waits for the stores and the other placement members to confirm
 /// it.
@@ -91,19 +94,36 @@ impl ServiceContext {
         into: impl FnOnce(A) -> R,
     ) -> GrpcResult<R::Response>
     where
-        R: LeaderRequest + Send,
+        R: AdminChange + Send,
         R::Response: Send,
     {
         self.check_leader()?;
-        let (_, extensions, action) = request.into_parts();
+        let (metadata, extensions, action) = request.into_parts();
         let (caller, message) = (Caller::of(&extensions)?, action.description());
-        self.audit(caller, format!("asked to {message}")).await?;
-        let result = self.execute(into(action)).await;
-        if let Err(status) = &result {
-            // Ignore an audit failure: the caller must get the original error.
-            let _ = self.audit(caller, format!("failed to {message}: {}", status.message())).await;
+        let id = metadata.get(CHANGE_ID).map(|id| id.to_str().ok().and_then(ChangeId::parse));
+        if id == Some(None) {
+            return Err(Status::invalid_argument(format!("{CHANGE_ID} must be NUMBER-NUMBER")));
         }
-        result.map(Response::new)
+        let id = id.flatten();
+        let receipt = || self.state.read().receipts().get(id?.nonce).cloned();
+        // A retry is audited too, because nothing proves that it repeats the same request.
+        let again = if receipt().is_some() { " again" } else { "" };
+        if let Err(status) = self.audit(caller, format!("asked{again} to {message}")).await {
+            // Whatever became of the audit entry, this attempt has changed nothing.
+            return Err(PlacementRefusal::new(RefusalKind::Unavailable, status.message()).into());
+        }
+        let mut status = match self.execute(Once::new(id, into(action))).await {
+            Ok(response) => return Ok(Response::new(response)),
+            Err(status) => status,
+        };
+        if receipt().as_ref().and_then(recorded_refusal).is_some() {
+            status.metadata_mut().insert(CHANGE_REFUSED, MetadataValue::from_static("1"));
+        }
+        let is_unknown = matches!(status.code(), Code::Aborted | Code::DeadlineExceeded);
+        let failed = if is_unknown { "may have failed" } else { "failed" };
+        // Ignore an audit failure: the caller must get the original error.
+        let _ = self.audit(caller, format!("{failed} to {message}: {}", status.message())).await;
+        Err(status)
     }
 
     async fn audit(&self, caller: &Caller, act: String) -> Result<(), Status> {

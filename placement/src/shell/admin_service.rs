@@ -14,6 +14,7 @@ use super::GrpcResult;
 use super::context::ServiceContext;
 use super::{event_stream, upgrade};
 use crate::core::driver;
+use crate::core::driver::requests::once::AdminChange;
 
 /// Events buffered for a slow reader before backpressure applies.
 const EVENT_BUFFER: usize = 256;
@@ -49,7 +50,7 @@ macro_rules! admin_methods {
                 async fn $action(
                     &self,
                     request: Request<wire::$change>,
-                ) -> GrpcResult<<wire::$change as driver::LeaderRequest>::Response> {
+                ) -> GrpcResult<<wire::$change as AdminChange>::Response> {
                     self.0.administer(request, |action| action).await
                 }
             )*
@@ -88,6 +89,7 @@ admin_methods! {
     schedulers(SchedulersRequest),
     members(MembersRequest),
     settings(SettingsRequest),
+    begin_change(BeginChangeRequest),
     ;
     cancel_operator(CancelOperatorRequest),
     set_scheduler(SetSchedulerRequest),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_server::listen::Caller;
-use quorate_wire::access::RolesRequest;
+use quorate_wire::access::RoleBindings;
 use quorate_wire::keyspacepb::{self, keyspace_server::Keyspace};
 use quorate_wire::placement::keyspace_entry::State;
 use quorate_wire::placement::keyspaces_server::Keyspaces;
@@ -51,8 +51,8 @@ impl Keyspaces for KeyspaceService {
         if begins_removal {
             // The change has revoked the keyspace's grants. Push the new rules to the stores now,
             // so that they reject its writers before the caller deletes its data.
-            let rules = self.0.execute(RolesRequest {}).await?;
-            if !rules.bindings.is_empty() {
+            let rules = self.0.state.read().roles().map(|it| RoleBindings::from(it.as_ref()));
+            if let Some(rules) = rules.filter(|rules| !rules.bindings.is_empty()) {
                 response.get_mut().behind_store_ids = self.0.distribute_roles(&rules).await;
             }
         }

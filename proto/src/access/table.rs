@@ -118,6 +118,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
             "CancelOperator" | "SetScheduler" | "ChangeMember" | "ChangeReplica" | "MergeRegion"
             | "RemoveStore" | "ChangeSettings",
         ) => Admin,
+        ("quorate.placement.Admin", "BeginChange") => Authenticated,
         ("quorate.placement.Config", "Get") => Monitor,
         ("quorate.placement.Config", "Change") => Admin,
         ("keyspacepb.Keyspace", "GetAllKeyspaces") => AnyRole,

@@ -50,13 +50,17 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
         return operator::report_accepted(id, &format!("merging {source} into {target}"), format);
     }
     output::note(&format!("merging {source} into {target} (operator {id})"));
-    let final_status = follow(&placement, id, source).await?;
+    let unknown = |failure: CliFailure| failure.after("the merge has started and may complete");
+    let final_status = follow(&placement, id, source).await.map_err(unknown)?;
     let merged = match &final_status {
         None => true,
         Some(status) => match status.kind.as_str() {
             "merge" => status.ended == "done",
             // The operator became a rollback. If the source is gone, the merge committed first.
-            _ => placement.get_region_by_id(source).await?.is_none(),
+            _ => {
+                let found = placement.get_region_by_id(source).await;
+                found.map_err(|error| unknown(error.into()))?.is_none()
+            }
         },
     };
     if merged {
@@ -135,7 +139,7 @@ async fn cancel_merge(placement: &PlacementClient, source: RegionId) -> CliResul
         )));
     };
     placement.cancel_operator(merge.id).await?;
-    output::note(&format!("the merge of {source} is cancelled; the region resumes serving"));
+    output::note(&format!("the merge of {source} is cancelled, unless it has already committed"));
     Ok(())
 }
 

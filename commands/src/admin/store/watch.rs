@@ -42,7 +42,12 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
                 failures = 0;
                 screen.set_rows(rows);
             }
-            Err(failure) if failures >= MAX_FAILED_POLLS => return Err(failure),
+            Err(failure) if failures >= MAX_FAILED_POLLS => {
+                return Err(match failure.cause.is_some() {
+                    true => failure.after(&format!("the removal of {store} continues")),
+                    false => failure,
+                });
+            }
             Err(_) => failures += 1,
         }
         tokio::time::sleep(POLL).await;

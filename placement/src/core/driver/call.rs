@@ -203,6 +203,23 @@ impl<R: LeaderRequest> LeaderCall<R> {
         state: &ClusterState,
         at: ClockReading,
     ) -> CallStep<R::Response> {
+        let mut step = self.advance(driver, state, at);
+        // These errors would tell the caller that the request had no effect.
+        if let CallStep::Done(Err(refusal)) = &mut step
+            && self.side_effect_id.is_some()
+            && matches!(refusal.kind, RefusalKind::Unavailable | RefusalKind::ResourceExhausted)
+        {
+            refusal.kind = RefusalKind::Undetermined;
+        }
+        step
+    }
+
+    fn advance(
+        &mut self,
+        driver: &mut PlacementDriver,
+        state: &ClusterState,
+        at: ClockReading,
+    ) -> CallStep<R::Response> {
         match std::mem::replace(&mut self.phase, CallPhase::Unconfirmed { by_lease: true }) {
             CallPhase::Unconfirmed { by_lease } => {
                 self.confirm_leadership(by_lease, driver, state, at)

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use quorate_proto::Term;
+use quorate_wire::placement_state::ChangeReceipt;
 
 use super::lifecycle_records::Lifecycles;
 use crate::core::changes::operators::{EndedOperator, Operator, OperatorController};
@@ -35,12 +36,21 @@ pub struct PlanBatcher {
     /// The value of [`ClusterState::plans_generation`] and the time, both as of when the batch in
     /// flight was built.
     in_flight: Option<(u64, u64)>,
+    /// The receipts that are not yet replicated. Each batch carries all of them, as it does all
+    /// changed operators.
+    pub(super) receipts: Vec<ChangeReceipt>,
 }
 
 impl PlanBatcher {
     /// Creates the batcher for the leader of `term`.
     pub fn new(term: Term) -> Self {
-        Self { term, pending: VecDeque::new(), first_event_number: 1, in_flight: None }
+        Self {
+            term,
+            pending: VecDeque::new(),
+            first_event_number: 1,
+            in_flight: None,
+            receipts: Vec::new(),
+        }
     }
 
     /// Queues an event for replication.
@@ -77,6 +87,7 @@ impl PlanBatcher {
         while self.first_event_number <= replicated && self.pending.pop_front().is_some() {
             self.first_event_number += 1;
         }
+        self.receipts.retain(|receipt| state.receipts().get(receipt.nonce).is_none());
         let stored = state.operators();
         let changed = |operator: &&Operator| stored.get(&operator.id) != Some(*operator);
         let has_ended = |id: &u64| !operators.iter().any(|operator| operator.id == *id);
@@ -91,6 +102,7 @@ impl PlanBatcher {
             },
             outcomes: new_outcomes(state, operators),
             slow_stores: (slow_stores != state.slow_stores()).then(|| slow_stores.clone()),
+            receipts: self.receipts.clone(),
         };
         if plan.is_empty() {
             return None;

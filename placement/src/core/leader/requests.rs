@@ -2,6 +2,7 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId, Role, StoreId};
+use quorate_wire::placement_state::ChangeReceipt;
 use thiserror::Error;
 
 use super::Leader;
@@ -53,6 +54,45 @@ impl Leader {
         self.batcher.last_event_number()
     }
 
+    /// Queues a receipt, to be replicated in the same entry as the scheduling changes so far.
+    pub fn queue_receipt(&mut self, receipt: ChangeReceipt) {
+        self.batcher.receipts.push(receipt);
+    }
+
+    /// Returns the receipts that may not be replicated yet.
+    pub fn queued_receipts(&self) -> &[ChangeReceipt] {
+        &self.batcher.receipts
+    }
+
+    /// Returns whether the next leader would know a group's current operator and member records.
+    pub fn is_replicated(&self, group: RegionId, state: &ClusterState) -> bool {
+        let stored = state.operators().values().find(|operator| operator.region == group);
+        let [stored, running] =
+            [stored, self.operators.of(group)].map(|it| it.map(|it| (it.id, &it.goal)));
+        !Self::supports_plans(state)
+            || (stored == running && self.lifecycles.is_durable(group, state))
+    }
+
+    /// Checks that a requested split or transfer could start, or replace or share the region's
+    /// operator.
+    ///
+    /// # Errors
+    /// If the region has another operator, or too many operators are running.
+    pub fn check_request(&self, candidate: &OperatorCandidate) -> Result<(), OperatorError> {
+        let gives_way = self.operators.of(candidate.region).is_some_and(|running| {
+            running.goal == candidate.goal
+                || matches!(
+                    (&running.goal, &candidate.goal),
+                    (OperatorGoal::SplitByLoad { .. }, _)
+                        | (
+                            OperatorGoal::TransferLeader { .. },
+                            OperatorGoal::TransferLeader { .. }
+                        )
+                )
+        });
+        if gives_way { Ok(()) } else { self.operators.check_start(candidate.region) }
+    }
+
     /// Starts a split on request.
     ///
     /// # Errors
@@ -78,17 +118,15 @@ impl Leader {
         self.tree.get(region).is_some() && self.schedulers.scatter.request(region, group, now)
     }
 
-    /// Starts a leader transfer on request, preempting any running transfer of the region. Returns
-    /// `None` if the store already leads it.
+    /// Validates a requested leader transfer. Returns `None` if the store already leads the region.
     ///
     /// # Errors
-    /// If the region or its leader is unknown, `to` cannot lead, or the operator cannot start.
-    pub fn transfer(
-        &mut self,
+    /// As [`Self::transfer`].
+    pub fn plan_transfer(
+        &self,
         region: RegionId,
         to: StoreId,
-        now: Instant,
-    ) -> Result<Option<u64>, TransferRefusal> {
+    ) -> Result<Option<OperatorCandidate>, TransferRefusal> {
         let info = self.tree.get(region).ok_or(TransferRefusal::UnknownRegion(region))?;
         let from = info.leader.ok_or(TransferRefusal::NoLeader(region))?.store;
         if from == to && info.leader_reported {
@@ -109,6 +147,22 @@ impl Leader {
             proposer: BY_REQUEST,
             reason: format!("transfer to {to} on request"),
         };
+        self.check_request(&candidate)?;
+        Ok(Some(candidate))
+    }
+
+    /// Starts a leader transfer on request, preempting any running transfer of the region. Returns
+    /// `None` if the store already leads it.
+    ///
+    /// # Errors
+    /// If the region or its leader is unknown, `to` cannot lead, or the operator cannot start.
+    pub fn transfer(
+        &mut self,
+        region: RegionId,
+        to: StoreId,
+        now: Instant,
+    ) -> Result<Option<u64>, TransferRefusal> {
+        let Some(candidate) = self.plan_transfer(region, to)? else { return Ok(None) };
         let now_ms = self.time_ms(now);
         self.preempt_load_split(region, now_ms);
         let running_goal = self.operators.of(region).map(|operator| &operator.goal);

@@ -3,9 +3,9 @@
 //! Each item that changes independently has its own record, so that a command writes little. The
 //! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `slow_stores`,
 //! `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`,
-//! `lifecycle/REGION`, `keyspace/ID` and `event/NUMBER`, with big-endian ids. A Raft snapshot of
-//! the group carries the whole column family. Like a command, each record carries the cluster
-//! version that introduced its format.
+//! `lifecycle/REGION`, `keyspace/ID`, `receipt/NUMBER` and `event/NUMBER`, with big-endian ids. A
+//! Raft snapshot of the group carries the whole column family. Like a command, each record carries
+//! the cluster version that introduced its format.
 
 use std::ops::ControlFlow;
 
@@ -20,8 +20,8 @@ use quorate_wire::placement_state::{self as wire, record::Kind};
 
 use super::command::{
     BadCommand, CLUSTER_VERSION, MEMBERS_SINCE, MemberCandidate, OUTCOMES_SINCE, PLANS_SINCE,
-    PlacementMember, SAFE_POINTS_SINCE, labels_from_wire, labels_to_wire, plan, safe_points,
-    v5_encoding,
+    PlacementMember, RECEIPTS_SINCE, SAFE_POINTS_SINCE, labels_from_wire, labels_to_wire, plan,
+    safe_points, v5_encoding,
 };
 use super::settings::ClusterSettings;
 use super::state::{ClusterCounters, ClusterInfo};
@@ -53,6 +53,7 @@ pub(crate) enum StoredRecord {
     EndedOperator(u64, EndedOperator),
     Lifecycle(RegionId, Vec<MemberRecord>),
     Event(ClusterEvent),
+    Receipt(wire::ChangeReceipt),
     Roles(AccessRules),
     Keyspace(KeyspaceEntry),
     Settings(ClusterSettings),
@@ -78,6 +79,7 @@ impl StoredRecord {
             StoredRecord::EndedOperator(number, _) => ended_key(*number),
             StoredRecord::Lifecycle(region, _) => lifecycle_key(*region),
             StoredRecord::Event(event) => event_key(event.sequence),
+            StoredRecord::Receipt(receipt) => receipt_key(receipt.number),
             StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
             StoredRecord::Keyspace(entry) => numbered(b"keyspace/", entry.id.into()),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
@@ -118,6 +120,7 @@ impl StoredRecord {
             StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             StoredRecord::SlowStores(_) => quorate_proto::limits::SLOW_STORES_SINCE,
             StoredRecord::EndedOperator(..) => OUTCOMES_SINCE,
+            StoredRecord::Receipt(_) => RECEIPTS_SINCE,
             StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_min_version(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
             StoredRecord::SafePoints(..) => SAFE_POINTS_SINCE,
@@ -158,6 +161,7 @@ impl StoredRecord {
                 Kind::Lifecycle(plan::lifecycle_to_wire(*region, records))
             }
             StoredRecord::Event(event) => Kind::Event(plan::event_to_wire(event)),
+            StoredRecord::Receipt(receipt) => Kind::Receipt(receipt.clone()),
             StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
             StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
             StoredRecord::SlowStores(stores) => Kind::SlowStores(plan::slow_stores_to_wire(stores)),
@@ -218,6 +222,7 @@ impl StoredRecord {
                 StoredRecord::Lifecycle(region, records)
             }
             Kind::Event(wire) => StoredRecord::Event(plan::event_from_wire(wire)?),
+            Kind::Receipt(receipt) => StoredRecord::Receipt(receipt),
             Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
             Kind::Keyspace(entry) => StoredRecord::Keyspace(entry),
             Kind::SlowStores(wire) => StoredRecord::SlowStores(plan::slow_stores_from_wire(wire)),
@@ -292,6 +297,11 @@ pub(crate) fn delete_event(batch: &mut WriteBatch, sequence: u64) {
     batch.delete(Cf::Data, event_key(sequence));
 }
 
+/// Removes a receipt's record.
+pub(crate) fn delete_receipt(batch: &mut WriteBatch, number: u64) {
+    batch.delete(Cf::Data, receipt_key(number));
+}
+
 /// Visits all records in key order, which sorts each kind by id.
 ///
 /// # Errors
@@ -356,6 +366,10 @@ fn lifecycle_key(region: RegionId) -> Bytes {
 
 fn event_key(sequence: u64) -> Bytes {
     numbered(b"event/", sequence)
+}
+
+fn receipt_key(number: u64) -> Bytes {
+    numbered(b"receipt/", number)
 }
 
 fn numbered(prefix: &[u8], number: u64) -> Bytes {

@@ -5,6 +5,7 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_placement::core::cluster::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
 use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
+use quorate_placement::core::driver::requests::once::Once;
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::resilience::MeasureResilience;
 use quorate_placement::core::driver::requests::tso::Timestamps;
@@ -52,7 +53,7 @@ fn message_with<M: Message + Default + Clone>(numbers: &[u64]) -> M {
 fn set(node: &mut TestMember, name: &str, value: &str) -> Result<(), String> {
     let setting = wire::Setting { name: name.into(), value: value.into(), ..Default::default() };
     let request = wire::ChangeSettingsRequest { settings: vec![setting] };
-    node.request(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
+    node.change(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
 }
 
 /// Sends every client and admin request that has a numeric field, and ignores the responses.
@@ -77,13 +78,15 @@ fn send_all_requests(node: &mut TestMember, numbers: &[u64]) {
         message_with::<wire::MembersRequest>(numbers),
         message_with::<wire::OperatorsRequest>(numbers),
         message_with::<wire::ExplainRegionRequest>(numbers),
-        SplitRegions::from(message_with::<wire::SplitRegionRequest>(numbers)),
-        TransferRegionLeader::from(message_with::<wire::TransferLeaderRequest>(numbers)),
-        message_with::<wire::ChangeReplicaRequest>(numbers),
-        message_with::<wire::MergeRegionRequest>(numbers),
-        message_with::<wire::ChangeMemberRequest>(numbers),
-        message_with::<wire::CancelOperatorRequest>(numbers),
-        message_with::<wire::RemoveStoreRequest>(numbers),
+        Once::from(SplitRegions::from(message_with::<wire::SplitRegionRequest>(numbers))),
+        Once::from(TransferRegionLeader::from(message_with::<wire::TransferLeaderRequest>(
+            numbers
+        ))),
+        Once::from(message_with::<wire::ChangeReplicaRequest>(numbers)),
+        Once::from(message_with::<wire::MergeRegionRequest>(numbers)),
+        Once::from(message_with::<wire::ChangeMemberRequest>(numbers)),
+        Once::from(message_with::<wire::CancelOperatorRequest>(numbers)),
+        Once::from(message_with::<wire::RemoveStoreRequest>(numbers)),
         message_with::<recovery::PrepareRequest>(numbers),
     );
 }

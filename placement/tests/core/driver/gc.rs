@@ -29,7 +29,7 @@ fn report(
 
 fn set(node: &mut TestMember, name: &str, value: &str) {
     let setting = wire::Setting { name: name.into(), value: value.into(), ..Default::default() };
-    node.request(wire::ChangeSettingsRequest { settings: vec![setting] }).unwrap();
+    node.change(wire::ChangeSettingsRequest { settings: vec![setting] }).unwrap();
 }
 
 fn gc_status(node: &mut TestMember) -> wire::CollectionStatus {

@@ -22,7 +22,7 @@ fn load(node: &mut TestMember, name: &str) -> Result<u32, String> {
 fn keyspaces_wait_for_the_upgrade() {
     let mut node = TestMember::of_version(10, MembershipStatus::NoCheckNeeded, 0);
     node.elect(6);
-    let refusal = node.request(change("shop", 1, State::Enabled)).unwrap_err();
+    let refusal = node.change(change("shop", 1, State::Enabled)).unwrap_err();
     assert!(refusal.message.contains("cluster_version 11"), "{refusal}");
     assert_eq!(load(&mut node, "DEFAULT"), Ok(0));
 }
@@ -31,12 +31,12 @@ fn keyspaces_wait_for_the_upgrade() {
 fn only_enabled_keyspaces_are_loaded() {
     let node = &mut TestMember::leader(6);
     for (name, id) in [("a", 1), ("b", 2), ("c", 3), ("d", 4)] {
-        node.request(change(name, id, State::Enabled)).unwrap();
+        node.change(change(name, id, State::Enabled)).unwrap();
     }
     for (name, id, state) in
         [("b", 2, State::Removing), ("b", 2, State::Removed), ("c", 3, State::Removing)]
     {
-        node.request(change(name, id, state)).unwrap();
+        node.change(change(name, id, state)).unwrap();
     }
     assert_eq!(load(node, "a"), Ok(1));
     assert!(load(node, "b").unwrap_err().contains("does not exist"));

@@ -9,6 +9,7 @@ mod key_lookup;
 mod keyspaces;
 mod leadership;
 mod membership_check;
+mod once;
 mod safe_points;
 mod splits;
 mod startup;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::view::GroupView;
 use quorate_placement::core::driver::applied::GROUP;
+use quorate_placement::core::driver::requests::once::{AdminChange, Once};
 use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, DriverOptions, LeaderCall, LeaderRequest, LocalMember,
     MembershipStatus, PlacementDriver, PlacementRefusal, RaftOutcome, TICK_INTERVAL,
@@ -135,6 +137,11 @@ impl TestMember {
     /// Runs a request to completion, advancing time as needed.
     fn request<R: LeaderRequest>(&mut self, request: R) -> Result<R::Response, PlacementRefusal> {
         self.request_with(request, |_| {})
+    }
+
+    /// Runs an administrative change without an id.
+    fn change<C: AdminChange>(&mut self, change: C) -> Result<C::Response, PlacementRefusal> {
+        self.request(Once::from(change))
     }
 
     /// Like [`Self::request`], but calls `on_wait` each time that the request has to wait.

@@ -163,7 +163,7 @@ fn clients_get_a_share_of_the_holds_and_leave_room_for_administrators() {
         assert!(node.request(owned(name, 0)).unwrap_err().message.contains("services of \"0\""));
     }
     assert!(node.request(owned("new", "late")).unwrap_err().message.contains("role admin"));
-    node.request(RemoveGcHoldRequest { name: "0".into() }).unwrap();
+    node.change(RemoveGcHoldRequest { name: "0".into() }).unwrap();
     node.request(owned("new", 0)).unwrap();
 
     node.advance(60_000);

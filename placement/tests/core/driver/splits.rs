@@ -1,6 +1,7 @@
 //! Tests of manual splits, and of lookups while only one half of a split has been reported.
 
 use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
+use quorate_placement::core::driver::requests::once::Once;
 use quorate_placement::core::driver::requests::pre_split::PreSplit;
 use quorate_placement::core::driver::requests::regions::SplitRegions;
 use quorate_placement::core::driver::requests::routes::Previous;
@@ -38,7 +39,8 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
         let refusal_report = wire::StoreReport { refusals, ..report(false) };
         node.request(Heartbeat::new(refusal_report, 4).unwrap()).unwrap();
     };
-    let refused = node.request_with(SplitRegions::from(halve), refuse_orders).unwrap_err();
+    let refused =
+        node.request_with(Once::from(SplitRegions::from(halve)), refuse_orders).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::FailedPrecondition);
     assert!(refused.message.contains("refused: it holds too little"), "{refused}");
     assert!(
@@ -48,9 +50,12 @@ fn a_split_in_half_that_the_store_refuses_is_refused_at_once() {
 }
 
 /// The id, start key and end key of the two regions that result from splitting r100 at `m`.
-const HALVES: [(u64, &str, &str); 2] = [(101, "", "m"), (100, "m", "")];
+pub(super) const HALVES: [(u64, &str, &str); 2] = [(101, "", "m"), (100, "m", "")];
 
-fn report_half(node: &mut TestMember, (id, start, end): (u64, &'static str, &'static str)) {
+pub(super) fn report_half(
+    node: &mut TestMember,
+    (id, start, end): (u64, &'static str, &'static str),
+) {
     let peer = metapb::Peer { id: id + 100, store_id: report(false).store_id, role: 0 };
     let region = Some(metapb::Region {
         id,
@@ -120,7 +125,7 @@ fn a_lookup_stops_waiting_for_a_region_that_is_never_reported() {
 #[test]
 fn a_split_request_completes_when_both_halves_are_reported() {
     let request = wire::SplitRegionRequest { keys: vec!["m".into()], region_id: 0 };
-    let (response, waited) = between_reports(1, SplitRegions::from(request));
+    let (response, waited) = between_reports(1, Once::from(SplitRegions::from(request)));
     assert_eq!((response.regions[0].id, waited), (100, true));
 }
 

@@ -89,6 +89,8 @@ impl MemberRole {
                 | Command::ChangeSafePoints(_)
                 | Command::ChangeRoles(_)
                 | Command::ChangeKeyspace(_)
+                | Command::PauseScheduler(_)
+                | Command::ApplyOnce(..)
                 | Command::JoinMember(_) => {}
             }
         }

@@ -2,6 +2,7 @@
 
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
+use quorate_placement::core::driver::requests::once::{AdminChange, Once};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::stores::{Heartbeat, ReportOutcome};
 use quorate_placement::core::driver::requests::tso::Timestamps;
@@ -74,6 +75,11 @@ fn ack_only_call<R: LeaderRequest + 'static>(request: R, now: Instant) -> Box<dy
     mapped_call(request, now, |_| PdReply::Done)
 }
 
+/// Wraps an administrative change.
+fn change_call<C: AdminChange + 'static>(change: C, now: Instant) -> Box<dyn SimCall> {
+    ack_only_call(Once::from(change), now)
+}
+
 impl PendingCall {
     /// Starts a request. Fails if it is invalid.
     pub(super) fn new(
@@ -132,12 +138,12 @@ impl PendingCall {
             }
             PdRequest::Split(key) => {
                 let request = wire::SplitRegionRequest { keys: vec![key], region_id: 0 };
-                ack_only_call(SplitRegions::from(request), now)
+                change_call(SplitRegions::from(request), now)
             }
             PdRequest::Merge(source) => {
-                ack_only_call(wire::MergeRegionRequest { source_id: source.0, target_id: 0 }, now)
+                change_call(wire::MergeRegionRequest { source_id: source.0, target_id: 0 }, now)
             }
-            PdRequest::Transfer(request) => ack_only_call(TransferRegionLeader::from(request), now),
+            PdRequest::Transfer(request) => change_call(TransferRegionLeader::from(request), now),
             PdRequest::Scatter { regions: regions_id, group } => {
                 let group = group.to_owned();
                 ack_only_call(
@@ -147,11 +153,11 @@ impl PendingCall {
             }
             PdRequest::ChangeSetting(name, value) => {
                 let setting = wire::Setting { name: name.to_owned(), value, ..Default::default() };
-                ack_only_call(wire::ChangeSettingsRequest { settings: vec![setting] }, now)
+                change_call(wire::ChangeSettingsRequest { settings: vec![setting] }, now)
             }
             PdRequest::DiskLatency(report) => ack_only_call(report, now),
-            PdRequest::Replica(request) => ack_only_call(request, now),
-            PdRequest::RemoveStore(request) => ack_only_call(request, now),
+            PdRequest::Replica(request) => change_call(request, now),
+            PdRequest::RemoveStore(request) => change_call(request, now),
             PdRequest::JoinMember(joining) => {
                 let data_id = joining.data_id;
                 let request = wire::JoinPlacementRequest {
@@ -175,7 +181,7 @@ impl PendingCall {
                     with_node_id: with.0,
                     ..wire::ChangeMemberRequest::default()
                 };
-                ack_only_call(request, now)
+                change_call(request, now)
             }
         };
         Ok(Self { from, number, is_membership_check, call, awaits_state_change: false })

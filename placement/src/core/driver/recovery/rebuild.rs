@@ -189,7 +189,8 @@ impl SurvivingState {
 
 /// Returns the records that remain valid after the rebuild. Omits the old placement group's current
 /// and former members, requests to join that group, operators, and membership changes in progress.
-/// Also omits the eras of timestamps, which may be incomplete, so a rebuild forks the history.
+/// Also omits receipts and the eras of timestamps, which may be incomplete, so a rebuild forks the
+/// history.
 fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
     use StoredRecord as R;
     let mut kept = Vec::new();
@@ -202,7 +203,12 @@ fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> 
         }
         if !matches!(
             record,
-            R::Member(_) | R::Candidate(_) | R::Operator(_) | R::EndedOperator(..) | R::History(_)
+            R::Member(_)
+                | R::Candidate(_)
+                | R::Operator(_)
+                | R::EndedOperator(..)
+                | R::History(_)
+                | R::Receipt(_)
         ) {
             kept.push(record);
         }

@@ -1,11 +1,14 @@
 //! Administrative requests that query or change the cluster as a whole.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::StoreId;
 use quorate_wire::placement as wire;
+use quorate_wire::placement_state::PauseScheduler;
 
 use super::RequestResult;
+use super::once::{AdminChange, BeginResult, ChangeResult};
 use super::{convert, explain};
 use crate::core::cluster::stores::StoreContact;
 use crate::core::driver::{
@@ -13,7 +16,7 @@ use crate::core::driver::{
 };
 use crate::core::leader::Replacement;
 use crate::core::leader::health_scan::ClusterHealth;
-use crate::core::replicated::command::{Command, CommandOutcome, PlacementMember};
+use crate::core::replicated::command::{Command, PlacementMember};
 use crate::core::replicated::settings::{self, BadSetting, PAUSED};
 use quorate_proto::RegionId;
 
@@ -126,26 +129,30 @@ fn check_scheduler(ctx: &LeaderContext<'_>, name: &str) -> Result<(), PlacementR
     Err(PlacementRefusal::new(RefusalKind::NotFound, message))
 }
 
-impl LeaderRequest for wire::SetSchedulerRequest {
+impl AdminChange for wire::SetSchedulerRequest {
     type Response = wire::SetSchedulerResponse;
+    type Memo = Self::Response;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         check_scheduler(ctx, &self.name)?;
-        let mut paused = ctx.state.settings().paused_schedulers();
-        match self.paused {
-            true => paused.insert(self.name.clone()),
-            false => paused.remove(&self.name),
+        let pause = PauseScheduler { name: self.name.clone(), paused: self.paused };
+        let command = match ctx.state.supports_receipts() {
+            true => Command::PauseScheduler(pause),
+            false => ctx.state.pause_as_setting(&pause),
         };
-        let value = paused.into_iter().collect::<Vec<_>>().join(",");
-        let command = Command::ChangeSettings(vec![(PAUSED.to_owned(), value)]);
-        Ok(RequestStep::ProposeThenRespond(command, wire::SetSchedulerResponse {}))
+        Ok((command.into(), wire::SetSchedulerResponse {}))
+    }
+
+    fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(response))
     }
 }
 
-impl LeaderRequest for wire::RemoveStoreRequest {
+impl AdminChange for wire::RemoveStoreRequest {
     type Response = wire::RemoveStoreResponse;
+    type Memo = Self::Response;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let wire::RemoveStoreRequest { store_id, cancel, dead, with_store_id } = *self;
         let (store, replacement, now) = (StoreId(store_id), StoreId(with_store_id), ctx.at.now);
         if replacement != StoreId(0) && (cancel || !dead) {
@@ -166,10 +173,11 @@ impl LeaderRequest for wire::RemoveStoreRequest {
         let not_to_it = elsewhere.len() as u64;
         let why = elsewhere.iter().take(MAX_REASONS);
         let why = why.map(|(region, why)| format!("{region}: {replacement} {why}")).collect();
-        Ok(RequestStep::ProposeThenRespond(
-            command,
-            wire::RemoveStoreResponse { replicas, not_to_it, why },
-        ))
+        Ok((command.into(), wire::RemoveStoreResponse { replicas, not_to_it, why }))
+    }
+
+    fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(response))
     }
 }
 
@@ -181,10 +189,11 @@ impl LeaderRequest for wire::SettingsRequest {
     }
 }
 
-impl LeaderRequest for wire::ChangeSettingsRequest {
+impl AdminChange for wire::ChangeSettingsRequest {
     type Response = wire::SettingsResponse;
+    type Memo = ();
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let change = |set: &wire::Setting| {
             Ok((set.name.clone(), settings::find(&set.name)?.parse(&set.value)?))
         };
@@ -201,14 +210,12 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
             ));
         }
         ctx.state.check_settings(&changes)?;
-        Ok(RequestStep::Propose(Command::ChangeSettings(changes)))
+        // The last value of a repeated name wins. A command may list each setting only once.
+        let changes = BTreeMap::from_iter(changes).into_iter().collect();
+        Ok((Command::ChangeSettings(changes).into(), ()))
     }
 
-    fn on_applied(
-        &mut self,
-        _: &CommandOutcome,
-        ctx: &mut LeaderContext<'_>,
-    ) -> RequestResult<Self> {
+    fn complete(&mut self, (): (), ctx: &mut LeaderContext<'_>) -> ChangeResult<Self> {
         tracing::info!(changes = ?self.settings, "settings changed");
         // Apply the settings now, so that the next status already reflects new placement rules.
         ctx.leader.apply_settings(ctx.state);

@@ -4,6 +4,7 @@ use quorate_wire::pdpb;
 use quorate_wire::placement as wire;
 
 use super::RequestResult;
+use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
 use crate::core::cluster::safe_points::{HOLD_OWNERS_SINCE, SafePointChange, ServiceSafePoint};
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 use crate::core::replicated::command::{Command, CommandOutcome};
@@ -57,20 +58,21 @@ impl LeaderRequest for wire::ListGcHoldsRequest {
     }
 }
 
-impl LeaderRequest for wire::RemoveGcHoldRequest {
+impl AdminChange for wire::RemoveGcHoldRequest {
     type Response = wire::RemoveGcHoldResponse;
+    type Memo = Self::Response;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         if !ctx.state.service_safe_points().0.contains_key(&self.name) {
-            return Ok(RequestStep::Response(Self::Response {}));
+            return Ok((ChangeEffect::None, Self::Response {}));
         }
         // The default hold has expired, which removes the service.
         let service = Some((self.name.clone(), ServiceSafePoint::default()));
         let change = SafePointChange { now_ms: ctx.clock_ms(), service, ..Default::default() };
-        Ok(RequestStep::Propose(Command::ChangeSafePoints(change)))
+        Ok((Command::ChangeSafePoints(change).into(), Self::Response {}))
     }
 
-    fn on_applied(&mut self, _: &CommandOutcome, _: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        Ok(RequestStep::Response(Self::Response {}))
+    fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(response))
     }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use quorate_proto::NodeId;
 use quorate_wire::placement as wire;
 
+use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
 use super::{REPLICATION_TIMEOUT, RequestResult};
 use crate::core::changes::lifecycle::MemberChange;
 use crate::core::driver::call::NotLeaderContext;
 use crate::core::driver::{
     DriverEffect, LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::leader::{MemberAction, PLACEMENT_GROUP};
+use crate::core::leader::MemberAction;
 use crate::core::replicated::command::{
     Command, CommandOutcome, MemberJoinRequest, PlacementMember,
 };
@@ -90,30 +91,6 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         let recorded_address = Some(known.unwrap_or_default().to_owned());
         let known_group = Some(member.local().known_group(id, state));
         Err(PlacementRefusal { recorded_address, known_group, ..refusal })
-    }
-}
-
-impl LeaderContext<'_> {
-    /// Applies an action to a placement member exactly once, and completes when it is replicated.
-    pub(super) fn change_placement_member(
-        &mut self,
-        node: NodeId,
-        action: MemberAction,
-        force: bool,
-    ) -> Result<RequestStep<()>, PlacementRefusal> {
-        if self.side_effect_id.is_none() {
-            let raft_progress = self.raft_progress();
-            self.leader.change_placement_member(
-                self.state,
-                &raft_progress,
-                node,
-                action,
-                force,
-                self.at.now,
-            )?;
-            *self.side_effect_id = Some(PLACEMENT_GROUP.0);
-        }
-        Ok(self.when_durable(self.leader.lifecycles().is_durable(PLACEMENT_GROUP, self.state)))
     }
 }
 
@@ -210,6 +187,29 @@ impl LeaderRequest for TransferPlacementLeader {
     /// A transfer attempted by a deposed leader is harmless.
     fn needs_leader_check(&self) -> bool {
         false
+    }
+}
+
+impl AdminChange for TransferPlacementLeader {
+    type Response = NodeId;
+    /// The term of the leader that is to step down.
+    type Memo = u64;
+
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
+        self.candidates(ctx)?;
+        Ok((ChangeEffect::None, ctx.leader.term().0))
+    }
+
+    fn complete(&mut self, term: u64, ctx: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        match ctx.leader.term().0 == term || !self.tried.is_empty() {
+            true => self.evaluate(ctx),
+            // The election that an earlier attempt asked for has taken place.
+            false => Ok(RequestStep::Response(ctx.local.me.id)),
+        }
+    }
+
+    fn on_deposed(&mut self, context: NotLeaderContext<'_>) -> ChangeResult<Self> {
+        self.on_not_leader(context)
     }
 }
 

@@ -12,11 +12,12 @@ use quorate_wire::placement::{
 
 use super::RequestResult;
 use super::audit::AdminAction;
+use super::once::{AdminChange, BeginResult, ChangeResult};
 use super::routes::error;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::replicated::command::{Command, CommandOutcome};
+use crate::core::replicated::command::Command;
 
 impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
     type Response = keyspacepb::LoadKeyspaceResponse;
@@ -65,10 +66,11 @@ impl LeaderRequest for ListKeyspacesRequest {
     }
 }
 
-impl LeaderRequest for KeyspaceChange {
+impl AdminChange for KeyspaceChange {
     type Response = KeyspaceChangeResponse;
+    type Memo = ();
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
         if ctx.state.cluster().is_none_or(|cluster| cluster.version < KEYSPACES_SINCE) {
             return Err(refusal(format!(
@@ -78,14 +80,10 @@ impl LeaderRequest for KeyspaceChange {
         // Keeps invalid changes out of the log. Applying the command checks again.
         ctx.state.keyspaces().validate_change(self).map_err(refusal)?;
         self.at_ms = ctx.clock_ms();
-        Ok(RequestStep::Propose(Command::ChangeKeyspace(self.clone())))
+        Ok((Command::ChangeKeyspace(self.clone()).into(), ()))
     }
 
-    fn on_applied(
-        &mut self,
-        _: &CommandOutcome,
-        ctx: &mut LeaderContext<'_>,
-    ) -> RequestResult<Self> {
+    fn complete(&mut self, (): (), ctx: &mut LeaderContext<'_>) -> ChangeResult<Self> {
         let keyspace = ctx.state.keyspaces().get(self.id).cloned();
         Ok(RequestStep::Response(KeyspaceChangeResponse { keyspace, behind_store_ids: Vec::new() }))
     }

@@ -3,7 +3,7 @@
 //!
 //! Most request types are the protobuf messages themselves. Each implements
 //! [`LeaderRequest`](super::LeaderRequest) with all its logic; the gRPC services only forward
-//! requests.
+//! requests. An administrative change implements [`once::AdminChange`] instead.
 
 mod admin;
 pub mod audit;
@@ -16,6 +16,7 @@ pub mod group;
 mod history;
 pub mod key_lookup;
 mod keyspaces;
+pub mod once;
 pub mod pre_split;
 pub mod query;
 mod recovery;
@@ -32,14 +33,9 @@ pub mod upgrade;
 
 use std::time::Duration;
 
-use quorate_consensus::time::Instant;
-
 pub use self::explain::event;
 use super::refusal::PlacementRefusal;
 use super::{LeaderContext, RequestStep};
-use crate::core::changes::operators::OperatorError;
-use crate::core::leader::Leader;
-use crate::core::replicated::state::ClusterState;
 
 /// The result of evaluating a request.
 type RequestResult<R> =
@@ -72,22 +68,7 @@ impl LeaderContext<'_> {
         Ok(())
     }
 
-    /// Starts an operator exactly once, and completes when it is replicated or has ended.
-    fn start_operator(
-        &mut self,
-        begin: impl FnOnce(&mut Leader, &ClusterState, Instant) -> Result<u64, OperatorError>,
-    ) -> Result<RequestStep<u64>, PlacementRefusal> {
-        let id = match *self.side_effect_id {
-            Some(id) => id,
-            None => *self.side_effect_id.insert(begin(self.leader, self.state, self.at.now)?),
-        };
-        let is_durable = id == 0
-            || self.state.operators().contains_key(&id)
-            || self.leader.operator(id).is_none();
-        Ok(self.when_durable(is_durable).map(|()| id))
-    }
-
-    /// Completes once a change is replicated, or after a timeout; the change continues either way.
+    /// Completes once events are replicated, or after a timeout; they stay queued either way.
     fn when_durable(&self, is_durable: bool) -> RequestStep<()> {
         match is_durable || self.waited >= REPLICATION_TIMEOUT {
             true => RequestStep::Response(()),

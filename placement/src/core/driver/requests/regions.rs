@@ -1,18 +1,22 @@
 //! Administrative requests about regions: splits, merges, transfers and replica changes.
 
 use quorate_proto::{NodeId, Region, RegionId, StoreId};
-use quorate_wire::placement as wire;
+use quorate_wire::{metapb, placement as wire};
 
 use super::RequestResult;
 use super::group::action;
-use super::{POLL_INTERVAL, explain};
+use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
+use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, explain};
 use crate::core::changes::lifecycle::{MemberChange, ReplicaRole};
-use crate::core::changes::operators::{SPLIT_TIMEOUT, TRANSFER_TIMEOUT};
+use crate::core::changes::operators::{
+    OperatorError, OperatorOutcome, SPLIT_TIMEOUT, TRANSFER_TIMEOUT,
+};
+use crate::core::cluster::tree::RegionStatus;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
 use crate::core::leader::{MemberAction, PLACEMENT_GROUP};
-use crate::core::scheduling::split::{self, SplitRefusal};
+use crate::core::scheduling::split;
 
 pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
     match id {
@@ -26,17 +30,22 @@ pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
 #[derive(Clone, Debug)]
 pub struct SplitRegions {
     request: wire::SplitRegionRequest,
-    /// The region before it is halved, and the id of the operator that halves it.
-    parent: Option<(Region, u64)>,
+    /// The id of the operator that halves the region.
+    operator: Option<u64>,
 }
 
 impl From<wire::SplitRegionRequest> for SplitRegions {
     fn from(request: wire::SplitRegionRequest) -> Self {
-        Self { request, parent: None }
+        Self { request, operator: None }
     }
 }
 
 impl SplitRegions {
+    /// Returns the region to halve, or `None` for a split at keys.
+    fn parent(&self, memo: metapb::Region) -> Option<Region> {
+        Region::try_from(memo).ok().filter(|_| self.request.keys.is_empty())
+    }
+
     /// Starts the missing splits. Returns the regions that start at the keys, once the regions on
     /// both sides of every key have been reported.
     fn at_keys(
@@ -44,7 +53,8 @@ impl SplitRegions {
         ctx: &mut LeaderContext<'_>,
     ) -> Result<Option<Vec<Region>>, PlacementRefusal> {
         let wanted = split::check_keys(&self.request.keys)?;
-        let candidates = split::plan(ctx.leader.tree(), &wanted)?;
+        // A key has no region while only one part of a split is reported.
+        let Ok(candidates) = split::plan(ctx.leader.tree(), &wanted) else { return Ok(None) };
         if candidates.is_empty() {
             let tree = ctx.leader.tree();
             let regions = wanted.iter().map(|key| tree.left_neighbour(key).and(tree.find(key)));
@@ -57,47 +67,88 @@ impl SplitRegions {
         Ok(None)
     }
 
-    /// Starts the split in half. Returns the resulting regions once they are reported.
+    /// Splits `parent` in half, unless its version has changed. Returns the resulting regions once
+    /// they are reported.
     fn in_half(
         &mut self,
+        parent: &Region,
         ctx: &mut LeaderContext<'_>,
     ) -> Result<Option<Vec<Region>>, PlacementRefusal> {
-        let region = RegionId(self.request.region_id);
-        let Some((parent, operator)) = &self.parent else {
-            let candidate = split::halve(ctx.leader.tree(), region)?;
-            let known = ctx.leader.tree().get(region).ok_or(SplitRefusal::UnknownRegion(region))?;
-            let parent = known.region.clone();
+        let (tree, region) = (ctx.leader.tree(), parent.id);
+        let version = tree.get(region).map(|info| info.region.epoch.version);
+        if version.is_none_or(|version| version > parent.epoch.version) {
+            let parts = Vec::from_iter(tree.overlapping(&parent.range).map(|it| it.region.clone()));
+            return Ok((parts.len() > 1).then_some(parts));
+        }
+        if self.operator.is_none() && version == Some(parent.epoch.version) {
+            let candidate = split::halve(tree, region)?;
             let started = ctx.leader.operators().of(region).filter(|it| it.goal == candidate.goal);
-            let operator = match started.map(|operator| operator.id) {
-                Some(operator) => operator,
-                None => ctx.leader.split(candidate, ctx.at.now)?,
-            };
-            self.parent = Some((parent, operator));
-            return Ok(None);
-        };
+            let started = started.map(|operator| operator.id);
+            // A busy region is retried at the next evaluation.
+            self.operator = started.or_else(|| ctx.leader.split(candidate, ctx.at.now).ok());
+        }
         // A store that finds no split key refuses at once, so fail without waiting.
-        let ended = ctx.leader.operators().ended().rev().find(|it| it.operator.id == *operator);
-        if let Some(ended) = ended.filter(|it| it.outcome.is_failure()) {
+        let ended =
+            ctx.leader.operators().ended().rfind(|it| Some(it.operator.id) == self.operator);
+        if let Some(ended) = ended.filter(|it| matches!(it.outcome, OperatorOutcome::Refused(_))) {
             let message = format!("{region} was not split in half ({})", ended.outcome);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
-        let tree = ctx.leader.tree();
-        let version = tree.get(region).map(|info| info.region.epoch.version);
-        let parts = tree.overlapping(&parent.range).map(|info| info.region.clone());
-        let parts: Vec<Region> = parts.collect();
-        let is_split =
-            version.is_none_or(|version| version > parent.epoch.version) && parts.len() > 1;
-        Ok(is_split.then_some(parts))
+        Ok(None)
     }
 }
 
-impl LeaderRequest for SplitRegions {
-    type Response = wire::SplitRegionResponse;
+/// Returns a region as its leader reported it. A route that a previous placement leader saved may
+/// be outdated, so it cannot tell whether a later split or transfer has happened.
+fn reported<'a>(
+    ctx: &'a LeaderContext<'_>,
+    region: RegionId,
+) -> Result<&'a RegionStatus, PlacementRefusal> {
+    match ctx.leader.tree().get(region) {
+        Some(info) if info.leader_reported => Ok(info),
+        Some(_) | None => {
+            let message = format!("the leader of {region} has not reported yet; try again");
+            Err(PlacementRefusal::new(RefusalKind::Unavailable, message))
+        }
+    }
+}
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let regions = match self.request.keys.is_empty() && self.request.region_id != 0 {
-            true => self.in_half(ctx)?,
-            false => self.at_keys(ctx)?,
+impl AdminChange for SplitRegions {
+    type Response = wire::SplitRegionResponse;
+    /// The region before it is halved; empty for a split at keys.
+    type Memo = metapb::Region;
+    const RECORDS_COMPLETION: bool = true;
+
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
+        let (tree, region) = (ctx.leader.tree(), RegionId(self.request.region_id));
+        if !self.request.keys.is_empty() || region == RegionId(0) {
+            split::check_keys(&self.request.keys)?;
+            return Ok((ChangeEffect::None, metapb::Region::default()));
+        }
+        ctx.leader.check_request(&split::halve(tree, region)?)?;
+        Ok((ChangeEffect::None, (&reported(ctx, region)?.region).into()))
+    }
+
+    fn replay(&mut self, parent: Self::Memo, ctx: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        let tree = ctx.leader.tree();
+        let parts: Vec<_> = match self.parent(parent) {
+            Some(parent) => tree.overlapping(&parent.range).cloned().collect(),
+            None => {
+                let keys = split::check_keys(&self.request.keys)?;
+                keys.iter().filter_map(|key| tree.find(key)).cloned().collect()
+            }
+        };
+        if ctx.waited < REPLICATION_TIMEOUT && !parts.iter().all(|info| info.leader_reported) {
+            return Ok(RequestStep::Wait(POLL_INTERVAL));
+        }
+        let regions = parts.iter().map(|info| (&info.region).into()).collect();
+        Ok(RequestStep::Response(wire::SplitRegionResponse { regions }))
+    }
+
+    fn complete(&mut self, parent: Self::Memo, ctx: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        let regions = match self.parent(parent) {
+            Some(parent) => self.in_half(&parent, ctx)?,
+            None => self.at_keys(ctx)?,
         };
         match regions {
             Some(regions) => {
@@ -119,38 +170,53 @@ impl LeaderRequest for SplitRegions {
 pub struct TransferRegionLeader {
     region: RegionId,
     to: StoreId,
+    /// Whether this attempt has watched the region since before its leader changed.
+    is_watching: bool,
     started: bool,
 }
 
 impl From<wire::TransferLeaderRequest> for TransferRegionLeader {
     fn from(request: wire::TransferLeaderRequest) -> Self {
         let (region, to) = (RegionId(request.region_id), StoreId(request.to_store));
-        Self { region, to, started: false }
+        Self { region, to, is_watching: false, started: false }
     }
 }
 
-impl LeaderRequest for TransferRegionLeader {
+impl AdminChange for TransferRegionLeader {
     type Response = wire::TransferLeaderResponse;
+    /// The region's term before the transfer.
+    type Memo = u64;
+    const RECORDS_COMPLETION: bool = true;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
+        ctx.leader.plan_transfer(self.region, self.to)?;
+        let term = reported(ctx, self.region)?.term.0;
+        self.is_watching = true;
+        Ok((ChangeEffect::None, term))
+    }
+
+    fn replay(&mut self, _: u64, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(wire::TransferLeaderResponse {}))
+    }
+
+    fn complete(&mut self, term: u64, ctx: &mut LeaderContext<'_>) -> ChangeResult<Self> {
         let (region, to) = (self.region, self.to);
-        let is_transferred = ctx.leader.tree().get(region).is_some_and(|info| {
-            info.leader.is_some_and(|leader| leader.store == to) && info.leader_reported
-        });
-        if is_transferred {
-            return Ok(RequestStep::Response(wire::TransferLeaderResponse {}));
+        if let Ok(info) = reported(ctx, region) {
+            if info.leader.is_some_and(|leader| leader.store == to) {
+                return self.replay(term, ctx);
+            }
+            self.is_watching |= info.term.0 <= term;
+            if !self.is_watching {
+                // An earlier attempt may have succeeded before the leadership moved on.
+                let message = format!("the leader of {region} has changed, but is not on {to} now");
+                return Err(PlacementRefusal::new(RefusalKind::DeadlineExceeded, message));
+            }
+            // Only the first start replaces another transfer. One that fails is repeated.
+            if !self.started || ctx.leader.operators().of(region).is_none() {
+                self.started |= ctx.leader.transfer(region, to, ctx.at.now).is_ok();
+            }
         }
-        if !self.started {
-            ctx.leader.transfer(region, to, ctx.at.now)?;
-            self.started = true;
-        }
-        if ctx.leader.operators().of(region).is_none() {
-            let message = format!(
-                "{region} changed before {to} became its leader; check the region and try again"
-            );
-            return Err(PlacementRefusal::new(RefusalKind::Superseded, message));
-        }
-        if ctx.waited >= TRANSFER_TIMEOUT + POLL_INTERVAL {
+        if ctx.waited >= 2 * TRANSFER_TIMEOUT {
             let message = format!(
                 "timed out waiting for {to} to become the leader of {region}; the transfer may \
                  still complete: check `quorate region list`"
@@ -161,10 +227,11 @@ impl LeaderRequest for TransferRegionLeader {
     }
 }
 
-impl LeaderRequest for wire::ChangeReplicaRequest {
+impl AdminChange for wire::ChangeReplicaRequest {
     type Response = wire::ChangeReplicaResponse;
+    type Memo = Self::Response;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let region = region_of(self.region_id)?;
         let role = match self.analytics {
             true => ReplicaRole::PermanentLearner,
@@ -179,35 +246,38 @@ impl LeaderRequest for wire::ChangeReplicaRequest {
             (0, from) => MemberChange::Remove { from: NodeId(from) },
             (to, from) => MemberChange::Move { from: NodeId(from), to: NodeId(to) },
         };
-        let started = ctx.start_operator(|leader, state, now| {
-            leader.change_replica(state, region, change, false, now)
-        });
-        Ok(started?.map(|operator_id| wire::ChangeReplicaResponse { operator_id }))
+        let operator_id =
+            ctx.leader.change_replica(ctx.state, region, change, false, ctx.at.now)?;
+        Ok((ChangeEffect::Scheduled(region), wire::ChangeReplicaResponse { operator_id }))
+    }
+
+    fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(response))
     }
 }
 
-impl LeaderRequest for wire::MergeRegionRequest {
+impl AdminChange for wire::MergeRegionRequest {
     type Response = wire::MergeRegionResponse;
+    type Memo = Self::Response;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let source = region_of(self.source_id)?;
         let into = (self.target_id != 0).then_some(RegionId(self.target_id));
-        let target_id = &mut self.target_id;
-        let started = ctx.start_operator(|leader, state, now| {
-            let (id, chosen) = leader.merge(state, source, into, now)?;
-            // Remember the chosen target, so that a re-evaluation returns the same one.
-            *target_id = chosen.0;
-            Ok(id)
-        });
-        let target_id = self.target_id;
-        Ok(started?.map(|operator_id| wire::MergeRegionResponse { operator_id, target_id }))
+        let (operator_id, RegionId(target_id)) =
+            ctx.leader.merge(ctx.state, source, into, ctx.at.now)?;
+        Ok((ChangeEffect::Scheduled(source), wire::MergeRegionResponse { operator_id, target_id }))
+    }
+
+    fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(response))
     }
 }
 
-impl LeaderRequest for wire::ChangeMemberRequest {
+impl AdminChange for wire::ChangeMemberRequest {
     type Response = wire::ChangeMemberResponse;
+    type Memo = Self::Response;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let (region, store, force) = (RegionId(self.region_id), StoreId(self.node_id), self.force);
         let (action, state, now) = (action(self), ctx.state, ctx.at.now);
         if self.preview {
@@ -224,33 +294,39 @@ impl LeaderRequest for wire::ChangeMemberRequest {
                     }
                 };
             let partner_ids = partners.into_iter().map(NodeId::get).collect();
-            return Ok(RequestStep::Response(wire::ChangeMemberResponse {
-                operator_id: 0,
-                partner_ids,
-            }));
+            return Ok((ChangeEffect::None, Self::Response { operator_id: 0, partner_ids }));
         }
-        let started = match region {
+        let operator_id = match region {
             PLACEMENT_GROUP => {
-                ctx.change_placement_member(store.into(), action, force)?.map(|()| 0)
+                let (progress, node) = (ctx.raft_progress(), store.into());
+                ctx.leader.change_placement_member(state, &progress, node, action, force, now)?;
+                0
             }
-            region => ctx.start_operator(|leader, state, now| {
-                leader.change_member(state, region, store, action, force, now)
-            })?,
+            region => ctx.leader.change_member(state, region, store, action, force, now)?,
         };
-        let partner_ids = Vec::new();
-        Ok(started.map(|operator_id| wire::ChangeMemberResponse { operator_id, partner_ids }))
+        let response = Self::Response { operator_id, partner_ids: Vec::new() };
+        Ok((ChangeEffect::Scheduled(region), response))
+    }
+
+    fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(response))
     }
 }
 
-impl LeaderRequest for wire::CancelOperatorRequest {
+impl AdminChange for wire::CancelOperatorRequest {
     type Response = wire::CancelOperatorResponse;
+    type Memo = Self::Response;
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        if ctx.side_effect_id.is_none() {
-            ctx.leader.cancel(self.operator_id, ctx.at.now)?;
-            *ctx.side_effect_id = Some(self.operator_id);
-        }
-        Ok(RequestStep::Response(wire::CancelOperatorResponse {}))
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
+        let id = self.operator_id;
+        let running = ctx.leader.operator(id).ok_or(OperatorError::UnknownOperator(id))?;
+        let region = running.operator.region;
+        ctx.leader.cancel(id, ctx.at.now)?;
+        Ok((ChangeEffect::Scheduled(region), wire::CancelOperatorResponse {}))
+    }
+
+    fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(response))
     }
 }
 

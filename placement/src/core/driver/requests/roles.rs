@@ -4,10 +4,11 @@ use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_wire::access::{RoleBindings, RoleChange, RolesRequest};
 
 use super::RequestResult;
+use super::once::{AdminChange, BeginResult, ChangeResult};
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::replicated::command::{Command, CommandOutcome};
+use crate::core::replicated::command::Command;
 
 impl LeaderRequest for RolesRequest {
     type Response = RoleBindings;
@@ -19,10 +20,11 @@ impl LeaderRequest for RolesRequest {
     }
 }
 
-impl LeaderRequest for RoleChange {
+impl AdminChange for RoleChange {
     type Response = RoleBindings;
+    type Memo = ();
 
-    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         if ctx.state.cluster().is_none_or(|cluster| cluster.version < ROLES_AND_RESTORE_SINCE) {
             let message = format!(
                 "roles need cluster_version {ROLES_AND_RESTORE_SINCE}: finish the upgrade first"
@@ -30,14 +32,14 @@ impl LeaderRequest for RoleChange {
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         self.at_ms = ctx.clock_ms();
-        Ok(RequestStep::Propose(Command::ChangeRoles(self.clone())))
+        // Applying the command checks again.
+        if let Some(Err(reason)) = ctx.state.roles().map(|rules| rules.changed(self)) {
+            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, reason));
+        }
+        Ok((Command::ChangeRoles(self.clone()).into(), ()))
     }
 
-    fn on_applied(
-        &mut self,
-        _: &CommandOutcome,
-        ctx: &mut LeaderContext<'_>,
-    ) -> RequestResult<Self> {
+    fn complete(&mut self, (): (), ctx: &mut LeaderContext<'_>) -> ChangeResult<Self> {
         RolesRequest {}.evaluate(ctx)
     }
 }

@@ -10,8 +10,8 @@ use quorate_wire::placement_state::{self as wire, command::Kind};
 
 use super::{
     BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MEMBERS_SINCE,
-    MemberJoinRequest, PLANS_SINCE, PlacementMember, SAFE_POINTS_SINCE, StoreJoinRequest, member,
-    plan, v5_encoding,
+    MemberJoinRequest, PLANS_SINCE, PlacementMember, RECEIPTS_SINCE, SAFE_POINTS_SINCE,
+    StoreJoinRequest, member, plan, v5_encoding,
 };
 use crate::core::cluster::report::leader_from_wire;
 use crate::core::cluster::tree::SavedRegion;
@@ -37,6 +37,7 @@ impl Command {
             Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             Command::BeginEra(_) => quorate_proto::history::HISTORY_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
+            Command::PauseScheduler(_) | Command::ApplyOnce(..) => RECEIPTS_SINCE,
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
             Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
         }
@@ -96,6 +97,11 @@ impl Command {
                     .collect();
                 Kind::ChangeSettings(wire::ChangeSettings { settings })
             }
+            Command::PauseScheduler(pause) => Kind::PauseScheduler(pause.clone()),
+            Command::ApplyOnce(receipt, command) => Kind::ApplyOnce(wire::ApplyOnce {
+                receipt: Some(receipt.clone()),
+                command: command.as_deref().map(Command::encode).unwrap_or_default(),
+            }),
             Command::JoinMember(request) => Kind::JoinMember(wire::JoinMember {
                 name: request.name.clone(),
                 address: request.address.clone(),
@@ -171,6 +177,12 @@ impl Command {
                 }
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 Command::ChangeSettings(settings.collect())
+            }
+            Kind::PauseScheduler(pause) => Command::PauseScheduler(pause),
+            Kind::ApplyOnce(wire::ApplyOnce { receipt, mut command }) => {
+                let inner = (!command.is_empty()).then(|| Command::decode(&mut command));
+                let receipt = receipt.ok_or(BadCommand::Missing("a receipt"))?;
+                Command::ApplyOnce(receipt, inner.transpose()?.map(Box::new))
             }
             Kind::JoinMember(wire) => Command::JoinMember(MemberJoinRequest {
                 name: wire.name,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
 use quorate_wire::access::RoleChange;
 use quorate_wire::placement::KeyspaceChange;
-use quorate_wire::placement_state::BeginEra;
+use quorate_wire::placement_state::{BeginEra, ChangeReceipt, PauseScheduler};
 use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};
@@ -44,6 +44,9 @@ pub const MERGES_SINCE: u32 = 4;
 pub const OUTCOMES_SINCE: u32 = 5;
 /// The cluster version that introduced the transaction safe point and service safe points.
 pub const SAFE_POINTS_SINCE: u32 = quorate_proto::limits::TRANSACTIONS_SINCE;
+/// The cluster version that introduced the receipts of administrative changes, and
+/// [`Command::PauseScheduler`].
+pub const RECEIPTS_SINCE: u32 = 13;
 /// Maximum number of ids that one command allocates.
 pub const MAX_IDS: u64 = 1_000_000;
 /// Maximum number of regions that one command saves.
@@ -125,6 +128,11 @@ pub enum Command {
     ChangeKeyspace(KeyspaceChange),
     /// Changes settings, given as name and value.
     ChangeSettings(Vec<(String, String)>),
+    /// Pauses or resumes one scheduler.
+    PauseScheduler(PauseScheduler),
+    /// Records the receipt of an administrative change. Applies the inner command too, unless the
+    /// change already has a receipt.
+    ApplyOnce(ChangeReceipt, Option<Box<Command>>),
     /// Registers a process that wants to become a member of the placement group.
     JoinMember(MemberJoinRequest),
     /// Sets the members of the placement group. Accompanies a Raft configuration change.
@@ -153,6 +161,8 @@ pub struct Plan {
     pub outcomes: Vec<EndedOperator>,
     /// The new list of slow stores, if it changed.
     pub slow_stores: Option<SlowStores>,
+    /// The receipts of the administrative changes that this plan includes, and of refused ones.
+    pub receipts: Vec<ChangeReceipt>,
 }
 
 impl Plan {
@@ -164,6 +174,7 @@ impl Plan {
             && self.lifecycles.is_empty()
             && self.events.content.is_empty()
             && self.slow_stores.is_none()
+            && self.receipts.is_empty()
     }
 }
 

@@ -36,6 +36,7 @@ impl From<&Plan> for wire::SavePlan {
             news: plan.events.content.iter().map(Into::into).collect(),
             notes: plan.outcomes.iter().map(|ended| ended_to_wire(ended, 0)).collect(),
             slow_stores: plan.slow_stores.as_ref().map(slow_stores_to_wire),
+            receipts: plan.receipts.clone(),
         }
     }
 }
@@ -71,6 +72,7 @@ impl TryFrom<wire::SavePlan> for Plan {
                 .map(|note| ended_from_wire(note).map(|(_, ended)| ended))
                 .collect::<Result<_, _>>()?,
             slow_stores: wire.slow_stores.map(slow_stores_from_wire),
+            receipts: wire.receipts,
         })
     }
 }

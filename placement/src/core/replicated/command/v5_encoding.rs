@@ -18,7 +18,9 @@ impl Plan {
         let operators = self.operators.iter().map(Operator::min_cluster_version);
         let outcomes = self.outcomes.first().map(|_| OUTCOMES_SINCE);
         let slow_stores = self.slow_stores.as_ref().map(|_| SLOW_STORES_SINCE);
-        operators.chain(lifecycles).chain(outcomes).chain(slow_stores).max().unwrap_or(PLANS_SINCE)
+        let receipts = self.receipts.first().map(|_| super::RECEIPTS_SINCE);
+        let all = operators.chain(lifecycles).chain(outcomes).chain(slow_stores).chain(receipts);
+        all.max().unwrap_or(PLANS_SINCE)
     }
 }
 

@@ -36,6 +36,7 @@ mod join;
 mod keyspaces;
 mod members;
 mod plans;
+pub mod receipts;
 mod roles;
 mod safe_points;
 
@@ -80,6 +81,7 @@ pub struct ClusterState {
     ended_operators: EndedOperators,
     lifecycles: BTreeMap<RegionId, Vec<MemberRecord>>,
     events: EventLog,
+    receipts: receipts::Receipts,
     roles: Arc<AccessRules>,
     keyspaces: KeyspaceRegistry,
     settings: ClusterSettings,
@@ -127,6 +129,7 @@ impl ClusterState {
             StoredRecord::Roles(rules) => state.roles = Arc::new(rules),
             StoredRecord::Keyspace(entry) => state.keyspaces.insert(entry),
             StoredRecord::Event(event) => state.events.load(event),
+            StoredRecord::Receipt(receipt) => state.receipts.load(receipt),
             StoredRecord::Settings(settings) => state.settings = settings,
             StoredRecord::SlowStores(stores) => state.slow_stores = stores,
             StoredRecord::SafePoints(txn, services) => {
@@ -188,6 +191,10 @@ impl ClusterState {
                 Ok(()) => CommandOutcome::Done,
                 Err(error) => CommandOutcome::BadSetting(error),
             },
+            Command::PauseScheduler(pause) => return self.apply(self.pause_as_setting(&pause)),
+            Command::ApplyOnce(receipt, command) => {
+                self.apply_once(receipt, command.map(|command| *command), &mut batch)
+            }
             Command::JoinMember(request) => match self.join_group(request, &mut batch) {
                 Ok(id) => CommandOutcome::MemberJoined(id),
                 Err(refusal) => CommandOutcome::MemberRefused(refusal),

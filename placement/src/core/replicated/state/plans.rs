@@ -4,12 +4,13 @@
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;
 use quorate_proto::limits::LOAD_SPLITS_SINCE;
+use quorate_wire::placement_state::PauseScheduler;
 
 use super::ClusterState;
-use crate::core::replicated::command::{CLUSTER_VERSION, OUTCOMES_SINCE, Plan};
+use crate::core::replicated::command::{CLUSTER_VERSION, Command, OUTCOMES_SINCE, Plan};
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::settings::{
-    BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
+    BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, PAUSED, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
 };
 
 impl ClusterState {
@@ -20,7 +21,10 @@ impl ClusterState {
     }
 
     pub(super) fn save_plan(&mut self, plan: Plan, batch: &mut WriteBatch) {
-        let Plan { operators, ended, lifecycles, events, outcomes, slow_stores } = plan;
+        let Plan { operators, ended, lifecycles, events, outcomes, slow_stores, receipts } = plan;
+        for receipt in receipts {
+            self.receipts.record(receipt, batch);
+        }
         if let Some(stores) = slow_stores {
             StoredRecord::SlowStores(stores.clone()).put(batch);
             self.slow_stores = stores;
@@ -72,6 +76,16 @@ impl ClusterState {
             record::delete_ended(batch, number);
         }
         self.plans_generation += 1;
+    }
+
+    /// Returns the change of settings that pauses or resumes a scheduler in the current state.
+    pub fn pause_as_setting(&self, pause: &PauseScheduler) -> Command {
+        let mut paused = self.settings.paused_schedulers();
+        match pause.paused {
+            true => paused.insert(pause.name.clone()),
+            false => paused.remove(&pause.name),
+        };
+        Command::ChangeSettings(vec![(PAUSED.to_owned(), Vec::from_iter(paused).join(","))])
     }
 
     /// Validates a change of settings against the current state.
