@@ -147,3 +147,17 @@ async fn concurrent_changes_all_take_effect() {
     });
     assert_eq!(placement.keyspaces().await.unwrap().len(), 5);
 }
+
+#[test]
+fn concurrent_rotations_lose_no_certificate_authority() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = format!("--dir={}", home.path().display());
+    run(home.path(), &["cert", "ca", &dir]).with_code(0);
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| run(home.path(), &["cert", "ca", "--rotate", &dir]).with_code(0));
+        }
+    });
+    let authorities = std::fs::read_to_string(home.path().join("ca.crt")).unwrap();
+    assert_eq!(authorities.matches("BEGIN CERTIFICATE").count(), 9);
+}

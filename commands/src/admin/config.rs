@@ -169,6 +169,9 @@ impl SelectedProcess {
             Error::InvalidArgument(reason) | Error::Refused { reason, .. } => {
                 CliFailure::error(format!("{name}: {reason}"))
             }
+            error if error.is_undetermined() => {
+                CliFailure::new(Code::Degraded, format!("{name}: {error}"))
+            }
             error => CliFailure::error(format!("{name}: {error}")),
         }
     }
@@ -211,7 +214,8 @@ impl ConfigArgs {
             output::emit(&table.render(self.common.output_args.format()))?;
         }
         let Some(first) = failures.first() else { return Ok(()) };
-        let code = if table.is_empty() { first.code } else { Code::Degraded };
+        let is_unknown = failures.iter().any(|failure| failure.code == Code::Degraded);
+        let code = if table.is_empty() && !is_unknown { first.code } else { Code::Degraded };
         let message: Vec<String> = failures.into_iter().map(|failure| failure.message).collect();
         Err(CliFailure::new(code, message.join("\n")))
     }

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -40,6 +41,17 @@ pub(crate) enum CertificateHolder<'a> {
 pub(crate) struct CertificateDir<'a>(pub(crate) &'a Path);
 
 impl CertificateDir<'_> {
+    /// Waits for other commands on this directory, and excludes them until the result is dropped.
+    /// Returns `None` if the directory is missing or cannot be locked.
+    pub(super) fn lock(self, create: bool) -> Option<File> {
+        if create {
+            fs::create_dir_all(self.0).ok()?;
+        }
+        let dir = File::open(self.0).ok()?;
+        // SAFETY: flock has no memory effects, and the descriptor is open.
+        (unsafe { libc::flock(dir.as_raw_fd(), libc::LOCK_EX) } == 0).then_some(dir)
+    }
+
     pub(crate) fn cert_path(self, name: &str) -> PathBuf {
         self.0.join(format!("{name}.crt"))
     }

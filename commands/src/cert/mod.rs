@@ -110,6 +110,8 @@ fn host(text: &str) -> Result<String, String> {
 /// A file already exists, is missing, or cannot be written.
 pub fn run(args: &CertArgs) -> CliResult {
     let certs = CertificateDir(&args.dir);
+    let creates_dir = matches!(args.command, CertCommand::Ca { rotate: false, retire: false, .. });
+    let _lock = certs.lock(creates_dir);
     let name = match &args.command {
         CertCommand::List(output_args) => {
             return output::emit(&list(certs)?.render(output_args.format()));
