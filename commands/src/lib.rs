@@ -12,6 +12,7 @@ pub mod admin;
 pub mod backup;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod cert;
+mod clock;
 pub mod cluster;
 mod duration;
 pub mod exit;

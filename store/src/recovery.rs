@@ -89,8 +89,9 @@ impl StoreRecoveryService {
         let mut store_survey = survey(self.engine.snapshot().as_ref(), &self.directory)?;
         (store_survey.cluster_id, store_survey.data_id) =
             (self.identity.cluster_id, self.identity.data_id);
-        store_survey.time_ms =
-            store_survey.time_ms.max(self.time.upper_bound_at(clock::now())).max(clock::wall_ms());
+        // The wall clock may be wrong, so use it only if placement has never responded.
+        let estimate_ms = Some(self.time.upper_bound_at(clock::now())).filter(|ms| *ms > 0);
+        store_survey.time_ms = store_survey.time_ms.max(estimate_ms.unwrap_or_else(clock::wall_ms));
         store_survey.roles = crate::roles::load(self.engine.as_ref())?;
         store_survey.hears_placement = self.addresses.placement_connected.load(Ordering::Relaxed);
         self.addresses.cluster.fill_survey(&mut store_survey);

@@ -1,5 +1,6 @@
 //! Backups that are interrupted, corrupted and restored elsewhere, in a directory and in S3.
 
+mod clocks;
 mod encryption;
 mod forks;
 mod latest;

@@ -37,7 +37,7 @@ impl PlacementClient {
     }
 }
 
-/// Returns an empty response if placement runs a release that records no history.
-fn empty_if_older<T: Default>(status: Status) -> Result<Response<T>, Status> {
+/// Returns an empty response if placement runs a release without the call.
+pub(super) fn empty_if_older<T: Default>(status: Status) -> Result<Response<T>, Status> {
     if status.code() == Code::Unimplemented { Ok(Response::new(T::default())) } else { Err(status) }
 }

@@ -19,6 +19,7 @@ mod admin;
 mod calls;
 mod change;
 mod classify;
+mod clock;
 mod config;
 mod discovery;
 mod gc_holds;

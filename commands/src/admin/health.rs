@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD};
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_placement::core::health::links::largest_connected;
@@ -154,7 +155,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     for condition in &status.conditions {
         let problems = match condition.kind.as_str() {
             KEYS_WITHOUT_REGION => &mut severe,
-            RULE_UNSATISFIABLE | STORE_SLOW => &mut tolerable,
+            RULE_UNSATISFIABLE | STORE_SLOW | CLOCK_WRONG | TIME_AHEAD => &mut tolerable,
             // Already reported through the store's state.
             STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
             _ => &mut minor,

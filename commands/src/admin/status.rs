@@ -1,5 +1,6 @@
 //! `quorate status`: a health summary, followed by the placement members and stores.
 
+use quorate_placement::core::health::clocks::TOLERANCE_MS;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
 use quorate_server::build_info;
 use serde_json::{Value, json};
@@ -9,6 +10,7 @@ use super::recover::{connect, with_recovery_hint};
 use super::report::ClusterReport;
 use super::store::stores;
 use super::transport;
+use crate::clock::ClockLead;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, Table};
@@ -28,10 +30,11 @@ pub struct StatusArgs {
 /// Placement does not respond, or the cluster is not healthy.
 pub async fn status(args: &StatusArgs) -> CliResult {
     let placement = connect(&args.connection).await?;
-    let report = ClusterReport::fetch(&placement).await;
+    let (report, clock) =
+        tokio::join!(ClusterReport::fetch(&placement), ClockLead::measure(&placement));
     let report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
     let health = health::evaluate(&report);
-    output::emit(&render(&report, &health, args.output_args.format()))?;
+    output::emit(&render(&report, &health, clock, args.output_args.format()))?;
     match health.level {
         Level::Healthy => Ok(()),
         Level::Degraded | Level::Unknown | Level::Unavailable => {
@@ -40,7 +43,14 @@ pub async fn status(args: &StatusArgs) -> CliResult {
     }
 }
 
-fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
+fn render(
+    report: &ClusterReport,
+    health: &Health,
+    clock: Option<ClockLead>,
+    format: Format,
+) -> String {
+    let lead = clock.and_then(|clock| clock.describe("this machine", TOLERANCE_MS));
+    let lead = lead.map(|lead| format!("placement's clock is {lead}"));
     let (status, builds) = (&report.status, builds(report));
     let (members, stores) = (members(&status.members), stores(&status.stores));
     let gc_line = status.collection.as_ref().and_then(safe_point_line);
@@ -56,7 +66,8 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
                 tls.iter().map(|line| output::fold_to_terminal(line) + "\n").collect();
             let [members, stores] =
                 [members, stores].map(|it| with_builds(it, builds).render(format));
-            format!("{health}\n{tls}{gc_line}\n{members}\n{stores}\n{program}\n")
+            let lead = lead.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
+            format!("{health}\n{lead}{tls}{gc_line}\n{members}\n{stores}\n{program}\n")
         }
         Format::Plain => {
             let gc_line =
@@ -69,9 +80,16 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
                 format!("build\t{}\t{}\t{}\n", it.process, it.version, it.commit)
             };
             let builds: String = builds.iter().map(line).collect();
-            format!("health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}")
+            let lead = lead.map(|it| format!("clock\t{it}\n")).unwrap_or_default();
+            format!(
+                "health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}{lead}"
+            )
         }
-        Format::Json => format!("{}\n", to_json(report, health)),
+        Format::Json => {
+            let mut document = to_json(report, health);
+            document["clock"] = json!(clock);
+            format!("{document}\n")
+        }
     }
 }
 
@@ -183,7 +201,7 @@ mod tests {
     use super::*;
 
     fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
-        super::render(&ClusterReport::new(status.clone(), None), health, format)
+        super::render(&ClusterReport::new(status.clone(), None), health, None, format)
     }
 
     fn health_of(status: &StatusResponse) -> Health {
@@ -261,7 +279,7 @@ mod tests {
         let builds = vec![ProcessBuild { process: "placement-2".into(), version, commit }];
         let report =
             ClusterReport::new(status, Some(ResilienceResponse { builds, ..Default::default() }));
-        let shown = |format| super::render(&report, &health::evaluate(&report), format);
+        let shown = |format| super::render(&report, &health::evaluate(&report), None, format);
         assert!(shown(Format::Table).contains("9.8.7    abc1234\n"));
         assert!(shown(Format::Plain).ends_with("\taway\nbuild\tplacement-2\t9.8.7\tabc1234\n"));
         let document: Value = serde_json::from_str(&shown(Format::Json)).unwrap();

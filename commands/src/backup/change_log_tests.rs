@@ -131,6 +131,7 @@ impl LogModel {
                 watch_revision,
                 keyspaces,
                 history: None,
+                clock: None,
             };
             self.files.create(&last.path(), segment.to_file(&last)).await?;
         }

@@ -274,7 +274,11 @@ async fn plan_replay<'a>(
     {
         (at, base) = (earlier.at, base.or(Some(backup.as_str())));
     }
-    logs.plan(repository, Tso(at), base)
+    let plan = logs.plan(repository, Tso(at), base);
+    if let RestorePoint::Time(AsOf::Time(_) | AsOf::Ago(_)) = time {
+        restore_point::warn_of_clocks(client, repository, &logs, plan.as_ref().ok()).await;
+    }
+    plan
 }
 
 impl RestoreJob<'_> {

@@ -1,15 +1,21 @@
-//! The value of `backup restore --at`, and the warnings about later data that a restore leaves out.
+//! The value of `backup restore --at`, and the warnings about data that a restore may leave out.
 
 use std::{fmt, str::FromStr};
 
+use quorate_client::Client;
 use quorate_proto::Tso;
 
-use super::change_log::{ChangeLogs, show_end};
+use super::change_log::{ChangeLogs, read_segment, show_end, show_time};
 use super::manifest::BackupManifest;
 use super::repository::Repository;
 use super::timeline::ReplayPlan;
+use crate::clock::ClockLead;
 use crate::exit::CliResult;
 use crate::kv::as_of::AsOf;
+use crate::output;
+
+/// The smallest difference between clocks that a restore reports, in milliseconds.
+const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
 /// The time to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +42,41 @@ impl fmt::Display for RestorePoint {
             Self::Latest => f.write_str("latest"),
             Self::Time(time) => time.fmt(f),
         }
+    }
+}
+
+/// Warns if placement's clock differs from real time now, or did at the restored time. Without a
+/// `plan`, checks the end of each log instead, which may explain why the time is not restorable.
+pub(super) async fn warn_of_clocks(
+    client: &Client,
+    repository: &Repository,
+    logs: &ChangeLogs,
+    plan: Option<&ReplayPlan>,
+) {
+    let segments = match plan {
+        Some(plan) => Vec::from_iter(plan.segments.last().copied()),
+        None => logs.timelines.values().filter_map(|timeline| timeline.head()).collect(),
+    };
+    let mut findings = Vec::new();
+    for name in segments {
+        // The restore itself reports an unreadable segment.
+        if let Ok(Ok(segment)) = read_segment(repository, &name).await
+            && let Some(clock) = segment.clock
+            && let Some(lead) = clock.describe("the backup stream's machine", CLOCK_TOLERANCE_MS)
+        {
+            findings.push(format!("at {} it was {lead}", show_time(name.sealed_ts)));
+        }
+    }
+    if let Some(clock) = ClockLead::measure(client.placement()).await
+        && let Some(lead) = clock.describe("this machine", CLOCK_TOLERANCE_MS)
+    {
+        findings.push(format!("in this cluster it is {lead}"));
+    }
+    if !findings.is_empty() {
+        output::note(&format!(
+            "warning: --at is a time on placement's clock, which dates all changes: {}",
+            findings.join("; ")
+        ));
     }
 }
 

@@ -8,6 +8,7 @@ use prost::Message as _;
 use quorate_proto::{Tso, history::TimestampHistory, wire::placement::KeyspaceEntry};
 
 use super::chunk;
+use crate::clock::ClockLead;
 
 /// The format version of segments.
 pub(super) const SEGMENT_FORMAT: u32 = 1;
@@ -94,6 +95,9 @@ pub(super) struct Segment {
     /// The cluster's history from the log's `origin` to `sealed_ts`. Older releases omit it.
     #[prost(message, optional, tag = "15")]
     pub(super) history: Option<TimestampHistory>,
+    /// How far placement's clock was from real time at `sealed_ts`. Older releases omit it.
+    #[prost(message, optional, tag = "16")]
+    pub(super) clock: Option<ClockLead>,
 }
 
 /// A put, a deletion or a range deletion.

@@ -24,6 +24,7 @@ use super::segment::{BAD_CHECKSUM, Segment, SegmentName};
 use super::stream_metrics::StreamMetrics;
 use super::timeline::{BaseBackup, Timeline};
 use super::{keyspaces, require_version};
+use crate::clock::ClockLead;
 use crate::exit::{CliFailure, CliResult};
 use crate::{output, terminal};
 
@@ -249,6 +250,7 @@ impl StreamJob<'_> {
         };
         let history = retry(check).await?.filter(|it| !it.excludes(sealed));
         segment.history = Some(history.ok_or_else(|| StreamError::Gap(FORKED.to_owned()))?);
+        segment.clock = ClockLead::measure(self.client.placement()).await;
         if sealed <= last.sealed_ts {
             return Err(self.repository.error(LOG_IS_AHEAD).into());
         }

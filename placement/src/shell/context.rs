@@ -15,6 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Request, Response, Status};
 
 use super::access::StoreTransports;
+use super::clocks::ClockReader;
 use super::joining;
 use super::key_encodings::NumberedConnections;
 use super::metrics::PlacementMetrics;
@@ -58,6 +59,7 @@ pub(crate) struct ServiceContext {
     pub(crate) membership: watch::Sender<MembershipStatus>,
     pub(crate) events: DriverEvents,
     request_timeout: Duration,
+    clock_reader: ClockReader,
     raft: OnceLock<Arc<Node<ProposalToken>>>,
     /// Must be locked before `state`.
     driver: Mutex<PlacementDriver>,
@@ -98,6 +100,7 @@ impl ServiceContext {
             membership: watch::Sender::new(membership),
             events,
             request_timeout: Duration::from_millis(config.request_timeout_ms),
+            clock_reader: ClockReader::default(),
             raft: OnceLock::new(),
             driver: Mutex::new(PlacementDriver::new(local, membership)),
             leader_term: watch::Sender::new(Term(0)),
@@ -289,6 +292,9 @@ impl ServiceContext {
                     // The receiver is gone during shutdown.
                     let _ = events.send(DriverEvent::MemberResponse(number, reply));
                 });
+            }
+            (DriverEffect::ReadClocks(round, members), _) => {
+                self.clock_reader.read(self, round, members);
             }
             (DriverEffect::MembershipConfirmed(membership), _) => {
                 _ = self.membership.send_replace(membership)

@@ -10,6 +10,7 @@ mod access;
 mod address_check;
 mod admin_service;
 mod bootstrap;
+mod clocks;
 mod compat_services;
 mod conditions;
 mod consistency;

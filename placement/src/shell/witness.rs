@@ -40,6 +40,10 @@ impl witness_server::Witness for WitnessService {
         }
         self.context.links.lock().record_call(store);
         self.witness.observe_store(&request)?;
+        if let Some(wall_ms) = request.get_ref().wall_ms {
+            self.context
+                .with_driver(|driver, _, at| driver.record_store_clock(store, wall_ms, at.now));
+        }
         Ok(Response::new(ObserveResponse {}))
     }
 }

@@ -94,6 +94,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.placement.DiskLatency", "Report") => Node,
         ("quorate.placement.Performance", "Sample") => Node,
         ("quorate.placement.Witness", "Observe") => Node,
+        ("quorate.placement.Clock", "ReadWall") => Node,
+        ("quorate.placement.Clock", "Get") => Authenticated,
         ("quorate.placement.History", "Get") => Authenticated,
         ("quorate.placement.History", "Fork") => Node,
         ("quorate.placement.Routes", "ReportRawClient") => Node,

@@ -16,7 +16,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use quorate_consensus::conditions::FaultDetector;
 use quorate_consensus::node::{
-    ACCEPTED_STALE_KEY, ALIVE_WINDOW, AddressResolver as _, Witness, mark_stale, next_history,
+    ACCEPTED_STALE_KEY, ALIVE_WINDOW, AddressResolver as _, Witness, clock, mark_stale,
+    next_history,
 };
 use quorate_engine::{Cf, EngineError, WriteBatch};
 use quorate_wire::placement::witness_client::WitnessClient;
@@ -257,6 +258,7 @@ impl Member {
                     address_book.dialer().dial(&self.address).await.map_err(Status::unavailable)?
                 }
             };
+            let request = ObserveRequest { wall_ms: Some(clock::wall_ms()), ..request };
             let result = WitnessClient::new(channel.clone()).observe(request).await;
             // A channel reconnects by itself after an error, but not after a timeout.
             self.channel = Some(channel);

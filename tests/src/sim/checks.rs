@@ -91,6 +91,7 @@ pub(crate) struct Checks {
     /// What stores have guaranteed about rollbacks and GC.
     pub(crate) txn_guarantees: TxnGuarantees,
     pub(crate) clock: ClockReadings,
+    pub(crate) clock_peaks: super::placement::clocks::ClockPeaks,
     pub(crate) proposals: AppendedProposals,
     acknowledged: Acknowledged,
     vote_responses: LeaderResponses,

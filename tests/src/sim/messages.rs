@@ -16,6 +16,7 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::network::Link;
+use super::placement::clocks::ClockMessage;
 use super::random::{LinkLane, StreamId};
 use super::world::Fault;
 
@@ -136,6 +137,7 @@ pub(crate) enum Body {
     Frame(Vec<Envelope>),
     /// A liveness heartbeat.
     Beat(Box<Beat>),
+    Clock(ClockMessage),
     SnapshotPacket(Box<SnapshotPacket>),
     /// A `BatchCommands` request to a store.
     KvRequest {

@@ -109,6 +109,8 @@ mutants! {
     AppliedWithoutData => "differs on",
     /// Placement's leader issues timestamps beyond the persisted upper bound.
     TimestampsBeyondCeiling => "issued the timestamp",
+    /// Placement's leader follows its own wall clock instead of the majority's.
+    OwnWallClockTrusted => "ahead of a majority of the clocks",
     /// A placement member responds without confirming its leadership.
     PlacementSkipsReadIndex => "issued the timestamp",
     /// A leader serves lease reads while its applied index is behind its commit index.

@@ -52,6 +52,8 @@ pub(crate) enum LinkLane {
     Beats,
     /// Requests and responses of clients, stores and placement.
     Services,
+    /// Readings of the wall clocks of placement members.
+    Clocks,
 }
 
 /// The random streams of one run, created on first use.

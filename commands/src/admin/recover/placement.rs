@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use futures::future::join_all;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
+use quorate_placement::core::health::clocks::describe_offset;
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
 use quorate_proto::history::HISTORY_SINCE;
@@ -83,6 +84,7 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
              `quorate backup stream --new-window` then continues with a new full backup",
         );
     }
+    warn_of_clocks(&stores);
     if !args.apply {
         output::note("Nothing has changed yet. To rebuild, add --apply.");
         return Ok(());
@@ -176,6 +178,21 @@ async fn check_stopped(
             "a placement member is alive at {address}: if its group has permanently lost its majority, \
              stop it, and pass its data directory with --from"
         ))),
+    }
+}
+
+/// Names each store that moves the rebuilt group's timestamps more than a minute ahead.
+fn warn_of_clocks(stores: &SurveyedStores) {
+    for survey in &stores.surveys {
+        let ahead_ms = survey.time_ms.saturating_sub(crate::cert::now_ms());
+        if ahead_ms > 60_000 {
+            output::note(&format!(
+                "warning: s{} reports a time {} the clock of this machine, and timestamps resume \
+                 after that time; if the store's clock is wrong, correct it before the rebuild",
+                survey.store_id,
+                describe_offset(ahead_ms.cast_signed())
+            ));
+        }
     }
 }
 

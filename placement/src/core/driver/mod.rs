@@ -19,6 +19,7 @@ pub(crate) mod bootstrap;
 mod call;
 pub mod consistency;
 mod gc;
+pub mod majority_clock;
 mod membership_check;
 pub mod recovery;
 mod refusal;
@@ -42,12 +43,14 @@ use quorate_wire::peer::Whereabouts;
 use quorate_wire::placement as wire;
 
 pub use self::call::{CallStep, LeaderCall, LeaderRequest, RaftOutcome, RequestStep};
+use self::majority_clock::{MajorityClock, MemberClock};
 use self::membership_check::MembershipCheck;
 pub use self::membership_check::{KnownGroup, LeaderSearch, MemberResponse, MembershipStatus};
 pub use self::refusal::{PlacementRefusal, RefusalKind};
 pub use self::session::LeaderContext;
 use self::session::{DriverWork, Session, SessionStream};
 use self::tasks::PendingProposal;
+use super::health::clocks::StoreClocks;
 use super::leader::Leader;
 use super::leader::oracle::ClockReading;
 use crate::core::replicated::command::PlacementMember;
@@ -71,6 +74,8 @@ pub enum DriverEvent {
     ProposalResult(u64, RaftOutcome),
     /// The response to [`DriverEffect::CheckMembership`].
     MemberResponse(u64, MemberResponse),
+    /// A response to [`DriverEffect::ReadClocks`].
+    ClockRead(MemberClock),
     /// A member has connected to this one and announced its address.
     AddressAnnounced(NodeId, Whereabouts),
     /// The store's heartbeat stream with this number has ended.
@@ -102,6 +107,9 @@ pub enum DriverEffect {
     /// Ask the member at this address whether this process is still in the group, and deliver
     /// [`DriverEvent::MemberResponse`] with this number.
     CheckMembership(u64, String, Box<wire::JoinPlacementRequest>),
+    /// Read the wall clocks of the members at these addresses, for the round that starts at this
+    /// time, and deliver [`DriverEvent::ClockRead`] for each one that responds.
+    ReadClocks(Instant, Vec<(NodeId, String)>),
     /// The membership check has passed with this status: the member may take part in Raft.
     MembershipConfirmed(MembershipStatus),
     /// Exit the process, for the given reason.
@@ -160,6 +168,8 @@ pub struct PlacementDriver {
     local: Arc<LocalMember>,
     session: Option<Session>,
     work: DriverWork,
+    clock: MajorityClock,
+    store_clocks: StoreClocks,
     membership_check: MembershipCheck,
     /// The addresses that other members have announced.
     announced_addresses: BTreeMap<NodeId, Whereabouts>,
@@ -174,6 +184,8 @@ impl PlacementDriver {
             local,
             session: None,
             work: DriverWork::default(),
+            clock: MajorityClock::default(),
+            store_clocks: StoreClocks::default(),
             membership_check,
             announced_addresses: BTreeMap::new(),
         }
@@ -187,6 +199,7 @@ impl PlacementDriver {
         at: ClockReading,
     ) -> Vec<DriverEffect> {
         self.sync_leadership();
+        self.poll_clocks(state, at);
         match event {
             DriverEvent::Tick(sending) => {
                 self.work.snapshot_progress = sending;
@@ -203,6 +216,7 @@ impl PlacementDriver {
             DriverEvent::MemberResponse(number, reply) => {
                 self.handle_member_response(number, reply, state, at.now)
             }
+            DriverEvent::ClockRead(clock) => self.record_clock(clock, state, at.now),
             DriverEvent::AddressAnnounced(member, whereabouts) => {
                 self.record_announced_address(member, whereabouts)
             }

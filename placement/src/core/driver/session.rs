@@ -7,9 +7,11 @@ use quorate_consensus::node::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId, Term};
 
+use super::majority_clock::MajorityClock;
 use super::stalls::StallDetector;
 use super::tasks::{self, LeaderProposal, PendingProposal};
 use super::{DriverEffect, LocalMember, PlacementDriver};
+use crate::core::health::clocks::StoreClocks;
 use crate::core::leader::ids::IdRange;
 use crate::core::leader::oracle::{ClockReading, TimestampOracle};
 use crate::core::leader::{Leader, RaftProgress};
@@ -74,10 +76,12 @@ pub struct LeaderContext<'a> {
     pub state: &'a ClusterState,
     /// This member's identity and configuration.
     pub local: &'a LocalMember,
-    /// The current time.
+    /// The current time, with the majority clock in place of the local wall clock.
     pub at: ClockReading,
     /// How long the request has waited.
     pub waited: Duration,
+    pub(super) clock: &'a MajorityClock,
+    pub(super) store_clocks: &'a StoreClocks,
     pub(super) streams: &'a mut BTreeMap<StoreId, SessionStream>,
     pub(super) stall_detector: &'a mut StallDetector,
     pub(super) stalled: &'a mut BTreeSet<NodeId>,
@@ -126,8 +130,10 @@ impl PlacementDriver {
             ids,
             state,
             local,
-            at,
+            at: self.clock.read(at),
             waited,
+            clock: &self.clock,
+            store_clocks: &self.store_clocks,
             streams,
             stall_detector: stalls,
             stalled,

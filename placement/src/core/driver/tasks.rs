@@ -21,7 +21,7 @@ use super::{
 };
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::leader::ids::IdRange;
-use crate::core::leader::oracle::{CEILING_AHEAD_MS, ClockReading, TimestampOracle};
+use crate::core::leader::oracle::{ClockReading, TimestampOracle};
 use crate::core::leader::{Leader, PlacementGroupStep};
 use crate::core::replicated::command::{
     Command, CommandOutcome, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember,
@@ -139,14 +139,15 @@ impl PlacementDriver {
                 };
                 (LeaderProposal::Cluster, command)
             }
-            Some(_) if state.has_eras() => {
-                let start_ms = state.counters().time_ceiling_ms.max(at.wall_ms);
-                (LeaderProposal::FirstCeiling, self.local.begin_era(start_ms, false))
-            }
             Some(_) => {
                 let known = state.counters().time_ceiling_ms;
-                let ceiling_ms = TimestampOracle::first_ceiling(known, at.wall_ms);
-                (LeaderProposal::FirstCeiling, Command::ExtendTime { ceiling_ms })
+                let Some(wall_ms) = self.clock.start_term(known, at) else { return };
+                let ceiling_ms = TimestampOracle::first_ceiling(known, wall_ms);
+                let command = match state.has_eras() {
+                    true => self.local.begin_era(known.max(wall_ms), ceiling_ms, false),
+                    false => Command::ExtendTime { ceiling_ms },
+                };
+                (LeaderProposal::FirstCeiling, command)
             }
         };
         let number =
@@ -177,8 +178,9 @@ impl PlacementDriver {
                 LeaderProposal::FirstCeiling,
                 Ok(CommandOutcome::Time { previous_ms, ceiling_ms }),
             ) => {
+                let at = self.clock.read(at);
                 let oracle = TimestampOracle::new(*previous_ms, *ceiling_ms, at);
-                return self.start_session(oracle, state, at.now);
+                return self.start_session(oracle, state, at);
             }
             (LeaderProposal::Cluster, Ok(CommandOutcome::Initialized(cluster_id))) => {
                 let initial_stores = self.local.options.initial_stores;
@@ -201,11 +203,19 @@ impl PlacementDriver {
         }
     }
 
-    fn start_session(&mut self, oracle: TimestampOracle, state: &ClusterState, now: Instant) {
+    fn start_session(
+        &mut self,
+        mut oracle: TimestampOracle,
+        state: &ClusterState,
+        at: ClockReading,
+    ) {
         let Some(term) = self.work.term else { return };
         tracing::info!(%term, member = %self.local.me.name, "became placement leader");
+        let now = at.now;
+        let mut leader = Leader::new(term, state, now);
+        leader.catch_up(oracle.clock_ms(at), now);
         self.session = Some(Session {
-            leader: Leader::new(term, state, now),
+            leader,
             oracle,
             ids: IdRange::default(),
             streams: Default::default(),
@@ -292,25 +302,22 @@ impl LeaderContext<'_> {
 }
 
 impl LocalMember {
-    /// Returns the command that starts an era of timestamps at `start_ms`.
-    pub(super) fn begin_era(&self, start_ms: u64, is_fork: bool) -> Command {
+    /// Returns the command that starts an era of timestamps at `start_ms`, and raises the ceiling
+    /// to at least `ceiling_ms`.
+    pub(super) fn begin_era(&self, start_ms: u64, ceiling_ms: u64, is_fork: bool) -> Command {
         // The id for a new cluster is drawn at each start of the process, so two copies of a data
         // directory choose independent tags.
         let tag = crc64(&[&self.options.cluster_id.to_be_bytes(), &start_ms.to_be_bytes()]) as u32;
-        Command::BeginEra(BeginEra {
-            tag,
-            start_ms,
-            ceiling_ms: start_ms + CEILING_AHEAD_MS,
-            is_fork,
-        })
+        Command::BeginEra(BeginEra { tag, start_ms, ceiling_ms, is_fork })
     }
 }
 
 fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
+    let now_ms = ctx.clock_ms();
+    ctx.leader.catch_up(now_ms, ctx.at.now);
     if ctx.state.has_eras() && ctx.state.era_tag().is_none() {
         // The cluster version was raised during this term.
-        let now_ms = ctx.clock_ms();
-        let command = ctx.local.begin_era(now_ms, false);
+        let command = ctx.local.begin_era(now_ms, now_ms, false);
         ctx.propose(LeaderProposal::Ceiling, &command);
     } else if let Some(ceiling_ms) = ctx.oracle.next_ceiling(ctx.at) {
         ctx.propose(LeaderProposal::Ceiling, &Command::ExtendTime { ceiling_ms });

@@ -6,6 +6,7 @@
 //! events. [`links`] names the broken links for the status.
 
 pub mod change_detector;
+pub mod clocks;
 pub mod conditions;
 pub mod holes;
 pub mod links;

@@ -176,8 +176,8 @@ impl Leader {
     }
 
     fn empty(term: Term, state: &ClusterState, now: Instant) -> Self {
-        // This leader has just raised the timestamp ceiling to `CEILING_AHEAD_MS` above the later
-        // of the previous ceiling and its wall clock. Placement time starts at that later value.
+        // This leader has just raised the timestamp ceiling to at most `CEILING_AHEAD_MS` above
+        // placement's clock. `catch_up` adds the rest.
         let now_ms = state.counters().time_ceiling_ms.saturating_sub(CEILING_AHEAD_MS);
         Self {
             term,
@@ -272,6 +272,13 @@ impl Leader {
     pub fn time_ms(&self, now: Instant) -> u64 {
         let (at, at_ms) = self.started;
         at_ms + u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Sets [`Self::time_ms`] forward to placement's clock if that is more than a second ahead.
+    pub fn catch_up(&mut self, clock_ms: u64, now: Instant) {
+        if clock_ms > self.time_ms(now) + 1_000 {
+            self.started = (now, clock_ms);
+        }
     }
 
     /// Adds the regions that were created or saved through the log since this term started, that

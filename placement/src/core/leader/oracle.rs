@@ -7,6 +7,8 @@
 //! leaders therefore never issue the same timestamp, even if one does not know that it is deposed.
 //! Real-time ordering also needs the leader lease, which is checked before and after allocation.
 //!
+//! The oracle's wall clock is the [majority clock](crate::core::driver::majority_clock).
+//!
 //! The wall clock is only a hint. If it is behind (it was stepped back, or the previous leader's
 //! clock ran ahead), the physical part advances by the monotonic clock, slightly slowed, until the
 //! wall clock catches up. It must not stand still, because stores measure the age of their data by
@@ -14,6 +16,8 @@
 //! A clock reading that is older than a previous one has no effect.
 //!
 //! [`TimestampOracle::allocate`] never blocks: it returns a timestamp or an error at once.
+
+use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::history::{OVERFLOW_START, tagged_range};
@@ -27,6 +31,10 @@ pub const LOGICAL_PER_MS: u64 = 1 << LOGICAL_BITS;
 /// time. It is also PD's default.
 pub const CEILING_AHEAD_MS: u64 = 3_000;
 
+/// The least distance by which the ceiling is raised ahead of the clock, in milliseconds. An
+/// election after a failure takes about as long.
+const MIN_HEADROOM_MS: u64 = 500;
+
 /// While the oracle is ahead of the wall clock, it runs 1/64 slower. The three seconds that a
 /// failover can add are thus absorbed in about three minutes.
 const SLOWDOWN_DIVISOR: u32 = 64;
@@ -36,7 +44,7 @@ const SLOWDOWN_DIVISOR: u32 = 64;
 pub struct ClockReading {
     /// The monotonic clock.
     pub now: Instant,
-    /// Milliseconds since the Unix epoch by this machine's clock, which may jump.
+    /// Milliseconds since the Unix epoch by a wall clock, which may jump.
     pub wall_ms: u64,
 }
 
@@ -78,6 +86,8 @@ pub struct TimestampOracle {
     ceiling_ms: u64,
     /// The reference point from which the physical part advances while the wall clock is behind.
     anchor: (u64, Instant),
+    /// When this oracle was created.
+    started: Instant,
     /// The tag of the current era, which selects the logical values (`docs/adr/0075`).
     tag: Option<u32>,
 }
@@ -87,15 +97,22 @@ impl TimestampOracle {
     /// `ceiling_ms` in its own term. Any timestamp below `previous_ms` may have been issued.
     pub fn new(previous_ms: u64, ceiling_ms: u64, at: ClockReading) -> Self {
         let anchor = (previous_ms, at.now);
-        let mut oracle =
-            Self { physical_ms: previous_ms, logical: 0, ceiling_ms, anchor, tag: None };
+        let mut oracle = Self {
+            physical_ms: previous_ms,
+            logical: 0,
+            ceiling_ms,
+            anchor,
+            started: at.now,
+            tag: None,
+        };
         oracle.advance(at);
         oracle
     }
 
     /// Returns the ceiling that a leader proposes at `wall_ms` before it has an oracle.
     pub fn first_ceiling(known_ceiling_ms: u64, wall_ms: u64) -> u64 {
-        known_ceiling_ms.max(wall_ms) + CEILING_AHEAD_MS
+        let start_ms = known_ceiling_ms.max(wall_ms);
+        start_ms + headroom_ms(start_ms - wall_ms, Duration::ZERO)
     }
 
     /// Allocates `count` consecutive timestamps within one millisecond and returns the highest.
@@ -139,7 +156,8 @@ impl TimestampOracle {
     /// Returns a new ceiling to propose, once half of the headroom is used.
     pub fn next_ceiling(&self, at: ClockReading) -> Option<u64> {
         let now = self.physical_at(at);
-        (now + CEILING_AHEAD_MS / 2 >= self.ceiling_ms).then_some(now + CEILING_AHEAD_MS)
+        let headroom_ms = headroom_ms(now - at.wall_ms, at.now.since(self.started));
+        (now + headroom_ms / 2 >= self.ceiling_ms).then_some(now + headroom_ms)
     }
 
     /// Records that a higher ceiling has been replicated.
@@ -182,4 +200,15 @@ impl TimestampOracle {
             self.anchor = (self.physical_ms, at.now);
         }
     }
+}
+
+/// Returns how far to raise the ceiling above a clock that is `lead_ms` ahead of the wall clock.
+///
+/// The next leader skips the headroom, so repeated elections would add up to any lead. Beyond the
+/// lead of two failovers, a leader therefore reserves only the minimum, plus the time that it has
+/// lost by running slower for `term_age`.
+fn headroom_ms(lead_ms: u64, term_age: Duration) -> u64 {
+    let absorbed_ms = (term_age / SLOWDOWN_DIVISOR).as_millis() as u64;
+    let allowed_ms = (2 * CEILING_AHEAD_MS).saturating_sub(lead_ms);
+    allowed_ms.max(MIN_HEADROOM_MS + absorbed_ms).min(CEILING_AHEAD_MS)
 }

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod clients;
+mod clocks;
 mod extremes;
 mod gc;
 mod history;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::view::GroupView;
 use quorate_placement::core::driver::applied::GROUP;
+use quorate_placement::core::driver::majority_clock::MemberClock;
 use quorate_placement::core::driver::requests::once::{AdminChange, Once};
 use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, DriverOptions, LeaderCall, LeaderRequest, LocalMember,
@@ -39,12 +41,23 @@ fn member(id: u64) -> PlacementMember {
     PlacementMember { id: NodeId(id), name, address, role: Role::Voter }
 }
 
+/// The wall clock of a member.
+#[derive(Clone, Copy, Debug)]
+enum TestClock {
+    /// Ahead of the true time by this many milliseconds.
+    Ahead(i64),
+    Down,
+    OlderRelease,
+}
+
 /// Member 1 of a group of three. Its proposals are applied at once, unless its log is stalled.
 struct TestMember {
     driver: PlacementDriver,
     state: ClusterState,
     view: Arc<GroupView>,
+    /// The true time.
     clock: ClockReading,
+    wall_clocks: [TestClock; 3],
     /// The effects that it has emitted, other than proposals.
     effects: Vec<DriverEffect>,
     log_stalled: bool,
@@ -82,6 +95,7 @@ impl TestMember {
             state: ClusterState::default(),
             view,
             clock: ClockReading { now, wall_ms: START_MS },
+            wall_clocks: [TestClock::Ahead(0); 3],
             effects: Vec::new(),
             log_stalled: false,
             pending_proposals: Vec::new(),
@@ -102,8 +116,22 @@ impl TestMember {
         self.advance(100);
     }
 
+    fn local_clock(&self) -> ClockReading {
+        let TestClock::Ahead(ms) = self.wall_clocks[0] else { panic!("member 1 has no clock") };
+        ClockReading { wall_ms: self.clock.wall_ms.saturating_add_signed(ms), ..self.clock }
+    }
+
+    fn respond_with_clock(&mut self, round: quorate_consensus::time::Instant, member: NodeId) {
+        let wall_ms = match self.wall_clocks.get(member.0 as usize - 1) {
+            Some(TestClock::Ahead(ms)) => Some(self.clock.wall_ms.saturating_add_signed(*ms)),
+            Some(TestClock::OlderRelease) => None,
+            Some(TestClock::Down) | None => return,
+        };
+        self.deliver(DriverEvent::ClockRead(MemberClock { round, member, wall_ms }));
+    }
+
     fn deliver(&mut self, event: DriverEvent) {
-        let effects = self.driver.step(event, &self.state, self.clock);
+        let effects = self.driver.step(event, &self.state, self.local_clock());
         self.execute(effects);
     }
 
@@ -112,6 +140,9 @@ impl TestMember {
             match effect {
                 DriverEffect::Propose(number, mut command) => {
                     self.pending_proposals.push((number, Command::decode(&mut command).unwrap()));
+                }
+                DriverEffect::ReadClocks(round, members) => {
+                    members.iter().for_each(|(member, _)| self.respond_with_clock(round, *member));
                 }
                 effect => self.effects.push(effect),
             }
@@ -152,7 +183,8 @@ impl TestMember {
     ) -> Result<R::Response, PlacementRefusal> {
         let mut call = LeaderCall::new(request, self.clock.now);
         loop {
-            let step = call.step(&mut self.driver, &self.state, self.clock);
+            let at = self.local_clock();
+            let step = call.step(&mut self.driver, &self.state, at);
             let effects = self.driver.take_effects();
             self.execute(effects);
             match step {

@@ -4,6 +4,7 @@
 //! Placement's [`Mutant`]s (deliberate bugs that the checks must detect) are injected here.
 
 mod applied;
+pub(crate) mod clocks;
 mod mutants;
 mod requests;
 mod start;
@@ -19,7 +20,6 @@ pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, MemberResponse, PlacementDriver, RaftOutcome,
 };
-use quorate_placement::core::leader::oracle::ClockReading;
 use quorate_placement::core::replicated::command::{
     self, CLUSTER_VERSION, Command, CommandOutcome,
 };
@@ -98,14 +98,6 @@ fn data_id(node: NodeId, cx: &SimContext) -> u64 {
 }
 
 impl MemberRole {
-    fn read_clocks(&self, host: &Host<'_>) -> ClockReading {
-        ClockReading { now: host.now, wall_ms: self.wall_offset + host.now.0 / MS }
-    }
-
-    pub(crate) fn step_wall_clock(&mut self, step_ms: i64) {
-        self.wall_offset = self.wall_offset.saturating_add_signed(step_ms);
-    }
-
     fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -129,6 +121,7 @@ impl MemberRole {
 
     /// Runs periodic work, every 50 ms.
     pub(crate) fn tick(&mut self, host: &mut Host<'_>) {
+        self.check_time(host);
         self.step_driver(DriverEvent::Tick(Vec::new()), host);
         if !self.driver.is_leader() {
             return;
@@ -225,6 +218,9 @@ impl MemberRole {
                         LinkLane::Services,
                         Body::PdRequest { call, request: req },
                     );
+                }
+                DriverEffect::ReadClocks(round, members) => {
+                    self.request_clocks(round, &members, host)
                 }
                 DriverEffect::MembershipConfirmed(membership_status) => {
                     host.cx.note(format_args!(

@@ -166,18 +166,23 @@ impl World {
         }
     }
 
-    /// Steps the wall clock of placement's leader, from which timestamps and the stores' time
-    /// derive, forwards or backwards.
+    /// Steps wall clocks forwards or backwards: that of placement's leader, which must have no
+    /// effect, or those of all members, which timestamps and the stores' time follow.
     fn step_a_clock(&mut self) {
         let limit_ms = self.one_of(&[500, 10_000, 600_000]);
         let step_ms = self.draw((0, 2 * limit_ms)) as i64 - limit_ms as i64;
-        if let Some(node) = self.leader_of(GROUP)
-            && let Some(up) = self.processes.get_mut(&node).and_then(|it| it.up.as_mut())
-            && let SimRole::Member(member) = &mut up.role
-        {
-            self.cx.note(format_args!("the wall clock of {node} steps by {step_ms} ms"));
-            self.cx.checks.clock_steps += 1;
-            member.step_wall_clock(step_ms);
+        let nodes = match step_ms % 2 {
+            0 => Vec::from_iter(self.leader_of(GROUP)),
+            _ => self.nodes(),
+        };
+        for node in nodes {
+            if let Some(up) = self.processes.get_mut(&node).and_then(|it| it.up.as_mut())
+                && let SimRole::Member(member) = &mut up.role
+            {
+                self.cx.note(format_args!("the wall clock of {node} steps by {step_ms} ms"));
+                self.cx.checks.clock_steps += 1;
+                member.step_wall_clock(step_ms);
+            }
         }
     }
 

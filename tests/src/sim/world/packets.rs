@@ -28,6 +28,7 @@ impl World {
                 Body::PdResponse { .. }
                 | Body::Frame(_)
                 | Body::Beat(_)
+                | Body::Clock(_)
                 | Body::SnapshotPacket(_)
                 | Body::StaleResponse { .. }
                 | Body::KvRequest { .. }
@@ -68,6 +69,11 @@ impl World {
             Body::PdRequest { call, request: req } => process.with_role(cx, |role, host| {
                 if let SimRole::Member(member) = role {
                     member.on_request(from, call, *req, host);
+                }
+            }),
+            Body::Clock(message) => process.with_role(cx, |role, host| {
+                if let SimRole::Member(member) = role {
+                    member.on_clock_message(from, message, host);
                 }
             }),
             Body::PdResponse { call, reply } => process.with_role(cx, |role, host| match role {
@@ -147,6 +153,7 @@ impl World {
                 self.cx.send(to, from, LinkLane::Services, body);
             }
             Body::StaleResponse { .. }
+            | Body::Clock(_)
             | Body::KvResponse { .. }
             | Body::FeedResponse { .. }
             | Body::PdResponse { .. } => {}

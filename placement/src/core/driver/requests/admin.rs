@@ -29,6 +29,7 @@ impl LeaderContext<'_> {
     pub(super) fn status(&mut self, health: &ClusterHealth) -> wire::StatusResponse {
         let counts = health.counts;
         let collection = Some(self.gc_status());
+        let clock_conditions = self.clock_conditions();
         let (leader, state, now) = (&*self.leader, self.state, self.at.now);
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let stores = state.stores().values().map(|store| wire::StoreStatus {
@@ -53,6 +54,7 @@ impl LeaderContext<'_> {
         let mut conditions = leader.conditions(now);
         conditions.extend(health.store_conditions.iter().cloned());
         conditions.extend(leader.rule_conditions(state, now));
+        conditions.extend(clock_conditions);
         wire::StatusResponse {
             cluster_id: self.cluster_id(),
             bootstrapped: state.initial_regions().is_some(),

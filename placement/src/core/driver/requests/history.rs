@@ -30,9 +30,10 @@ impl LeaderRequest for ForkRequest {
         ctx.check_cluster(self.cluster_id)?;
         let now_ms = ctx.clock_ms();
         Ok(match ctx.state.has_eras() {
-            true => {
-                RequestStep::ProposeThenRespond(ctx.local.begin_era(now_ms, true), ForkResponse {})
-            }
+            true => RequestStep::ProposeThenRespond(
+                ctx.local.begin_era(now_ms, now_ms, true),
+                ForkResponse {},
+            ),
             false => RequestStep::Response(ForkResponse {}),
         })
     }

@@ -7,6 +7,7 @@
 
 mod admin;
 pub mod audit;
+mod clocks;
 mod conditions;
 mod convert;
 mod deadlocks;
