@@ -2,6 +2,8 @@
 //!
 //! The request limits apply backpressure: a stream that would exceed them is not read until a
 //! request completes. To prevent starvation, every stream may always have a few requests in flight.
+//! The keys of waiting batch reads have a separate limit of the same size as that of writes, so that
+//! readers cannot hold up writers. Beyond it, large batches are refused.
 //!
 //! Responses are limited too, because they accumulate if a client does not read them. Memory for a
 //! potentially large response is reserved before the read and released when the response is written
@@ -18,10 +20,13 @@ use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES};
 use quorate_server::listen::Caller;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::core::request::PendingOp;
 use crate::outbox::{MemoryHolder, MemoryHolders, Outbox};
 
 /// Number of in-flight requests that each stream is allowed, regardless of the store-wide limits.
 pub(crate) const GUARANTEED_REQUESTS: usize = 4;
+/// A batch read of at most this many bytes is limited only by the number of requests.
+const SMALL_READ_BYTES: usize = 4 << 10;
 
 /// Response memory is counted in units of this many bytes, one semaphore permit each.
 const UNIT: usize = 1_024;
@@ -82,6 +87,7 @@ impl ResponseQuota {
 pub(crate) struct Budget {
     requests: AtomicUsize,
     bytes: AtomicU64,
+    read_bytes: AtomicU64,
     max_requests: usize,
     max_bytes: u64,
     response_memory: Arc<Semaphore>,
@@ -102,6 +108,7 @@ impl Budget {
             holders: Arc::default(),
             requests: AtomicUsize::new(0),
             bytes: AtomicU64::new(0),
+            read_bytes: AtomicU64::new(0),
             max_requests,
             max_bytes,
         })
@@ -121,7 +128,21 @@ impl Budget {
         let bytes = bytes as u64;
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        RequestPermit { budget: Arc::clone(self), bytes }
+        RequestPermit { budget: Arc::clone(self), bytes, read_bytes: 0 }
+    }
+
+    /// Returns false if `op` is a large batch read, and those that wait have reached their limit.
+    pub(crate) fn has_read_capacity(&self, op: &PendingOp) -> bool {
+        self.read_bytes.load(Ordering::Relaxed) < self.max_bytes
+            || op.read_bytes() <= SMALL_READ_BYTES
+    }
+
+    /// Counts the request that waits for `op` until the permit is dropped.
+    pub(crate) fn take_for(self: &Arc<Self>, op: &PendingOp) -> RequestPermit {
+        let mut permit = self.take(op.bytes());
+        permit.read_bytes = op.read_bytes() as u64;
+        self.read_bytes.fetch_add(permit.read_bytes, Ordering::Relaxed);
+        permit
     }
 
     /// Returns the response quota of `caller`'s connection, or a fresh quota if there is no caller.
@@ -249,6 +270,7 @@ impl MemoryPermit {
 pub(crate) struct RequestPermit {
     budget: Arc<Budget>,
     bytes: u64,
+    read_bytes: u64,
 }
 
 impl RequestPermit {
@@ -262,6 +284,7 @@ impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.budget.requests.fetch_sub(1, Ordering::Relaxed);
         self.budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.read_bytes.fetch_sub(self.read_bytes, Ordering::Relaxed);
     }
 }
 

@@ -15,11 +15,11 @@ use super::RequestHandler;
 use super::timeline::{Stage, Timeline};
 use super::token::{RequestToken, WaitOutcome};
 use crate::budget::ResponseQuota;
-use crate::core::ReadMode;
 use crate::core::request::{
     self, ClientRequest, FirstStep, PendingOp, RequestFailure, RequestKind, RequestOutput,
     RequestResult,
 };
+use crate::core::{ReadMode, RegionError};
 use crate::outbox::StreamedResponse;
 
 /// The state of a request after it has advanced as far as it can.
@@ -73,6 +73,12 @@ impl RequestHandler {
             && let Err(failure) = request::check_not_stalled(region, self.raft.is_stalled())
         {
             return Some((kind, RequestProgress::Done(Err(failure), None)));
+        }
+        if let RequestProgress::Pending(_, op) = &progress
+            && !self.budget.has_read_capacity(op)
+        {
+            let busy = RegionError::Busy("too many large batch reads on this store; retry later");
+            return Some((kind, RequestProgress::Done(Err(busy.into()), None)));
         }
         Some((kind, progress))
     }

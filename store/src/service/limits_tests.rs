@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{SinkExt, StreamExt};
 use quorate_proto::StoreId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_wire::kvrpcpb::RawPutResponse;
+use quorate_wire::kvrpcpb::{RawBatchGetRequest, RawPutResponse};
 use quorate_wire::tikvpb::batch_commands_request::Request;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
@@ -17,7 +17,7 @@ use tonic::Code;
 use super::StreamShutdown;
 use super::tests::{Client, get_response, put_response};
 use crate::config::StoreLimitsConfig;
-use crate::testing::{LEFT, TestStore, ask, get, put, scan};
+use crate::testing::{LEFT, TestStore, ask, context, get, put, scan};
 
 #[tokio::test]
 async fn stream_at_its_in_flight_limit_is_not_read() {
@@ -50,6 +50,34 @@ async fn stream_at_its_in_flight_limit_is_not_read() {
     seen.extend(client.next().await.request_ids);
     seen.sort_unstable();
     assert_eq!(seen, [2, 3, 4]);
+}
+
+#[tokio::test]
+async fn waiting_batch_reads_are_limited_without_blocking_other_requests() {
+    let store = TestStore::new(StoreLimitsConfig { write_bytes: 64 << 10, ..Default::default() });
+    store.raft.hold();
+    store.revoke_lease(LEFT);
+    let batch = |count| {
+        let (context, keys) = (context(LEFT), vec![vec![b'a'; 1_000].into(); count]);
+        RequestCmd::RawBatchGet(RawBatchGetRequest { context, keys, ..Default::default() })
+    };
+    let mut client = Client::new(&store);
+    client.send(vec![(1, batch(70)), (2, batch(70)), (3, batch(2)), (4, put("a", "1"))]).await;
+    let refused = client.next().await;
+    assert_eq!(refused.request_ids, [2]);
+    assert!(format!("{refused:?}").contains("too many large batch reads"), "{refused:?}");
+
+    store.lead(LEFT);
+    let mut completed = 0;
+    while completed < 3 {
+        store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
+        completed += client.next().await.request_ids.len();
+    }
+    client.send(vec![(5, batch(70))]).await;
+    let Some(ResponseCmd::RawBatchGet(read)) = client.next().await.responses.remove(0).cmd else {
+        panic!("not a response to the batch");
+    };
+    assert_eq!(read.region_error, None, "completed reads should release their bytes");
 }
 
 #[tokio::test(start_paused = true)]

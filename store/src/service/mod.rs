@@ -274,7 +274,7 @@ impl RequestHandler {
             }
             let until = tokio::time::Instant::now() + self.limits.timeout();
             let until = *deadline.get_or_insert(until);
-            let (token, receiver) = RequestToken::for_call(self.budget.take(op.bytes()), timeline);
+            let (token, receiver) = RequestToken::for_call(self.budget.take_for(&op), timeline);
             self.dispatch(region, op, token, Some(quota));
             let outcome;
             (outcome, timeline) = match tokio::time::timeout_at(until, receiver).await {

@@ -228,7 +228,7 @@ impl BatchStream {
             RequestProgress::Pending(region, op) => {
                 let summary = RequestSummary { region, ..waiting.summary };
                 let slot = self.slots.insert(WaitingRequest { summary, ..*waiting });
-                let permit = self.handler.budget.take(op.bytes());
+                let permit = self.handler.budget.take_for(&op);
                 let token = RequestToken::for_stream(&self.inbox, slot, permit, *timeline);
                 self.handler.dispatch(region, op, token, Some(&self.quota));
             }

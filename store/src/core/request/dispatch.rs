@@ -77,6 +77,19 @@ impl PendingOp {
             PendingOp::Transaction(transaction) => transaction.bytes(),
         }
     }
+
+    /// Returns the [`ReadRequest::batch_bytes`] of the read that waits, or 0 if there is none.
+    pub fn read_bytes(&self) -> usize {
+        match self {
+            PendingOp::Tick(_, read)
+            | PendingOp::ReadIndex(read)
+            | PendingOp::ReadBarrier(_, _, read)
+            | PendingOp::BlockingRead(read)
+            | PendingOp::InFlightCommit(read)
+            | PendingOp::TimestampCheck(read) => read.batch_bytes(),
+            PendingOp::Propose(_) | PendingOp::Watch(_) | PendingOp::Transaction(_) => 0,
+        }
+    }
 }
 
 /// Checks that a new request may wait for its region. If the local disk is stalled, waiting is

@@ -300,6 +300,27 @@ impl ReadRequest {
         self.op.max_keys()
     }
 
+    /// Returns the memory that a batch's keys or ranges occupy, or 0 for any other read.
+    pub fn batch_bytes(&self) -> usize {
+        fn bytes_of<T>(items: &[T], payload: impl Fn(&T) -> usize) -> usize {
+            size_of_val(items) + items.iter().map(payload).sum::<usize>()
+        }
+        match &self.op {
+            ReadOp::BatchGet(keys) | ReadOp::Transactional(TxnRead::BatchGet(_, keys)) => {
+                bytes_of(keys, Bytes::len)
+            }
+            ReadOp::BatchScan(scans) => bytes_of(scans, |it| it.start.len() + it.end.len()),
+            ReadOp::Checksum { ranges, .. } => bytes_of(ranges, |it| it.start.len() + it.end.len()),
+            ReadOp::Get(_)
+            | ReadOp::Scan(_)
+            | ReadOp::ExpiryScan(_)
+            | ReadOp::Ttl(_)
+            | ReadOp::Operation(_)
+            | ReadOp::Transactional(TxnRead::Get(..) | TxnRead::Scan(..))
+            | ReadOp::Locks(_) => 0,
+        }
+    }
+
     /// Returns true if the read may skip over much data that it does not return.
     pub fn is_scan(&self) -> bool {
         self.op.is_scan()
