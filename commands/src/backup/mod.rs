@@ -109,7 +109,7 @@ pub(crate) async fn warn_if_streaming(placement: &PlacementClient, effect: &str)
 pub(crate) async fn warn_of_bulk_write(client: &Client, raw_bytes: u64) {
     // A region's record of a small change is about twice the size of its key and value.
     if raw_bytes > RETENTION_BYTES / 2 {
-        let effect = "writing this much raw data faster than it is backed up can end";
+        let effect = "writing a lot of raw data faster than it is backed up can end";
         warn_if_streaming(client.placement(), effect).await;
     }
 }

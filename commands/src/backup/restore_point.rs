@@ -90,7 +90,18 @@ pub(super) async fn omissions(
     let timeline = logs.timelines.remove(&backup.cluster_id).unwrap_or_default();
     let restored = plan.map_or(Tso(backup.snapshot_ts().as_u64()), |plan| plan.target_ts);
     let restorable = timeline.latest(None).unwrap_or_default().max(restored);
-    let mut omissions = Vec::new();
+    if timeline.forked_backups().any(|it| it.name == backup.name()) {
+        return Ok(vec![
+            "this backup and the change log belong to histories that have forked; `--at` would \
+             restore the other one"
+                .to_owned(),
+        ]);
+    }
+    // Times of different histories cannot be compared, so any of these backups may be newer.
+    let forked = timeline.forked_backups().map(|BaseBackup { name, .. }| {
+        format!("this restore leaves out backup {name}, whose history has forked from the log's")
+    });
+    let mut omissions = Vec::from_iter(forked);
     // A running stream extends the chain that a plan has replayed, which is no omission.
     let is_replayed =
         plan.is_some_and(|it| timeline.plan(restorable, Some(&it.base.name)).is_some());

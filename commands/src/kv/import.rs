@@ -99,8 +99,9 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         )));
     }
     let (client, kind) = (cluster.client().await?, args.keys.kind());
-    if let (KeyKind::Raw, Some(size)) = (kind, size) {
-        crate::backup::warn_of_bulk_write(client, size).await;
+    if kind == KeyKind::Raw {
+        // A pipe can deliver any amount.
+        crate::backup::warn_of_bulk_write(client, size.unwrap_or(u64::MAX)).await;
     }
     let checkpoint = match args.file.metadata().ok().zip(size) {
         Some((metadata, size)) => {

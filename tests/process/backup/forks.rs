@@ -97,6 +97,8 @@ async fn running_and_resumed_consumers_survive_a_restart_but_not_a_restored_copy
     stream.assert_exits(1, "has forked");
     backup(&cluster, STREAM).assert_fails(1, &["has a gap", "has forked", "--new-window"]);
     let stream = Stream::start(&cluster, &format!("{STREAM} --new-window"));
+    // Until then, the lost history's window may cover the current time.
+    stream.wait_for("builds on backup");
     assert_eq!(caught_up(&cluster, &client).await.len(), 2);
     stream.stop();
     let wanted = contents(&client).await;
@@ -125,8 +127,12 @@ async fn a_backup_of_a_lost_history_is_neither_resumed_nor_used_as_a_base() {
     assert_eq!(caught_up(&cluster, &client).await.len(), 1);
     stream.stop();
     assert!(backup(&cluster, "verify repo").with_code(0).stderr.contains("has forked"));
-    backup(&cluster, "prune repo --keep-last 1 --keep-log 1ms --yes").with_code(0);
     let wanted = contents(&client).await;
+    for point in ["latest --into-prefix full/", "--at latest --into-prefix log/"] {
+        let warnings = backup(&cluster, &format!("restore repo {point}")).with_code(0).stderr;
+        assert!(warnings.contains("forked") && !warnings.contains("--at latest"), "{warnings}");
+    }
+    backup(&cluster, "prune repo --keep-last 1 --keep-log 1ms --yes").with_code(0);
     backup(&cluster, "restore repo --at latest --into-prefix p/").with_code(0);
     assert!(contents_under(&client, "p/").await == wanted, "the restored data differs");
     let created = backup(&cluster, "create repo");
