@@ -20,7 +20,11 @@ pub struct CliCommand {
 }
 
 /// Flags of `cargo test`, git and systemctl that the docs and scripts mention.
-const FOREIGN_FLAGS: [&str; 12] = [
+const FOREIGN_FLAGS: [&str; 16] = [
+    "--bin",
+    "--locked",
+    "--message-format",
+    "--include-ignored",
     "--release",
     "--workspace",
     "--example",

@@ -84,7 +84,8 @@ impl ServiceSafePoints {
             _ => return Ok(()),
         };
         Err(format!(
-            "{holders} hold back the safe point already; remove one of them first (`quorate gc-hold`)"
+            "{holders} hold back the safe point already; remove one of them first (see \
+             `quorate gc-hold list`)"
         ))
     }
 
