@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{Peer, Region, Role};
+use quorate_proto::{Peer, Region, Role, StoreId};
 use quorate_wire::{
     kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
@@ -78,8 +78,8 @@ pub(crate) struct RetryState {
     pub(crate) replicas_tried: usize,
     /// Redirects since the last backoff.
     pub(crate) redirects: u32,
-    /// Number of responses saying that the region has lost its quorum.
-    pub(crate) no_quorum_responses: usize,
+    /// The stores that have reported that they cannot reach a quorum of the region.
+    pub(crate) stores_without_quorum: Vec<StoreId>,
     /// True if an attempt got no response, and so may have been applied.
     pub(crate) maybe_applied: bool,
     /// Number of attempts that timed out.
@@ -110,7 +110,7 @@ impl RetryState {
             backoff: None,
             replicas_tried: 0,
             redirects: 0,
-            no_quorum_responses: 0,
+            stores_without_quorum: Vec::new(),
             maybe_applied: false,
             timed_out_attempts: 0,
             operation_id: None,

@@ -135,6 +135,35 @@ fn a_lost_quorum_fails_within_4_s() {
     assert!(times.iter().all(|time| *time < Duration::from_secs(4)), "{times:?}");
 }
 
+fn no_quorum(silent_store_ids: Vec<u64>) -> Reply {
+    let message = "no quorum. If they are lost permanently, see `quorate recover plan`".to_owned();
+    let mut error = errorpb::Error { message, ..Default::default() };
+    error.no_quorum.get_or_insert_default().silent_store_ids = silent_store_ids;
+    refusal(error)
+}
+
+#[test]
+fn an_isolated_store_is_left_although_placement_names_it() {
+    for election_attempts in [0, 10] {
+        let (result, times) = put(move |store, attempt| match store.0 {
+            1 => no_quorum(vec![2, 3]),
+            3 if attempt > election_attempts => Ok(Default::default()),
+            _ => refusal(errorpb::Error {
+                not_leader: Some(Default::default()),
+                ..Default::default()
+            }),
+        });
+        assert_eq!(result, Ok(()));
+        assert!(times.iter().all(|time| *time < Duration::from_secs(2)), "{times:?}");
+    }
+}
+
+#[test]
+fn an_older_stores_advice_to_recover_is_dropped() {
+    let error = put(|_, _| no_quorum(Vec::new())).0.expect_err("no store has a quorum");
+    assert_eq!(error, Error::NoQuorum { operation: "put", reason: "no quorum".to_owned() });
+}
+
 #[test]
 fn a_refusal_after_a_lost_attempt_is_undetermined() {
     for reason in ["this write requires cluster_version 11", "shop lacks the role write"] {

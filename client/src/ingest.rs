@@ -112,7 +112,7 @@ impl Ingestion {
         let found = self.client.placement().get_region(key).await?;
         let (leader, region) = (found.leader()?, found.region);
         let channel = self.client.inner.io.directory().dial(leader.store).await;
-        let (channel, _) =
+        let channel =
             channel.map_err(|last| Error::Unavailable { what: leader.store.to_string(), last })?;
         let (parts, queued) = mpsc::channel(2);
         let chunks = ReceiverStream::new(queued).map(|part| IngestChunk { part: Some(part) });

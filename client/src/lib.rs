@@ -40,7 +40,7 @@
 //! - [`router`]: the route cache, which maps keys to regions and leaders;
 //! - `io`: the clock, randomness, tasks and requests, which the simulator replaces;
 //! - `stores`, `lane`: connections to stores, each with one `BatchCommands` stream;
-//! - `health_check`: detection of unresponsive stores whose connection is still open;
+//! - `link`, `path`: detection of unresponsive servers, and connections through relays;
 //! - [`placement`]: the client of placement (TiKV's PD), with leader discovery.
 //!
 //! The SDK speaks TiKV's wire protocol and does not depend on the Raft implementation.
@@ -56,16 +56,19 @@ mod error;
 mod execute;
 mod expired_locks;
 mod fake;
-mod health_check;
 #[doc(hidden)]
 pub mod history;
 pub mod idempotency;
 mod ingest;
 mod io;
 mod lane;
+#[doc(hidden)]
+pub mod link;
 mod operation;
 mod options;
 mod parts;
+#[doc(hidden)]
+pub mod path;
 pub mod placement;
 mod range;
 mod raw_kv;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_proto::{Peer, Region, StoreId};
+use quorate_proto::{Peer, Region};
 use quorate_wire::errorpb;
 
 /// A parsed region error.
@@ -18,13 +18,8 @@ pub(crate) enum RegionError {
     WrongStore,
     /// The store is overloaded. Holds the requested backoff and the store's message.
     Busy(Duration, String),
-    /// The region has lost its quorum, and accepts no writes until one of these stores returns.
-    NoQuorum {
-        /// The store's message, which includes the remedy.
-        reason: String,
-        /// The stores that the reporting store cannot reach.
-        unreachable_stores: Vec<StoreId>,
-    },
+    /// The store cannot reach a quorum of the region. Holds the store's message.
+    NoQuorum(String),
     /// The replica is briefly unavailable, for example awaiting a lease, a merge or initialization.
     NotReady(&'static str),
     /// The replica lags by more than the stale read allows. The leader can serve the read.
@@ -54,7 +49,7 @@ impl RegionError {
             | Self::WrongRegion(_)
             | Self::WrongStore
             | Self::Busy(..)
-            | Self::NoQuorum { .. }
+            | Self::NoQuorum(_)
             | Self::NotReady(_)
             | Self::DataIsNotReady
             | Self::OperationIdOutOfWindow(_)
@@ -86,7 +81,7 @@ impl RegionError {
                 .to_owned(),
             Self::Busy(_, why) => format!("the store is busy: {why}"),
             Self::StaleCommand => "the command was dropped after it was proposed".to_owned(),
-            Self::NoQuorum { reason: why, .. }
+            Self::NoQuorum(why)
             | Self::TooLarge(why)
             | Self::Permanent(why)
             | Self::Unknown(why) => why.clone(),
@@ -96,6 +91,12 @@ impl RegionError {
 
 impl From<errorpb::Error> for RegionError {
     fn from(wire: errorpb::Error) -> Self {
+        // Check this first: another field is also set, for clients that do not know this one.
+        if wire.no_quorum.is_some() {
+            // Stores before 0.1.2 recommend unsafe recovery, although they may just be isolated.
+            let reason = wire.message.split(". If they are lost permanently").next();
+            return Self::NoQuorum(reason.unwrap_or_default().to_owned());
+        }
         if let Some(not_leader) = wire.not_leader {
             // Treat an unparsable peer as a missing hint.
             return Self::NotLeader(not_leader.leader.and_then(|peer| Peer::try_from(peer).ok()));
@@ -115,12 +116,6 @@ impl From<errorpb::Error> for RegionError {
         }
         if wire.store_not_match.is_some() {
             return Self::WrongStore;
-        }
-        // Check this before `server_is_busy`, which is also set for clients that do not know
-        // `no_quorum`.
-        if let Some(lost) = wire.no_quorum {
-            let unreachable_stores = lost.silent_store_ids.into_iter().map(StoreId).collect();
-            return Self::NoQuorum { reason: wire.message, unreachable_stores };
         }
         if let Some(busy) = wire.server_is_busy {
             return Self::Busy(Duration::from_millis(busy.backoff_ms), busy.reason);

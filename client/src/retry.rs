@@ -10,13 +10,13 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{Peer, Region, StoreId, key, limits::RAW_EXTENSIONS_SINCE};
+use quorate_proto::{Peer, Region, key, limits::RAW_EXTENSIONS_SINCE};
 
 use crate::{
-    Error, Result,
+    Error, ReadFrom, Result,
     backoff::BackoffKind,
     client::Inner,
-    execute::{MAX_HOPS, RegionLookup, RequestMode, RetryState},
+    execute::{MAX_HOPS, OperationKind, RegionLookup, RequestMode, RetryState},
     lane::Outcome,
     region_error::RegionError,
     router::{RetryAction, Route},
@@ -25,7 +25,7 @@ use crate::{
 
 /// Timeout for asking placement for the leader of a region that has lost its quorum.
 const QUORUM_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Delay before the second and last attempt on a region that has lost its quorum.
+/// Delay before the other voters are tried, if placement knows no other leader.
 const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Number of regions fetched on a cache miss.
 const PREFETCH: usize = 64;
@@ -101,6 +101,10 @@ impl Inner {
                 RetryAction::Pause
             }
             RegionError::NotLeader(hint) => {
+                if hint.is_none() {
+                    // This store does not report a lost quorum, so an election may still succeed.
+                    attempt.stores_without_quorum.clear();
+                }
                 // Without a leader, another replica may still be fresh enough for a stale read.
                 attempt.replicas_tried += usize::from(hint.is_none());
                 // The router ignores a hint that names a store marked as down. Connect to that
@@ -148,10 +152,8 @@ impl Inner {
             RegionError::Busy(min_delay, _) => {
                 return attempt.pause(&self.io, BackoffKind::Ordinary, min_delay).await;
             }
-            RegionError::NoQuorum { reason, unreachable_stores } => {
-                return self
-                    .on_no_quorum(attempt, route, (peer, mode), reason, &unreachable_stores)
-                    .await;
+            RegionError::NoQuorum(reason) => {
+                return self.on_no_quorum(attempt, route, (peer, mode), reason).await;
             }
             RegionError::NotReady(_) | RegionError::StaleCommand => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
@@ -168,41 +170,45 @@ impl Inner {
         self.prepare_retry(attempt, action, &route.region).await
     }
 
-    /// Handles a store's report that the region has lost its quorum. That store may itself be
-    /// partitioned, so this asks placement for the leader and retries once. A second report fails
-    /// the operation.
+    /// Handles a store's report that it cannot reach a quorum. That store may itself be isolated,
+    /// so this tries the leader that placement names, and the other voters. The operation fails if
+    /// that search leads back to a store that has already reported.
     async fn on_no_quorum(
         &self,
         attempt: &mut RetryState,
         route: &Route,
         (peer, mode): (Peer, RequestMode),
         reason: String,
-        unreachable_stores: &[StoreId],
     ) -> Result<()> {
-        attempt.no_quorum_responses += 1;
-        attempt.replicas_tried +=
-            usize::from(attempt.is_stale_read() || mode != RequestMode::Leader);
-        if attempt.is_stale_read() && attempt.replicas_tried <= route.region.peers.len() + 1 {
+        let (region, keys) = (&route.region, attempt.key_mode());
+        if attempt.is_stale_read() && attempt.replicas_tried <= region.peers.len() {
             // Another replica may be fresh enough, so try the remaining ones.
-            return self.prepare_retry(attempt, RetryAction::Now, &route.region).await;
+            attempt.replicas_tried += 1;
+            return self.prepare_retry(attempt, RetryAction::Now, region).await;
         }
-        if attempt.no_quorum_responses > 1 {
+        if let OperationKind::Read(from) = &mut attempt.kind {
+            *from = ReadFrom::Leader;
+        }
+        if mode != RequestMode::Leader {
+            return self.prepare_retry(attempt, RetryAction::Now, region).await;
+        }
+        if attempt.stores_without_quorum.contains(&peer.store) {
             return Err(Error::NoQuorum { operation: attempt.operation, reason });
         }
-        let until = attempt.deadline.min(self.io.now() + QUORUM_LOOKUP_TIMEOUT);
-        self.refresh(&route.region, attempt.key_mode(), until).await;
-        {
-            let mut router = self.routers.for_mode(attempt.key_mode()).write();
-            let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
-            let is_other_reachable_peer =
-                |leader: &Peer| leader.id != peer.id && !unreachable_stores.contains(&leader.store);
-            if !leader.is_some_and(|leader| is_other_reachable_peer(&leader)) {
-                // Retry on the store that responded: a write sent to an unreachable store could end
-                // with an unknown outcome.
-                router.try_first(route.region.id, peer.store);
+        let router = self.routers.for_mode(keys);
+        if attempt.stores_without_quorum.is_empty() {
+            let until = attempt.deadline.min(self.io.now() + QUORUM_LOOKUP_TIMEOUT);
+            self.refresh(region, keys, until).await;
+            let leader = router.read().by_id(region.id).and_then(|route| route.known_leader());
+            if leader.is_none_or(|leader| leader.id == peer.id) {
+                // The router skips stores that are marked as down. Connecting clears that mark.
+                region.peers.iter().for_each(|peer| self.io.connect(peer.store));
+                attempt.pause(&self.io, BackoffKind::Ordinary, QUORUM_RETRY_DELAY).await?;
             }
         }
-        attempt.pause(&self.io, BackoffKind::Ordinary, QUORUM_RETRY_DELAY).await
+        attempt.stores_without_quorum.push(peer.store);
+        router.write().unreachable(region.id, peer);
+        self.prepare_retry(attempt, RetryAction::Now, region).await
     }
 
     /// Handles a request that got no response.

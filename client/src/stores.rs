@@ -17,18 +17,18 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use moka::sync::Cache;
 use parking_lot::Mutex;
-use quorate_proto::{
-    StoreId,
-    backoff::Backoff,
-    limits::STREAM_WINDOW_BYTES,
-    tls::{self, LinkActivity},
-};
+use quorate_proto::{StoreId, backoff::Backoff, limits::STREAM_WINDOW_BYTES, tls};
 use quorate_wire::metapb;
 use tokio::{runtime::Handle, sync::OnceCell};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tracing::debug;
 
-use crate::{ClientOptions, PlacementClient, health_check::probe, lane::Lane, routers::Routers};
+use crate::{
+    ClientOptions, PlacementClient,
+    lane::Lane,
+    link::{Connector, Link},
+    routers::Routers,
+};
 
 /// The delay before reconnecting to a store.
 const RECONNECT_BACKOFF: Backoff =
@@ -53,7 +53,7 @@ pub(crate) struct StoreDirectory {
     last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
     backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
     /// The connections that change feeds share.
-    channels: Mutex<BTreeMap<StoreId, Arc<OnceCell<Channel>>>>,
+    channels: Mutex<BTreeMap<StoreId, Arc<OnceCell<Link>>>>,
     opened_lanes: AtomicUsize,
 }
 
@@ -131,31 +131,44 @@ impl StoreDirectory {
         }
     }
 
-    /// Opens a connection to `store` and verifies it with a health check.
-    pub(crate) async fn dial(
-        &self,
-        store: StoreId,
-    ) -> Result<(Channel, Arc<LinkActivity>), String> {
+    /// Opens a connection to `store`, if necessary through another store.
+    pub(crate) async fn dial(&self, store: StoreId) -> Result<Link, String> {
+        self.connect(store, false).await
+    }
+
+    /// Like [`Self::dial`], for a lane. Requests wait for the first attempt, so it ends when the
+    /// direct path fails: the store is probably down, and they must fail over.
+    pub(crate) async fn dial_lane(&self, store: StoreId) -> Result<Link, String> {
+        self.connect(store, self.last_failure(store).is_none()).await
+    }
+
+    async fn connect(&self, store: StoreId, fails_fast: bool) -> Result<Link, String> {
         let address = self.address(store).await?;
-        let timeout = self.options.connect_timeout;
-        let endpoint = endpoint(&address, timeout, self.options.keepalive)
-            .map_err(|why| format!("{store} has a bad address, {address}: {why}"))?;
-        let dialer = self.placement.dialer();
-        let connected = dialer.connect_monitored(&endpoint, self.options.keepalive).await;
-        let (channel, activity) =
-            connected.map_err(|why| format!("{store} at {address}: {why}"))?;
-        match probe(&channel, timeout).await {
-            true => Ok((channel, activity)),
-            false => {
-                Err(format!("{store} at {address}: connected, but no response within {timeout:?}"))
-            }
-        }
+        let ClientOptions { connect_timeout, keepalive, .. } = self.options;
+        let dialer = self.placement.dialer().clone();
+        let connector = Connector { dialer, connect_timeout, keepalive, fails_fast };
+        let connected = connector.connect(&address, self.placement.relays_for(&address)).await;
+        connected.map_err(|why| format!("{store} at {address}: {why}"))
     }
 
     /// Returns the shared connection to `store` for calls that use no lane, and opens it if needed.
-    pub(crate) async fn channel(&self, store: StoreId) -> Result<Channel, String> {
-        let slot = Arc::clone(self.channels.lock().entry(store).or_default());
-        slot.get_or_try_init(|| async { Ok(self.dial(store).await?.0) }).await.cloned()
+    pub(crate) async fn channel(&self, store: StoreId) -> Result<Link, String> {
+        let slot = {
+            let mut channels = self.channels.lock();
+            let slot = channels.entry(store).or_default();
+            if slot.get().is_some_and(|link| !link.is_usable()) {
+                *slot = Arc::default();
+            }
+            Arc::clone(slot)
+        };
+        let open = || async {
+            match self.last_failure(store) {
+                // Fail fast until a lane has reconnected.
+                Some((why, _)) => Err(why.to_string()),
+                None => self.dial(store).await,
+            }
+        };
+        slot.get_or_try_init(open).await.cloned().inspect(Link::mark_used)
     }
 
     /// Makes the next call of [`Self::channel`] reconnect, because `store` may have a new address.

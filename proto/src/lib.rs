@@ -14,6 +14,8 @@ pub mod backoff;
 pub mod checksum;
 pub mod codec;
 #[doc(hidden)]
+pub mod forwarding;
+#[doc(hidden)]
 pub mod history;
 pub mod ids;
 pub mod key;

@@ -10,6 +10,7 @@ pub mod background;
 pub mod build_info;
 pub mod config;
 mod events;
+pub mod forward;
 pub mod inbound;
 pub mod listen;
 pub mod machine;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use quorate_client::link::Connector;
 use quorate_consensus::node::{AddressResolver as _, Monitor, clock};
 use quorate_engine::Engine;
 use quorate_proto::access::Requirement;
@@ -36,6 +37,8 @@ use crate::service::{ClusterServices, RequestHandler};
 
 /// Maximum time that a stream may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for connecting to a replica, and for its response to a ping.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout and poll interval for starting to stage an upload. A follower may first have to apply a
 /// split that its leader has already applied.
 const SPLIT_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(10));
@@ -124,14 +127,17 @@ impl IngestService {
         mut chunks: Streaming<IngestChunk>,
     ) -> Result<IngestFiles, Status> {
         let (mut queues, mut replicas) = (Vec::new(), Vec::new());
+        let relays = headers.iter().filter_map(|it| self.addresses.address(it.0.into()));
+        let relays: Vec<String> = relays.collect();
         for (store, header) in headers {
             let (queue, parts) = mpsc::channel(QUEUE_CHUNKS);
             queues.push(queue);
+            let relays = relays.clone();
             replicas.push(async move {
                 match store == self.handler.directory().store() {
                     true => self.stage_local(header, parts).await.map(Some),
                     false => {
-                        let staged = self.stage_remote(store, header, parts).await;
+                        let staged = self.stage_remote(store, relays, header, parts).await;
                         staged
                             .map(|()| None)
                             .map_err(|why| refused(format!("{store}: {}", why.message())))
@@ -164,6 +170,7 @@ impl IngestService {
     async fn stage_remote(
         &self,
         store: StoreId,
+        relays: Vec<String>,
         header: IngestHeader,
         parts: mpsc::Receiver<Part>,
     ) -> Result<(), Status> {
@@ -171,7 +178,9 @@ impl IngestService {
             .addresses
             .address(store.into())
             .ok_or_else(|| refused("store address is unknown"))?;
-        let channel = self.addresses.dialer().dial(&address).await.map_err(refused)?;
+        let connector = Connector::new(self.addresses.dialer(), CONNECT_TIMEOUT);
+        let relays = Box::pin(std::future::ready(relays));
+        let channel = connector.connect(&address, relays).await.map_err(refused)?;
         let parts =
             tokio_stream::once(Part::Header(Box::new(header))).chain(ReceiverStream::new(parts));
         let chunks = parts.map(|part| IngestChunk { part: Some(part) });

@@ -18,6 +18,7 @@ use quorate_consensus::node::{AddressResolver, Node, NodeOptions, refuse_stale};
 use quorate_engine::{Engine, RocksEngine};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_server::config::{ConfigService, ConfigSource};
+use quorate_server::forward::Forwarding;
 use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, Security};
@@ -51,8 +52,8 @@ use crate::raft::Raft;
 use crate::raft_callbacks::{self, ChangedRegions, StoreCallbacks};
 use crate::recovery::StoreRecoveryService;
 use crate::service::{
-    ApplyNotifier, ClusterServices, Delivery, FeedGateway, FeedSourceService, Forwarding,
-    HandlerDeps, RequestHandler, RequestToken, TikvService,
+    ApplyNotifier, ClusterServices, Delivery, FeedGateway, FeedSourceService, HandlerDeps,
+    RequestHandler, RequestToken, StoreForwarding, TikvService,
 };
 use crate::shutdown;
 use crate::status_pages::{RunningComponents, StorePages, StorePhase};
@@ -450,12 +451,12 @@ impl Store {
             .max_frame_size(MAX_HTTP2_FRAME_BYTES)
             .http2_max_header_list_size(MAX_HEADER_BYTES)
             .layer(Authorized::layer(share_bytes.max(2 * MAX_REQUEST_BYTES)))
-            .add_service(Forwarding::new(
-                Delivery(tikv),
+            .layer(Forwarding::layer(Arc::new(StoreForwarding::new(
                 self.joiner.address.clone(),
                 Arc::clone(&self.joiner.addresses),
                 self.config.limits.connections,
-            ))
+            ))))
+            .add_service(Delivery(tikv))
             .add_service(ConfigService::server(
                 self.source.clone(),
                 running.dynamic_settings.clone(),

@@ -111,7 +111,7 @@ async fn long_lived_clients_survive_cluster_changes() {
         let shown: serde_json::Value = serde_json::from_str(&shown.with_code(0).stdout).unwrap();
         let region = shown["region"].as_str().unwrap().to_owned();
         eventually("regions are merged", RECOVERY_TIMEOUT * 3, || async {
-            let output = cluster.quorate(&["region", "merge", &region]);
+            let output = cluster.quorate(&["region", "merge", &region, "--timeout=60"]);
             if output.code == 0 { Ok(()) } else { Err(output.stderr) }
         })
         .await;

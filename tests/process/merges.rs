@@ -137,7 +137,8 @@ pub(crate) fn merge(
     extra_flags: &[&str],
 ) -> CommandOutput {
     let (source, into) = (source.to_string(), into.to_string());
-    let request = [&["region", "merge", &source, "--into", &into], extra_flags].concat();
+    let request =
+        [&["region", "merge", &source, "--into", &into, "--timeout=60"], extra_flags].concat();
     until("the merge is accepted", RECOVERY_TIMEOUT, || {
         let output = cluster.quorate(&request);
         let is_refused = output.code == 1 && output.stderr.contains("merge_region refused");

@@ -7,6 +7,7 @@ mod keyspaces;
 mod limits;
 mod procedures;
 mod rebuilt;
+mod relays;
 mod revocation;
 mod roles;
 mod watch_shares;

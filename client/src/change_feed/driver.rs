@@ -31,12 +31,12 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Code, Status};
 
 use super::{FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget};
 use crate::{
-    Client, Error, Result, Timestamp, execute::RegionLookup, history::HistoryGuard,
-    options::MAX_TIMEOUT, routers::KeyMode, scan::lower_end, txn::TxnOutcome,
+    Client, Error, Result, Timestamp, execute::RegionLookup, history::HistoryGuard, link::Link,
+    options::MAX_TIMEOUT, path::PathHealth, routers::KeyMode, scan::lower_end, txn::TxnOutcome,
 };
 
 const OPERATION: &str = "change_feed";
@@ -344,7 +344,17 @@ impl FeedDriver {
         let store = StoreId(request.store_id);
         let region_ids = request.regions.iter().map(|region| region.id).collect();
         let call = async {
-            let response = connect(&self.client, store).await?.read(request).await?.into_inner();
+            // Refreshing a route needs the store's lane. Keep it probed, so that both connections
+            // detect a failure at the same time.
+            self.client.inner.io.connect(store);
+            let (link, mut source) = connect(&self.client, store).await?;
+            let response = tokio::select! {
+                response = source.read(request) => response?.into_inner(),
+                () = link.until(|state| state.health == PathHealth::Silent) => {
+                    link.retire();
+                    return Err(Status::unavailable("the store does not respond"));
+                }
+            };
             response.result.ok_or_else(|| Status::unknown("unrecognized change feed response"))
         };
         let status = match timeout(self.read_timeout, call).await {
@@ -400,7 +410,7 @@ impl FeedDriver {
                 let client = self.client.clone();
                 self.long_polls.spawn(async move {
                     // Ignore any error: the next read gets it too, and handles it.
-                    let _ = async { connect(&client, store).await?.wait(request).await }.await;
+                    let _ = async { connect(&client, store).await?.1.wait(request).await }.await;
                     store
                 });
             }
@@ -411,8 +421,11 @@ impl FeedDriver {
     }
 }
 
-async fn connect(client: &Client, store: StoreId) -> Result<FeedSourceClient<Channel>, Status> {
-    let channel = client.inner.io.directory().channel(store).await;
-    let source = FeedSourceClient::new(channel.map_err(Status::unavailable)?);
-    Ok(source.max_decoding_message_size(MAX_FEED_RESPONSE_BYTES))
+async fn connect(
+    client: &Client,
+    store: StoreId,
+) -> Result<(Link, FeedSourceClient<Link>), Status> {
+    let link = client.inner.io.directory().channel(store).await.map_err(Status::unavailable)?;
+    let source = FeedSourceClient::new(link.clone());
+    Ok((link, source.max_decoding_message_size(MAX_FEED_RESPONSE_BYTES)))
 }

@@ -25,11 +25,7 @@ use std::{
 
 use futures::{future::BoxFuture, task::AtomicWaker};
 use parking_lot::Mutex;
-use quorate_proto::{
-    StoreId,
-    limits::BACKGROUND_PERCENT,
-    tls::{LinkActivity, with_causes},
-};
+use quorate_proto::{StoreId, limits::BACKGROUND_PERCENT, tls::with_causes};
 use quorate_wire::tikvpb::{
     BatchCommandsResponse,
     batch_commands_request::{Request, request::Cmd as RequestCmd},
@@ -39,11 +35,11 @@ use tokio::{
     sync::{Notify, oneshot},
     time::{MissedTickBehavior, interval, timeout_at},
 };
-use tonic::{Code, Status, Streaming, transport::Channel};
+use tonic::{Code, Status, Streaming};
 use tracing::{debug, info};
 
 use crate::{
-    ClientOptions, command::StoreResponse, health_check::monitor, region_error::RegionError,
+    ClientOptions, command::StoreResponse, link::Link, path::PathHealth, region_error::RegionError,
     stores::StoreDirectory,
 };
 
@@ -91,7 +87,7 @@ impl Outcome {
 /// A request that could not be queued immediately.
 pub(crate) enum DeferredRequest {
     /// The store supports only unary calls.
-    Unary(TikvClient<Channel>, RequestCmd, Instant),
+    Unary(TikvClient<Link>, RequestCmd, Instant),
     /// The queue is full or closed.
     Refused(NotQueued<Request, ReplySender>, oneshot::Receiver<Outcome>),
 }
@@ -110,11 +106,11 @@ pub(crate) struct Lane {
     /// The reason that the lane accepts no new requests. In-flight requests still complete.
     retire_reason: OnceLock<Arc<str>>,
     /// Set if the store does not support `BatchCommands`.
-    unary_client: OnceLock<TikvClient<Channel>>,
+    unary_client: OnceLock<TikvClient<Link>>,
     /// Number of messages received.
     messages_received: AtomicU64,
-    /// Byte counters of the connection, once it is open.
-    activity: OnceLock<Arc<LinkActivity>>,
+    /// The connection, once it is open.
+    link: OnceLock<Link>,
     transfer: Mutex<TransferDetector>,
 }
 
@@ -134,7 +130,7 @@ impl Lane {
             retire_reason: OnceLock::new(),
             unary_client: OnceLock::new(),
             messages_received: AtomicU64::new(0),
-            activity: OnceLock::new(),
+            link: OnceLock::new(),
             transfer: Mutex::default(),
         }
     }
@@ -236,14 +232,37 @@ impl Lane {
         self.close_reason.get().is_some()
     }
 
-    /// Returns the number of requests in flight and the number of messages received so far.
-    pub(crate) fn progress(&self) -> (usize, u64) {
-        (self.queue.lock().in_flight(), self.messages_received.load(Ordering::Relaxed))
+    /// Keeps the connection probed for the next few seconds.
+    pub(crate) fn mark_used(&self) {
+        self.link.get().into_iter().for_each(Link::mark_used);
     }
 
-    /// Records that a large request is still being uploaded.
-    pub(crate) fn record_upload_progress(&self) {
-        self.transfer.lock().extend(Instant::now());
+    /// Retires the lane if its link is unusable, and closes it after its last request.
+    fn check_link(&self, store: StoreId, directory: &StoreDirectory) {
+        let Some(link) = self.link.get() else { return };
+        if link.take_upload_progress() {
+            self.transfer.lock().extend(Instant::now());
+        }
+        let state = link.state();
+        if state.health == PathHealth::Silent {
+            if self.accepts_requests() {
+                let why = format!("{store} does not respond, although its connection is open");
+                info!(%store, "store is unresponsive; sending it no new requests");
+                // Mark the store as down first, so that retries do not wait for a new connection.
+                directory.record_failure(store, &why);
+                self.retire(&why);
+            }
+            // Requests that cannot be retried stay pending, because the store may resume.
+            let retryable = self.queue.lock().take_retryable();
+            self.fail_requests(retryable, &self.reason());
+        } else if state.is_retired {
+            self.retire("the connection is being replaced");
+        }
+        if self.queue.lock().in_flight() > 0 {
+            link.mark_used();
+        } else if !self.accepts_requests() {
+            self.close(&self.reason());
+        }
     }
 
     /// Returns true unless the lane is closed or retired.
@@ -271,6 +290,7 @@ impl Lane {
     /// Delivers each response in `message` to its caller.
     fn deliver(&self, message: BatchCommandsResponse) {
         self.messages_received.fetch_add(1, Ordering::Relaxed);
+        self.mark_used();
         let mut ready = Vec::with_capacity(message.responses.len());
         let can_send_more = {
             let mut queue = self.queue.lock();
@@ -294,7 +314,7 @@ impl Lane {
 
     /// Fails the requests whose deadline has passed.
     fn expire_requests(&self, now: Instant) {
-        let received = self.activity.get().map_or(0, |activity| activity.received());
+        let received = self.link.get().map_or(0, Link::received);
         let mut transfer = self.transfer.lock();
         transfer.observe(received, self.messages_received.load(Ordering::Relaxed), now);
         let expired = self.queue.lock().expire(now, transfer.is_active(now));
@@ -308,7 +328,7 @@ impl Lane {
     }
 
     /// Switches to unary calls. The store rejected the stream, so it executed none of the requests.
-    fn fall_back(&self, client: TikvClient<Channel>) {
+    fn fall_back(&self, client: TikvClient<Link>) {
         let _ = self.unary_client.set(client);
         let pending = self.queue.lock().close();
         let unsent = pending.into_iter().map(|(reply, _)| (reply, SendState::NotSent)).collect();
@@ -338,41 +358,43 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
         let mut opening = pin!(open(&lane, store, &directory));
         loop {
             tokio::select! {
-                opened = &mut opening => match opened {
-                    Ok(Some(stream)) => break stream,
-                    Ok(None) => return,
-                    Err(reason) => {
-                        debug!(%store, %reason, "cannot open a stream");
-                        directory.record_failure(store, &reason);
-                        lane.close(&reason);
-                        return;
-                    }
-                },
-                _ = sweep.tick() => {
-                    lane.expire_requests(Instant::now());
-                    if lane.is_closed() {
-                        return;
-                    }
-                }
-            }
+                            opened = &mut opening => match opened {
+                                Ok(Some(stream)) => break stream,
+                                Ok(None) => return,
+                                Err(reason) => {
+                                    debug!(%store, %reason, "cannot open a stream");
+                                    directory.record_failure(store, &reason);
+                                    lane.close(&reason);
+                                    return;
+                                }
+                            },
+                            _ = sweep.tick() => {
+                                lane.check_link(store, &directory);
+            lane.expire_requests(Instant::now());
+                                if lane.is_closed() {
+                                    return;
+                                }
+                            }
+                        }
         }
     };
     directory.record_success(store);
     let reason = loop {
         tokio::select! {
-            biased;
-            message = stream.message() => match message {
-                Ok(Some(message)) => lane.deliver(message),
-                Ok(None) => break format!("{store} ended the stream"),
-                Err(status) => break format!("connection to {store} lost: {}", status_message(&status)),
-            },
-            _ = sweep.tick() => {
-                lane.expire_requests(Instant::now());
-                if lane.is_closed() {
-                    return;
+                    biased;
+                    message = stream.message() => match message {
+                        Ok(Some(message)) => lane.deliver(message),
+                        Ok(None) => break format!("{store} ended the stream"),
+                        Err(status) => break format!("connection to {store} lost: {}", status_message(&status)),
+                    },
+                    _ = sweep.tick() => {
+                        lane.check_link(store, &directory);
+        lane.expire_requests(Instant::now());
+                        if lane.is_closed() {
+                            return;
+                        }
+                    }
                 }
-            }
-        }
     };
     info!(%store, %reason, "stream closed");
     lane.close(&reason);
@@ -385,12 +407,9 @@ async fn open(
     store: StoreId,
     directory: &Arc<StoreDirectory>,
 ) -> Result<Option<Streaming<BatchCommandsResponse>>, String> {
-    let (channel, activity) = directory.dial(store).await?;
-    let activity = Arc::clone(lane.activity.get_or_init(|| activity));
-    let health_check =
-        monitor(Arc::downgrade(lane), channel.clone(), activity, store, Arc::clone(directory));
-    directory.runtime().spawn(health_check);
-    let mut client = TikvClient::new(channel)
+    let link = directory.dial_lane(store).await?;
+    link.mark_used();
+    let mut client = TikvClient::new(lane.link.get_or_init(|| link).clone())
         .max_decoding_message_size(DECODE_BYTES)
         .max_encoding_message_size(DECODE_BYTES);
     let mut requests = tonic::Request::new(outbound::Outbound::new(Arc::clone(lane)));

@@ -142,15 +142,20 @@ impl<C, R> LaneQueue<C, R> {
             self.queue = waiting;
             expired.extend(late.into_iter().map(|request| (request.reply, SendState::NotSent)));
         }
-        let late: Vec<DefaultKey> = self
-            .sent
-            .iter()
-            .filter(|(_, (deadline, _))| deadline.has_passed(now, is_transferring))
-            .map(|(key, _)| key)
-            .collect();
-        let late = late.into_iter().filter_map(|key| self.sent.remove(key));
-        expired.extend(late.map(|(_, reply)| (reply, SendState::Sent)));
+        expired.extend(self.take_sent(|deadline| deadline.has_passed(now, is_transferring)));
         expired
+    }
+
+    /// Removes the in-flight requests whose operation allows another attempt.
+    pub(crate) fn take_retryable(&mut self) -> Vec<(R, SendState)> {
+        self.take_sent(|deadline| deadline.attempt < deadline.operation)
+    }
+
+    fn take_sent(&mut self, matches: impl Fn(AttemptDeadline) -> bool) -> Vec<(R, SendState)> {
+        let matching = self.sent.iter().filter(|(_, (deadline, _))| matches(*deadline));
+        let keys: Vec<DefaultKey> = matching.map(|(key, _)| key).collect();
+        let removed = keys.into_iter().filter_map(|key| self.sent.remove(key));
+        removed.map(|(_, reply)| (reply, SendState::Sent)).collect()
     }
 
     /// Removes all in-flight requests and returns their reply handles.

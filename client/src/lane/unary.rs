@@ -6,14 +6,14 @@ use std::{
 };
 
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
-use tonic::{Code, Request, Status, transport::Channel};
+use tonic::{Code, Request, Status};
 
 use super::{Outcome, RequestCmd, StoreResponse, TikvClient, status_message};
-use crate::region_error::RegionError;
+use crate::{link::Link, region_error::RegionError};
 
 /// Sends one command as a unary call.
 pub(super) async fn call(
-    mut client: TikvClient<Channel>,
+    mut client: TikvClient<Link>,
     command: RequestCmd,
     deadline: Instant,
 ) -> Outcome {
@@ -55,7 +55,7 @@ pub(super) async fn call(
 }
 
 async fn dispatch(
-    client: &mut TikvClient<Channel>,
+    client: &mut TikvClient<Link>,
     command: RequestCmd,
     left: Duration,
 ) -> Result<StoreResponse, Status> {

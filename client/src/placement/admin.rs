@@ -7,10 +7,10 @@ use quorate_proto::{
     RegionId,
     wire::placement::{self as wire, admin_client::AdminClient},
 };
-use tonic::{Streaming, transport::Channel};
+use tonic::Streaming;
 
 use super::{PlacementClient, calls::DECODE_BYTES};
-use crate::Result;
+use crate::{Result, link::Link};
 
 impl PlacementClient {
     /// Explains a region's state: its replicas, running operators and recent scheduling decisions.
@@ -231,6 +231,6 @@ impl PlacementClient {
     }
 }
 
-fn admin(channel: Channel) -> AdminClient<Channel> {
+fn admin(channel: Link) -> AdminClient<Link> {
     AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES)
 }

@@ -6,10 +6,11 @@ use quorate_proto::{
     wire::placement::{self as wire, placement_client::PlacementClient as Wire},
 };
 use quorate_wire::placement as internal;
-use tonic::{Streaming, transport::Channel};
+use tonic::Streaming;
 
 use super::PlacementClient;
-use crate::{Error, Result};
+use super::leader_link::until_retired;
+use crate::{Error, Result, link::Link};
 
 /// Maximum response size.
 pub(super) const DECODE_BYTES: usize = 32 * 1024 * 1024;
@@ -50,6 +51,7 @@ impl PlacementClient {
         reports: impl Stream<Item = internal::StoreReport> + Send + 'static,
     ) -> Result<Streaming<internal::StoreOrders>> {
         let call = |channel| async move {
+            let reports = until_retired(&channel, reports);
             let client = internal::placement_client::PlacementClient::new(channel);
             client.max_decoding_message_size(DECODE_BYTES).heartbeat(reports).await
         };
@@ -189,6 +191,6 @@ impl PlacementClient {
     }
 }
 
-fn admin(channel: Channel) -> Wire<Channel> {
+fn admin(channel: Link) -> Wire<Link> {
     Wire::new(channel).max_decoding_message_size(DECODE_BYTES)
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_wire::change_id::{CHANGE_ID, CHANGE_REFUSED, ChangeId};
 use quorate_wire::placement::{BeginChangeRequest, admin_client::AdminClient};
-use tonic::{Code, ConnectError, Request, Response, Status, transport::Channel};
+use tonic::{Code, ConnectError, Request, Response, Status};
 
 use super::PlacementClient;
-use crate::{Error, Result, lane::status_message};
+use crate::{Error, Result, lane::status_message, link::Link};
 
 /// Metadata keys that tell placement's own errors from those of the transport or a relay.
 const FROM_PLACEMENT: [&str; 2] = ["quorate-known-at", "quorate-leader"];
@@ -33,7 +33,7 @@ impl PlacementClient {
         &self,
         operation: &'static str,
         message: M,
-        call: impl Fn(Channel, Request<M>) -> Fut,
+        call: impl Fn(Link, Request<M>) -> Fut,
     ) -> Result<T>
     where
         Fut: Future<Output = Result<Response<T>, Status>>,
@@ -47,7 +47,7 @@ impl PlacementClient {
         operation: &'static str,
         timeout: Duration,
         message: M,
-        call: impl Fn(Channel, Request<M>) -> Fut,
+        call: impl Fn(Link, Request<M>) -> Fut,
     ) -> Result<T>
     where
         Fut: Future<Output = Result<Response<T>, Status>>,

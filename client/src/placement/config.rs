@@ -1,15 +1,14 @@
-//! Reads and changes the settings of one running store or placement member, by calling it directly.
+//! Reads and changes the settings of one running store or placement member.
 
 use quorate_proto::wire::placement::config_client::ConfigClient;
 use quorate_proto::wire::placement::{
     ChangeConfigRequest, ConfigEntry, ConfigResponse, GetConfigRequest,
 };
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
 use super::change::{had_no_effect, undetermined};
-use crate::{Error, Result, lane::status_message, stores::endpoint};
+use crate::{Error, Result, lane::status_message, link::Link, stores::endpoint};
 
 impl PlacementClient {
     /// Returns the settings of the process at `address`, each with its origin. Not retried.
@@ -22,7 +21,8 @@ impl PlacementClient {
         address: &str,
         request: GetConfigRequest,
     ) -> Result<Vec<ConfigEntry>> {
-        self.config_call(address, false, self.config_client(address)?.get(request)).await
+        self.config_call(address, false, |mut client| async move { client.get(request).await })
+            .await
     }
 
     /// Atomically changes settings of the process at `address`. Not retried, but idempotent.
@@ -35,31 +35,32 @@ impl PlacementClient {
         request: ChangeConfigRequest,
     ) -> Result<Vec<ConfigEntry>> {
         let is_change = !request.dry_run;
-        self.config_call(address, is_change, self.config_client(address)?.change(request)).await
+        self.config_call(
+            address,
+            is_change,
+            |mut client| async move { client.change(request).await },
+        )
+        .await
     }
 
-    fn config_client(&self, address: &str) -> Result<ConfigClient<Channel>> {
-        let options = self.core.options();
-        let endpoint =
-            endpoint(address, options.connect_timeout, options.keepalive).map_err(|_| {
-                Error::InvalidArgument(format!(
-                    "{address} is not a valid address; expected HOST:PORT"
-                ))
-            })?;
-        Ok(ConfigClient::new(self.dialer().connect_lazy(&endpoint)))
-    }
-
-    async fn config_call(
+    async fn config_call<F: Future<Output = Result<Response<ConfigResponse>, Status>>>(
         &self,
         address: &str,
         is_change: bool,
-        call: impl Future<Output = Result<Response<ConfigResponse>, Status>>,
+        call: impl FnOnce(ConfigClient<Link>) -> F,
     ) -> Result<Vec<ConfigEntry>> {
-        let status = match tokio::time::timeout_at(self.deadline().into(), call).await {
-            Ok(Ok(response)) => return Ok(response.into_inner().entries),
-            Ok(Err(status)) => status,
-            Err(_) => Status::unavailable("no response in time"),
-        };
+        let (options, deadline) = (self.core.options(), self.deadline());
+        endpoint(address, options.connect_timeout, options.keepalive).map_err(|_| {
+            Error::InvalidArgument(format!("{address} is not a valid address; expected HOST:PORT"))
+        })?;
+        let link = self.link_to(address).await;
+        let link = link.map_err(|last| Error::Unavailable { what: address.to_owned(), last })?;
+        let status =
+            match tokio::time::timeout_at(deadline.into(), call(ConfigClient::new(link))).await {
+                Ok(Ok(response)) => return Ok(response.into_inner().entries),
+                Ok(Err(status)) => status,
+                Err(_) => Status::unavailable("no response in time"),
+            };
         if is_change && !had_no_effect(&status) {
             return Err(undetermined("config", &status_message(&status)));
         }

@@ -8,14 +8,23 @@ use std::{
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use quorate_proto::tls::is_handshake_failure;
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
-use tonic::{Code, Status, transport::Channel};
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::{
+        Service,
+        http::{Request, Response},
+    },
+    transport::{self, Channel},
+};
 use tracing::info;
 
-use super::{PlacementClient, PlacementOptions, leader::LeaderClient};
+use super::{MEMBER_REFRESH_INTERVAL, PlacementClient, PlacementOptions, leader::LeaderClient};
 use crate::{
     Dialer, Error, Result,
     backoff::{BackoffKind, RetryDelays},
     lane::status_message,
+    link::Link,
     stores::strip_scheme,
 };
 
@@ -24,30 +33,35 @@ pub(super) const GET_MEMBERS_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// On connect, how long to wait after the first response for other members to confirm the cluster
 /// id.
 const CONFIRMATION_WAIT: Duration = Duration::from_millis(100);
+/// How long to wait for the other members after a majority has responded. A majority includes a
+/// voter of the current leader, so a member that is down need not be waited for.
+const MINORITY_WAIT: Duration = Duration::from_millis(50);
 
 fn address_of(member: &pdpb::Member) -> Option<String> {
     member.client_urls.first().map(|url| strip_scheme(url).to_owned())
 }
 
 impl PlacementClient {
-    /// Returns true if a member at one of `endpoints` responds and knows no leader. This happens
-    /// during an election, and lasts if placement has lost its quorum. Takes at most one second.
+    /// Returns true if only a minority of the members responds at `endpoints`, and none of them
+    /// knows a leader. Takes at most half a second.
     #[doc(hidden)]
     pub async fn is_leaderless(dialer: Dialer, endpoints: &[String]) -> bool {
         let Ok(client) = LeaderClient::new(endpoints, PlacementOptions::default(), dialer) else {
             return false;
         };
-        let deadline = Instant::now() + GET_MEMBERS_TIMEOUT;
+        let deadline = Instant::now() + GET_MEMBERS_TIMEOUT / 2;
         let channels: Vec<Channel> = client.channels.lock().values().cloned().collect();
         let mut responses: FuturesUnordered<_> =
             channels.into_iter().map(|channel| get_members(channel, deadline)).collect();
+        let (mut responding, mut members) = (0, 0);
         while let Some(response) = responses.next().await {
-            if response.is_ok_and(|members| members.leader.as_ref().and_then(address_of).is_none())
-            {
-                return true;
+            let Ok(response) = response else { continue };
+            if response.leader.as_ref().and_then(address_of).is_some() {
+                return false;
             }
+            (responding, members) = (responding + 1, members.max(response.members.len()));
         }
-        false
+        (1..=members / 2).contains(&responding)
     }
 }
 
@@ -106,8 +120,9 @@ impl LeaderClient {
         let (queried, mut rejections) = (responses.len(), 0);
         let mut same_leader = None;
         let mut found: Option<Instant> = None;
+        let (mut responding_members, mut give_up_at) = (0, deadline + GET_MEMBERS_TIMEOUT);
         loop {
-            let until = found.map_or(deadline + GET_MEMBERS_TIMEOUT, |at| at + confirmation_wait);
+            let until = found.map_or(give_up_at, |at| at + confirmation_wait);
             let next = tokio::time::timeout_at(until.into(), responses.next()).await;
             let Ok(Some(response)) = next else { break };
             let (address, members) = match response {
@@ -127,6 +142,10 @@ impl LeaderClient {
                 continue;
             }
             self.update_members(&members);
+            responding_members += usize::from(self.members().iter().any(|it| **it == *address));
+            if responding_members > members.members.len() / 2 {
+                give_up_at = give_up_at.min(Instant::now() + MINORITY_WAIT);
+            }
             match members.leader.as_ref().and_then(address_of) {
                 Some(leader)
                     if found.is_none() && cached_leader.as_deref() != Some(leader.as_str()) =>
@@ -150,11 +169,7 @@ impl LeaderClient {
             return Err(Error::Refused { operation: "connect", reason });
         }
         match (found, same_leader) {
-            (Some(_), _) => Ok(()),
-            (None, Some(leader)) => {
-                self.set_leader(&Arc::from(leader));
-                Ok(())
-            }
+            (Some(_), _) | (_, Some(_)) => Ok(()),
             (None, None) => match wrong_cluster {
                 // None of the configured addresses belongs to this cluster, which is a
                 // configuration error.
@@ -167,18 +182,20 @@ impl LeaderClient {
         }
     }
 
-    /// Refreshes the member list from the leader, because membership changes over time. Rediscovers
-    /// the leader if it is unreachable. Errors are ignored until the next refresh.
-    pub(super) async fn refresh_members(&self) {
-        let until = Instant::now() + GET_MEMBERS_TIMEOUT;
-        if let Some(leader) = self.leader()
-            && let Ok(channel) = self.channel(&leader)
-            && let Ok(response) = get_members(channel, until).await
-            && self.check_cluster(&leader, &response).is_ok()
-        {
-            return self.update_members(&response);
+    /// Keeps refreshing the member list from the leader, because membership changes over time.
+    /// Rediscovers the leader if it is unreachable. Never returns.
+    pub(super) async fn refresh_members(&self, leader: &Link) {
+        loop {
+            tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
+            let until = Instant::now() + GET_MEMBERS_TIMEOUT;
+            if let Ok(response) = get_members(leader.clone(), until).await
+                && self.check_cluster(leader.target(), &response).is_ok()
+            {
+                self.update_members(&response);
+            } else {
+                let _ = self.discover(until + GET_MEMBERS_TIMEOUT).await;
+            }
         }
-        let _ = self.discover(until + GET_MEMBERS_TIMEOUT).await;
     }
 
     pub(super) fn update_members(&self, response: &pdpb::GetMembersResponse) {
@@ -222,10 +239,14 @@ fn is_rejection(status: &Status) -> bool {
 }
 
 /// Calls `GetMembers` on one member.
-pub(super) fn get_members(
-    channel: Channel,
+pub(super) fn get_members<S>(
+    channel: S,
     deadline: Instant,
-) -> BoxFuture<'static, Result<pdpb::GetMembersResponse, Status>> {
+) -> BoxFuture<'static, Result<pdpb::GetMembersResponse, Status>>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = transport::Error> + Send + 'static,
+    S::Future: Send,
+{
     Box::pin(async move {
         let mut client = PdClient::new(channel);
         // The header is omitted because a new client does not know the cluster id yet.

@@ -12,7 +12,10 @@ use std::{
 
 use parking_lot::Mutex;
 use quorate_proto::wire::pdpb;
-use tokio::runtime::Handle;
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, watch},
+};
 use tonic::{Response, Status, transport::Channel};
 use tracing::debug;
 
@@ -22,6 +25,7 @@ use super::discovery::{GET_MEMBERS_TIMEOUT, get_members};
 use crate::{
     Dialer, Error, Result,
     backoff::{BackoffKind, RetryDelays},
+    link::Link,
     stores::{endpoint, strip_scheme},
 };
 
@@ -39,8 +43,13 @@ pub(super) struct LeaderClient {
     options: PlacementOptions,
     runtime: Handle,
     pub(super) dialer: Dialer,
+    /// Direct connections to all members, for discovery.
     pub(super) channels: Mutex<BTreeMap<Arc<str>, Channel>>,
-    leader: Mutex<Option<Arc<str>>>,
+    pub(super) leader: watch::Sender<Option<Arc<str>>>,
+    /// The result of the last attempt to connect to the leader.
+    pub(super) link: watch::Sender<Result<Link, String>>,
+    /// Requests another such attempt.
+    pub(super) link_wanted: Notify,
     /// The addresses that the client was configured with.
     configured_endpoints: Vec<String>,
     /// The most recently reported member addresses.
@@ -64,7 +73,9 @@ impl LeaderClient {
             runtime,
             dialer,
             channels: Mutex::default(),
-            leader: Mutex::default(),
+            leader: watch::Sender::default(),
+            link: watch::Sender::new(Err("not connected".to_owned())),
+            link_wanted: Notify::new(),
             configured_endpoints: configured,
             members: Mutex::default(),
             cluster_id: AtomicU64::new(0),
@@ -105,7 +116,7 @@ impl LeaderClient {
     }
 
     pub(super) fn leader(&self) -> Option<Arc<str>> {
-        self.leader.lock().clone()
+        self.leader.borrow().clone()
     }
 
     /// Retries `call` at the leader until it succeeds, fails permanently, or `deadline` passes.
@@ -116,7 +127,7 @@ impl LeaderClient {
         call: F,
     ) -> Result<T>
     where
-        F: Fn(Channel) -> Fut,
+        F: Fn(Link) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         self.call_with_timeout(operation, ATTEMPT_TIMEOUT, deadline, call).await
@@ -131,7 +142,7 @@ impl LeaderClient {
         call: F,
     ) -> Result<T>
     where
-        F: Fn(Channel) -> Fut,
+        F: Fn(Link) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let mut backoff = RetryDelays::new(rand::random());
@@ -172,13 +183,10 @@ impl LeaderClient {
     /// call.
     pub(super) async fn call_once<T, F, Fut>(&self, operation: &'static str, call: F) -> Result<T>
     where
-        F: FnOnce(Channel) -> Fut,
+        F: FnOnce(Link) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-        if self.leader().is_none() {
-            self.discover(deadline).await?;
-        }
         let failure = match self.attempt(operation, deadline, call).await {
             Ok(response) => return Ok(response),
             Err(failure) => failure,
@@ -208,24 +216,27 @@ impl LeaderClient {
         call: F,
     ) -> Result<T, PlacementFailure>
     where
-        F: FnOnce(Channel) -> Fut,
+        F: FnOnce(Link) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let lost = |why: &str| Err(PlacementFailure::Lost(why.to_owned()));
-        let Some(leader) = self.leader() else {
-            return lost("no known placement leader");
+        let link = match tokio::time::timeout_at(until.into(), self.link()).await {
+            Ok(Ok(link)) => link,
+            Ok(Err(why)) => return lost(&why),
+            Err(_) => {
+                let leader = self.leader().unwrap_or_default();
+                return lost(&format!("{leader}: no response in time"));
+            }
         };
-        let channel = match self.channel(&leader) {
-            Ok(channel) => channel,
-            Err(error) => return lost(&error.to_string()),
-        };
-        let failure = match tokio::time::timeout_at(until.into(), call(channel.clone())).await {
+        let leader = link.target().to_owned();
+        let failure = match tokio::time::timeout_at(until.into(), call(link.clone())).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) => classify(operation, &leader, &status),
             Err(_) => return lost(&format!("{leader}: no response in time")),
         };
         if let PlacementFailure::Final(_) | PlacementFailure::NotReady(_) = failure
-            && let Ok(members) = get_members(channel, Instant::now() + GET_MEMBERS_TIMEOUT).await
+            && let Ok(members) =
+                get_members(link, until.min(Instant::now() + GET_MEMBERS_TIMEOUT)).await
             && let Err(wrong_cluster) = self.check_cluster(&leader, &members)
         {
             return lost(&wrong_cluster.to_string());
@@ -253,6 +264,21 @@ impl LeaderClient {
                 "more than {MAX_ENDPOINTS} placement addresses; list only the placement members"
             )));
         }
+        let channel = self.lazy_channel(address)?;
+        channels.insert(Arc::from(address), channel.clone());
+        Ok(channel)
+    }
+
+    /// Closes the discovery connection to a member. It reopens on its next use.
+    pub(super) fn close_channel(&self, address: &str) {
+        if let Ok(unconnected) = self.lazy_channel(address)
+            && let Some(channel) = self.channels.lock().get_mut(address)
+        {
+            *channel = unconnected;
+        }
+    }
+
+    fn lazy_channel(&self, address: &str) -> Result<Channel> {
         let endpoint = endpoint(address, self.options.connect_timeout, self.options.keepalive)
             .ok()
             .filter(|endpoint| endpoint.uri().port_u16().is_some())
@@ -262,16 +288,13 @@ impl LeaderClient {
                 ))
             })?;
         let _runtime = self.runtime.enter();
-        let channel = self.dialer.connect_lazy(&endpoint);
-        channels.insert(Arc::from(address), channel.clone());
-        Ok(channel)
+        Ok(self.dialer.connect_lazy(&endpoint))
     }
 
     pub(super) fn set_leader(&self, leader: &Arc<str>) {
-        let mut current = self.leader.lock();
-        if current.as_ref() != Some(leader) {
+        let replace = |it: &mut Option<_>| it.replace(Arc::clone(leader)).as_ref() != Some(leader);
+        if self.leader.send_if_modified(replace) {
             debug!(%leader, "placement leader changed");
-            *current = Some(Arc::clone(leader));
         }
     }
 

@@ -4,13 +4,15 @@
 //! discovers the leader by sending `GetMembers` to all known addresses, follows the
 //! `quorate-leader` hint in a follower's error, and retries with backoff until the call's deadline
 //! (see `leader.rs`). It discovers new members within [`MEMBER_REFRESH_INTERVAL`]. Timestamp
-//! requests are batched on one stream (see `tso.rs`).
+//! requests are batched on one stream (see `tso.rs`). If the leader is unreachable, another member
+//! relays the calls (see `leader_link.rs`).
 
 use std::{
-    sync::{Arc, Weak},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use quorate_proto::{Peer, Region};
 
 use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE, options::MAX_TIMEOUT};
@@ -26,8 +28,10 @@ mod gc_holds;
 mod history;
 mod keyspaces;
 mod leader;
+mod leader_link;
 mod recovery;
 mod regions;
+mod relays;
 mod resilience;
 mod roles;
 mod tso;
@@ -112,6 +116,8 @@ impl Timestamp {
 pub struct PlacementClient {
     core: Arc<LeaderClient>,
     tso: tso::TimestampQueue,
+    store_list: Arc<Mutex<relays::StoreList>>,
+    _link_task: Arc<leader_link::LinkTask>,
 }
 
 impl PlacementClient {
@@ -168,8 +174,8 @@ impl PlacementClient {
             Arc::new(LeaderClient::new(endpoints, options, dialer)?.with_cluster_id(cluster_id));
         core.discover_initially(deadline).await?;
         let tso = tso::TimestampQueue::start(Arc::downgrade(&core));
-        core.runtime().spawn(refresh_members(Arc::downgrade(&core)));
-        Ok(Self { core, tso })
+        let link_task = Arc::new(leader_link::LinkTask::start(&core));
+        Ok(Self { core, tso, store_list: Arc::default(), _link_task: link_task })
     }
 
     /// Returns the dialer that connects to the cluster's processes.
@@ -213,14 +219,5 @@ impl PlacementClient {
 
     fn deadline(&self) -> Instant {
         Instant::now() + self.core.options().deadline
-    }
-}
-
-/// Refreshes the member list periodically, until the client is dropped.
-async fn refresh_members(core: Weak<LeaderClient>) {
-    loop {
-        tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
-        let Some(core) = core.upgrade() else { return };
-        core.refresh_members().await;
     }
 }

@@ -10,7 +10,7 @@ use quorate_proto::wire::recovery::{
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{PlacementClient, PlacementOptions, discovery::get_members};
-use crate::{Dialer, Error, Result, lane::status_message, stores::endpoint};
+use crate::{Dialer, Error, Result, lane::status_message, link::Link, stores::endpoint};
 
 impl PlacementClient {
     /// Returns placement's metadata for a recovery from the loss of the stores `lost`, and
@@ -49,7 +49,7 @@ impl PlacementClient {
     }
 }
 
-fn recovery_client(channel: Channel) -> PlacementRecoveryClient<Channel> {
+fn recovery_client(channel: Link) -> PlacementRecoveryClient<Link> {
     PlacementRecoveryClient::new(channel).max_decoding_message_size(MAX_RECOVERY_BYTES)
 }
 

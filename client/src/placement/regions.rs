@@ -10,10 +10,10 @@ use quorate_proto::{
         pdpb::{self, pd_client::PdClient},
     },
 };
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 use super::{PlacementClient, RegionInfo, Timestamp};
-use crate::{Error, Result};
+use crate::{Error, Result, link::Link};
 
 /// Maximum regions per response.
 const PAGE: usize = 1_024;
@@ -273,7 +273,7 @@ impl RegionInfo {
     }
 }
 
-fn pd(channel: Channel) -> PdClient<Channel> {
+fn pd(channel: Link) -> PdClient<Link> {
     PdClient::new(channel).max_decoding_message_size(DECODE_BYTES)
 }
 

@@ -16,6 +16,7 @@ use super::{Timestamp, leader::LeaderClient};
 use crate::{
     Error, Result,
     backoff::{BackoffKind, RetryDelays},
+    link::Link,
 };
 
 /// Capacity of the request queue. Further callers wait for space.
@@ -36,6 +37,7 @@ pub(super) struct TimestampQueue {
 }
 
 struct TimestampStream {
+    link: Link,
     requests: mpsc::Sender<pdpb::TsoRequest>,
     responses: Streaming<pdpb::TsoResponse>,
 }
@@ -107,10 +109,12 @@ async fn batch(
     stream: &mut Option<TimestampStream>,
     count: u32,
 ) -> Result<Timestamp, String> {
+    stream.take_if(|open| !open.link.is_usable());
     let open = match stream {
         Some(open) => open,
         None => stream.insert(open(client).await?),
     };
+    open.link.mark_used();
     let request = pdpb::TsoRequest { header: client.header(), count };
     open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, open.responses.message())
@@ -139,13 +143,14 @@ async fn open(client: &LeaderClient) -> Result<TimestampStream, String> {
     // Some servers accept a stream only after its first message, so queue one now.
     let first = pdpb::TsoRequest { header: client.header(), count: 1 };
     requests.send(first).await.map_err(|_| "the stream has ended".to_owned())?;
-    let opened = client.call_once("timestamp", |channel| async move {
-        PdClient::new(channel).tso(ReceiverStream::new(outgoing)).await
+    let opened = client.call_once("timestamp", |link| async move {
+        let response = PdClient::new(link.clone()).tso(ReceiverStream::new(outgoing)).await?;
+        Ok(response.map(|responses| (link, responses)))
     });
-    let mut responses = opened.await.map_err(|error| error.to_string())?;
+    let (link, mut responses) = opened.await.map_err(|error| error.to_string())?;
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     match tokio::time::timeout_at(deadline.into(), responses.message()).await {
-        Ok(Ok(Some(_))) => Ok(TimestampStream { requests, responses }),
+        Ok(Ok(Some(_))) => Ok(TimestampStream { link, requests, responses }),
         Ok(Ok(None)) => Err("placement ended the stream".to_owned()),
         Ok(Err(status)) => Err(status.to_string()),
         Err(_) => Err("no response in time".to_owned()),

@@ -52,12 +52,16 @@ use crate::{
     backoff::{BackoffKind, RetryDelays},
     client::{check_key, check_pair},
     io::AsyncMutex,
+    options::MAX_TIMEOUT,
     scan::check_range,
 };
 
 /// The time limit, in multiples of the operation deadline, for determining the outcome of a commit
 /// whose response was lost, and for retrying a failed transaction.
 const DEADLINE_MULTIPLIER: u32 = 3;
+/// The minimum time for another attempt of a transaction with a deadline, and the time that the
+/// last attempt has to return its own error.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 /// Number of extra timestamps reserved after the start timestamp. The last can be proposed as the
 /// commit timestamp. `start + 1` cannot be proposed: the proposal is sent in `min_commit_ts`, where
 /// stores ignore that value because other clients send it without having reserved it.
@@ -181,6 +185,34 @@ impl Client {
                 return Err(error);
             }
             self.inner.io.sleep(wait).await;
+        }
+    }
+
+    /// Like [`Self::transaction`], but all attempts together take about one operation deadline. A
+    /// commit that is still running then is reported as undetermined. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn transaction_within_deadline<T, F>(
+        &self,
+        body: impl Fn(Transaction) -> F,
+    ) -> TxnResult<T>
+    where
+        F: Future<Output = TxnResult<T>>,
+    {
+        let (io, time_limit) = (&self.inner.io, self.inner.options.deadline.min(MAX_TIMEOUT));
+        let (end, mut backoff) = (io.now() + time_limit, RetryDelays::new(io.random()));
+        loop {
+            let client = self.with_deadline(end.saturating_duration_since(io.now()));
+            let Some(result) = io.timeout_at(end + DEADLINE_MARGIN, client.run_once(&body)).await
+            else {
+                let cause = format!("no result within {time_limit:?}");
+                return Err(crate::Error::Undetermined { operation: "commit", cause }.into());
+            };
+            let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
+            match result {
+                Err(error) if error.is_retryable() && io.now() + wait + DEADLINE_MARGIN < end => {}
+                result => return result,
+            }
+            io.sleep(wait).await;
         }
     }
 

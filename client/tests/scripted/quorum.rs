@@ -6,7 +6,7 @@ use quorate_client::{Client, ClientOptions, Error, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
 
 use crate::cluster::{Fault, MockCluster};
-use crate::{NEVER, completed};
+use crate::{NEVER, completed, proxy::Proxy};
 
 /// Returns the error of a store that cannot reach the stores in `silent`.
 fn no_quorum_fault(silent: &[u64]) -> Fault {
@@ -44,6 +44,9 @@ async fn write_avoids_a_store_reported_as_unreachable() {
     // Placement still names s2 as the leader, but s2 never responds, so a write sent there would
     // have an unknown outcome.
     let cluster = MockCluster::new(&[]);
+    let proxy = Proxy::start(cluster.stores[&StoreId(2)].address.to_string()).await;
+    cluster.state().addresses.insert(StoreId(2), proxy.address.clone());
+    proxy.freeze();
     let client = client_without_deadline(&cluster).await;
     client.put("k", "1").await.unwrap();
     cluster.state().regions[0].leader = Some(StoreId(2));
@@ -61,7 +64,7 @@ async fn client_fails_over_from_a_partitioned_store() {
     client.put("k", "1").await.unwrap();
     // s1 is partitioned, but placement can reach s2, the new leader.
     cluster.state().regions[0].leader = Some(StoreId(2));
-    cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[3])));
+    cluster.inject(1, (0..8).map(|_| no_quorum_fault(&[2, 3])));
     client.put("k", "2").await.unwrap();
     assert_eq!(client.locate("k").await.unwrap().leader.store, StoreId(2));
 }

@@ -147,7 +147,7 @@ async fn delete_snapshot(view: &ReadView, range: KeyRange, at: Timestamp) -> Cli
             let delete = |txn: Transaction| async move {
                 page.iter().try_for_each(|(key, _)| txn.delete(key.clone()))
             };
-            client.transaction(delete).await?;
+            client.transaction_within_deadline(delete).await?;
             bytes += range::bytes(page) as u64;
             progress.advance(page.len() as u64, bytes);
         }

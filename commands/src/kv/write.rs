@@ -76,7 +76,7 @@ pub(super) async fn commit(
             None => txn.delete(key.clone()),
         })
     };
-    client.awaiting_lock_release().transaction(write).await?;
+    client.awaiting_lock_release().transaction_within_deadline(write).await?;
     timer.report();
     Ok(())
 }

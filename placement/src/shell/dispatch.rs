@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either, FutureExt as _};
 use quorate_proto::access::Principal;
+use quorate_server::forward::Forwarding;
 use quorate_server::listen::Caller;
 use quorate_server::security::{Authorized, authorize_page};
 use serde_json::json;
@@ -19,7 +20,7 @@ use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, V
 use tonic::service::Routes;
 
 use super::context::ServiceContext;
-use super::forward::Forwarder;
+use super::forward::MemberForwarding;
 use crate::core::driver::requests::routes::CountRegions;
 
 /// The path of PD's region list.
@@ -30,16 +31,14 @@ const SHARE_BYTES: usize = 64 << 20;
 /// The top-level service of the listen port: authorizes and dispatches requests.
 #[derive(Clone)]
 pub(super) struct Dispatcher {
-    routes: Authorized<Forwarder>,
+    routes: Authorized<Forwarding<Routes>>,
     ctx: Arc<ServiceContext>,
 }
 
 impl Dispatcher {
     pub(super) fn new(routes: Routes, ctx: &Arc<ServiceContext>) -> Self {
-        Self {
-            routes: Authorized::new(Forwarder::new(routes.prepare(), ctx), SHARE_BYTES),
-            ctx: Arc::clone(ctx),
-        }
+        let routes = Forwarding::new(routes.prepare(), Arc::new(MemberForwarding::new(ctx)));
+        Self { routes: Authorized::new(routes, SHARE_BYTES), ctx: Arc::clone(ctx) }
     }
 }
 
@@ -47,7 +46,7 @@ impl Service<Request<Body>> for Dispatcher {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Either<
-        <Authorized<Forwarder> as Service<Request<Body>>>::Future,
+        <Authorized<Forwarding<Routes>> as Service<Request<Body>>>::Future,
         BoxFuture<'static, Result<Self::Response, Infallible>>,
     >;
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_proto::access::{AccessRole, Principal, authorize_hold};
+use quorate_server::forward::Upstream;
 use quorate_server::listen::Caller;
 use quorate_wire::pdpb::{self, pd_client::PdClient};
 use quorate_wire::placement::gc_holds_server::GcHolds;
@@ -14,7 +15,6 @@ use tonic::{Request, Status};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
-use super::forward::Upstream;
 use crate::core::driver::requests::gc_holds::OwnedHold;
 
 /// Metadata in which a forwarding follower names the owner of a hold. Trusted only from a node.

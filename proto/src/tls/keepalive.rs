@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::sync::Notify;
 
 use crate::limits::{SLOWEST_LINK_BYTES_PER_SEC, STREAM_WINDOW_BYTES};
 
@@ -37,6 +38,7 @@ pub struct LinkActivity {
     received: AtomicU64,
     /// Sent bytes that the slowest supported link would not have delivered yet.
     backlog: AtomicU64,
+    closed: Notify,
 }
 
 impl LinkActivity {
@@ -48,6 +50,12 @@ impl LinkActivity {
     /// Returns true if a slow link may still be delivering data that was sent.
     pub fn has_backlog(&self) -> bool {
         self.backlog.load(Relaxed) >= MIN_BACKLOG_BYTES
+    }
+
+    /// Closes the connection as if its keepalive had expired, which fails its calls.
+    #[doc(hidden)]
+    pub fn close(&self) {
+        self.closed.notify_one();
     }
 
     fn drain_backlog(&self, elapsed: Duration) {
@@ -89,7 +97,14 @@ impl MonitoredStream {
                 stream.read_u8().await.ok()
             }
         };
-        let watchdog = Box::pin(until_dead(Arc::clone(&activity), timeout, probe));
+        let (dead, watched) =
+            (until_dead(Arc::clone(&activity), timeout, probe), Arc::clone(&activity));
+        let watchdog = Box::pin(async move {
+            tokio::select! {
+                () = dead => {}
+                () = watched.closed.notified() => {}
+            }
+        });
         Self { stream, activity, watchdog: Some(watchdog) }
     }
 

@@ -16,6 +16,7 @@ use tonic::codegen::http::{Request, Response, StatusCode};
 use tower::layer::layer_fn;
 use tower::{Layer, Service};
 
+use crate::forward::restore_caller;
 use crate::inbound::{InspectedBody, Inspector, MemoryShares};
 use crate::listen::Caller;
 
@@ -39,7 +40,8 @@ impl<S> Authorized<S> {
     }
 
     /// Authorizes a call, and returns the inspector for its messages.
-    fn admit(&self, request: &Request<Body>) -> Result<Inspector, Status> {
+    fn admit(&self, request: &mut Request<Body>) -> Result<Inspector, Status> {
+        restore_caller(request)?;
         let (caller, path) = (Caller::of(request.extensions())?, request.uri().path());
         // TiKV's clients try newer RPCs first, and fall back only on `UNIMPLEMENTED`.
         let request = request_type(path).ok_or_else(|| unimplemented(path))?;
@@ -68,8 +70,8 @@ where
         self.services.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let inspector = match self.admit(&request) {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let inspector = match self.admit(&mut request) {
             Ok(inspector) => inspector,
             Err(status) => return Box::pin(ready(Ok(status.into_http()))),
         };

@@ -76,7 +76,7 @@ use crate::raft::Raft;
 pub(crate) use self::change_feed::{FeedGateway, FeedSourceService};
 pub(crate) use self::cluster::ClusterServices;
 pub(crate) use self::delivery::Delivery;
-pub(crate) use self::forward::Forwarding;
+pub(crate) use self::forward::StoreForwarding;
 #[cfg(test)]
 pub(crate) use self::stream::BatchStream;
 pub(crate) use self::tikv::TikvService;

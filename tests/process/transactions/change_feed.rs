@@ -107,7 +107,12 @@ async fn a_feed_mirrors_all_transactions_through_splits_merges_and_kills() {
         feed = client.change_feed(.., after(feed.position())).await.unwrap();
         eventually("a merge", RECOVERY_TIMEOUT, || async {
             let source = client.placement().get_region(boundary(&account(5))).await.unwrap();
-            let merged = cluster.quorate(&["region", "merge", &source.region.id.to_string()]);
+            let merged = cluster.quorate(&[
+                "region",
+                "merge",
+                &source.region.id.to_string(),
+                "--timeout=60",
+            ]);
             if merged.code == 0 { Ok(()) } else { Err(merged.stderr) }
         })
         .await;

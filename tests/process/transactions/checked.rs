@@ -128,7 +128,7 @@ async fn histories_satisfy_snapshot_isolation() {
     load.await_progress("commits after a split").await;
     let source = cluster.client().await.locate(split_key).await.unwrap().region.id;
     eventually("a merge", RECOVERY_TIMEOUT, || async {
-        let output = cluster.quorate(&["region", "merge", &source.to_string()]);
+        let output = cluster.quorate(&["region", "merge", &source.to_string(), "--timeout=60"]);
         let is_there = cluster.covering_regions().await.iter().any(|info| info.region.id == source);
         if is_there { Err(output.stderr) } else { Ok(()) }
     })

@@ -18,6 +18,7 @@ use super::event_queue::{EventQueue, MS};
 use super::messages::{Body, Packet, SimEvent, SnapshotCall, SnapshotPacket};
 use super::mutant::Mutant;
 use super::network::Network;
+use super::paths::Paths;
 use super::placement::{MEMBER_ID_BASE, initial_members};
 use super::random::{LinkLane, RandomStreams, Span, StreamId, happens, random_in};
 use super::settings::SimSettings;
@@ -84,6 +85,7 @@ pub(crate) struct SimContext {
     streams: RandomStreams,
     pub(crate) events: EventQueue<SimEvent>,
     pub(crate) net: Network,
+    pub(crate) paths: Paths,
     pub(crate) checks: Checks,
     pub(crate) trace: Trace,
     pub(crate) settings: SimSettings,
@@ -133,6 +135,7 @@ impl SimContext {
             streams: RandomStreams::new(seed),
             events: EventQueue::new(),
             net: Network::default(),
+            paths: Paths::default(),
             checks: Checks::default(),
             trace: Trace::new(trace),
             settings,
@@ -262,7 +265,34 @@ impl SimContext {
 
     /// Sends any other message, at most once.
     pub(crate) fn send(&mut self, from: NodeId, to: NodeId, lane: LinkLane, body: Body) {
-        self.transmit(Packet { from, to, lane, body }, false);
+        let packet = Packet { from, to, lane, body };
+        match self.paths.relay(from, to) {
+            Some(relay) => self.transmit_through(relay, packet),
+            None => {
+                self.transmit(packet, false);
+            }
+        }
+    }
+
+    /// Sends a request as the SDK does: through a relay if the direct path has failed.
+    pub(crate) fn call(&mut self, from: NodeId, to: NodeId, body: Body) {
+        self.paths.on_request(from, to);
+        self.send(from, to, LinkLane::Services, body);
+    }
+
+    /// Sends a packet over two links. It is lost if either link drops or holds it.
+    fn transmit_through(&mut self, relay: NodeId, packet: Packet) {
+        if !self.paths.is_running(relay) {
+            return;
+        }
+        let mut at = self.now();
+        for link in [(packet.from, relay, packet.lane), (relay, packet.to, packet.lane)] {
+            let rng = self.streams.of(packet.stream_id());
+            let delivery = self.net.send(link, at, &self.settings, rng);
+            let Some(arrival) = delivery.arrivals.first() else { return };
+            at = *arrival;
+        }
+        self.schedule_at(at, SimEvent::Packet(Box::new(packet)));
     }
 
     /// Sends a message of a snapshot stream. Losing it breaks the connection.

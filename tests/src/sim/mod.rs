@@ -25,6 +25,7 @@ mod feed_checker;
 mod messages;
 mod mutant;
 mod network;
+mod paths;
 mod placement;
 mod process;
 mod random;

@@ -1,6 +1,6 @@
 //! Samples the stores' counters for the charts, whether or not a browser is open.
 //!
-//! Samples come directly from the stores, so sampling continues while placement has no leader.
+//! Samples come from the stores and not from placement, so they continue while it has no leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quorate_client::Dialer;
+use quorate_client::link::{Connector, Link};
 use quorate_placement::core::cluster::performance::{
     INTERVAL_MS, PerformanceHistory, PerformancePoint, SampleRound,
 };
@@ -17,7 +18,6 @@ use quorate_proto::wire::placement::{PerformanceRequest, PerformanceSample, Stat
 use quorate_proto::{StoreId, store_state};
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
-use tonic::transport::Channel;
 
 /// Timeout for one sample, including the connection. Shorter than the sampling interval, so that a
 /// hung store does not delay the next samples.
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_millis(INTERVAL_MS * 3 / 5);
 
 /// The stores to sample, and their history.
 pub(super) struct StoreSampler {
-    dialer: Dialer,
+    connector: Connector,
     /// The origin of the history's clock.
     started: Instant,
     /// The address and identity of each store.
@@ -50,7 +50,8 @@ impl StoreSampler {
     /// Creates the sampler, which runs in the background until it is dropped.
     pub(super) fn start(dialer: Dialer) -> Arc<Self> {
         let (targets, history) = Default::default();
-        let sampler = Arc::new(Self { dialer, started: Instant::now(), targets, history });
+        let connector = Connector::new(dialer, TIMEOUT);
+        let sampler = Arc::new(Self { connector, started: Instant::now(), targets, history });
         tokio::spawn(keep_sampling(Arc::downgrade(&sampler)));
         sampler
     }
@@ -89,10 +90,10 @@ impl StoreSampler {
     }
 
     /// Samples all stores. Keeps only the connections that worked in `channels`.
-    async fn round(&self, channels: &mut BTreeMap<String, Channel>) {
+    async fn round(&self, channels: &mut BTreeMap<String, Link>) {
         let (at_ms, targets) = (self.now_ms(), self.targets.lock().clone());
         let calls = targets.iter().map(|(address, request)| {
-            let channel = channels.get(address).cloned();
+            let channel = channels.get(address).cloned().filter(Link::is_usable);
             tokio::time::timeout(TIMEOUT, self.sample(address, channel, *request))
         });
         let results = join_all(calls).await;
@@ -114,12 +115,16 @@ impl StoreSampler {
     async fn sample(
         &self,
         address: &str,
-        channel: Option<Channel>,
+        channel: Option<Link>,
         request: PerformanceRequest,
-    ) -> Result<(Channel, PerformanceSample), String> {
+    ) -> Result<(Link, PerformanceSample), String> {
         let channel = match channel {
             Some(channel) => channel,
-            None => self.dialer.dial(address).await?,
+            None => {
+                let stores: Vec<String> =
+                    self.targets.lock().iter().map(|it| it.0.clone()).collect();
+                self.connector.connect(address, Box::pin(std::future::ready(stores))).await?
+            }
         };
         let response = PerformanceClient::new(channel.clone()).sample(request).await;
         Ok((channel, response.map_err(|status| status.to_string())?.into_inner()))

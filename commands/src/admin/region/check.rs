@@ -6,9 +6,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use quorate_client::PlacementClient;
 use quorate_consensus::consistency::{CheckHistory, ConsistencyVerdict, differing_parts, judge};
-use quorate_consensus::node::consistency::connect;
 use quorate_placement::core::driver::applied::GROUP as PLACEMENT_GROUP;
-use quorate_proto::tls::Dialer;
+use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
 use quorate_proto::wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
 use quorate_proto::{RegionId, StoreId};
 use serde_json::{Value, json};
@@ -79,9 +78,8 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
         }
         None => vec![super::find(&placement, None, key.as_deref()).await?.region.id],
     };
-    let (dialer, timeout) =
-        (common.connection.dialer()?, Duration::from_secs(common.connection.timeout));
-    let checks = groups.iter().map(|group| check_group(&placement, &dialer, *group, timeout));
+    let timeout = Duration::from_secs(common.connection.timeout);
+    let checks = groups.iter().map(|group| check_group(&placement, *group, timeout));
     let outcomes: Vec<CheckOutcome> =
         futures::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).try_collect().await?;
 
@@ -136,7 +134,6 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
 /// Requests a check from the group's leader. Retries for up to `timeout` if it cannot start.
 async fn check_group(
     placement: &PlacementClient,
-    dialer: &Dialer,
     group: RegionId,
     timeout: Duration,
 ) -> CliResult<CheckOutcome> {
@@ -156,7 +153,10 @@ async fn check_group(
         };
         let call = async {
             let address = address.ok_or_else(|| tonic::Status::unavailable("no known leader"))?;
-            connect(dialer, &address).await?.check(CheckRequest { region_id: group.0 }).await
+            let link = placement.link_to(&address).await.map_err(|why| {
+                tonic::Status::unavailable(format!("cannot reach {address}: {why}"))
+            })?;
+            ConsistencyClient::new(link).check(CheckRequest { region_id: group.0 }).await
         };
         let status = match call.await {
             Ok(report) => return Ok(CheckOutcome::Report(report.into_inner())),

@@ -40,6 +40,8 @@ pub struct MergeArgs {
 /// Placement does not respond or rejects the request, or the merge fails.
 pub(super) async fn merge(args: MergeArgs) -> CliResult {
     let MergeArgs { source, into, no_wait, cancel, common } = args;
+    let seconds = common.connection.timeout;
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds);
     let placement = common.connection.placement_client().await?;
     if cancel {
         return cancel_merge(&placement, source).await;
@@ -51,7 +53,9 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     }
     output::note(&format!("merging {source} into {target} (operator {id})"));
     let unknown = |failure: CliFailure| failure.after("the merge has started and may complete");
-    let final_status = follow(&placement, id, source).await.map_err(unknown)?;
+    let followed = tokio::time::timeout_at(deadline, follow(&placement, id, source)).await;
+    let late = format!("it did not end within --timeout {seconds}; see `quorate operator list`");
+    let final_status = followed.unwrap_or(Err(CliFailure::error(late))).map_err(unknown)?;
     let merged = match &final_status {
         None => true,
         Some(status) => match status.kind.as_str() {

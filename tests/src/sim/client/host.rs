@@ -259,7 +259,7 @@ impl ClientHost {
                 }
                 IoRequest::Sleep => continue,
             };
-            cx.send(self.node, to, LinkLane::Services, body);
+            cx.call(self.node, to, body);
         }
     }
 

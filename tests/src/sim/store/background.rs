@@ -204,7 +204,7 @@ impl StoreRole {
         let call = self.next_number();
         self.placement_requests.insert(call, (purpose, host.now));
         let body = Body::PdRequest { call, request: Box::new(req) };
-        host.cx.send(host.node, self.placement, LinkLane::Services, body);
+        host.cx.call(host.node, self.placement, body);
     }
 
     /// Returns the message that closes the heartbeat stream, and its receiver.

@@ -165,6 +165,7 @@ impl World {
             return;
         }
         let result = self.dispatch_event(event);
+        self.advance_paths();
         self.stage_files();
         self.run_consistency_checks();
         self.compare_leases();

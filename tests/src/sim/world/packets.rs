@@ -96,6 +96,19 @@ impl World {
         Ok(())
     }
 
+    /// Lets callers probe their paths and change them, if that is due.
+    pub(super) fn advance_paths(&mut self) {
+        let now = self.cx.now();
+        if now < self.cx.paths.next_tick {
+            return;
+        }
+        let running =
+            self.processes.iter().filter(|(_, it)| it.up.is_some() && now >= it.paused_until);
+        let (members, stores): (Vec<_>, Vec<_>) =
+            running.map(|(node, _)| *node).partition(|node| self.cx.is_member(*node));
+        self.cx.paths.tick(now, &self.cx.net, &members, &stores);
+    }
+
     /// Starts a new store that placement has accepted, as if its join response had been lost.
     fn on_store_joined(&mut self, store: StoreId) {
         let node = NodeId::from(store);

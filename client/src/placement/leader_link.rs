@@ -1,0 +1,143 @@
+//! The task that keeps a [`Link`] to placement's leader, and the member list current.
+//!
+//! While the leader is slow to respond, the task asks the other members who leads. It closes a link
+//! only when they name another leader or when another connection works, so the calls and streams
+//! to a leader that is merely overloaded continue.
+
+use std::{future::ready, sync::Arc, time::Instant};
+
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use tokio::{
+    task::AbortHandle,
+    time::{sleep, timeout},
+};
+
+use super::{MEMBER_REFRESH_INTERVAL, discovery::GET_MEMBERS_TIMEOUT, leader::LeaderClient};
+use crate::{
+    link::{Connector, Link, LinkState},
+    path::{HEAD_START, PathHealth, TICK},
+};
+
+/// Stops the task when dropped.
+pub(super) struct LinkTask(AbortHandle);
+
+impl LinkTask {
+    pub(super) fn start(client: &Arc<LeaderClient>) -> Self {
+        Self(client.runtime().spawn(Arc::clone(client).maintain_link()).abort_handle())
+    }
+}
+
+impl Drop for LinkTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Ends a long-lived stream of requests when `link` is retired, so that its sender reopens it on
+/// the next link.
+pub(super) fn until_retired<S: Stream>(
+    link: &Link,
+    requests: S,
+) -> impl Stream<Item = S::Item> + use<S> {
+    let (used, watched) = (link.clone(), link.clone());
+    let retired = async move { watched.until(|state| state.is_retired).await };
+    requests.inspect(move |_| used.mark_used()).take_until(retired.boxed())
+}
+
+impl LeaderClient {
+    pub(super) fn connector(&self) -> Connector {
+        let connector = Connector::new(self.dialer.clone(), self.options().connect_timeout);
+        Connector { keepalive: self.options().keepalive, ..connector }
+    }
+
+    /// Returns the link to the cached leader, or the error of the next attempt to open one.
+    pub(super) async fn link(&self) -> Result<Link, String> {
+        let mut links = self.link.subscribe();
+        loop {
+            let current = links.borrow_and_update().clone();
+            if let Ok(link) = current
+                && link.is_usable()
+                && self.leader().as_deref() == Some(link.target())
+            {
+                link.mark_used();
+                return Ok(link);
+            }
+            self.link_wanted.notify_one();
+            // The timeout covers a link that is usable again before the task has replaced it.
+            if timeout(TICK, links.changed()).await.is_ok() {
+                links.borrow().clone()?;
+            }
+        }
+    }
+
+    async fn maintain_link(self: Arc<Self>) {
+        let mut leaders = self.leader.subscribe();
+        loop {
+            // The initial discovery has found a leader.
+            let Some(leader) = leaders.borrow_and_update().clone() else { return };
+            let mut current = None;
+            tokio::select! {
+                _ = leaders.changed() => {}
+                () = self.stay_connected(&leader, &mut current) => {}
+            }
+            current.iter().for_each(Link::retire);
+        }
+    }
+
+    /// Keeps a link to `leader` in `current`. Never returns.
+    async fn stay_connected(&self, leader: &str, current: &mut Option<Link>) {
+        let connector = self.connector();
+        loop {
+            let opened = tokio::select! {
+                opened = connector.connect(leader, ready(self.members()).boxed()) => opened,
+                () = sleep(HEAD_START).then(|()| self.poll_members()) => continue,
+            };
+            let mut link = match opened {
+                Ok(link) => link,
+                Err(why) => {
+                    self.link.send_modify(|link| *link = Err(format!("{leader}: {why}")));
+                    let discovery = self.discover(Instant::now() + GET_MEMBERS_TIMEOUT);
+                    tokio::select! {
+                        () = self.link_wanted.notified() => {}
+                        () = discovery.then(|_| sleep(MEMBER_REFRESH_INTERVAL)) => {}
+                    }
+                    continue;
+                }
+            };
+            if let Some(old) = current.as_ref() {
+                // A leader that was paused responds on both links. Keep the one with open streams.
+                let recovered = timeout(2 * TICK, old.until(LinkState::is_usable));
+                if !old.state().is_retired && recovered.await.is_ok() {
+                    link = old.clone();
+                } else {
+                    old.retire();
+                }
+            }
+            *current = Some(link.clone());
+            self.link.send_modify(|published| *published = Ok(link.clone()));
+            self.close_channel(leader);
+            tokio::select! {
+                () = link.until(|state| !state.is_usable()) => {}
+                () = self.poll_members_while_suspect(&link) => {}
+                () = self.refresh_members(&link) => {}
+            }
+        }
+    }
+
+    async fn poll_members_while_suspect(&self, link: &Link) {
+        loop {
+            link.until(|state| state.health != PathHealth::Responsive).await;
+            tokio::select! {
+                () = link.until(|state| state.health == PathHealth::Responsive) => {}
+                () = self.poll_members() => {}
+            }
+        }
+    }
+
+    /// Keeps asking the members for the leader. Never returns.
+    async fn poll_members(&self) {
+        loop {
+            let _ = tokio::join!(self.discover(Instant::now() + GET_MEMBERS_TIMEOUT), sleep(TICK));
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! The gRPC metadata with which Quorate's own callers reach one server through another (ADR 82).
+
+/// Request metadata: the address of the store or placement member that is to serve the call.
+pub const FORWARD_TO: &str = "quorate-forward-to";
+/// Marks a request or a response that has passed through a relay. A response without it is the
+/// relay's own.
+pub const FORWARDED: &str = "quorate-forwarded";
+/// Request metadata that the server copies to its response, so that a health check tests large
+/// packets in both directions.
+pub const PADDING: &str = "quorate-padding";
+/// The first cluster version in which every service authorizes the original caller. An older
+/// server would serve a relayed call with the relay's permissions.
+pub const FORWARD_TO_SINCE: u32 = 13;
