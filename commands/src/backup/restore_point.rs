@@ -8,6 +8,7 @@ use quorate_proto::Tso;
 use super::change_log::{ChangeLogs, read_segment, show_end, show_time};
 use super::manifest::BackupManifest;
 use super::repository::Repository;
+use super::timeline::BaseBackup;
 use super::timeline::ReplayPlan;
 use crate::clock::ClockLead;
 use crate::exit::CliResult;
