@@ -8,6 +8,7 @@
 //! Storage is in [`quorate_engine`]. Listeners, TLS and status pages are in [`quorate_server`].
 
 pub mod conditions;
+pub mod connectivity;
 pub mod consistency;
 mod group;
 pub mod liveness;

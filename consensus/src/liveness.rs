@@ -23,9 +23,9 @@
 //! which do rely on it (see [`StoreSupport`]).
 //!
 //! Heartbeats go to nodes that share a group with this one, and to nodes whose heartbeats announce
-//! quiescent groups with a member here. The latter is needed by a node that was down when its first
-//! replica was added: it has no groups, and the other members stay quiescent until they receive its
-//! heartbeat.
+//! a group with a member here. The latter is needed by a node whose first replica was added while
+//! it was down or cut off from the leader. It has no groups, and until the other members receive
+//! its heartbeat, they stay quiescent and cannot tell which of them reach it ([`LinkMonitor`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,6 +34,7 @@ use std::time::Duration;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, Vouch};
 
+use crate::connectivity::LinkMonitor;
 use crate::quiescence::QuiescentGroups;
 use crate::support::StoreSupport;
 use crate::time::Instant;
@@ -44,7 +45,7 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Heartbeats stop if a worker begins no turn (one pass over its queued input) for this long. The
 /// worker or its disk is then hung, so the groups that it leads must not appear alive.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long heartbeats are sent to a node after it announced quiescent groups with a member here.
+/// How long heartbeats are sent to a node after it announced a group with a member here.
 const HEARTBEAT_REPLY_WINDOW: Duration = Duration::from_secs(2);
 /// Number of sent heartbeats for which a confirmation is still accepted.
 const MAX_UNCONFIRMED: usize = 128;
@@ -66,6 +67,7 @@ pub struct StoreLiveness {
     incarnation: u64,
     sequence: u64,
     support: Arc<StoreSupport>,
+    links: LinkMonitor,
     /// Sent heartbeats, as (sequence, placement's time just before sending, comparison round). A
     /// *comparison round* numbers one read of the local digests ([`QuiescentGroups::begin_round`]),
     /// so that a group can determine whether it was quiescent during that read.
@@ -77,7 +79,7 @@ pub struct StoreLiveness {
     to_confirm: BTreeMap<NodeId, (u64, u64)>,
     /// Each node's latest heartbeat with a matching digest: comparison round, contents.
     received: BTreeMap<NodeId, (u64, QuiescenceProof)>,
-    /// When each node last announced quiescent groups with a member here.
+    /// When each node last announced a group with a member here.
     last_announced: BTreeMap<NodeId, Instant>,
 }
 
@@ -89,6 +91,7 @@ impl StoreLiveness {
             me,
             incarnation,
             sequence: 0,
+            links: LinkMonitor::new(support.vote_promise()),
             support,
             sent: VecDeque::new(),
             confirmed: BTreeMap::new(),
@@ -98,11 +101,16 @@ impl StoreLiveness {
         }
     }
 
-    /// Returns one heartbeat for each node in `to`, and for each node that expects one from here.
+    /// Returns the monitor of this node's links.
+    pub fn links(&mut self) -> &mut LinkMonitor {
+        &mut self.links
+    }
+
+    /// Returns one heartbeat for each neighbour, and for each node that expects one from here.
     /// `time_ms` is a lower bound on placement's clock, read before this call, or 0 if unknown.
     pub fn heartbeats(
         &mut self,
-        to: &[NodeId],
+        neighbours: &[NodeId],
         time_ms: u64,
         now: Instant,
         quiescent: &QuiescentGroups,
@@ -110,7 +118,9 @@ impl StoreLiveness {
         self.sequence += 1;
         self.support.record_send(self.sequence, now);
         self.last_announced.retain(|_, at| now.since(*at) < HEARTBEAT_REPLY_WINDOW);
-        let to: BTreeSet<NodeId> = to.iter().chain(self.last_announced.keys()).copied().collect();
+        let to: BTreeSet<NodeId> =
+            neighbours.iter().chain(self.last_announced.keys()).copied().collect();
+        self.links.publish(&to, now);
         let round = quiescent.begin_round();
         let digests: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
         // A group that woke up meanwhile may be missing from the digests, so treat the time as
@@ -133,7 +143,7 @@ impl StoreLiveness {
                 self.to_confirm.get(&node).copied().unwrap_or_default();
             // On the wire, `sleepers` is the digest and `echo_*` names the heartbeat that we
             // confirm. `vouches` has the confirmed times.
-            let heartbeat = Beat {
+            let mut heartbeat = Beat {
                 incarnation: self.incarnation,
                 sequence: self.sequence,
                 sleepers: digest,
@@ -141,8 +151,10 @@ impl StoreLiveness {
                 echo_sequence,
                 vouches: vouches.clone(),
                 support: Some(self.support.echo(node)),
+                wants_reply: neighbours.contains(&node),
                 ..Beat::default()
             };
+            self.links.attach(node, &mut heartbeat, now);
             (node, heartbeat)
         };
         to.into_iter().zip(digests).map(heartbeat).collect()
@@ -157,6 +169,7 @@ impl StoreLiveness {
         quiescent: &QuiescentGroups,
     ) {
         self.support.on_heartbeat(from, heartbeat, now);
+        self.links.on_heartbeat(from, heartbeat, now);
         if heartbeat.echo_incarnation == self.incarnation
             && let Some((_, time_ms, round)) =
                 self.sent.iter().find(|(sequence, _, _)| *sequence == heartbeat.echo_sequence)
@@ -164,9 +177,9 @@ impl StoreLiveness {
         {
             self.confirmed.insert(from, (*time_ms, *round, now));
         }
-        match heartbeat.sleepers {
-            0 => self.last_announced.remove(&from),
-            _ => self.last_announced.insert(from, now),
+        match heartbeat.wants_reply || heartbeat.sleepers != 0 {
+            false => self.last_announced.remove(&from),
+            true => self.last_announced.insert(from, now),
         };
         let round = quiescent.begin_round();
         let is_equal = quiescent.follower_digest(from) == heartbeat.sleepers;

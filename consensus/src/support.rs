@@ -96,6 +96,11 @@ impl StoreSupport {
         }
     }
 
+    /// Returns the time without a heartbeat after which an epoch may be withdrawn.
+    pub(crate) fn vote_promise(&self) -> Duration {
+        self.vote_promise
+    }
+
     /// Records that the heartbeats with this sequence number are about to be sent.
     pub(crate) fn record_send(&self, sequence: u64, now: Instant) {
         let sent = &mut self.state.lock().sent;

@@ -73,6 +73,8 @@ pub struct PeerProgress {
     pub needs_snapshot: bool,
     /// True if its node is alive, but it lacks entries and has accepted none for three seconds.
     pub stalled: bool,
+    /// True if broken links make it a worse leader than this one, so that it would hand back.
+    pub poorly_connected: bool,
     /// Since when the member or its node has been unresponsive, to within about a second.
     pub unresponsive_since: Option<Instant>,
 }
@@ -189,6 +191,16 @@ impl GroupView {
     pub fn is_leader(&self) -> bool {
         self.leader() == Some(self.peer)
     }
+    /// Returns the term that the local peer leads, if it is the leader. Separate calls of
+    /// [`GroupView::is_leader`] and [`GroupView::term`] may observe different terms.
+    pub fn led_term(&self) -> Option<Term> {
+        loop {
+            let (term, is_leader) = (self.term(), self.is_leader());
+            if self.term() == term {
+                return is_leader.then_some(term);
+            }
+        }
+    }
     /// Returns the commit index.
     pub fn committed(&self) -> LogIndex {
         LogIndex(self.committed.load(Ordering::Acquire))
@@ -267,8 +279,8 @@ impl GroupView {
         self.lost_quorum.lock().clone()
     }
     /// Returns the other members' progress as of the last tick. Returns `None` unless this peer is
-    /// the leader and the group has a learner, a joint configuration, or a lagging or unresponsive
-    /// member.
+    /// the leader and the group has a learner, a joint configuration, or a lagging, unresponsive or
+    /// poorly connected member.
     pub fn replication(&self) -> Option<ReplicationStatus> {
         self.replication.lock().as_deref().cloned()
     }
@@ -333,7 +345,11 @@ impl GroupView {
     }
     /// Owner only: sets the term and the leader.
     pub fn set_leader(&self, term: Term, leader: Option<PeerId>) {
-        self.term.store(term.0, Ordering::Release);
+        if term != self.term() {
+            // The previous term's leader must never be visible together with the new term.
+            self.leader.store(0, Ordering::Release);
+            self.term.store(term.0, Ordering::Release);
+        }
         self.leader.store(leader.map_or(0, PeerId::get), Ordering::Release);
     }
     /// Owner only: sets the commit index.

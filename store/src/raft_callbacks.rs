@@ -105,6 +105,10 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
         self.time.at(now)
     }
 
+    fn placement_contact(&self) -> Option<Instant> {
+        Some(self.time.last_response())
+    }
+
     fn admit_snapshot(&self, message: &Envelope) -> Result<(), String> {
         admit_snapshot(&self.directory, message)
     }

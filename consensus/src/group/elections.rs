@@ -105,7 +105,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         self.request_rebuild(context, effects);
-        self.transfer_if_ineligible(context);
+        self.hand_over_if_needed(context);
         self.probe_for_leader(context, effects);
         if self.propose_quiescence(context, effects) {
             return true;
@@ -259,27 +259,14 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Transfers leadership away if this leader is quarantined (its data must not be served until a
-    /// snapshot replaces it) or is no longer a voter. A non-voter leads if it was elected after its
-    /// predecessor had proposed to complete its demotion. raft-rs would let it keep leading,
-    /// although vote requests no longer reach it.
-    fn transfer_if_ineligible(&mut self, context: &GroupContext<'_>) {
-        let may_lead = self.is_voter() && !self.view.is_quarantined();
-        if !self.is_leader() || may_lead || self.raw_node.raft.lead_transferee.is_some() {
-            return;
-        }
-        let voters = self.other_members().filter(|member| member.is_incoming());
-        let candidates = voters.filter(|member| self.is_transfer_candidate(member, context));
-        let behind =
-            |member: &&GroupMember| (self.entries_behind(member.peer), self.unapplied(member.peer));
-        if let Some(node) = candidates.min_by_key(behind).map(|member| member.node) {
-            self.transfer_leadership(node, context);
-        }
-    }
-
-    /// Returns true if the member is alive and does not lag in replication or apply.
-    fn is_transfer_candidate(&self, member: &GroupMember, context: &GroupContext<'_>) -> bool {
+    /// Returns true if the member is reachable and does not lag in replication or apply.
+    pub(super) fn is_transfer_candidate(
+        &self,
+        member: &GroupMember,
+        context: &GroupContext<'_>,
+    ) -> bool {
         !context.nodes.is_down(member.node)
+            && !context.links.is_broken(member.node)
             && self.entries_behind(member.peer).is_some_and(|behind| behind <= MAX_BEHIND)
             && self.unapplied(member.peer) <= MAX_BEHIND
     }

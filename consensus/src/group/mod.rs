@@ -13,6 +13,7 @@
 //! | Effects: proposing, starting reads, publishing the lease, raft-rs's `Ready` | `ready.rs` |
 //! | Writes and applies in flight, and what waits for them | `pending_io.rs` |
 //! | Ticks, elections, the vote promise, leadership transfer | `elections.rs` |
+//! | Handing over to a voter that is fit to lead | `handover.rs` |
 //! | Membership changes | `members.rs` |
 //! | Quiescence of an idle group | `quiescence.rs` |
 //! | Leases based on liveness heartbeats (store support) | `support.rs` |
@@ -35,6 +36,7 @@ mod closed_timestamp;
 mod divergence;
 mod durable_log;
 mod elections;
+mod handover;
 mod inbox;
 mod install;
 mod leader_probe;
@@ -62,6 +64,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use quorate_wire::peer::Envelope;
 use raft::{RawNode, StateRole};
 
+use crate::connectivity::Connectivity;
 use crate::multi_raft::{
     Effects, GroupMember, MergeNotice, NewGroup, NodeTracker, RaftOptions, RaftRefusal, Reply,
     conf_of,
@@ -107,6 +110,8 @@ pub(crate) struct GroupContext<'a> {
     pub(crate) now: Instant,
     /// Liveness of the other nodes.
     pub(crate) nodes: &'a NodeTracker,
+    /// The bad links of this node and its neighbours.
+    pub(crate) links: &'a Connectivity,
     /// No votes or campaigns before this time. Before it restarted, the process may have promised a
     /// leader not to vote.
     pub(crate) no_votes_before: Instant,
@@ -151,6 +156,9 @@ pub(crate) struct RaftGroup<T> {
     /// The target of a postponed leadership transfer. The transfer starts once the target knows
     /// that the last membership change is committed.
     pending_transfer: Option<NodeId>,
+    /// The last term that this peer led, and the earliest time in it for a transfer to a
+    /// better-connected voter.
+    next_handover: (u64, Instant),
     /// Whether some member's node was down when the group became quiescent.
     quiesced_with_member_down: bool,
     pending_install: Option<Box<PendingInstall>>,
@@ -259,6 +267,7 @@ impl<T> RaftGroup<T> {
             election_ticks: (options.election_ticks, options.election_stagger_ticks),
             election_timeout_ticks: options.election_ticks,
             pending_transfer: None,
+            next_handover: (0, context.now),
             quiesced_with_member_down: false,
             pending_install: None,
             incoming_snapshot: None,

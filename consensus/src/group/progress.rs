@@ -3,8 +3,8 @@
 //! has been unresponsive.
 //!
 //! The state is updated once per tick. Quiescent groups do not tick, but their last published state
-//! stays valid. No progress is published if all other members are responsive voters that do not
-//! lag.
+//! stays valid. No progress is published if all other members are responsive, well-connected voters
+//! that do not lag.
 //!
 //! Leaders and followers also publish the loss of the quorum. Raft cannot distinguish it from an
 //! ordinary election, because neither has a leader. So this module also checks the liveness
@@ -137,6 +137,7 @@ impl<T> RaftGroup<T> {
         let all_healthy = others().all(|(member, progress)| {
             member.role == Role::Voter
                 && !lags(member, progress)
+                && !self.is_poorly_connected(member, context)
                 && self.silent_since(member, context).is_none()
         });
         if all_healthy {
@@ -148,6 +149,7 @@ impl<T> RaftGroup<T> {
             applied: self.peer_applied.get(&member.peer.0).copied().map(LogIndex),
             needs_snapshot: self.needs_snapshot(member.peer, progress),
             stalled: self.is_stalled(member.peer, context),
+            poorly_connected: self.is_poorly_connected(member, context),
             unresponsive_since: self.silent_since(member, context),
         };
         let committed = LogIndex(self.raw_node.raft.raft_log.committed);

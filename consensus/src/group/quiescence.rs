@@ -66,7 +66,8 @@ impl<T> RaftGroup<T> {
         if !self.is_leader() || context.options.sleep_after_ticks == 0 || stays_awake {
             return false;
         }
-        let busy = !self.proposals.is_idle() || !self.reads.is_idle();
+        let busy =
+            !self.proposals.is_idle() || !self.reads.is_idle() || self.has_better_voter(context);
         match &mut self.quiescence {
             Quiescence::Quiescent(_) => return false,
             Quiescence::AwaitingAcks { ticks, .. } if *ticks < ACK_TIMEOUT_TICKS && !busy => {
@@ -262,7 +263,7 @@ impl<T> RaftGroup<T> {
         voters().filter(|voter| !nodes.is_down(voter.node)).count() > voters().count() / 2
     }
 
-    /// Wakes a quiescent leader and sends heartbeats, because a member's node went down or is back.
+    /// Wakes a quiescent leader and sends heartbeats, because a member's node or link has changed.
     pub(crate) fn wake_leader(&mut self) {
         if self.quiescence.is_quiescent() && self.is_leader() {
             self.quiesced_with_member_down = false;

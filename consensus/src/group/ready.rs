@@ -341,7 +341,7 @@ impl<T> RaftGroup<T> {
     /// Fails timed-out reads and, if this peer is not the leader, timed-out proposals. Called once
     /// per tick.
     pub(crate) fn expire(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) {
-        let timeout = context.options.request_timeout().as_nanos() as u64;
+        let timeout = self.request_timeout(context).as_nanos() as u64;
         let Some(oldest) = context.now.0.checked_sub(timeout).map(Instant) else {
             return;
         };

@@ -37,6 +37,7 @@ use raft::eraftpb::MessageType;
 use rustc_hash::FxBuildHasher;
 pub use unknown_peer::{MergeNotice, UnknownPeer};
 
+use crate::connectivity::{Connectivity, SharedConnectivity};
 use crate::group::{GroupContext, RaftGroup};
 pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
 use crate::quiescence::QuiescentGroups;
@@ -64,6 +65,7 @@ pub struct MultiRaft<T> {
     awake: BTreeSet<RegionId>,
     touched: Vec<RegionId>,
     nodes: NodeTracker,
+    connectivity: SharedConnectivity,
     to_wake: BTreeMap<RegionId, WakeReason>,
     resync: ResyncQueue,
     /// Messages for groups that are not hosted yet.
@@ -90,6 +92,8 @@ struct SharedContext {
     time_ms: u64,
     quiescent: Arc<QuiescentGroups>,
     support: Arc<StoreSupport>,
+    /// The state of the links as of the last tick.
+    links: Arc<Connectivity>,
 }
 
 /// A hosted group, with its context and the effects to add to.
@@ -119,7 +123,9 @@ impl<T> MultiRaft<T> {
                 time_ms: 0,
                 quiescent: Arc::default(),
                 support,
+                links: Arc::default(),
             },
+            connectivity: SharedConnectivity::default(),
             groups: HashMap::default(),
             awake: BTreeSet::new(),
             touched: Vec::new(),
@@ -147,6 +153,11 @@ impl<T> MultiRaft<T> {
     /// leases. Call it before any group is created.
     pub fn share_support(&mut self, support: Arc<StoreSupport>) {
         self.shared.support = support;
+    }
+
+    /// Shares the process's link measurements. Without them, all links count as working.
+    pub fn share_connectivity(&mut self, connectivity: SharedConnectivity) {
+        self.connectivity = connectivity;
     }
 
     /// Sets a lower bound on placement's clock for the following calls, in milliseconds since the
@@ -378,6 +389,7 @@ impl<T> MultiRaft<T> {
         for change in self.nodes.detect_timeouts(now) {
             self.node_changed(change);
         }
+        self.update_links(now);
         self.wake_next_batch(now);
         self.compare_quiescent_groups(now);
         self.ticks += 1;
@@ -439,11 +451,12 @@ fn context<'a>(
     shared: &'a SharedContext,
     now: Instant,
 ) -> GroupContext<'a> {
-    let SharedContext { no_votes_before, time_ms, quiescent, support } = shared;
+    let SharedContext { no_votes_before, time_ms, quiescent, support, links } = shared;
     GroupContext {
         options,
         now,
         nodes,
+        links,
         no_votes_before: *no_votes_before,
         time_ms: *time_ms,
         quiescent,

@@ -1,9 +1,12 @@
-//! Wakes quiescent groups when their leader's node goes down, or when a member's node comes back.
+//! Wakes quiescent groups when their leader's node goes down, when a member's node comes back, or
+//! when a link between members breaks or heals.
+//!
 //! Also handles a *digest mismatch*: two nodes' hashes of the quiescent groups that they share
 //! differ (see [`crate::quiescence`]). Each follower then repeats its *quiescence acknowledgement*,
 //! which tells its leader that it is quiescent, and wakes if that is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::{NodeId, RegionId};
@@ -28,6 +31,8 @@ pub(super) enum WakeReason {
     /// The local leader has lost contact with a majority. It must step down, because its followers
     /// may still receive its node's heartbeats and so keep refusing to vote for another leader.
     QuorumLost,
+    /// A link has changed in a way that matters to the local leader.
+    LinksChanged,
 }
 
 /// Quiescent groups that must repeat their acknowledgement to their leader.
@@ -84,6 +89,21 @@ impl<T> MultiRaft<T> {
         }
     }
 
+    /// Reads the state of the links, and queues the quiescent leaders that a change affects.
+    pub(super) fn update_links(&mut self, now: Instant) {
+        let links = Arc::clone(&self.connectivity.lock());
+        if Arc::ptr_eq(&links, &self.shared.links) {
+            return;
+        }
+        self.shared.links = links;
+        let context = context(&self.options, &self.nodes, &self.shared, now);
+        for group in self.groups.values() {
+            if group.is_quiescent() && group.is_affected_by_links(&context) {
+                self.to_wake.entry(group.id()).or_insert(WakeReason::LinksChanged);
+            }
+        }
+    }
+
     /// Compares the quiescence digest in each node's heartbeats with the local one. On a lasting
     /// mismatch, the local followers whose leader is on that node repeat their quiescence
     /// acknowledgements.
@@ -114,7 +134,9 @@ impl<T> MultiRaft<T> {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             match why {
                 WakeReason::LeaderDown(last) => group.wake_on_leader_loss(last, &context),
-                WakeReason::NodeRecovered | WakeReason::QuorumLost => group.wake_leader(),
+                WakeReason::NodeRecovered | WakeReason::QuorumLost | WakeReason::LinksChanged => {
+                    group.wake_leader()
+                }
             }
             if !group.is_quiescent() {
                 self.awake.insert(id);

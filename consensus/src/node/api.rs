@@ -32,6 +32,11 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     fn placement_ms(&self, _now: Instant) -> u64 {
         0
     }
+    /// Returns when placement last responded to this process (zero if never), or `None` if its
+    /// leaders do not depend on placement.
+    fn placement_contact(&self) -> Option<Instant> {
+        None
+    }
     /// Decides whether to accept a snapshot. Called on a network thread before the first chunk.
     ///
     /// # Errors

@@ -11,7 +11,8 @@ use tokio::sync::watch;
 use super::links::{Links, NodeIdentity};
 use super::witness::Witness;
 use super::worker::WorkerStatus;
-use super::{Monitor, clock};
+use super::{Monitor, RaftCallbacks, clock};
+use crate::connectivity::SharedConnectivity;
 use crate::liveness::{HEARTBEAT_INTERVAL, QuiescenceProof, STALL_TIMEOUT, StoreLiveness};
 use crate::pressure::Pressure;
 use crate::quiescence::QuiescentGroups;
@@ -49,18 +50,23 @@ impl Heartbeats {
         self.liveness.lock().proof(quiesced)
     }
 
+    /// Returns the handle through which workers read the state of the links.
+    pub(super) fn connectivity(&self) -> SharedConnectivity {
+        self.liveness.lock().links().connectivity()
+    }
+
     fn build(&self, to: &[NodeId], time_ms: u64) -> Vec<(NodeId, Beat)> {
         self.liveness.lock().heartbeats(to, time_ms, clock::now(), &self.quiescent)
     }
 }
 
-/// Sends heartbeats while all workers make progress. `placement_ms` reads placement's clock.
-pub(super) async fn send_heartbeats(
+/// Sends heartbeats while all workers make progress.
+pub(super) async fn send_heartbeats<T: 'static>(
     heartbeats: Arc<Heartbeats>,
     links: Arc<Links>,
     witness: Arc<Witness>,
     worker_statuses: Vec<Arc<WorkerStatus>>,
-    placement_ms: impl Fn(crate::time::Instant) -> u64 + Send,
+    callbacks: Arc<dyn RaftCallbacks<T>>,
     failed: watch::Receiver<Option<Arc<EngineError>>>,
 ) {
     let mut interval = tokio::time::interval(HEARTBEAT_INTERVAL);
@@ -80,7 +86,10 @@ pub(super) async fn send_heartbeats(
         }
         // Read the clock before `build` looks up which groups are quiescent, so that a group
         // counted as quiescent has had no write since that time.
-        let time_ms = placement_ms(now);
+        let time_ms = callbacks.placement_ms(now);
+        if let Some(at) = callbacks.placement_contact() {
+            heartbeats.liveness.lock().links().set_placement_contact(at);
+        }
         let disk_full = heartbeats.monitor.is_full();
         let pressure = heartbeats.monitor.own_pressure();
         for (node, mut heartbeat) in heartbeats.build(&to, time_ms) {

@@ -1,5 +1,9 @@
 //! Connections to the other processes: one for each process and plane, opened when first needed. A
 //! plane is a class of traffic: control messages, log entries or snapshots.
+//!
+//! TCP retransmits ever more rarely, so a connection that has stalled would stay idle long after
+//! its link has healed. The control connection, which carries little, is therefore replaced after a
+//! short silence, and the data connection is replaced with it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,11 +19,13 @@ use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::{self, Beat, Frame, Hello};
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
+use tonic::Status;
 use tonic::transport::Channel;
 
 use super::outbox::{Frames, MAX_ACCEPTED_FRAME_BYTES, Outbox};
 use super::witness::Witness;
 use super::{AddressResolver, NodeCounters};
+use crate::connectivity::padding;
 use crate::multi_raft::{LeaseTiming, OutgoingMessage, Plane};
 
 /// Version of the protocol between processes.
@@ -33,7 +39,9 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of messages preallocated for each node and plane.
 const MAX_PREALLOCATED: usize = 32;
 /// Idle time after which the peer is pinged.
-const KEEPALIVE: Duration = Duration::from_secs(2);
+pub(super) const KEEPALIVE: Duration = Duration::from_secs(2);
+/// The same for the control plane, unless the vote promise is longer.
+const CONTROL_KEEPALIVE: Duration = Duration::from_secs(1);
 
 /// The identity that this node presents to others.
 #[derive(Debug, Clone, Copy)]
@@ -114,13 +122,14 @@ impl Links {
         if let Some(outbox) = self.outboxes.read().get(&(to, plane)) {
             return outbox.clone();
         }
+        let control = (plane != Plane::Control).then(|| self.outbox(to, Plane::Control));
         let mut outboxes = self.outboxes.write();
         outboxes
             .entry((to, plane))
             .or_insert_with(|| {
                 let outbox = Arc::new(Outbox::default());
                 self.runtime.spawn(run_link(
-                    outbox.clone(),
+                    (outbox.clone(), control.unwrap_or_else(|| outbox.clone())),
                     self.identity,
                     (to, plane),
                     self.addresses.clone(),
@@ -179,14 +188,19 @@ impl Links {
 
 /// Opens a connection to a process. It sets no HTTP/2 window size: data flows to the server, so
 /// only the server's receive window matters.
-pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
+pub(super) async fn connect(
+    dialer: &Dialer,
+    address: &str,
+    keepalive: Duration,
+) -> Result<Channel, String> {
     let endpoint =
         endpoint(address).map_err(|error| error.to_string())?.connect_timeout(CONNECT_TIMEOUT);
-    Ok(dialer.connect_monitored(&endpoint, KEEPALIVE).await?.0)
+    Ok(dialer.connect_monitored(&endpoint, keepalive).await?.0)
 }
 
+/// Drains `outbox` until it is closed. `control` is the outbox of the same node's control plane.
 async fn run_link(
-    outbox: Arc<Outbox>,
+    (outbox, control): (Arc<Outbox>, Arc<Outbox>),
     identity: NodeIdentity,
     (to, plane): (NodeId, Plane),
     addresses: Arc<dyn AddressResolver>,
@@ -196,10 +210,16 @@ async fn run_link(
 ) {
     let mut retries = 0_u32;
     let mut last_error = String::new();
+    let vote_promise = Duration::from_millis(identity.lease_timing.vote_promise_ms);
+    let keepalive = match plane {
+        Plane::Control => vote_promise.clamp(CONTROL_KEEPALIVE, KEEPALIVE),
+        Plane::Data | Plane::Bulk => KEEPALIVE,
+    };
     loop {
+        let attempted_at = tokio::time::Instant::now();
         let error = match addresses.address(to) {
             None => "the node's address is not known yet".to_owned(),
-            Some(address) => match connect(&addresses.dialer(), &address).await {
+            Some(address) => match connect(&addresses.dialer(), &address, keepalive).await {
                 Err(error) => error,
                 Ok(channel) => {
                     outbox.set_link_up(true);
@@ -207,16 +227,24 @@ async fn run_link(
                     let first = Frame {
                         hello: Some(identity.hello(to, plane)),
                         at: addresses.own_address(),
+                        // A link that loses large packets must not seem to work after a reconnect.
+                        padding: padding(),
                         ..Frame::default()
                     };
                     let frames = Frames {
                         outbox: outbox.clone(),
+                        connection: outbox.connection(),
                         first: Some(first),
                         counters: counters.clone(),
                     };
                     let mut client = PeerClient::new(channel)
                         .max_encoding_message_size(MAX_ACCEPTED_FRAME_BYTES);
-                    let ended = client.stream(witness.with_history(frames)).await;
+                    let ended = tokio::select! {
+                        ended = client.stream(witness.with_history(frames)) => ended,
+                        () = control.next_failure() => {
+                            Err(Status::unavailable("the control connection failed"))
+                        }
+                    };
                     if since.elapsed() >= STABLE_AFTER {
                         retries = 0;
                         last_error.clear();
@@ -243,7 +271,7 @@ async fn run_link(
             tracing::warn!(node = %to, ?plane, %error, "link is down");
             last_error = error;
         }
-        tokio::time::sleep(RECONNECT_BACKOFF.delay(retries)).await;
+        tokio::time::sleep_until(attempted_at + RECONNECT_BACKOFF.delay(retries)).await;
         retries = retries.saturating_add(1);
     }
 }

@@ -220,6 +220,7 @@ impl<T: Send + 'static> Node<T> {
             );
             multi_raft.share_quiescent_groups(quiescent.clone());
             multi_raft.share_support(support.clone());
+            multi_raft.share_connectivity(heartbeats.connectivity());
             let tick = Duration::from_millis(options.raft.tick_ms);
             let limits = DiskLimits {
                 hang_timeout: options.hang_timeout,
@@ -275,7 +276,7 @@ impl<T: Send + 'static> Node<T> {
             links.clone(),
             witness.clone(),
             worker_statuses.clone(),
-            move |now| replies.placement_ms(now),
+            replies,
             failed.clone(),
         ));
         Ok(Arc::new(Self {

@@ -12,6 +12,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_wire::peer::{Beat, Envelope, Frame};
+use tokio::sync::Notify;
 
 /// Maximum number of queued messages while the link is up.
 const CAPACITY: usize = 16_384;
@@ -31,6 +32,8 @@ struct EnvelopeQueue {
     bytes: usize,
     heartbeat: Option<Beat>,
     up: bool,
+    /// Number of connections that have failed.
+    failures: u64,
     closed: bool,
 }
 
@@ -39,6 +42,7 @@ struct EnvelopeQueue {
 pub(super) struct Outbox {
     queue: Mutex<EnvelopeQueue>,
     waker: AtomicWaker,
+    failed: Notify,
 }
 
 /// Estimates the encoded size of a message in bytes.
@@ -82,9 +86,23 @@ impl Outbox {
         if was_up && !up {
             queue.bytes = 0;
             queue.heartbeat = None;
+            queue.failures += 1;
+            if !queue.closed {
+                self.failed.notify_waiters();
+            }
             return std::mem::take(&mut queue.envelopes).len();
         }
         0
+    }
+
+    /// Waits until the link next goes down, other than by [`Outbox::close`].
+    pub(super) async fn next_failure(&self) {
+        self.failed.notified().await;
+    }
+
+    /// Returns the number of the current connection.
+    pub(super) fn connection(&self) -> u64 {
+        self.queue.lock().failures
     }
 
     /// Closes the outbox. Its stream ends once the queue is drained.
@@ -98,8 +116,11 @@ impl Outbox {
         self.queue.lock().closed
     }
 
-    fn take(&self) -> NextFrame {
+    fn take(&self, connection: u64) -> NextFrame {
         let mut queue = self.queue.lock();
+        if connection != queue.failures {
+            return NextFrame::Closed;
+        }
         if queue.envelopes.is_empty() && queue.heartbeat.is_none() {
             return if queue.closed { NextFrame::Closed } else { NextFrame::Empty };
         }
@@ -139,6 +160,8 @@ enum NextFrame {
 /// The frames of an outbox, as a gRPC client stream: the handshake first.
 pub(super) struct Frames {
     pub(super) outbox: Arc<Outbox>,
+    /// The stream ends once this connection is replaced, so that it takes no further messages.
+    pub(super) connection: u64,
     pub(super) first: Option<Frame>,
     pub(super) counters: Arc<super::NodeCounters>,
 }
@@ -150,10 +173,10 @@ impl Stream for Frames {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(first));
         }
-        let mut taken = self.outbox.take();
+        let mut taken = self.outbox.take(self.connection);
         if matches!(taken, NextFrame::Empty) {
             self.outbox.waker.register(context.waker());
-            taken = self.outbox.take();
+            taken = self.outbox.take(self.connection);
         }
         match taken {
             NextFrame::Frame(frame) => {

@@ -16,7 +16,12 @@ fn sized(bytes: usize) -> Envelope {
 }
 
 fn frames(outbox: &Arc<Outbox>) -> Frames {
-    Frames { outbox: outbox.clone(), first: None, counters: Arc::default() }
+    Frames {
+        outbox: outbox.clone(),
+        connection: outbox.connection(),
+        first: None,
+        counters: Arc::default(),
+    }
 }
 
 /// Returns the frames that are ready, and whether the stream has ended.
@@ -102,4 +107,16 @@ fn a_closed_outbox_ends_its_stream_after_the_last_message() {
     let (all, ended) = drain(&mut frames(&outbox));
     assert_eq!(all.len(), 1);
     assert!(ended && outbox.is_closed());
+}
+
+#[test]
+fn a_replaced_connection_takes_no_messages() {
+    let outbox = Arc::new(Outbox::default());
+    outbox.set_link_up(true);
+    let mut replaced = frames(&outbox);
+    outbox.set_link_up(false);
+    outbox.set_link_up(true);
+    outbox.push([numbered(1)]);
+    assert_eq!(drain(&mut replaced), (Vec::new(), true));
+    assert_eq!(drain(&mut frames(&outbox)).0.len(), 1);
 }

@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::clock;
-use super::links::connect;
+use super::links::{KEEPALIVE, connect};
 use super::snapshot_sender::SnapshotSender;
 use crate::multi_raft::{Plane, SnapshotRequest};
 use crate::snapshot::{DeliveryOutcome, OutgoingSnapshot, SendTicket};
@@ -97,7 +97,8 @@ async fn open(
         DeliveryOutcome::Interrupted("the receiver's address is not known".to_owned())
     })?;
     let dialer = sender.addresses.dialer();
-    let channel = connect(&dialer, &address).await.map_err(DeliveryOutcome::Interrupted)?;
+    let channel =
+        connect(&dialer, &address, KEEPALIVE).await.map_err(DeliveryOutcome::Interrupted)?;
     let (chunks, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
     let first = SnapshotChunk { header: Some(header), ..SnapshotChunk::default() };
     // The channel is empty, so this cannot fail.

@@ -177,7 +177,8 @@ impl Cluster {
                 let is_old =
                     |node: u64| self.hosts.get(&node).is_some_and(|host| host.is_old_version);
                 if is_old(*node) || is_old(to.0) {
-                    beat.support = None;
+                    (beat.support, beat.links) = (None, None);
+                    (beat.silence_ms, beat.wants_reply) = (0, false);
                 }
                 self.post(*node, to.0, InFlight::Heartbeat(Box::new(beat)));
             }

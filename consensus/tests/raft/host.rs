@@ -163,12 +163,14 @@ impl Host {
         multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
         multi_raft.share_support(Arc::clone(&support));
+        let mut liveness = StoreLiveness::new(NodeId(node), incarnation, support);
+        multi_raft.share_connectivity(liveness.links().connectivity());
         let host = Self {
             node,
             now,
             time_ms: 0,
             quiescent,
-            liveness: StoreLiveness::new(NodeId(node), incarnation, support),
+            liveness,
             engine,
             groups: BTreeMap::new(),
             msgs: Vec::new(),

@@ -4,6 +4,7 @@
 //! rewrites the expected output in the scripts; review the diff before you commit it.
 #![allow(clippy::unwrap_used)]
 
+mod broken_links;
 mod chaos;
 mod cluster;
 mod damaged_log;
@@ -15,6 +16,7 @@ mod show;
 mod stuck_replicas;
 mod support;
 mod turns;
+mod view;
 
 macro_rules! scripts {
     ($($name:ident),+ $(,)?) => {$(

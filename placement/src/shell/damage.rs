@@ -101,6 +101,7 @@ mod tests {
                 applied: None,
                 needs_snapshot: snapshots[peer as usize - 2],
                 stalled: false,
+                poorly_connected: false,
                 unresponsive_since: None,
             });
             repair_advice(&[NodeId(2), NodeId(3)], &progress)

@@ -100,6 +100,7 @@ impl Group {
             |member| LogIndex(self.stuck.get(&member).copied().unwrap_or(self.last_index));
         let member_progress = |member: &PlacementMember| MemberProgress {
             stalled: false,
+            poorly_connected: false,
             member: member.id,
             matched: match_index(member.id),
             applied: Some(match_index(member.id)),

@@ -56,11 +56,11 @@ pub enum RegionError {
         /// The leader, if known.
         leader: Option<Peer>,
     },
-    /// A majority of voters is unreachable. Writes fail until the quorum is restored.
+    /// This store cannot reach a majority of the voters. They may be down, or may have elected a
+    /// leader without it.
     #[error(
-        "{region} has lost its quorum: {} of its {voters} voters are unreachable ({}); start those \
-         stores again, or wait until one is back; stale reads still work. If they are lost \
-         permanently, see `quorate recover plan`",
+        "{region} has no quorum on this store: {} of its {voters} voters are unreachable ({}); \
+         check the network, or start those stores again; stale reads still work",
         silent.len(), stores(silent)
     )]
     NoQuorum {
@@ -185,9 +185,6 @@ fn stores(stores: &[StoreId]) -> String {
     stores.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Backoff in the error for a region without a quorum; TiKV's clients wait that long to retry.
-const NO_QUORUM_BACKOFF_MS: u64 = 1_000;
-
 impl RegionError {
     /// Returns the error for a region that has lost its quorum.
     pub fn no_quorum(region: RegionId, lost: &LostQuorum) -> Self {
@@ -238,10 +235,9 @@ impl RegionError {
                 });
             }
             RegionError::NoQuorum { region, silent, .. } => {
-                error.server_is_busy = Some(errorpb::ServerIsBusy {
-                    reason: error.message.clone(),
-                    backoff_ms: NO_QUORUM_BACKOFF_MS,
-                });
+                // TiKV's clients then try the other replicas. After `server_is_busy` they would
+                // keep retrying this one.
+                error.not_leader = Some(errorpb::NotLeader { region_id: region.0, leader: None });
                 error.no_quorum = Some(errorpb::NoQuorum {
                     region_id: region.0,
                     silent_store_ids: silent.iter().map(|store| store.0).collect(),

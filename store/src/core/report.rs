@@ -170,12 +170,7 @@ fn build_report(
     at: Instant,
 ) -> Option<(ReportedRegion, Option<RegionReport>)> {
     let view = local.view();
-    // Read the term before the role. If this peer wins an election in between, it reports the old
-    // term, and the changed term triggers another report later.
-    let term = view.term();
-    if !view.is_leader() {
-        return None;
-    }
+    let term = view.led_term()?;
     // Read the merge state before the match index: see `GroupView::lowest_match`.
     let merging = local.merging();
     let region =
@@ -264,6 +259,7 @@ fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, n
             match_index: peer.matched.0,
             applied_index: peer.applied.map_or(0, |applied| applied.0),
             silent_ms: silence(peer).as_millis() as u64,
+            poorly_connected: peer.poorly_connected,
             ..wire::PeerProgress::default()
         });
     }

@@ -135,13 +135,15 @@ async fn every_raft_refusal_maps_to_a_region_error() {
             }
             RaftRefusal::NoGroup => assert_eq!(put.region_not_found.unwrap().region_id, 1),
             RaftRefusal::NoQuorum(_) => {
-                let (busy, lost) = (put.server_is_busy.unwrap(), put.no_quorum.unwrap());
+                let (message, lost) = (put.message, put.no_quorum.unwrap());
                 assert!(
-                    busy.reason.contains("2 of its 3 voters are unreachable (s2, s3)"),
-                    "{busy:?}"
+                    message.contains("2 of its 3 voters are unreachable (s2, s3)"),
+                    "{message}"
                 );
+                assert!(!message.contains("recover"), "{message}");
+                assert_eq!(put.not_leader.unwrap().leader, None);
                 assert_eq!((lost.region_id, lost.silent_store_ids), (1, vec![2, 3]));
-                assert!(busy.backoff_ms >= 500 && get.no_quorum.is_some());
+                assert!(put.server_is_busy.is_none() && get.no_quorum.is_some());
             }
             RaftRefusal::Busy { .. } => assert_eq!(put.server_is_busy.unwrap().reason, "full"),
             RaftRefusal::Members(_) => assert!(put.server_is_busy.is_some()),

@@ -68,6 +68,7 @@ pub(crate) fn peer_progress(peer: u64, matched: u64) -> PeerProgress {
         applied: None,
         needs_snapshot: false,
         stalled: false,
+        poorly_connected: false,
         unresponsive_since: None,
     }
 }

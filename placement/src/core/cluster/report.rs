@@ -274,6 +274,7 @@ fn progress_from_wire(wire: wire::PeerProgress) -> ReplicaProgress {
         snapshot_progress: (sent != 0 || total != 0).then_some((sent, total)),
         queue_progress: wire.snapshot_queue,
         silent_for: Duration::from_millis(wire.silent_ms),
+        poorly_connected: wire.poorly_connected,
     }
 }
 

@@ -85,6 +85,8 @@ pub struct ReplicaProgress {
     pub queue_progress: u64,
     /// Time since the last contact with it or its process.
     pub silent_for: Duration,
+    /// Whether broken links make it a worse leader than the current one.
+    pub poorly_connected: bool,
 }
 
 /// The merge state of a source region that is frozen, which means it has applied `PrepareMerge`.
@@ -114,7 +116,7 @@ pub struct RegionStatus {
     /// Peers that are lagging or still receiving a snapshot.
     pub pending: Vec<PeerId>,
     /// The progress of the other replicas. Empty unless the region has a learner, a joint
-    /// configuration or a lagging replica.
+    /// configuration, or a lagging or poorly connected replica.
     pub progress: Vec<ReplicaProgress>,
     /// The last index in the leader's log; 0 if not reported.
     pub last_index: LogIndex,
@@ -198,12 +200,20 @@ impl RegionStatus {
             && !self.is_sentinel()
     }
 
-    /// Returns whether `store` has an up-to-date voter, so that it can take over leadership.
+    /// Returns whether the replica on `store` would hand leadership back because of broken links.
+    pub fn is_poorly_connected(&self, store: StoreId) -> bool {
+        let mut poor = self.progress.iter().filter(|progress| progress.poorly_connected);
+        poor.any(|progress| self.region.peer(progress.peer).is_some_and(|peer| peer.store == store))
+    }
+
+    /// Returns whether `store` has an up-to-date, well-connected voter that can take over
+    /// leadership.
     pub fn can_lead_on(&self, store: StoreId) -> bool {
         self.region.peer_on(store).is_some_and(|peer| {
             peer.role == Role::Voter
                 && !self.down.contains(&peer.id)
                 && !self.pending.contains(&peer.id)
+                && !self.is_poorly_connected(store)
         })
     }
 }

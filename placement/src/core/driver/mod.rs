@@ -237,8 +237,7 @@ impl PlacementDriver {
 
     /// Ends the session and drops pending proposals if `GroupView` shows a leadership change.
     fn sync_leadership(&mut self) {
-        let view = &self.local.view;
-        let term = view.is_leader().then(|| view.term());
+        let term = self.local.view.led_term();
         if term == self.work.term {
             return;
         }
@@ -246,7 +245,7 @@ impl PlacementDriver {
         self.work.pending.clear();
         self.work.log_stalled = false;
         if let Some(session) = self.session.take() {
-            let (term, leader) = (session.leader.term(), view.leader());
+            let (term, leader) = (session.leader.term(), self.local.view.leader());
             tracing::info!(%term, ?leader, "no longer placement leader");
             self.work
                 .effects
@@ -288,10 +287,7 @@ impl PlacementDriver {
     /// Returns whether this member is the leader and is serving requests.
     pub fn is_leader(&self) -> bool {
         let term = self.session.as_ref().map(|session| session.leader.term());
-        term.is_some()
-            && self.local.view.is_leader()
-            && term == Some(self.local.view.term())
-            && !self.work.log_stalled
+        term.is_some() && term == self.local.view.led_term() && !self.work.log_stalled
     }
 
     /// Returns whether this member is the Raft leader and not stalled, even if not yet serving.

@@ -237,9 +237,9 @@ impl From<TransferRefusal> for PlacementRefusal {
         let kind = match refusal {
             TransferRefusal::UnknownRegion(_) => RefusalKind::NotFound,
             TransferRefusal::NoLeader(_) => RefusalKind::Unavailable,
-            TransferRefusal::NoEligibleVoter { .. } | TransferRefusal::SlowStore(_) => {
-                RefusalKind::FailedPrecondition
-            }
+            TransferRefusal::NoEligibleVoter { .. }
+            | TransferRefusal::PoorlyConnected(_)
+            | TransferRefusal::SlowStore(_) => RefusalKind::FailedPrecondition,
             TransferRefusal::Operator(error) => return error.into(),
         };
         Self::new(kind, refusal.to_string())

@@ -60,6 +60,7 @@ mod tests {
             snapshot_progress,
             applied: None,
             stalled: false,
+            poorly_connected: false,
             silent_ms: 0,
         }];
         let last = LogIndex(last);

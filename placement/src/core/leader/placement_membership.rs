@@ -415,6 +415,7 @@ fn group(
             silent_ms,
             alive,
             can_lead: alive && is_caught_up && member.votes(),
+            poorly_connected: other.is_some_and(|other| other.poorly_connected),
             is_leaving: false,
             leader_count: 0,
             domain: vec![format!("host={host}")],

@@ -32,6 +32,8 @@ pub struct MemberProgress {
     pub snapshot_progress: Option<(u64, u64)>,
     /// Whether the member lacks entries and has stopped accepting them.
     pub stalled: bool,
+    /// Whether broken links make it a worse leader than the current one.
+    pub poorly_connected: bool,
     /// Time since the member last responded.
     pub silent_ms: u64,
 }
@@ -59,6 +61,7 @@ impl RaftProgress {
                 applied: peer.applied,
                 snapshot_progress: peer.needs_snapshot.then(|| sent(peer.peer).unwrap_or_default()),
                 stalled: peer.stalled,
+                poorly_connected: peer.poorly_connected,
                 silent_ms: peer.unresponsive_since.map_or(0, silence),
             }
         };

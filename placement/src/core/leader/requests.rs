@@ -25,6 +25,8 @@ pub enum TransferRefusal {
     NoLeader(RegionId),
     #[error("{region} has no up-to-date voter on {to}; its up-to-date voters are on {voters}")]
     NoEligibleVoter { region: RegionId, to: StoreId, voters: String },
+    #[error("{0} has a broken link and would hand leadership back; see `quorate status`")]
+    PoorlyConnected(StoreId),
     #[error(
         "{0} has a slow disk and may not lead; to allow it, run `quorate settings set \
          slow_store.enabled=off`"
@@ -131,6 +133,9 @@ impl Leader {
         let from = info.leader.ok_or(TransferRefusal::NoLeader(region))?.store;
         if from == to && info.leader_reported {
             return Ok(None);
+        }
+        if info.is_poorly_connected(to) {
+            return Err(TransferRefusal::PoorlyConnected(to));
         }
         if !info.can_lead_on(to) {
             let eligible = info.region.peers.iter().filter(|peer| info.can_lead_on(peer.store));

@@ -100,6 +100,7 @@ impl Leader {
                 silent_ms,
                 alive,
                 can_lead: alive && up && !stopping && !info.pending.contains(&peer.id),
+                poorly_connected: info.is_poorly_connected(peer.store),
                 is_leaving: leaves,
                 leader_count: self.leaders_of(info.region.id, peer.store),
                 domain: self.policy.levels.names().iter().map(label).collect(),

@@ -243,6 +243,7 @@ pub fn region_status(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus
         applied: Some(LogIndex(hosted.matched[&peer.id])),
         snapshot_progress: None,
         queue_progress: 0,
+        poorly_connected: false,
         silent_for: Duration::from_millis(if dead.contains(&peer.store.0) { 60_000 } else { 50 }),
     });
     let down = hosted.region.peers.iter().filter(|peer| dead.contains(&peer.store.0));

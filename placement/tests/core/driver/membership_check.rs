@@ -240,6 +240,7 @@ fn only_the_old_copy_of_a_moved_member_is_refused() {
         applied: None,
         needs_snapshot: false,
         stalled: false,
+        poorly_connected: false,
         unresponsive_since: Some(Instant::from_millis(1)),
     };
     let (last, committed) = (LogIndex(1), LogIndex(1));

@@ -55,6 +55,7 @@ pub fn member(node: u64, role: Role) -> MemberStatus {
         silent_ms: 100,
         alive: true,
         can_lead: role == Role::Voter,
+        poorly_connected: false,
         is_leaving: false,
         leader_count: 0,
         domain: Vec::new(),

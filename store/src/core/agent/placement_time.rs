@@ -24,6 +24,8 @@ pub struct PlacementTime {
     origin_ms: AtomicU64,
     /// Upper bound of placement's time at that origin.
     latest_origin_ms: AtomicU64,
+    /// When the last response arrived, by the monotonic clock.
+    last_response: AtomicU64,
     /// The lower bound implied by each recent response.
     recent: Mutex<VecDeque<u64>>,
     /// Sequence numbers and send times of requests.
@@ -42,6 +44,7 @@ impl PlacementTime {
 
     /// Records that the response to request `number` arrived at `now` and carried `time_ms`.
     pub fn on_response(&self, number: u64, time_ms: u64, now: Instant) {
+        self.last_response.store(now.0, Ordering::Relaxed);
         let earliest = time_ms.saturating_sub(now.0 / 1_000_000);
         let mut recent = self.recent.lock();
         if recent.len() == RECENT_SAMPLES {
@@ -59,6 +62,11 @@ impl PlacementTime {
             let latest = (time_ms + 1).saturating_sub(sent.0 / 1_000_000);
             self.latest_origin_ms.store(latest, Ordering::Relaxed);
         }
+    }
+
+    /// Returns when the last response arrived, or zero before the first.
+    pub fn last_response(&self) -> Instant {
+        Instant(self.last_response.load(Ordering::Relaxed))
     }
 
     /// Returns a lower bound of placement's time at `now`, or zero before the first response. The

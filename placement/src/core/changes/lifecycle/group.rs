@@ -30,6 +30,8 @@ pub struct MemberStatus {
     pub alive: bool,
     /// Whether it is a suitable leader: alive, caught up and not stopping.
     pub can_lead: bool,
+    /// Whether broken links make it a worse leader than the current one.
+    pub poorly_connected: bool,
     /// Whether its process is leaving the cluster, which makes it a poor leader transfer target.
     pub is_leaving: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.

@@ -67,10 +67,12 @@ fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -
         // The joint configuration must be left even if all other voters lag or are stopping.
         eligible = matching_targets(|member| member.alive);
     }
-    // Prefer members that stay in the cluster; a leaving one leads only until it is removed too.
+    // Prefer members that reach the whole group, because others hand leadership back. Next, prefer
+    // those that stay in the cluster; a leaving one leads only until it is removed too.
     // Then prefer existing voters to incoming ones, which have only just caught up.
     eligible.sort_by_key(|member| {
-        (member.is_leaving, member.role != Role::Voter, member.leader_count, member.node)
+        let is_incoming = member.role != Role::Voter;
+        (member.poorly_connected, member.is_leaving, is_incoming, member.leader_count, member.node)
     });
     match eligible.first() {
         Some(member) => ConfStep::TransferLeader { to: member.node, why: why.to_owned() },

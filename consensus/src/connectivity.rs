@@ -1,0 +1,245 @@
+//! Which links between nodes work, as measured by liveness heartbeats (`docs/adr/0081`).
+//!
+//! A link works if heartbeats pass in both directions, so each heartbeat says how long its receiver
+//! has been silent. It also lists the sender's bad links. A node therefore knows its own links and
+//! those of its neighbours, and a leader can tell if another voter would reach more of its group
+//! (see `group/handover.rs`). A store's link to placement as a whole counts too.
+//!
+//! A link is *steady* if it has worked without a gap for a while, *broken* after a long gap, and
+//! *unsteady* in between. One node is better connected than another only if it is so even with its
+//! own unsteady links counted as broken and the other's as working. A crash, a restart or an
+//! overloaded machine, which all nodes observe at about the same time, therefore moves no leader.
+//!
+//! Some heartbeats carry [`padding`]. If a link loses large packets, as with a wrong MTU, the
+//! padding blocks its connection, and the fault looks like any other broken link.
+//!
+//! Safety never depends on this module.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_proto::NodeId;
+use quorate_wire::peer::{Beat, LinkReport};
+
+use crate::multi_raft::GroupMember;
+use crate::time::Instant;
+
+/// Fills at least one packet, also with jumbo frames.
+static PADDING: [u8; 9_216] = [0; 9_216];
+/// One heartbeat in this many is padded, which is one per second.
+const PADDING_INTERVAL: u64 = 10;
+/// The default vote promise. A shorter one does not make link detection more sensitive.
+const MIN_TIME_UNIT: Duration = Duration::from_millis(600);
+/// Placement responds to a store every second. A store that loses only the link to placement's
+/// leader has time to find a relay.
+const PLACEMENT_TIMING: LinkTiming = LinkTiming {
+    max_gap: Duration::from_millis(1_500),
+    broken_after: Duration::from_millis(3_200),
+    steady_after: Duration::from_secs(5),
+};
+
+/// Returns the bytes that make a message too large for a link that loses full-size packets.
+pub fn padding() -> Bytes {
+    Bytes::from_static(&PADDING)
+}
+
+/// The bad links of a node and of its neighbours at one moment.
+#[derive(Debug, Default, PartialEq)]
+pub struct Connectivity {
+    own: LinkReport,
+    /// The reports that arrive over steady links. Older releases send none.
+    others: BTreeMap<NodeId, LinkReport>,
+}
+
+/// A process's latest [`Connectivity`]. Its heartbeat task writes it, and its workers read it.
+pub type SharedConnectivity = Arc<Mutex<Arc<Connectivity>>>;
+
+/// What a leader could not reach: placement, which weighs most, and a number of members.
+type Unreached = (bool, usize);
+
+impl Connectivity {
+    /// Returns true if the link to `node` is broken in either direction.
+    pub(crate) fn is_broken(&self, node: NodeId) -> bool {
+        self.own.broken.contains(&node.0)
+    }
+
+    /// Returns true if this node has any broken link.
+    pub(crate) fn has_broken_link(&self) -> bool {
+        self.own.placement_broken || !self.own.broken.is_empty()
+    }
+
+    /// Returns true if `node` is certainly a better leader of `members` than this node.
+    pub(crate) fn is_better(&self, node: NodeId, members: &[GroupMember]) -> bool {
+        self.others.get(&node).is_some_and(|other| is_better(other, &self.own, members))
+    }
+
+    /// Returns true if `node` is certainly a worse leader of `members` than this node.
+    pub(crate) fn is_worse(&self, node: NodeId, members: &[GroupMember]) -> bool {
+        self.others.get(&node).is_some_and(|other| is_better(&self.own, other, members))
+    }
+}
+
+/// Returns true if `one` reaches a quorum and, at worst, more than `other` does at best.
+fn is_better(one: &LinkReport, other: &LinkReport, members: &[GroupMember]) -> bool {
+    let is_steady = |member: &GroupMember| {
+        !one.broken.contains(&member.node.0) && !one.unsteady.contains(&member.node.0)
+    };
+    let has_majority = |votes: fn(&GroupMember) -> bool| {
+        let voters = || members.iter().filter(|member| votes(member));
+        voters().filter(|voter| is_steady(voter)).count() > voters().count() / 2
+    };
+    // While placement is down, or has just come back, it favours no store.
+    let counts_placement = other.placement_broken != one.placement_broken;
+    let at_most: Unreached = (
+        counts_placement && (one.placement_broken || one.placement_unsteady),
+        members.iter().filter(|member| !is_steady(member)).count(),
+    );
+    let at_least: Unreached = (
+        counts_placement && other.placement_broken,
+        members.iter().filter(|member| other.broken.contains(&member.node.0)).count(),
+    );
+    at_most < at_least
+        && has_majority(GroupMember::is_incoming)
+        && has_majority(GroupMember::is_outgoing)
+}
+
+/// Measures a node's links.
+#[derive(Debug)]
+pub struct LinkMonitor {
+    timing: LinkTiming,
+    neighbours: BTreeMap<NodeId, Neighbour>,
+    /// `None` on a placement member.
+    placement: Option<Link>,
+    published: SharedConnectivity,
+}
+
+#[derive(Debug)]
+struct Neighbour {
+    link: Link,
+    last_heard: Option<Instant>,
+    report: Option<LinkReport>,
+}
+
+impl LinkMonitor {
+    /// Creates a monitor whose timeouts scale with the vote promise, as those of elections do.
+    pub(crate) fn new(vote_promise: Duration) -> Self {
+        let unit = vote_promise.max(MIN_TIME_UNIT);
+        let timing = LinkTiming {
+            max_gap: unit * 3 / 2,
+            broken_after: unit * 5 / 2,
+            steady_after: unit * 4,
+        };
+        Self { timing, neighbours: BTreeMap::new(), placement: None, published: Arc::default() }
+    }
+
+    /// Returns the handle through which workers read the results.
+    pub fn connectivity(&self) -> SharedConnectivity {
+        Arc::clone(&self.published)
+    }
+
+    /// Records when placement last responded to this store.
+    pub fn set_placement_contact(&mut self, at: Instant) {
+        self.placement.get_or_insert(Link::new(at)).record(at, PLACEMENT_TIMING);
+    }
+
+    /// Handles a heartbeat from another node.
+    pub fn on_heartbeat(&mut self, from: NodeId, heartbeat: &Beat, now: Instant) {
+        let neighbour = self.neighbours.entry(from).or_insert_with(|| Neighbour::new(now));
+        let silence_ns = heartbeat.silence_ms.saturating_mul(1_000_000);
+        neighbour.link.record(Instant(now.0.saturating_sub(silence_ns)), self.timing);
+        neighbour.last_heard = Some(now);
+        neighbour.report.clone_from(&heartbeat.links);
+    }
+
+    /// Publishes the state of the links to `nodes`, and forgets all other nodes.
+    pub(crate) fn publish(&mut self, nodes: &BTreeSet<NodeId>, now: Instant) {
+        self.neighbours.retain(|node, _| nodes.contains(node));
+        let mut new = Connectivity::default();
+        for &node in nodes {
+            let neighbour = self.neighbours.entry(node).or_insert_with(|| Neighbour::new(now));
+            match neighbour.link.state(self.timing, now) {
+                LinkState::Steady => {
+                    new.others.extend(neighbour.report.clone().map(|it| (node, it)))
+                }
+                LinkState::Unsteady => new.own.unsteady.push(node.0),
+                LinkState::Broken => new.own.broken.push(node.0),
+            }
+        }
+        let placement = self.placement.map(|link| link.state(PLACEMENT_TIMING, now));
+        new.own.placement_broken = placement == Some(LinkState::Broken);
+        new.own.placement_unsteady = placement == Some(LinkState::Unsteady);
+        let mut published = self.published.lock();
+        if **published != new {
+            *published = Arc::new(new);
+        }
+    }
+
+    /// Adds the published state, and sometimes padding, to a heartbeat for `to`.
+    pub(crate) fn attach(&self, to: NodeId, heartbeat: &mut Beat, now: Instant) {
+        let last_heard = self.neighbours.get(&to).and_then(|neighbour| neighbour.last_heard);
+        heartbeat.silence_ms = last_heard.map_or(u64::MAX, |at| now.since(at).as_millis() as u64);
+        heartbeat.links = Some(self.published.lock().own.clone());
+        // Neighbours take turns, which avoids a burst.
+        if heartbeat.sequence % PADDING_INTERVAL == to.0 % PADDING_INTERVAL {
+            heartbeat.padding = padding();
+        }
+    }
+}
+
+impl Neighbour {
+    fn new(now: Instant) -> Self {
+        Self { link: Link::new(now), last_heard: None, report: None }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct LinkTiming {
+    /// The longest silence of a steady link.
+    max_gap: Duration,
+    /// The silence after which a link is broken.
+    broken_after: Duration,
+    /// The time without a gap after which a link is steady.
+    steady_after: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LinkState {
+    Steady,
+    Unsteady,
+    Broken,
+}
+
+/// The latest period in which a link worked without a gap.
+#[derive(Debug, Clone, Copy)]
+struct Link {
+    since: Instant,
+    until: Instant,
+}
+
+impl Link {
+    fn new(now: Instant) -> Self {
+        Self { since: now, until: now }
+    }
+
+    /// Records that the link worked in both directions at time `at`.
+    fn record(&mut self, at: Instant, timing: LinkTiming) {
+        if at.since(self.until) > timing.max_gap {
+            self.since = at;
+        }
+        self.until = self.until.max(at);
+    }
+
+    fn state(self, timing: LinkTiming, now: Instant) -> LinkState {
+        let gap = now.since(self.until);
+        if gap >= timing.broken_after {
+            LinkState::Broken
+        } else if gap > timing.max_gap || self.until.since(self.since) < timing.steady_after {
+            LinkState::Unsteady
+        } else {
+            LinkState::Steady
+        }
+    }
+}
