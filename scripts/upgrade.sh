@@ -36,7 +36,7 @@ build_older() (
     fi
     cd "$build_dir"
     CARGO_TARGET_DIR=target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
-        cargo build --locked -p quorate-cli --bin quorate
+        cargo build --locked -p quorate-cli --bin quorate --config profile.dev.package.quorate-placement.opt-level=0
     mv target/debug/quorate "$older"
     rm -rf "$build_dir"
 )
