@@ -200,6 +200,18 @@ fn failover_takes_less_than_the_documented_limit() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn no_broken_link_stops_an_operation() {
+    let outcomes = sweep_seeds(Case::link_faults(), |seed| Some(Case::broken_link(seed)));
+    let count = outcomes.len();
+    let longest = outcomes.iter().map(|outcome| outcome.failover_ms).max().unwrap();
+    let is_interrupted = |it: &&SeedOutcome| it.client_events.contains_key("interrupted changes");
+    let interrupted = outcomes.iter().filter(is_interrupted).count();
+    println!("{interrupted} of {count} faults hit a change; the longest outage took {longest} ms");
+    assert!(count < 150 || (interrupted > count / 2 && longest > 1_000), "the faults missed");
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
     let outcomes = sweep(|seed| {
         let case = Case::from_seed(seed).with_consistency_checks();

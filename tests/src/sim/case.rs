@@ -8,8 +8,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::event_queue::MS;
+use super::link_fault::{LinkFault, MEMBERS};
 use super::mutant::Mutant;
-use super::settings::{FaultWeights, SimSettings};
+use super::settings::{FaultWeights, SimSettings, SnapshotSettings};
 use super::trace::TraceMode;
 
 /// The complete input of one simulation run.
@@ -164,6 +165,33 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Returns the number of consecutive seeds in which [`Case::broken_link`] covers every fault.
+    pub fn link_faults() -> u64 {
+        LinkFault::all().len() as u64
+    }
+
+    /// Creates a case like [`Case::failover`], in which a link breaks during an administrative
+    /// change and stays broken.
+    pub fn broken_link(seed: u64) -> Self {
+        let mut faults = LinkFault::all();
+        let fault = faults.swap_remove(seed as usize % faults.len());
+        let case = Self::failover(seed);
+        let settings = SimSettings {
+            failover: false,
+            stores: fault.change.stores(),
+            members: MEMBERS,
+            replicas: 3,
+            workers: 1,
+            keys: 4,
+            think_time: (100 * MS, 500 * MS),
+            // A snapshot takes long enough to be interrupted.
+            snapshots: SnapshotSettings { rate: 20_000, ..SnapshotSettings::default() },
+            link_fault: Some(fault),
+            ..case.settings
+        };
+        Self { settings, ..case }
+    }
+
     /// Parses the output of [`Case::to_text`].
     ///
     /// # Errors
@@ -196,6 +224,9 @@ impl Case {
     pub fn with_mutant(mut self, mutant: Mutant) -> Self {
         if mutant == Mutant::ElectionTimeoutTooLong {
             self.settings = Self::failover(self.seed).settings;
+        }
+        if mutant == Mutant::BrokenLinksIgnored {
+            self.settings = Self::broken_link(self.seed).settings;
         }
         self.mutant = Some(mutant);
         self.settings.consistency |=

@@ -326,6 +326,7 @@ impl SimContext {
     fn transmit(&mut self, packet: Packet, may_duplicate: bool) -> SendResult {
         let now = self.now();
         let rng = self.streams.of(packet.stream_id());
+        self.net.check_size(&packet);
         let delivery = self.net.send(packet.link(), now, &self.settings, rng);
         let broken = delivery.broken;
         if delivery.held {

@@ -22,6 +22,7 @@ mod clock;
 mod cx;
 mod event_queue;
 mod feed_checker;
+mod link_fault;
 mod messages;
 mod mutant;
 mod network;

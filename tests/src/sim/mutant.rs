@@ -93,6 +93,8 @@ mutants! {
     UnknownOutcomeRefused => "a refused proposal was applied",
     /// Elections start three times later than configured.
     ElectionTimeoutTooLong => "the failover of",
+    /// A leader stays as long as it has a quorum, whichever of its links are broken.
+    BrokenLinksIgnored => "no progress",
     /// A Raft worker handles no messages or ticks while a log write is running.
     TurnsWaitForDisk(DiskFaults) => "slow disks caused an election",
     /// A Raft worker keeps sending heartbeats although its disk hangs.

@@ -2,14 +2,18 @@
 //!
 //! A cut link drops a packet, holds it until the link heals (like a stalled TCP stream), or
 //! delivers it seconds late (like a stream that reconnects).
+//!
+//! On a link that loses large packets, the first one blocks its Raft connection until it heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::Message;
+use quorate_consensus::multi_raft::Plane;
 use quorate_proto::NodeId;
 use rand::rngs::SmallRng;
 
 use super::event_queue::MS;
-use super::messages::Packet;
+use super::messages::{Body, Packet};
 use super::random::{LinkLane, Span, happens, random_in};
 use super::settings::SimSettings;
 
@@ -18,6 +22,8 @@ const LATE_DELAY: Span = (200 * MS, 3_000 * MS);
 /// Maximum number of packets held per lane (class of messages) of a cut link. Further ones are
 /// dropped.
 const MAX_HELD: usize = 64;
+/// The largest message that passes a link that loses large packets.
+const MAX_SMALL_BYTES: usize = 1_400;
 
 /// Sender, receiver and lane.
 pub(crate) type Link = (NodeId, NodeId, LinkLane);
@@ -37,6 +43,9 @@ pub(crate) struct FrameDelivery {
 #[derive(Debug, Default)]
 pub(crate) struct Network {
     cut: BTreeSet<(NodeId, NodeId)>,
+    loses_large_packets: BTreeSet<(NodeId, NodeId)>,
+    /// The lanes that a large packet has blocked.
+    blocked: BTreeSet<Link>,
     /// The arrival time of the last in-order packet on each link.
     last_arrivals: BTreeMap<Link, u64>,
     held: BTreeMap<Link, Vec<Packet>>,
@@ -52,9 +61,37 @@ impl Network {
         self.cut.insert((from, to));
     }
 
+    /// Makes the link lose large packets in one direction, until all links are healed.
+    pub(crate) fn lose_large_packets(&mut self, from: NodeId, to: NodeId) {
+        self.loses_large_packets.insert((from, to));
+    }
+
+    /// Blocks the packet's connection if the packet is too large for its link.
+    pub(crate) fn check_size(&mut self, packet: &Packet) {
+        let (from, to, lane) = packet.link();
+        if !self.loses_large_packets.contains(&(from, to)) {
+            return;
+        }
+        let bytes = if let Body::Frame(envelopes) = &packet.body {
+            envelopes.iter().map(Message::encoded_len).sum()
+        } else if let Body::Beat(beat) = &packet.body {
+            beat.encoded_len()
+        } else {
+            0
+        };
+        if bytes > MAX_SMALL_BYTES || lane == LinkLane::Raft(Plane::Bulk) {
+            // Liveness heartbeats use the control connection.
+            let control = [LinkLane::Beats, LinkLane::Raft(Plane::Control)];
+            let lanes = if control.contains(&lane) { control } else { [lane; 2] };
+            self.blocked.extend(lanes.map(|lane| (from, to, lane)));
+        }
+    }
+
     /// Heals all links and returns their held packets.
     pub(crate) fn heal(&mut self) -> Vec<Packet> {
         self.cut.clear();
+        self.loses_large_packets.clear();
+        self.blocked.clear();
         std::mem::take(&mut self.held).into_values().flatten().collect()
     }
 
@@ -105,7 +142,7 @@ impl Network {
         rng: &mut SmallRng,
     ) -> FrameDelivery {
         let (from, to, _) = link;
-        if self.is_cut(from, to) {
+        if self.is_cut(from, to) || self.blocked.contains(&link) {
             if happens(rng, settings.held) {
                 return FrameDelivery {
                     held: true,

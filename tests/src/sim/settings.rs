@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::client::api_v2;
 use super::event_queue::MS;
+use super::link_fault::LinkFault;
 use super::random::{Span, pick, stream};
 
 /// The oldest released `cluster_version`.
@@ -133,6 +134,8 @@ pub(crate) struct SimSettings {
     pub(crate) zones: u64,
     /// Whether each store is killed at the end, to measure its failover.
     pub(crate) failover: bool,
+    /// A lasting fault that replaces the fault phase.
+    pub(crate) link_fault: Option<LinkFault>,
 }
 
 /// Snapshot transfer settings and fault rates.
@@ -394,6 +397,7 @@ impl SimSettings {
             },
             zones: pick(&mut rng_for("zones"), &[0, 3, 3, 4]),
             failover: false,
+            link_fault: None,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             api_v2: rng_for("API V2").random_bool(0.15),
             txn_clients,

@@ -131,6 +131,7 @@ impl Process {
             options.election_ticks *= 3;
         }
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
+        let mut liveness = StoreLiveness::new(node, incarnation, Arc::clone(&support));
         let hang_timeout = match role {
             SimRole::Store(_) => STORE_HANG_TIMEOUT,
             SimRole::Member(_) => PLACEMENT_HANG_TIMEOUT,
@@ -142,6 +143,9 @@ impl Process {
                 MultiRaft::new(options.clone(), engine.clone(), incarnation, raft_logger(), now);
             multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
             multi_raft.share_support(Arc::clone(&support));
+            if !cx.has_mutant(Mutant::BrokenLinksIgnored) {
+                multi_raft.share_connectivity(liveness.links().connectivity());
+            }
             threads.push(Thread::new(
                 Worker::new(multi_raft, tick, limits, self.local_time(cx)),
                 cx.now(),
@@ -156,7 +160,6 @@ impl Process {
         }
         let sending = OutgoingSnapshots::new(&snapshots, incarnation);
         let receiving = IncomingSnapshots::new(&snapshots, &self.disk, self.local_time(cx))?;
-        let liveness = StoreLiveness::new(node, incarnation, support);
         let monitor = SimMonitor::new();
         self.up = Some(RunningProcess {
             threads,
@@ -287,6 +290,8 @@ impl Process {
         up.monitor.pressures.record(from, Pressure::reported_by(beat), now);
         if !cx.has_mutant(Mutant::FollowerReplicasNotReported) && incarnation == beat.incarnation {
             up.liveness.on_heartbeat(from, beat, now, &up.quiescent);
+        } else {
+            up.liveness.links().on_heartbeat(from, beat, now);
         }
         self.post_to_all(|| multi_raft::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
     }
@@ -360,6 +365,9 @@ impl Process {
             .iter()
             .flat_map(|thread| thread.worker().multi_raft().neighbours())
             .collect();
+        if let Some(store) = up.role.store() {
+            up.liveness.links().set_placement_contact(store.placement_contact());
+        }
         let disk_full = up.monitor.is_full();
         let pressure = up.monitor.pressures.last(node);
         for (to, mut beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {

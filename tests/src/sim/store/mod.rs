@@ -320,4 +320,9 @@ impl StoreRole {
     pub(crate) fn time_ms(&self, now: Instant) -> u64 {
         self.time.at(now)
     }
+
+    /// Returns when placement last responded.
+    pub(crate) fn placement_contact(&self) -> Instant {
+        self.time.last_response()
+    }
 }

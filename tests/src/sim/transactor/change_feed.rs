@@ -11,6 +11,7 @@ use quorate_client::{Client, simulation};
 use quorate_proto::{KeyRange, StoreId, Tso, memcomparable};
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 
+use super::probes::{MAX_PAUSE_MS, Probe, Waiting};
 use crate::sim::client::environment::SdkEnvironment;
 use crate::sim::client::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};
 use crate::sim::feed_checker::FeedLog;
@@ -29,11 +30,18 @@ enum FeedEnd {
 pub(super) struct FeedConsumer {
     sdk: Client,
     sim: SimHandle,
+    /// Set if the consumer measures availability.
+    waiting: Option<Waiting>,
 }
 
 impl FeedConsumer {
     pub(super) fn new(sim: SimHandle) -> Self {
-        Self { sdk: SdkEnvironment::new(&sim).client(), sim }
+        Self { sdk: SdkEnvironment::new(&sim).client(), sim, waiting: None }
+    }
+
+    /// Creates a consumer that has no faults of its own, and records its progress.
+    pub(super) fn probe(sdk: Client, sim: SimHandle, waiting: Waiting) -> Self {
+        Self { sdk, sim, waiting: Some(waiting) }
     }
 
     pub(super) async fn run(self, mutant: Option<Mutant>) {
@@ -59,8 +67,9 @@ impl FeedConsumer {
         let options = FeedOptions::default().previous_values(true).buffer_bytes(buffer_bytes);
         let ids = (0, self.sim.random_below(u64::MAX));
         let mut merger = FeedMerger::new(ids, log.range.clone(), Tso(log.position), options);
-        let mut last_ts = u64::MAX;
+        let (mut last_ts, has_faults) = (u64::MAX, self.waiting.is_none());
         while log.position < last_ts {
+            let resolved_before = merger.resolved_ts();
             let Some(routes) = self.covering_routes(&log.range).await else { continue };
             merger
                 .set_routes(routes.iter().filter_map(|(_, it)| Some((&*it.region, it.target()?))));
@@ -87,7 +96,7 @@ impl FeedConsumer {
                     Some(ReadResult::SafePoint(at)) if at > log.position => return FeedEnd::TooOld,
                     // Usually keep the routes to a store that does not respond, so that reads also
                     // reach a leader that was deposed while it was paused.
-                    None if !self.sim.once_in(6) => {}
+                    None if has_faults && !self.sim.once_in(6) => {}
                     Some(ReadResult::Retry(_)) | None => failed_stores.push(store),
                     Some(other) => self.sim.fail(format!("a feed failed with {other:?}")),
                 }
@@ -109,7 +118,13 @@ impl FeedConsumer {
                 merger.on_pushed(start, Tso(to_ts));
             }
             for event in merger.take_events() {
-                if self.sim.once_in(if matches!(event, FeedEvent::Commit(_)) { 12 } else { 150 }) {
+                if has_faults
+                    && self.sim.once_in(if matches!(event, FeedEvent::Commit(_)) {
+                        12
+                    } else {
+                        150
+                    })
+                {
                     if mutant == Some(Mutant::FeedResumesAfterUnreadEvents) {
                         log.position = merger.resolved_ts().0;
                     }
@@ -120,8 +135,16 @@ impl FeedConsumer {
             if self.sim.is_stopped() {
                 last_ts = last_ts.min(to_ts);
             }
-            if merger.next_round() != NextRound::Now {
-                let longest_ms = if self.sim.once_in(100) { 4_000 } else { 40 };
+            if let Some(waiting) = &self.waiting
+                && merger.resolved_ts() > resolved_before
+            {
+                waiting.borrow_mut().remove(&Probe::Feed);
+                if merger.next_round() != NextRound::Now {
+                    self.sim.sleep(self.sim.random_below(MAX_PAUSE_MS)).await;
+                }
+                waiting.borrow_mut().insert(Probe::Feed, self.sim.now());
+            } else if merger.next_round() != NextRound::Now {
+                let longest_ms = if has_faults && self.sim.once_in(100) { 4_000 } else { 40 };
                 self.sim.sleep(self.sim.random_below(longest_ms)).await;
             }
         }

@@ -4,6 +4,7 @@
 
 mod change_feed;
 mod go;
+pub(crate) mod probes;
 mod sdk;
 mod single_writer;
 mod workload;
@@ -73,6 +74,12 @@ impl TxnClientDriver {
             workload.await;
             is_busy.set(false);
         });
+    }
+
+    /// Starts the [`probes`] on a client that has no other workload.
+    pub(crate) fn start_probes(&mut self, waiting: &probes::Waiting, cx: &mut SimContext) {
+        self.start(probes::run(self.host.sim.clone(), Rc::clone(waiting)));
+        self.host.poll(cx);
     }
 
     /// Stops the client after its current transaction.

@@ -1,5 +1,6 @@
 //! The simulated world of one run: processes, clients, faults and the event loop.
 
+mod broken_links;
 mod consistency;
 mod convergence;
 mod damage;
@@ -82,7 +83,7 @@ pub(crate) struct World {
     recovered: DisasterOutcome,
     /// The key ranges in which unsafe recovery lost applied entries, with the time of the recovery.
     lossy_ranges: Vec<(KeyRange, u64)>,
-    /// The longest time for which a killed store made a key unwritable.
+    /// The longest time for which a killed store or a broken link delayed an operation.
     longest_failover: u64,
 }
 

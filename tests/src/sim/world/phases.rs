@@ -25,6 +25,13 @@ impl World {
         }) {
             return;
         }
+        if let Some(fault) = self.cx.settings.link_fault.clone() {
+            self.check_link_fault(&fault);
+            if let Some(violation) = &mut self.cx.checks.violation {
+                *violation = format!("{violation}, with {fault:?}");
+            }
+            return;
+        }
         self.cx.net.faulty = true;
         self.cx.schedule_after(0, SimEvent::Nemesis);
         self.cx.schedule_after(0, SimEvent::Move);
