@@ -1,5 +1,8 @@
 //! The SDK reaches servers through relays while its own links are cut, and keeps its role there.
 
+use std::mem::ManuallyDrop;
+use std::net::SocketAddr;
+use std::os::fd::FromRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
@@ -33,8 +36,8 @@ impl ClientLink {
         let shared = Arc::clone(&link);
         tokio::spawn(async move {
             while let Ok((near, peer)) = listener.accept().await {
-                let link = is_own_socket(peer.port(), near.local_addr().unwrap().port())
-                    .then(|| Arc::clone(&shared));
+                let link =
+                    is_own_socket(peer, near.local_addr().unwrap()).then(|| Arc::clone(&shared));
                 let Ok(far) = tokio::net::TcpStream::connect(&target).await else { continue };
                 let _ = (near.set_nodelay(true), far.set_nodelay(true));
                 let (near, far) = (near.into_split(), far.into_split());
@@ -61,16 +64,15 @@ async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: Option<Arc<
     }
 }
 
-/// Returns true if the loopback connection between these ports was opened by this process.
-fn is_own_socket(local: u16, remote: u16) -> bool {
-    let (table, ends) = (
-        fs::read_to_string("/proc/net/tcp").unwrap(),
-        format!(":{local:04X} 0100007F:{remote:04X}"),
-    );
-    let Some(row) = table.lines().find(|row| row.contains(&ends)) else { return false };
-    let socket = format!("socket:[{}]", words(row)[9]);
-    let mut open = fs::read_dir("/proc/self/fd").unwrap().flatten();
-    open.any(|file| fs::read_link(file.path()).is_ok_and(|it| it == Path::new(&socket)))
+/// Returns true if this process has a connection from `local` to `remote`.
+fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> bool {
+    let open = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    open.filter_map(|file| file.file_name().to_str()?.parse::<i32>().ok()).any(|descriptor| {
+        // SAFETY: the descriptor is never closed here, and only its addresses are read. That fails
+        // if it is not an open socket.
+        let socket = ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(descriptor) });
+        socket.local_addr().ok() == Some(local) && socket.peer_addr().ok() == Some(remote)
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
