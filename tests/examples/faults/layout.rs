@@ -42,7 +42,7 @@ impl Layout {
     pub(crate) async fn create(cluster: &Cluster, replicas: usize) -> Self {
         let layout = Self { stores: cluster.store_ids(), replicas };
         let placement = cluster.placement().await;
-        for scheduler in ["balance-region", "scatter-region", "hot-region", "load-split"] {
+        for scheduler in ["balance-region", "hot-region", "load-split"] {
             placement.set_scheduler(scheduler, true).await.unwrap();
         }
         cluster.quorate(&["settings", "set", &format!("replicas={replicas}")]).with_code(0);
