@@ -32,9 +32,9 @@ impl Kind {
     /// Returns the pause after each operation, which is also the smallest possible gap.
     fn pause(self) -> Duration {
         Duration::from_millis(match self {
-            Self::Read(_) | Self::Write(_) | Self::Feed => 100,
-            Self::Txn(_) | Self::Merge => 200,
-            Self::Admin | Self::Move => 500,
+            Self::Read(_) | Self::Write(_) | Self::Feed => 200,
+            Self::Txn(_) | Self::Merge => 500,
+            Self::Admin | Self::Move => 1000,
         })
     }
 }

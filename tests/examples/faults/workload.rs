@@ -26,7 +26,7 @@ const CALLERS: [Caller; 2] = [Caller::Sdk, Caller::Go];
 
 /// Returns a value that needs a full-size packet.
 pub(crate) fn padded(name: &str) -> String {
-    format!("{name:1600}")
+    name.to_owned() + &" ".repeat(1600)
 }
 
 /// Returns a value as the histories hold it.
