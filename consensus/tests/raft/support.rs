@@ -1,6 +1,8 @@
 //! Tests leader leases that are renewed by node-level liveness heartbeats (*store support*): what
 //! ends them, and that a follower's pledge not to vote never leaves a group without a leader.
 
+use quorate_consensus::time::Instant;
+
 use crate::script::Runner;
 
 /// Starts a group of three that node 2 leads, and runs `commands`.
@@ -54,6 +56,8 @@ fn a_leader_that_receives_nothing_is_replaced() {
 #[test]
 fn a_pledged_follower_refuses_votes_while_the_lease_lasts() {
     let mut runner = start("tick 30; cut 1-2");
+    // Node 3 has never reached placement, so the leader does not hand over to it.
+    runner.cluster.host(3).liveness.links().set_placement_contact(Instant(0));
     for _ in 0..40 {
         runner.play("tick");
         assert!(holds_lease(&runner, 2));
