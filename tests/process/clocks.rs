@@ -152,8 +152,9 @@ async fn one_wrong_clock_is_named_and_has_no_effect() {
             .map(|process| format!("{process} has a clock 8 h {offset}"));
         assert_eq!(lead_hours(&cluster).await, 0);
         await_status(&cluster, 2, &[&member, &store]);
-        let status = run_with_wrong_clock(&["status", "-o", "plain"]).stdout;
-        assert!(status.contains(&format!("8 h {opposite} the clock of this machine")), "{status}");
+        let status = run_with_wrong_clock(&["status", "-o", "plain"]);
+        let own_offset = format!("8 h {opposite} the clock of this machine");
+        assert!(status.stdout.contains(&own_offset), "{status:?}");
         run_with_wrong_clock(&["kv", "put", "own", "v", "--ttl", "1h"]).with_code(0);
         for key in ["token", "own"] {
             assert!(client.get(key).await.unwrap().is_some(), "{key} has expired");
