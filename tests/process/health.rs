@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, free_pair, until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -129,6 +129,7 @@ async fn status_names_the_links_to_a_store_that_receives_nothing() {
     // The store reaches the others, but their messages go to a socket that is never read.
     let unread = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.stores[2].kill();
+    cluster.stores[2].move_to(free_pair());
     cluster.stores[2].replace_flag(&format!("--advertise={}", unread.local_addr().unwrap()));
     cluster.stores[2].start();
     let [first, second] = [0, 1].map(|from| format!("{} → {}", ids[from], ids[2]));
