@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Runs the checks and tests, and prints the time of each phase. Installs what is missing.
 #
-#   scripts/test.sh          lints, unit and core tests, seed sweeps and process tests
-#   scripts/test.sh --ci     also the tests that need root, a browser or other programs, the mutants,
-#                            short forms of the compatibility suites and fault tests, and a rolling upgrade
-#   scripts/test.sh --full   also the long forms
+# By default: lints, unit and core tests, seed sweeps and process tests.
+#   --ci     also the tests that need root, a browser or other programs, the mutants, short forms
+#            of the compatibility suites and fault tests, and a rolling upgrade
+#   --full   also the long forms
 #
 # Further arguments go to `cargo test --workspace`, which then runs instead of the phases.
 set -euo pipefail

@@ -206,7 +206,7 @@ async fn remove(args: &RemoveArgs) -> CliResult<KeyspaceEntry> {
     finish.await.map_err(|failure| {
         let message =
             format!("{}; run the same command again to finish the removal", failure.message);
-        CliFailure { message, ..failure }
+        CliFailure { message, ..failure }.after("the removal has begun")
     })
 }
 

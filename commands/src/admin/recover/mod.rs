@@ -168,9 +168,21 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
     warn_if_streaming(&placement, "this recovery ends").await;
     let fence = FenceRequest { cluster_id, lost: plan.lost.clone(), id_floor: 0 };
     placement.fence(&fence).await?;
-    stores.fence(&fence).await?;
+    let finish = async {
+        stores.fence(&fence).await?;
+        recover_ranges(plan, &placement, admin).await
+    };
+    finish.await.map_err(|failure| failure.after("placement has fenced the lost stores"))
+}
+
+/// Carries out the plan's orders once the lost stores are fenced, and waits for the new regions.
+async fn recover_ranges(
+    plan: &RecoveryPlan,
+    placement: &PlacementClient,
+    admin: &AdminArgs,
+) -> CliResult {
     // Check again: until it was fenced, a lost store could still reach the others.
-    let stores = survey_and_check(plan, &placement, admin).await?;
+    let stores = survey_and_check(plan, placement, admin).await?;
     for order in &plan.orders {
         stores.recover(order).await?;
         // Record the ranges in placement's event log after each store, not at the end. After an
