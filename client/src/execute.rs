@@ -84,6 +84,8 @@ pub(crate) struct RetryState {
     pub(crate) maybe_applied: bool,
     /// Number of attempts that timed out.
     pub(crate) timed_out_attempts: u32,
+    /// Number of attempts that a replica refused because it could not serve yet.
+    pub(crate) not_ready_attempts: u32,
     /// The operation id of a write, assigned at its first attempt.
     pub(crate) operation_id: Option<OperationIdGuard>,
     /// The id derived from the idempotency key (operation name) that the user gave the write.
@@ -113,6 +115,7 @@ impl RetryState {
             stores_without_quorum: Vec::new(),
             maybe_applied: false,
             timed_out_attempts: 0,
+            not_ready_attempts: 0,
             operation_id: None,
             named_operation_id: None,
             last_error: String::new(),

@@ -27,6 +27,8 @@ use crate::{
 const QUORUM_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before the other voters are tried, if placement knows no other leader.
 const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// Number of attempts (about 0.2 s) after which a region that is not ready is looked up again.
+const NOT_READY_ATTEMPTS: u32 = 16;
 /// Number of regions fetched on a cache miss.
 const PREFETCH: usize = 64;
 
@@ -157,7 +159,10 @@ impl Inner {
             }
             RegionError::NotReady(_) | RegionError::StaleCommand => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
-                RetryAction::Pause
+                // An isolated replica stays frozen or uninitialized while the others serve.
+                attempt.not_ready_attempts += 1;
+                let is_due = attempt.not_ready_attempts.is_multiple_of(NOT_READY_ATTEMPTS);
+                if is_due { RetryAction::Ask } else { RetryAction::Pause }
             }
             RegionError::Unknown(_) => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);

@@ -206,6 +206,23 @@ async fn request_is_retried_during_a_merge() {
 }
 
 #[tokio::test]
+async fn client_leaves_a_replica_that_never_becomes_ready() {
+    let refusals: [fn(&mut errorpb::Error); 2] = [
+        |e| e.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode::default()),
+        |e| e.region_not_initialized = Some(errorpb::RegionNotInitialized::default()),
+    ];
+    for refusal in refusals {
+        let cluster = MockCluster::new(&[]);
+        let client = cluster.client().await;
+        client.put("k", "0").await.unwrap();
+        cluster.inject(1, (0..10_000).map(|_| error(refusal)));
+        cluster.set_leader(1, Some(2));
+        client.put("k", "1").await.unwrap();
+        assert!(cluster.state().faults[&StoreId(1)].len() < 10_000, "store 1 never refused");
+    }
+}
+
+#[tokio::test]
 async fn server_is_busy_backoff_is_honoured() {
     let cluster = MockCluster::new(&[]);
     let client = cluster.client().await;
