@@ -248,6 +248,7 @@ impl<T> RaftGroup<T> {
         if let Some(to) = to
             && self.is_leader()
             && self.is_transfer_candidate(&to, context)
+            && (self.may_have_to_leave() || !self.is_poorly_connected(&to, context))
         {
             self.wake();
             if self.has_latest_conf(to.peer) {

@@ -10,16 +10,18 @@
 //!   reaches placement. With three voters and one broken link, such a voter always exists.
 //!
 //! Each transfer of the last kind goes to a strictly better voter, so they cannot form a cycle.
-//! The leader reports the worse voters, and placement's schedulers do not choose them.
+//! The leader refuses transfers to worse voters, and reports them to placement's schedulers.
 
 use std::time::Duration;
+
+use quorate_proto::Role;
 
 use super::{GroupContext, RaftGroup};
 use crate::multi_raft::GroupMember;
 
-/// The time after an election, or a failed attempt, before a leader hands over because of its
-/// links. To remove the best-connected voter, placement must make another one the leader, which
-/// needs this time to enter the joint configuration.
+/// The time between attempts to hand over because of links. In a group with a learner, it also
+/// precedes the first: to replace the best-connected voter, placement must make another one the
+/// leader, which needs this time to enter the joint configuration.
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(3);
 /// The request timeout of a peer that is cut off from its leader. It exceeds an election.
 const CUT_OFF_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -32,7 +34,8 @@ impl<T> RaftGroup<T> {
         }
         let term = self.raw_node.raft.term;
         if self.next_handover.0 != term {
-            self.next_handover = (term, context.now + HANDOVER_INTERVAL);
+            let delay = if self.may_have_to_leave() { HANDOVER_INTERVAL } else { Duration::ZERO };
+            self.next_handover = (term, context.now + delay);
         }
         let may_lead = self.is_voter() && !self.view.is_quarantined();
         if may_lead && (context.now < self.next_handover.1 || !self.has_better_voter(context)) {
@@ -55,6 +58,12 @@ impl<T> RaftGroup<T> {
             self.next_handover.1 = context.now + HANDOVER_INTERVAL;
             self.transfer_leadership(node, context);
         }
+    }
+
+    /// Returns true if even the best-connected voter may have to give up leadership, because it is
+    /// quarantined or a new member may be replacing it.
+    pub(super) fn may_have_to_leave(&self) -> bool {
+        self.view.is_quarantined() || self.members.iter().any(|member| member.role != Role::Voter)
     }
 
     /// Returns true if another voter is better connected than this peer.

@@ -43,7 +43,7 @@ fn the_voter_that_reaches_all_others_leads() {
         let mut runner = started("1,2,3");
         runner.play(&format!("cut {link}; tick 20"));
         assert_eq!(leaders(&runner), [2, 1], "{link}");
-        runner.play("tick 100");
+        runner.play("transfer 1 r1 to 2; tick 100");
         assert!(view(&runner, 1).is_quiescent(), "{link}");
         assert_eq!(poorly_connected(&runner, 1), [2, 3], "{link}");
         runner.play("heal; tick 10");

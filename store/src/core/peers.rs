@@ -135,7 +135,7 @@ fn remains_voter(peer: &Peer) -> bool {
 /// Checks that the voter `peer` can take over leadership now, based on its replication progress.
 ///
 /// # Errors
-/// The peer is not a voter, is unreachable or lags behind.
+/// The peer is not a voter, is unreachable, lags behind or is poorly connected.
 pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result<(), PeersError> {
     match peer.role {
         Role::Voter | Role::IncomingVoter => {}
@@ -155,6 +155,9 @@ pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result
         format!("it is {behind} entries behind")
     } else if unapplied > MAX_BEHIND {
         format!("it has the log but is {unapplied} entries behind in applying")
+    } else if progress.poorly_connected && region.peers.iter().all(|it| it.role == Role::Voter) {
+        // With a learner, the transfer may be needed to replace this leader.
+        "it has a broken link".to_owned()
     } else {
         return Ok(());
     };

@@ -170,6 +170,13 @@ fn leadership_goes_only_to_reachable_caught_up_voters() {
         ([peer_progress(12, 8_976), peer_progress(13, 8_975)], "it is 1025 entries behind"),
         ([peer_progress(12, 10_000), silent], "it is unreachable"),
         (
+            [
+                peer_progress(12, 10_000),
+                PeerProgress { poorly_connected: true, ..peer_progress(13, 10_000) },
+            ],
+            "it has a broken link",
+        ),
+        (
             [applied(12, 8_975), applied(13, 8_974)],
             "it has the log but is 1025 entries behind in applying",
         ),

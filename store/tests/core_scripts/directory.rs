@@ -37,6 +37,11 @@ fn a_request_must_name_store_region_replica_and_version() {
         admit(&Context { peer: Some(replaced), ..valid }),
         Err(RegionError::MismatchPeer { requested: request, actual })
     );
+    // A follower that has missed a split sends the client elsewhere.
+    let ahead =
+        Context { region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 2 }), ..valid };
+    assert_eq!(admit(&ahead), Err(RegionError::NotLeader { region: RegionId(1), leader: None }));
+    world.lead(1);
     for version in [0, 2] {
         let epoch = metapb::RegionEpoch { conf_ver: 1, version };
         let stale = Context { region_epoch: Some(epoch), ..valid };
@@ -99,6 +104,7 @@ fn epoch_not_match_lists_all_regions_split_from_the_old_one() {
     assert_eq!(ids(&old), [2, 5, 4, 3]);
     let later = metapb::RegionEpoch { conf_ver: 1, version: 3 };
     assert_eq!(ids(&Context { region_epoch: Some(later), ..old }), [2, 5]);
+    world.lead(2);
     let ahead = metapb::RegionEpoch { conf_ver: 1, version: 9 };
     assert_eq!(ids(&Context { region_epoch: Some(ahead), ..old }), [2]);
 }

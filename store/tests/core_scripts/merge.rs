@@ -99,6 +99,11 @@ fn region_merges_into_its_right_neighbour<D: Disk>() {
         let refused = world.directory().admit(&context(known)).unwrap_err();
         assert_eq!(refused, RegionError::Merging(RegionId(1)));
     }
+    // A follower that has lost its leader sends the client elsewhere.
+    world.local(1).view().set_unresponsive_since(Some(Default::default()));
+    let refused = world.directory().admit(&context(&before)).unwrap_err();
+    assert_eq!(refused, RegionError::NotLeader { region: RegionId(1), leader: None });
+    world.local(1).view().set_unresponsive_since(None);
     let wire = RegionError::Merging(RegionId(1)).to_wire();
     assert_eq!(wire.proposal_in_merging_mode.unwrap().region_id, 1);
     let late = world.apply(1, put(stamp(&before, 9_999), b"b", b"x").unwrap()).1;

@@ -63,6 +63,10 @@ impl RegionDirectory {
             return Err(unavailable_error(&local, context.replica_read || context.stale_read));
         };
         let version = context.region_epoch.map_or(0, |epoch| epoch.version);
+        if version > region.epoch.version && !local.view().is_leader() {
+            // After `EpochNotMatch`, clients would wait for this replica, which may be cut off.
+            return Err(RegionError::NotLeader { region: id, leader: local.leader() });
+        }
         if version != region.epoch.version {
             return Err(self.epoch_not_match(&region, version));
         }
@@ -194,6 +198,10 @@ fn unavailable_error(local: &LocalRegion, any_replica: bool) -> RegionError {
     match &*local.state() {
         ReplicaState::Removing(_) | ReplicaState::Tombstone => {
             return RegionError::RegionNotFound(region);
+        }
+        // A follower that is cut off never learns how the merge has ended.
+        ReplicaState::Merging(..) if local.view().unresponsive_since().is_some() => {
+            return RegionError::NotLeader { region, leader: None };
         }
         ReplicaState::Merging(..) => return RegionError::Merging(region),
         ReplicaState::Uninitialized { .. }

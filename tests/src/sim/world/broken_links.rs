@@ -2,7 +2,7 @@
 //! administrative change that the fault interrupts is completed.
 
 use bytes::Bytes;
-use quorate_placement::core::replicated::settings::REPLICAS;
+use quorate_placement::core::replicated::settings::{PAUSED, REPLICAS};
 use quorate_proto::{NodeId, Region, RegionId, Role, memcomparable};
 use quorate_wire::placement::{ChangeReplicaRequest, TransferLeaderRequest};
 
@@ -73,6 +73,13 @@ impl World {
         if change == Change::MemberReplacement {
             self.add_a_member(0);
         }
+        // Replicas move only on request. Leaders are still balanced.
+        let pause = PdRequest::ChangeSetting(PAUSED, "balance-region".to_owned());
+        let is_paused = |it: &World| {
+            it.placement_state().is_some_and(|state| !state.settings().text(PAUSED).is_empty())
+        };
+        let goal: Goal = (pause, Box::new(is_paused));
+        self.pursue(&goal, waiting)?;
         for number in 1..PROBED_REGIONS {
             self.pursue(&split_at(boundary(number, "")), waiting)?;
         }
