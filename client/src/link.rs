@@ -21,14 +21,14 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use quorate_proto::{
     forwarding::{FORWARD_TO, FORWARDED, PADDING},
     tls::LinkActivity,
     wire::health::{HealthCheckRequest, health_client::HealthClient},
 };
 use tokio::{
-    sync::{Notify, watch},
+    sync::watch,
     task::JoinSet,
     time::{Instant, sleep, timeout, timeout_at},
 };
@@ -52,9 +52,9 @@ use crate::{
 /// The padding of a connection's first probe. It exceeds an Ethernet frame, so a path that loses
 /// large packets fails the probe.
 const PADDING_BYTES: usize = 2_000;
-/// After this time the direct path is also tried without padding, because a path for small
-/// messages is better than none.
-const UNPADDED_DELAY: Duration = Duration::from_millis(600);
+/// After this time without a handshake, a second direct connection is tried. The kernel would
+/// repeat its attempt only after a second.
+const REDIAL_DELAY: Duration = Duration::from_millis(600);
 /// How long a probe without a response may keep its connection open.
 const PROBE_LIFETIME: Duration = Duration::from_secs(5);
 
@@ -116,27 +116,7 @@ impl Connector {
         servers: BoxFuture<'a, Vec<String>>,
     ) -> BoxFuture<'a, Result<Link, String>> {
         Box::pin(async move {
-            let deadline = Instant::now() + HEAD_START + self.connect_timeout;
-            let direct_failed = Notify::new();
-            let mut direct = pin!(self.open_direct(target));
-            let mut relayed = pin!(async {
-                let _ = timeout(HEAD_START, direct_failed.notified()).await;
-                self.open_relayed(target, servers.await).await
-            });
-            let link = tokio::select! {
-                biased;
-                opened = &mut direct => match opened {
-                    Err(why) if !self.fails_fast => {
-                        direct_failed.notify_one();
-                        timeout_at(deadline, relayed).await.ok().flatten().ok_or(why)?
-                    }
-                    opened => opened?,
-                },
-                opened = &mut relayed => match opened {
-                    Some(link) => link,
-                    None => direct.await?,
-                },
-            };
+            let link = self.race(target, servers).await?;
             if let Some(relay) = link.relay() {
                 info!(server = target, relay, "connected through a relay");
             }
@@ -145,22 +125,61 @@ impl Connector {
         })
     }
 
-    async fn open_direct(&self, target: &str) -> Result<Link, String> {
+    async fn race(
+        &self,
+        target: &str,
+        servers: BoxFuture<'_, Vec<String>>,
+    ) -> Result<Link, String> {
+        let deadline = Instant::now() + HEAD_START + self.connect_timeout;
+        let mut relayed = pin!(async { self.open_relayed(target, servers.await).await }.fuse());
+        let mut has_relays = true;
+        let after_head_start = async {
+            sleep(HEAD_START).await;
+            let link = relayed.as_mut().await;
+            has_relays = false;
+            link
+        };
+        let dialed = tokio::select! {
+            biased;
+            dialed = self.dial(target, None) => dialed,
+            Ok(link) = sleep(REDIAL_DELAY).then(|()| self.dial(target, None)) => Ok(link),
+            Some(link) = after_head_start => return Ok(link),
+        };
+        // A server that accepts the connection is more likely to be busy than cut off, so it gets
+        // no further connections while this probe runs.
+        let (why, is_silent) = match dialed {
+            Ok(link) => match timeout(self.connect_timeout, link.probe(PADDING_BYTES)).await {
+                Ok(Ok(link)) => return Ok(link),
+                Ok(Err(why)) => (why, false),
+                Err(_) => (self.no_response(), true),
+            },
+            Err(why) => (why, false),
+        };
+        if self.fails_fast || !(has_relays || is_silent) {
+            return Err(why);
+        }
+        if !is_silent {
+            return timeout_at(deadline, relayed).await.ok().flatten().ok_or(why);
+        }
+        // The last choice is a direct path that is very slow, or carries only small packets.
         let unpadded = async {
-            sleep(UNPADDED_DELAY).await;
-            self.open(target, None, 0).await
+            sleep(HEAD_START).await;
+            timeout(PROBE_LIFETIME, self.dial(target, None).await.ok()?.probe(0)).await.ok()?.ok()
         };
         tokio::select! {
-            biased;
-            opened = self.open(target, None, PADDING_BYTES) => opened,
-            Ok(link) = unpadded => Ok(link),
+            link = unpadded => link.ok_or(why),
+            Some(link) = relayed => Ok(link),
         }
+    }
+
+    fn no_response(&self) -> String {
+        format!("connected, but no response within {:?}", self.connect_timeout)
     }
 
     async fn open_relayed(&self, target: &str, servers: Vec<String>) -> Option<Link> {
         let mut attempts = FuturesUnordered::new();
         for relay in select_relays(&target.to_owned(), servers, rand::random()) {
-            attempts.push(self.open(target, Some(&relay), PADDING_BYTES));
+            attempts.push(self.open(target, Some(&relay)));
         }
         loop {
             if let Ok(link) = attempts.next().await? {
@@ -170,12 +189,16 @@ impl Connector {
     }
 
     /// Opens and probes a connection on one path.
-    fn open(
-        &self,
-        target: &str,
-        relay: Option<&str>,
-        padding: usize,
-    ) -> BoxFuture<'static, Result<Link, String>> {
+    fn open(&self, target: &str, relay: Option<&str>) -> BoxFuture<'static, Result<Link, String>> {
+        let (dialing, limit, late) =
+            (self.dial(target, relay), self.connect_timeout, self.no_response());
+        Box::pin(async move {
+            let link = dialing.await?;
+            timeout(limit, link.probe(PADDING_BYTES)).await.unwrap_or(Err(late))
+        })
+    }
+
+    fn dial(&self, target: &str, relay: Option<&str>) -> BoxFuture<'static, Result<Link, String>> {
         let Self { dialer, connect_timeout, keepalive, .. } = self.clone();
         let (target, relay) = (target.to_owned(), relay.map(str::to_owned));
         Box::pin(async move {
@@ -187,11 +210,7 @@ impl Connector {
             let (state, is_used, is_uploading) = Default::default();
             let relay = relay.map(|relay| (relay, header));
             let shared = SharedLink { target, relay, activity, state, is_used, is_uploading };
-            let link = Link { channel, shared: Arc::new(shared) };
-            timeout(connect_timeout, link.clone().probe(padding))
-                .await
-                .map_err(|_| format!("connected, but no response within {connect_timeout:?}"))??;
-            Ok(link)
+            Ok(Link { channel, shared: Arc::new(shared) })
         })
     }
 
@@ -216,7 +235,7 @@ impl Connector {
             }
             if let Some(Ok(Ok(_))) = direct.try_join_next() {
                 info!(server = target, "the direct path works again");
-                link.retire();
+                state.send_modify(|state| state.is_retired = true);
             }
             let (probes, health) = (monitor.tick(), monitor.health());
             if probes.current {
@@ -224,10 +243,10 @@ impl Connector {
                 tokio::spawn(timeout(PROBE_LIFETIME, link.clone().probe(0)));
             }
             if probes.direct && direct.is_empty() && !link.state().is_retired {
-                direct.spawn(self.open(target, None, PADDING_BYTES));
+                direct.spawn(self.open(target, None));
             }
             if health == PathHealth::Suspect && activity.has_backlog() && upload_checks.is_empty() {
-                upload_checks.spawn(self.open(target, link.relay(), PADDING_BYTES));
+                upload_checks.spawn(self.open(target, link.relay()));
             }
             state.send_if_modified(|state| std::mem::replace(&mut state.health, health) != health);
         }
@@ -282,8 +301,8 @@ impl Link {
         }
     }
 
-    /// Succeeds if the server sends any response to a health check, even an error.
-    async fn probe(self, padding: usize) -> Result<(), String> {
+    /// Returns the link if the server sends any response to a health check, even an error.
+    async fn probe(self, padding: usize) -> Result<Self, String> {
         let mut request = tonic::Request::new(HealthCheckRequest::default());
         // Header compression does not shorten this character.
         if let (1.., Ok(padding)) = (padding, "~".repeat(padding).parse()) {
@@ -292,7 +311,7 @@ impl Link {
         match HealthClient::new(self.clone()).check(request).await {
             Err(status) if status.source().is_some() => Err(status_message(&status)),
             _ if self.state().is_retired => Err("the call was not forwarded".to_owned()),
-            _ => Ok(()),
+            _ => Ok(self),
         }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The interval of [`PathMonitor::tick`]. The monitor counts ticks instead of reading a clock, so
 /// a pause of this process is not mistaken for a silent server.
 pub const TICK: Duration = Duration::from_millis(100);
-/// How long a new connection tries only the direct path.
+/// How long a new connection waits for the direct handshake before it also tries relays.
 pub const HEAD_START: Duration = Duration::from_millis(250);
 /// Maximum number of relays that one connection attempt tries.
 const MAX_RELAYS: usize = 3;

@@ -234,6 +234,10 @@ impl Inner {
             Outcome::Response(_) => unreachable!("the caller handles responses"),
         };
         attempt.maybe_applied |= sent;
+        if sent && !attempt.stores_without_quorum.contains(&peer.store) {
+            // This store may be a slow leader, so the search has not failed yet.
+            attempt.stores_without_quorum.clear();
+        }
         if sent && !attempt.may_retry() {
             // Send the next write to another peer.
             self.routers.for_mode(attempt.key_mode()).write().unreachable(route.region.id, peer);

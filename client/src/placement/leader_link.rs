@@ -88,7 +88,15 @@ impl LeaderClient {
     async fn stay_connected(&self, leader: &str, current: &mut Option<Link>) {
         let connector = self.connector();
         loop {
+            let old = current.clone();
+            let recovered = async move {
+                let old = old?;
+                old.until(LinkState::is_usable).await;
+                Some(old)
+            };
             let opened = tokio::select! {
+                biased;
+                Some(old) = recovered => Ok(old),
                 opened = connector.connect(leader, ready(self.members()).boxed()) => opened,
                 () = sleep(HEAD_START).then(|()| self.poll_members()) => continue,
             };
@@ -137,7 +145,10 @@ impl LeaderClient {
     /// Keeps asking the members for the leader. Never returns.
     async fn poll_members(&self) {
         loop {
-            let _ = tokio::join!(self.discover(Instant::now() + GET_MEMBERS_TIMEOUT), sleep(TICK));
+            let started_at = Instant::now();
+            let _ = self.discover(started_at + GET_MEMBERS_TIMEOUT).await;
+            // Members that are slow to respond are asked less often.
+            sleep((2 * started_at.elapsed()).clamp(TICK, GET_MEMBERS_TIMEOUT)).await;
         }
     }
 }
