@@ -15,11 +15,11 @@ type AdminResult = Result<(), Box<dyn Error + Send + Sync>>;
 pub(crate) fn start(placement: &PlacementClient, layout: &Layout, probes: &mut Probes) {
     repeat(probes, Kind::Admin, "status", placement, status);
     repeat(probes, Kind::Admin, "split", placement, split);
-    repeat(probes, Kind::Merge, MERGING, placement, merge);
+    repeat(probes, Kind::Operator, "merge", placement, merge);
     if layout.has_free_store() {
         let stores = layout.stores.clone();
         let step = move |placement, turn| move_replica(placement, turn, stores.clone());
-        repeat(probes, Kind::Move, MOVING, placement, step);
+        repeat(probes, Kind::Operator, "move", placement, step);
     }
 }
 

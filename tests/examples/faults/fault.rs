@@ -53,6 +53,23 @@ impl Fault {
         Ok(fault)
     }
 
+    /// Returns whether every store runs, and has lost at most one link to a store and one to a
+    /// member. Otherwise merges and moves may have to wait for a store.
+    pub(crate) fn spares_stores(&self, hosts: usize) -> bool {
+        let drops = |from: Node, to: Node| {
+            self.rules.iter().any(|rule| rule.from.contains(&from) && rule.to.contains(&to))
+        };
+        (1..=hosts).map(Node::Store).all(|store| {
+            let broken = |role: fn(usize) -> Node| {
+                let others = (1..=hosts).map(role).filter(|other| *other != store);
+                others.filter(|other| drops(store, *other) || drops(*other, store)).count()
+            };
+            let stops = [ProcessFault::PowerCut, ProcessFault::Kill, ProcessFault::Pause];
+            let is_stopped = stops.iter().any(|kind| self.processes.contains(&(store, *kind)));
+            !is_stopped && broken(Node::Store) <= 1 && broken(Node::Member) <= 1
+        })
+    }
+
     fn add_process_fault(&mut self, kind: &str, target: &str, servers: &[Node]) -> Option<()> {
         let kind = match kind {
             "power" => ProcessFault::PowerCut,

@@ -24,8 +24,8 @@ pub(crate) enum Kind {
     Txn(Caller),
     Feed,
     Admin,
-    Merge,
-    Move,
+    /// A merge or the move of a replica, from its request to its end.
+    Operator,
 }
 
 impl Kind {
@@ -33,8 +33,8 @@ impl Kind {
     fn pause(self) -> Duration {
         Duration::from_millis(match self {
             Self::Read(_) | Self::Write(_) | Self::Feed => 200,
-            Self::Txn(_) | Self::Merge => 500,
-            Self::Admin | Self::Move => 1000,
+            Self::Txn(_) | Self::Operator => 500,
+            Self::Admin => 1000,
         })
     }
 }

@@ -14,13 +14,12 @@ use crate::testbed::{CLOCK_ERROR, Testbed};
 use crate::workload::{Workload, padded};
 use crate::{Options, admin};
 
-/// Merges and moves are absent: they may need the faulty store, and must resume only after healing.
 const SDK_KINDS: [Kind; 5] =
     [Kind::Read(Sdk), Kind::Write(Sdk), Kind::Txn(Sdk), Kind::Feed, Kind::Admin];
 const GO_KINDS: [Kind; 3] = [Kind::Read(Go), Kind::Write(Go), Kind::Txn(Go)];
 const HEADER: &str = "\
-| Fault                  | Read | Write | Txn | Feed | Admin | Go read | Go write | Go txn | Healed | Go healed |
-|---|---|---|---|---|---|---|---|---|---|---|";
+| Fault                  | Read | Write | Txn | Feed | Admin | Go read | Go write | Go txn | Merge, move | Healed | Go healed |
+|---|---|---|---|---|---|---|---|---|---|---|---|";
 /// A key that expires if the cluster follows a clock that is ahead.
 const EXPIRING_KEY: &str = "k1/expiring";
 
@@ -67,11 +66,14 @@ impl Run<'_> {
         self.layout.pin_leaders(&self.cluster, &placement).await;
         self.probes.settle().await;
         self.layout.unpin_leaders(&placement).await;
-        let required = match fault.survivors {
+        let mut required = match fault.survivors {
             Survivors::Nobody => Vec::new(),
             Survivors::Sdk => SDK_KINDS.to_vec(),
             Survivors::All => [&SDK_KINDS[..], &GO_KINDS[..]].concat(),
         };
+        if fault.spares_stores(self.options.hosts) {
+            required.push(Kind::Operator);
+        }
 
         let began = Instant::now();
         self.testbed.inject(fault, processes(&mut self.cluster)).await;
@@ -90,6 +92,7 @@ impl Run<'_> {
             false => "–".to_owned(),
         };
         let mut cells: Vec<String> = SDK_KINDS.iter().chain(&GO_KINDS).map(cell).collect();
+        cells.push(cell(&Kind::Operator));
         cells.extend([self.probes.gap(&SDK_KINDS, &after), self.probes.gap(&GO_KINDS, &after)]);
         let verdict = if problems.is_empty() { "" } else { " FAILED" };
         println!("| {:22} | {} |{verdict}", format!("`{}`", fault.name), cells.join(" | "));
