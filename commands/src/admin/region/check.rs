@@ -25,6 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, clap::Args)]
 pub struct RegionCheckArgs {
     /// A region (17 or r17), `placement` for placement's own state, or `all` for everything
+    ///
+    /// --timeout limits the wait for a check to start. A started check may take up to 10 minutes.
     #[arg(value_name = "REGION", required_unless_present = "key", value_parser = scope)]
     scope: Option<CheckScope>,
     /// Check the region that holds this key
