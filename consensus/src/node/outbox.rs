@@ -151,6 +151,7 @@ impl Outbox {
     }
 }
 
+#[allow(clippy::large_enum_variant)] // A box would cost every frame an allocation.
 enum NextFrame {
     Frame(Frame),
     Empty,

@@ -180,6 +180,7 @@ pub(crate) enum Body {
 
 /// A request to placement.
 #[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant)] // Only a few requests are in flight.
 pub(crate) enum PdRequest {
     Join(StoreJoinRequest),
     /// A store heartbeat, and the number of its stream.

@@ -33,6 +33,7 @@ pub const MAX_VOTERS: usize = 5;
 
 /// The next step of the placement group.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(clippy::large_enum_variant)] // Steps are returned one at a time.
 pub enum PlacementGroupStep {
     /// Changes the Raft configuration and the replicated member list in one log entry.
     Change {
