@@ -97,8 +97,9 @@ pub(super) async fn with_recovery_hint<T>(
         && failure.code == Code::Unavailable
         && connection.is_placement_leaderless().await
     {
-        failure.message +=
-            "; if a majority of members is permanently lost, see `quorate recover placement`";
+        failure.message += "; the other members may still be serving behind a \
+             broken link: check the network and start them. Do not use `quorate recover placement` \
+             unless their disks are lost";
     }
     result
 }
