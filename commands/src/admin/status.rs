@@ -85,16 +85,12 @@ fn render(
                 "health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}{lead}"
             )
         }
-        Format::Json => {
-            let mut document = to_json(report, health);
-            document["clock"] = json!(clock);
-            format!("{document}\n")
-        }
+        Format::Json => format!("{}\n", to_json(report, health, clock)),
     }
 }
 
 /// Returns the status as JSON, for `-o json` and the console.
-pub(super) fn to_json(report: &ClusterReport, health: &Health) -> Value {
+pub(super) fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>) -> Value {
     let (status, builds) = (&report.status, builds(report));
     let links = report.broken_links().iter().map(|it| json!({ "from": it.from, "to": it.to }));
     json!({
@@ -121,6 +117,7 @@ pub(super) fn to_json(report: &ClusterReport, health: &Health) -> Value {
         "moving": status.operators,
         "fullest_store_percent": health.fullest_percent,
         "operations_per_second": status.operations_per_second,
+        "clock": clock,
         "collection": status.collection.as_ref().map(gc_json),
         "placement": with_builds(members(&status.members), builds).to_json(),
         "stores": with_builds(stores(&status.stores), builds).to_json(),

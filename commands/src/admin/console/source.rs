@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::sampler::StoreSampler;
 use crate::admin::report::ClusterReport;
 use crate::admin::{events, health, operator, scheduler, status};
+use crate::clock::ClockLead;
 use crate::exit::{CliFailure, CliResult};
 
 /// Timeout for finding the leader. Long enough to cover an election.
@@ -104,8 +105,9 @@ impl ConsoleSource {
 
     async fn cluster(&self) -> CliResult<Value> {
         let client = self.client().await?;
-        let (report, schedulers, operators) = tokio::try_join!(
+        let (report, clock, schedulers, operators) = tokio::try_join!(
             ClusterReport::fetch(client),
+            async { Ok(ClockLead::measure(client).await) },
             client.schedulers(),
             client.operators(0, true)
         )?;
@@ -113,7 +115,7 @@ impl ConsoleSource {
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
         let newest = events::fetch_retained(client, newest).await?;
         Ok(json!({
-            "status": status::to_json(&report, &health::evaluate(&report)),
+            "status": status::to_json(&report, &health::evaluate(&report), clock),
             "store_details": store_details(&report.status),
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::to_json).collect::<Value>(),
