@@ -1,11 +1,9 @@
 //! The entry point of `quorate`. All logic is in the `quorate_cli` library.
 
-use std::process::ExitCode;
-
 /// mimalloc is faster than the system allocator for small blocks that another thread frees.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-fn main() -> ExitCode {
-    quorate_cli::run()
+fn main() {
+    quorate_commands::exit::exit_process(quorate_cli::run())
 }

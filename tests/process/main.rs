@@ -31,6 +31,7 @@ mod data;
 mod demos;
 mod disk;
 mod dynamic;
+mod exits;
 mod extreme_values;
 mod fields;
 mod handover;
@@ -88,6 +89,9 @@ use quorate_tests::process::{
 
 /// A generous timeout for writes to resume after a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Triples the election timeout, for tests that need the leader to survive a scheduling delay.
+const SLOW_ELECTIONS: &str = "--raft-tick-ms=300";
 
 /// Returns three clients, each with its own connections and caches.
 async fn clients(cluster: &Cluster) -> Vec<Client> {

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::exit::{CliFailure, CliResult, exit_process};
 use quorate_commands::settings::dynamic::RunningSettings;
 use quorate_commands::settings::{Layered, Layers, Settings};
 use quorate_commands::{admin, logging};
@@ -23,7 +23,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
 
 /// The exit code after a second shutdown signal: 128 + SIGINT.
-const FORCED_EXIT_CODE: i32 = 130;
+const FORCED_EXIT_CODE: u8 = 130;
 
 /// Runs a placement member until it stops.
 ///
@@ -99,7 +99,7 @@ async fn shutdown_signal() {
     info!(signal = name, "shutting down gracefully; a second signal exits immediately");
     tokio::spawn(async move {
         next_signal(&mut terminate, &mut interrupt).await;
-        std::process::exit(FORCED_EXIT_CODE);
+        exit_process(FORCED_EXIT_CODE.into());
     });
 }
 

@@ -27,7 +27,7 @@ mod load_report;
 mod node;
 mod permit;
 mod ports;
-mod preload;
+pub mod preload;
 mod program;
 mod skip;
 pub mod spawner;

@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Compiles C source into a library in `home`.
-pub(super) fn build(home: &Path, name: &str, text: &str) -> io::Result<PathBuf> {
+///
+/// # Errors
+/// If there is no C compiler or no `LD_PRELOAD` support.
+pub fn build(home: &Path, name: &str, text: &str) -> io::Result<PathBuf> {
     if !cfg!(target_os = "linux") {
         return Err(Error::other("LD_PRELOAD requires Linux"));
     }
