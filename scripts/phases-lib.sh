@@ -11,6 +11,15 @@ begin_phases() {
 # Prints a row of the report. $1: the result, $2: seconds, $3: a description.
 phase_row() { printf '%-6s %3d:%02d  %s\n' "$1" $(($2 / 60)) $(($2 % 60)) "$3"; }
 
+# Prints the start of each panic message in the log $1, or the end of a log that has none.
+failure_messages() {
+    awk '
+        /^thread .* panicked at / { left = 8; panics++ }
+        /^(stack backtrace:|note: run with)/ { left = 0 }
+        left-- > 0 && panics <= 20 { print substr($0, 1, 500) }
+        END { exit !panics }' "$1" || tail -n 15 "$1"
+}
+
 # Runs a command as the phase $1, and prints its result and time. A failure does not end the script.
 phase() {
     local name="$1" log="$phase_logs/${1// /-}.log" started=$SECONDS status
@@ -28,6 +37,7 @@ phase() {
     else
         grep -av '^test .* \.\.\. ok$' "$log" || true
         phase_row FAILED $((SECONDS - started)) "$name" | tee -a "$phase_logs/failed"
+        { echo "--- $name" && failure_messages "$log"; } >>"$phase_logs/messages"
     fi
 }
 
@@ -50,12 +60,12 @@ run_with_background() {
     trap - EXIT INT
 }
 
-# Prints the skipped tests and the totals, and exits if a phase has failed.
+# Prints the failures, the skipped tests and the totals, and exits if a phase has failed.
 end_phases() {
     local result=ok failed_phases=0
     if ! phases_passed; then
         result=FAILED failed_phases="$(wc -l <"$phase_logs/failed")"
-        cat "$phase_logs/failed"
+        cat "$phase_logs/messages" "$phase_logs/failed"
     fi
     phase_row "$result" "$SECONDS" total
     awk -v failed_phases="$failed_phases" '
