@@ -93,18 +93,18 @@ async fn replicas(cluster: &Cluster) {
         let (old, new) = (format!("\t{follower}\t"), format!("\t{fourth}\tvoter"));
         if peers.contains(&new) && !peers.contains(&old) { Ok(()) } else { Err(peers) }
     });
+    // The operator ends shortly after its last step has become visible.
+    until("the operator is done", CHANGE_TIMEOUT, || {
+        let ended = json(cluster, &["operator", "list", "--ended"]);
+        let mut rows = ended.as_array().unwrap().iter();
+        let moved = rows.find(|row| row["operator"].as_u64() == operator.parse().ok());
+        moved.is_some_and(|row| row["ended"] == "done").then_some(()).ok_or(ended.to_string())
+    });
     let explanation =
         cluster.quorate(&["region", "explain", &region, "-o", "table"]).with_code(0).stdout;
     for message in ["voters     3 of 3", "STORE STATE", "DECISION"] {
         assert!(explanation.contains(message), "{message:?} is not in\n{explanation}");
     }
-    let ended = json(cluster, &["operator", "list", "--ended"]);
-    let moved = ended
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|row| row["operator"].as_u64() == operator.parse().ok());
-    assert_eq!(moved.expect("the finished operator is missing")["ended"], "done", "{ended}");
 
     // Add a permanent learner on the store that lost the replica.
     let add = ["region", "add-replica", &region, &follower, "--learner"];
@@ -155,7 +155,12 @@ fn leaders(cluster: &Cluster) {
         let members = status["placement"].as_array().unwrap().clone();
         members.into_iter().find(|row| row["role"] == "leader").map(|row| row["placement"].clone())
     };
-    let before = placement_leader(&json(cluster, &["status"])).expect("no placement leader");
+    let before = until("the cluster is healthy", CHANGE_TIMEOUT, || {
+        let output = cluster.quorate(&["status", "-o", "json"]);
+        let status =
+            serde_json::from_str::<Value>(&output.stdout).ok().filter(|_| output.code == 0);
+        status.as_ref().and_then(placement_leader).ok_or(output.stdout)
+    });
     let output = cluster.quorate(&["placement", "transfer-leader"]).with_code(0);
     assert!(output.stderr.contains("placement/"), "{}", output.stderr);
     // The cluster is unhealthy until the stores have reported to the new leader.

@@ -70,7 +70,7 @@ async fn timestamps_stay_monotonic_when_a_majority_of_fast_clocks_is_corrected()
     let placement = cluster.placement().await;
     let before_skew = placement.timestamp().await.unwrap();
     clock.set_ahead(HOUR).unwrap();
-    placement.transfer_placement_leader(skewed_member as u64 + 1).await.unwrap();
+    cluster.make_placement_leader(skewed_member).await;
     let ahead = eventually("time is an hour ahead", RECOVERY_TIMEOUT, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
         let ahead = now.physical_ms - before_skew.physical_ms;
@@ -140,7 +140,7 @@ async fn one_wrong_clock_is_named_and_has_no_effect() {
         node.start();
     }
     cluster.wait_healthy().await;
-    cluster.placement().await.transfer_placement_leader(1).await.unwrap();
+    cluster.make_placement_leader(0).await;
     let run_with_wrong_clock = |arguments: &[&str]| {
         let mut command = isolated(Command::new(program()), cluster.home());
         wrong.apply_to(command.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(",")));
@@ -152,9 +152,12 @@ async fn one_wrong_clock_is_named_and_has_no_effect() {
             .map(|process| format!("{process} has a clock 8 h {offset}"));
         assert_eq!(lead_hours(&cluster).await, 0);
         await_status(&cluster, 2, &[&member, &store]);
-        let status = run_with_wrong_clock(&["status", "-o", "plain"]);
         let own_offset = format!("8 h {opposite} the clock of this machine");
-        assert!(status.stdout.contains(&own_offset), "{status:?}");
+        // `status` omits the line if it cannot read placement's clock, as during an election.
+        until(&own_offset, RECOVERY_TIMEOUT, || {
+            let status = run_with_wrong_clock(&["status", "-o", "plain"]);
+            status.stdout.contains(&own_offset).then_some(()).ok_or(format!("{status:?}"))
+        });
         run_with_wrong_clock(&["kv", "put", "own", "v", "--ttl", "1h"]).with_code(0);
         for key in ["token", "own"] {
             assert!(client.get(key).await.unwrap().is_some(), "{key} has expired");

@@ -13,6 +13,13 @@ use crate::RECOVERY_TIMEOUT;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Copies the directory of a running process as of one moment, like a volume snapshot.
+fn copy_running(process: &TestProcess, to: &Path) {
+    process.pause();
+    copy_dir(&process.data, to);
+    process.resume();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_a_running_placement_member_refuses_to_start() {
     let mut cluster =
@@ -24,7 +31,7 @@ async fn a_copy_of_a_running_placement_member_refuses_to_start() {
         .map(|(id, address)| format!("{id}={address}"))
         .collect();
     let copy = cluster.home().join("copy");
-    copy_dir(&cluster.placements[1].data, &copy);
+    copy_running(&cluster.placements[1], &copy);
     let original_address = cluster.placements[1].address.clone();
     // Start the copy with the original member list, and with only its data directory.
     for list in [vec![format!("--members={}", members.join(","))], Vec::new()] {
@@ -72,7 +79,7 @@ async fn a_lone_placement_member_is_started_at_another_port() {
     }
     // A copy is rejected while the original runs.
     let copy = cluster.home().join("copy");
-    copy_dir(&lone.data, &copy);
+    copy_running(&lone, &copy);
     let mut duplicate =
         TestProcess::at(cluster.home(), "placement", "twin", free_pair(), Vec::new());
     duplicate.replace_flag(&format!("--data={}", copy.display()));

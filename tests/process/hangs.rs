@@ -160,7 +160,7 @@ async fn clients_and_stores_fail_over_from_a_placement_leader_with_a_stalled_dis
     cluster.placements[member].start();
     cluster.wait_healthy().await;
     let (placement, client) = (cluster.placement().await, cluster.client().await);
-    placement.transfer_placement_leader(member as u64 + 1).await.unwrap();
+    cluster.make_placement_leader(member).await;
     // Both the client and the store need a timestamp from placement for this transaction.
     let commit = || async {
         let transaction = client.begin().await.map_err(|error| error.to_string())?;

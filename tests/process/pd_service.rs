@@ -42,7 +42,10 @@ async fn leader_and_follower(cluster: &Cluster) -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_serve_client_startup_requests_and_forward_to_the_leader() {
-    let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
+    let placement_flags = vec![crate::SLOW_ELECTIONS.to_owned()];
+    let mut cluster =
+        Cluster::start(ClusterShape { stores: 1, placement_flags, ..ClusterShape::default() })
+            .await;
     cluster.wait_healthy().await;
     let placement = cluster.placement().await;
     cluster.split(&placement, vec!["m".into()]).await;

@@ -65,6 +65,8 @@ pub(crate) struct State {
     pub(crate) messages: usize,
     /// Number of region lookups that placement has received.
     pub(crate) region_lookups: usize,
+    /// While true, placement delays its responses to `GetRegion`.
+    pub(crate) delays_lookups: bool,
     /// If true, stores reject `BatchCommands` with `Unimplemented`.
     pub(crate) unary_only: bool,
     /// If true, stores reject `BatchCommands` with `PermissionDenied`.
@@ -84,6 +86,11 @@ pub(crate) struct State {
 
 pub(crate) type Shared = Arc<Mutex<State>>;
 
+/// Returns an address that no other test uses, not even after its server is killed.
+pub(crate) fn free_address() -> String {
+    format!("127.0.0.1:{}", crate::ports::free_port())
+}
+
 /// One server with a runtime of its own, so that killing it breaks its connections at once.
 pub(crate) struct Server {
     runtime: Option<Runtime>,
@@ -96,7 +103,7 @@ impl Server {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        Self::start_on("127.0.0.1:0", serve)
+        Self::start_on(&free_address(), serve)
     }
 
     pub(crate) fn start_on<F>(
@@ -116,9 +123,11 @@ impl Server {
         Self { runtime: Some(runtime), address }
     }
 
+    /// Returns once the server has closed all its sockets.
     pub(crate) fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+            // A runtime cannot be dropped within another one.
+            std::thread::spawn(|| drop(runtime)).join().unwrap();
         }
     }
 }

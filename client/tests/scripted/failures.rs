@@ -14,19 +14,15 @@ use tonic::Code;
 use crate::{
     NEVER,
     cluster::{Fault, MockCluster},
-    completed,
+    completed, expect_message,
     proxy::Proxy,
-    until,
+    until, with_short_deadline,
 };
 
 fn error(set: impl FnOnce(&mut errorpb::Error)) -> Fault {
     let mut error = errorpb::Error::default();
     set(&mut error);
     Fault::Refuse(error)
-}
-
-fn short_deadline(deadline_ms: u64) -> ClientOptions {
-    ClientOptions { deadline: Duration::from_millis(deadline_ms), ..ClientOptions::default() }
 }
 
 /// Elects `store` after `writer` has been refused many times, and checks that the write then needs
@@ -76,6 +72,7 @@ async fn many_operations_wait_for_one_election_together() {
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
     cluster.set_leader(1, None);
+    cluster.state().delays_lookups = true;
     let lookups = cluster.state().region_lookups;
     let writers: Vec<_> = (0..64)
         .map(|at| {
@@ -83,11 +80,13 @@ async fn many_operations_wait_for_one_election_together() {
             tokio::spawn(async move { client.put(format!("k{at}"), "2").await })
         })
         .collect();
-    tokio::time::sleep(Duration::from_millis(400)).await;
+    until(|| cluster.state().requests > 64 * 10).await;
+    until(|| cluster.state().region_lookups > lookups).await;
     assert_eq!(cluster.state().applied, 1);
-    // Placement is queried repeatedly, but by one operation at a time.
+    // One operation at a time queries placement, so a further lookup follows only a timeout.
     let lookups = cluster.state().region_lookups - lookups;
-    assert!((1..200).contains(&lookups), "{lookups} lookups");
+    assert!(lookups < 32, "{lookups} lookups");
+    cluster.state().delays_lookups = false;
     cluster.set_leader(1, Some(3));
     for writer in writers {
         writer.await.unwrap().unwrap();
@@ -98,18 +97,16 @@ async fn many_operations_wait_for_one_election_together() {
 #[tokio::test]
 async fn timeout_names_the_missing_leader() {
     let cluster = MockCluster::new(&[]);
-    let client = cluster.client_with(short_deadline(2_000)).await;
+    let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
     cluster.set_leader(1, None);
-    let mut error = client.put("k", "2").await.unwrap_err();
-    // If the deadline happens to pass while an attempt is in flight, the outcome is unknown.
-    for _ in 0..4 {
-        if error.is_undetermined() {
-            error = client.put("k", "2").await.unwrap_err();
-        }
-    }
-    assert!(matches!(error, Error::Timeout { .. }) && error.is_retryable(), "{error}");
-    assert!(error.to_string().contains("no leader"), "{error}");
+    with_short_deadline(async |deadline| {
+        let error = client.with_deadline(deadline).put("k", "2").await.unwrap_err();
+        expect_message(&error, "no leader")?;
+        assert!(matches!(error, Error::Timeout { .. }) && error.is_retryable(), "{error}");
+        Ok(())
+    })
+    .await;
     let options =
         ReadOptions { deadline: Some(Duration::from_millis(50)), ..ReadOptions::default() };
     let error = client.get_with("k", options).await.unwrap_err();
@@ -196,13 +193,14 @@ async fn request_is_retried_during_a_merge() {
     let merged_route = client.locate("a").await.unwrap();
     assert_eq!(merged_route.region.id, client.locate("z").await.unwrap().region.id);
     // If the region stays frozen, the write fails at its deadline.
-    let client = cluster.client_with(short_deadline(300)).await;
     cluster.inject(merged_route.leader.store.0, (0..10_000).map(|_| merging()));
-    let timed_out = client.put("a", "4").await.unwrap_err();
-    assert!(
-        !timed_out.is_undetermined() && timed_out.to_string().contains("merged"),
-        "{timed_out}"
-    );
+    with_short_deadline(async |deadline| {
+        let timed_out = client.with_deadline(deadline).put("a", "4").await.unwrap_err();
+        expect_message(&timed_out, "merged")?;
+        assert!(!timed_out.is_undetermined(), "{timed_out}");
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -280,7 +278,7 @@ async fn reads_are_retried_after_any_transient_failure() {
     let options =
         ClientOptions { read_attempt: Duration::from_millis(100), ..ClientOptions::default() };
     let client = cluster.client_with(options).await;
-    client.put("k", "v").await.unwrap();
+    cluster.state().data.insert("k".into(), "v".into());
     let stale = error(|e| e.stale_command = Some(errorpb::StaleCommand {}));
     let unknown = error(|e| e.message = "something else".to_owned());
     cluster.inject(1, [Fault::Reset, stale, Fault::NoResponse, unknown, Fault::ApplyAndReset]);
@@ -293,13 +291,15 @@ async fn reads_are_retried_after_any_transient_failure() {
 #[tokio::test]
 async fn write_without_a_response_is_undetermined_at_its_deadline() {
     let cluster = MockCluster::new(&[]);
-    let options = ClientOptions { keepalive: NEVER, ..short_deadline(1_000) };
+    let options = ClientOptions { keepalive: NEVER, ..ClientOptions::default() };
     let client = cluster.client_with(options).await;
     client.put("k", "0").await.unwrap();
     cluster.inject(1, [Fault::NoResponse]);
     // Without keepalives, only the deadline can end this wait.
-    let error = completed(client.put("k", "1")).await.unwrap_err();
+    let hurried = client.without_operation_ids().with_deadline(Duration::from_secs(1));
+    let error = completed(hurried.put("k", "1")).await.unwrap_err();
     assert!(error.is_undetermined(), "{error}");
+    until(|| cluster.state().faults[&StoreId(1)].is_empty()).await;
     client.put("k", "2").await.unwrap();
 }
 
@@ -336,11 +336,11 @@ async fn a_half_open_connection_is_detected() {
     cluster.state().addresses.insert(StoreId(1), proxy.address.clone());
     let options = ClientOptions {
         deadline: NEVER,
-        keepalive: Duration::from_millis(200),
+        keepalive: Duration::from_secs(1),
         read_attempt: Duration::from_millis(200),
         ..ClientOptions::default()
     };
-    let client = cluster.client_with(options).await;
+    let client = cluster.client_with(options).await.without_operation_ids();
     client.put("k", "0").await.unwrap();
     proxy.freeze();
     let write = tokio::spawn({
@@ -388,8 +388,10 @@ async fn cancelled_request_is_dropped() {
     let client = cluster.client().await;
     client.put("k", "0").await.unwrap();
     cluster.inject(1, [Fault::NoResponse]);
-    let waiting = tokio::time::timeout(Duration::from_millis(50), client.put("k", "1")).await;
-    assert!(waiting.is_err());
+    tokio::select! {
+        result = client.put("k", "1") => panic!("unexpected {result:?}"),
+        () = until(|| cluster.state().faults[&StoreId(1)].is_empty()) => {}
+    }
     client.put("k", "2").await.unwrap();
     assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("2")));
 }

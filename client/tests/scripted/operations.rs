@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
 use quorate_proto::limits;
 
-use crate::cluster::MockCluster;
+use crate::{NEVER, cluster::MockCluster, completed};
 
 fn pair(key: &str, value: &str) -> KvPair {
     (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()))
@@ -37,7 +37,8 @@ async fn put_get_delete_by_key_range() {
 #[tokio::test]
 async fn concurrent_operations_share_messages() {
     let cluster = MockCluster::new(&[]);
-    let client = cluster.client().await;
+    let client =
+        cluster.client_with(ClientOptions { read_attempt: NEVER, ..Default::default() }).await;
     client.put("warm", "up").await.unwrap();
     let counts = || {
         let state = cluster.state();
@@ -60,11 +61,14 @@ async fn a_full_queue_makes_operations_wait_and_loses_none() {
         max_in_flight: 2,
         batch_requests: 2,
         connections_per_store: 2,
+        // The time in the queue counts towards both timeouts.
+        deadline: NEVER,
+        read_attempt: NEVER,
         ..ClientOptions::default()
     };
     let client = cluster.client_with(options).await;
     let puts = (0..300).map(|at| client.put(format!("k{at:04}"), "v"));
-    try_join_all(puts).await.unwrap();
+    completed(try_join_all(puts)).await.unwrap();
     assert_eq!(cluster.state().applied, 300);
     assert_eq!(cluster.state().data.len(), 300);
 }

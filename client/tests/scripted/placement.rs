@@ -18,7 +18,6 @@ use quorate_proto::{
     },
 };
 use tokio::net::TcpListener;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming, transport};
 
 use crate::cluster::Shared;
@@ -37,7 +36,9 @@ pub(crate) async fn serve(index: usize, state: Shared, listener: TcpListener) {
     transport::Server::builder()
         .add_service(PdServer::new(member.clone()))
         .add_service(PlacementServer::new(member))
-        .serve_with_incoming(TcpListenerStream::new(listener))
+        .serve_with_incoming(
+            transport::server::TcpIncoming::from(listener).with_nodelay(Some(true)),
+        )
         .await
         .unwrap();
 }
@@ -122,12 +123,10 @@ impl Pd for Member {
     ) -> RpcResult<pdpb::GetRegionResponse> {
         self.check_leader()?;
         let key = request.into_inner().region_key;
-        let mut state = self.state.lock().unwrap();
-        state.region_lookups += 1;
-        let found =
-            state.known_regions().into_iter().find(|(region, _)| region.range.contains(&key));
-        drop(state);
-        self.response(found)
+        self.state.lock().unwrap().region_lookups += 1;
+        crate::until(|| !self.state.lock().unwrap().delays_lookups).await;
+        let regions = self.state.lock().unwrap().known_regions();
+        self.response(regions.into_iter().find(|(region, _)| region.range.contains(&key)))
     }
 
     async fn get_prev_region(

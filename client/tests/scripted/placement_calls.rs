@@ -8,7 +8,7 @@ use quorate_proto::{RegionId, StoreId, wire::placement as wire};
 
 use crate::{NEVER, completed};
 use crate::{
-    cluster::{CLUSTER, MockCluster, Server, Shared},
+    cluster::{CLUSTER, MockCluster, Server, Shared, free_address},
     placement,
 };
 
@@ -135,28 +135,30 @@ async fn a_member_of_another_cluster_is_refused() {
     other.lock().unwrap().members = vec![other_member.address.to_string()];
     let mut endpoints = cluster.endpoints();
     endpoints.push(other_member.address.to_string());
-    let error = PlacementClient::connect(&endpoints, short_deadline(2_000)).await.err().unwrap();
+    // The client does not wait for a member that responds much later than the first.
+    let error = completed(async {
+        loop {
+            if let Err(error) = PlacementClient::connect(&endpoints, Default::default()).await {
+                break error;
+            }
+        }
+    })
+    .await;
     assert!(matches!(error, Error::WrongCluster { .. }), "{error}");
 
     // A client that knows its cluster id ignores members of other clusters.
-    let known =
-        PlacementClient::connect_to(CLUSTER, &endpoints, short_deadline(2_000)).await.unwrap();
+    let known = PlacementClient::connect_to(CLUSTER, &endpoints, Default::default()).await.unwrap();
     assert_eq!(known.cluster_id(), CLUSTER);
     known.timestamp().await.unwrap();
-    let error = PlacementClient::connect_to(
-        CLUSTER,
-        &endpoints[endpoints.len() - 1..],
-        short_deadline(200),
-    );
+    let error =
+        PlacementClient::connect_to(CLUSTER, &endpoints[endpoints.len() - 1..], Default::default());
     let error = error.await.err().unwrap();
     assert!(matches!(error, Error::WrongCluster { expected: CLUSTER, .. }), "{error}");
 }
 
 #[tokio::test]
 async fn unreachable_and_invalid_addresses_give_clear_errors() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = free.local_addr().unwrap().to_string();
-    drop(free);
+    let address = free_address();
     let error = PlacementClient::connect(std::slice::from_ref(&address), short_deadline(200))
         .await
         .err()
@@ -174,12 +176,10 @@ async fn unreachable_and_invalid_addresses_give_clear_errors() {
 
 #[tokio::test]
 async fn a_cluster_that_is_starting_is_waited_for() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    let address = free_address();
     let connecting = tokio::spawn({
         let address = address.clone();
-        async move { PlacementClient::connect(&[address], short_deadline(5_000)).await }
+        async move { PlacementClient::connect(&[address], Default::default()).await }
     });
     tokio::time::sleep(Duration::from_millis(100)).await;
     let state = Shared::default();

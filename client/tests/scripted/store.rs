@@ -18,7 +18,7 @@ use quorate_proto::{
     },
 };
 use tokio::{net::TcpListener, sync::mpsc};
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, transport};
 
 use crate::{
@@ -44,7 +44,9 @@ pub(crate) async fn serve(id: StoreId, state: Shared, listener: TcpListener) {
         .add_service(
             TikvServer::new(Store { id, state }).max_decoding_message_size(limits::MAX_FRAME_BYTES),
         )
-        .serve_with_incoming(TcpListenerStream::new(listener))
+        .serve_with_incoming(
+            transport::server::TcpIncoming::from(listener).with_nodelay(Some(true)),
+        )
         .await
         .unwrap();
 }

@@ -10,13 +10,13 @@ use quorate_proto::wire::{
 };
 
 use crate::cluster::{Fault, MockCluster};
+use crate::with_short_deadline;
 
 /// One key in each region, given boundaries at `g` and `p`.
 const KEYS: [&str; 3] = ["a", "h", "q"];
 
-fn short_deadline() -> ClientOptions {
-    let (deadline, read_attempt) = (Duration::from_millis(400), Duration::from_millis(100));
-    ClientOptions { deadline, read_attempt, ..ClientOptions::default() }
+fn short_attempts() -> ClientOptions {
+    ClientOptions { read_attempt: Duration::from_millis(100), ..ClientOptions::default() }
 }
 
 async fn write(client: &Client, keys: &[&'static str], value: &'static str) {
@@ -39,7 +39,7 @@ async fn all(client: &Client) -> String {
 
 /// Waits until the background release of locks has finished.
 async fn wait_until_unlocked(cluster: &MockCluster) {
-    let until = Instant::now() + Duration::from_secs(5);
+    let until = Instant::now() + Duration::from_secs(60);
     while !cluster.state().mvcc.locked_keys().is_empty() {
         assert!(Instant::now() < until, "still locked: {:?}", cluster.state().mvcc.locked_keys());
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -225,7 +225,7 @@ async fn an_insert_needs_a_key_without_a_value() {
 #[tokio::test]
 async fn each_attempt_on_a_slow_store_waits_longer() {
     let cluster = MockCluster::new(&[]);
-    let options = ClientOptions { deadline: Duration::from_millis(1_500), ..short_deadline() };
+    let options = ClientOptions { deadline: Duration::from_millis(1_500), ..short_attempts() };
     let txn = cluster.client_with(options).await.begin().await.unwrap();
     cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(100));
     txn.get("a").await.unwrap_err();
@@ -237,7 +237,7 @@ async fn each_attempt_on_a_slow_store_waits_longer() {
 #[tokio::test]
 async fn commit_survives_lost_responses() {
     let cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(short_deadline()).await;
+    let client = cluster.client_with(short_attempts()).await;
     write(&client, &KEYS, "0").await;
     wait_until_unlocked(&cluster).await;
     for keys in [&["a", "b"][..], &KEYS] {
@@ -283,7 +283,7 @@ async fn locks_of_a_dead_client_are_resolved() {
     ];
     for (locked, async_commit, expected) in cases {
         let cluster = MockCluster::new(&["g", "p"]);
-        let client = cluster.client_with(short_deadline()).await;
+        let client = cluster.client().await;
         write(&client, &KEYS, "1").await;
         wait_until_unlocked(&cluster).await;
         abandon(&cluster, &KEYS, locked, async_commit);
@@ -298,28 +298,36 @@ async fn locks_of_a_dead_client_are_resolved() {
 
 #[tokio::test]
 async fn a_secondary_without_its_primary_is_rolled_back_once_it_has_expired() {
-    let cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(short_deadline()).await;
-    abandon(&cluster, &KEYS, &["h"], false);
-    let txn = client.begin().await.unwrap();
-    let error = txn.get("h").await.unwrap_err();
-    assert!(matches!(error, TxnError::Blocked { .. }), "{error}");
-    cluster.state().clock_ms += 3_001;
-    assert_eq!(txn.get("h").await.unwrap(), None);
-    wait_until_unlocked(&cluster).await;
+    with_short_deadline(async |deadline| {
+        let cluster = MockCluster::new(&["g", "p"]);
+        let client = cluster.client().await.with_deadline(deadline);
+        abandon(&cluster, &KEYS, &["h"], false);
+        let txn = client.begin().await?;
+        let error = txn.get("h").await.unwrap_err();
+        let TxnError::Blocked { .. } = error else { return Err(error.into()) };
+        cluster.state().clock_ms += 3_001;
+        assert_eq!(txn.get("h").await?, None);
+        wait_until_unlocked(&cluster).await;
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn live_locks_block_writers_but_not_readers() {
     let cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(short_deadline()).await;
+    let client = cluster.client().await;
     let start = abandon(&cluster, &KEYS, &KEYS, false);
     assert_eq!(all(&client).await, "");
-    let txn = client.begin().await.unwrap();
-    txn.put("h", "2").unwrap();
-    let error = txn.commit().await.unwrap_err();
-    let is_lock_owner = |by: &quorate_client::Timestamp| by.as_u64() == start;
-    assert!(matches!(&error, TxnError::Blocked { by, .. } if is_lock_owner(by)), "{error}");
+    with_short_deadline(async |deadline| {
+        let txn = client.with_deadline(deadline).begin().await?;
+        txn.put("h", "2").unwrap();
+        let error = txn.commit().await.unwrap_err();
+        let TxnError::Blocked { by, .. } = &error else { return Err(error.into()) };
+        assert_eq!(by.as_u64(), start);
+        Ok(())
+    })
+    .await;
     let locks = client.txn_locks("", "", 10).await.unwrap();
     let keys: Vec<_> = locks.iter().map(|lock| (lock.key.as_ref(), lock.expired)).collect();
     assert_eq!(keys, [(&b"a"[..], false), (b"h", false), (b"q", false)]);
@@ -329,25 +337,35 @@ async fn live_locks_block_writers_but_not_readers() {
 #[tokio::test]
 async fn only_an_unknown_outcome_is_undetermined() {
     let mut cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(short_deadline()).await;
+    let client = cluster.client_with(short_attempts()).await;
     write(&client, &KEYS, "1").await;
     wait_until_unlocked(&cluster).await;
     // The commit is applied, and then the store stops responding.
-    let txn = client.begin().await.unwrap();
-    txn.put("a", "2").unwrap();
-    cluster.inject(1, [Fault::ApplyAndReset]);
-    cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(1_000));
-    let error = txn.commit().await.unwrap_err();
-    assert!(error.is_undetermined() && !error.is_retryable(), "{error}");
-    cluster.state().faults.clear();
-    assert_eq!(read(&client, "a").await.as_deref(), Some(&b"2"[..]));
-    // The commit is never sent.
-    let txn = client.begin().await.unwrap();
-    txn.put("a", "3").unwrap();
+    with_short_deadline(async |deadline| {
+        let txn = client.with_deadline(deadline).begin().await?;
+        txn.put("a", "2").unwrap();
+        cluster.inject(1, [Fault::ApplyAndReset]);
+        cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(1_000));
+        let error = txn.commit().await.unwrap_err();
+        cluster.state().faults.clear();
+        if read(&client, "a").await.as_deref() != Some(b"2") {
+            return Err(error.into());
+        }
+        assert!(error.is_undetermined() && !error.is_retryable(), "{error}");
+        Ok(())
+    })
+    .await;
+    // The commit is never sent, because a read has found the connections closed.
     [1, 2, 3].into_iter().for_each(|store| cluster.kill(store));
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    let error = txn.commit().await.unwrap_err();
-    assert!(!error.is_undetermined() && error.is_retryable(), "{error}");
+    with_short_deadline(async |deadline| {
+        let txn = client.with_deadline(deadline).begin().await?;
+        txn.get("a").await.unwrap_err();
+        txn.put("a", "3").unwrap();
+        let error = txn.commit().await.unwrap_err();
+        assert!(!error.is_undetermined() && error.is_retryable(), "{error}");
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -72,10 +72,6 @@ async fn member_of_another_cluster_at_an_old_address_is_ignored() {
     let addresses = cluster.endpoints();
     cluster.members.iter_mut().for_each(Server::kill);
     let serve = |at: usize, address: &str, state: &Shared| {
-        // The port is freed once the member's last task has ended.
-        while std::net::TcpListener::bind(address).is_err() {
-            std::thread::sleep(Duration::from_millis(5));
-        }
         let state = Arc::clone(state);
         Server::start_on(address, |listener| placement::serve(at, state, listener))
     };

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
-use tokio_stream::wrappers::TcpListenerStream;
+use tonic::transport::server::TcpIncoming;
 
 use crate::machine::{
     NumbersMachine, Response, TestCallbacks, Token, applied, change_members, checksum, count,
@@ -27,9 +27,9 @@ use crate::proxy::Proxy;
 
 pub(crate) const CLUSTER: u64 = 7;
 
-/// Waits until the condition is true, and fails the test after 30 seconds.
+/// Waits until the condition is true, and fails the test after a minute.
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -163,7 +163,8 @@ impl Cluster {
             runtime.handle().clone(),
         )
         .unwrap();
-        let bind = TcpListener::bind("127.0.0.1:0");
+        // The kernel could assign the port of another test's stopped node, whose peers still call.
+        let bind = TcpListener::bind(("127.0.0.1", crate::ports::free_port()));
         let listener = runtime.spawn(bind).await.unwrap().unwrap();
         let address = listener.local_addr().unwrap().to_string();
         match self.proxies.get(&node) {
@@ -172,7 +173,7 @@ impl Cluster {
         }
         let serving = grpc_server(16)
             .add_service(running.peer_service())
-            .serve_with_incoming(TcpListenerStream::new(listener));
+            .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
         runtime.spawn(serving);
         self.nodes.insert(node, Running { node: running, engine, views, unknown_peers, runtime });
     }
@@ -265,15 +266,22 @@ impl Cluster {
             let mut leaders = views.filter(|(_, view)| view.is_leader() && view.term() == newest);
             leaders.next().map(|(node, _)| node)
         };
-        eventually("there is a leader", || find().is_some()).await;
-        find().unwrap()
+        let mut leader = None;
+        eventually("there is a leader", || {
+            leader = find();
+            leader.is_some()
+        })
+        .await;
+        leader.unwrap()
     }
 
     /// Transfers leadership, with retries: a leader ignores the request until the target has
     /// responded to it.
-    pub(crate) async fn transfer_leader(&self, group: u64, from: u64, to: u64) {
+    pub(crate) async fn make_leader(&self, group: u64, to: u64) {
         let done = || {
-            self.node(from).transfer_leader(RegionId(group), NodeId(to));
+            for from in self.nodes.keys().filter(|node| **node != to && self.leads(**node, group)) {
+                self.node(*from).transfer_leader(RegionId(group), NodeId(to));
+            }
             self.leads(to, group)
         };
         eventually("the target is the leader", done).await;

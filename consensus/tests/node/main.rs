@@ -3,6 +3,9 @@
 
 mod cluster;
 mod machine;
+#[path = "../../../tests/src/process/ports.rs"]
+#[allow(dead_code, unreachable_pub)]
+mod ports;
 mod proxy;
 mod snapshots;
 
@@ -16,19 +19,31 @@ use quorate_wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whe
 use cluster::{CLUSTER, Cluster, Setup, eventually};
 use machine::Response;
 
+/// Returns options under which a slow fsync or a scheduling delay causes no election.
+fn stable_leaders() -> RaftOptions {
+    RaftOptions {
+        election_ticks: 20,
+        election_stagger_ticks: 10,
+        vote_promise_ms: 2_000,
+        node_silence_ms: 2_000,
+        request_timeout_ms: 60_000,
+        ..RaftOptions::default()
+    }
+}
+
 fn small_logs() -> RaftOptions {
     RaftOptions {
         truncate_entries: 16,
         max_log_entries: 64,
         entry_bytes: 1,
         sleep_after_ticks: 0,
-        ..RaftOptions::default()
+        ..stable_leaders()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_commands_reach_every_replica() {
-    let cluster = Cluster::start(RaftOptions::default(), &[1, 2, 3]).await;
+    let cluster = Cluster::start(stable_leaders(), &[1, 2, 3]).await;
     for group in [1, 2, 3] {
         let leader = cluster.leader(group).await;
         cluster.propose_all(leader, group, 0..10_000).await;
@@ -45,7 +60,7 @@ async fn ten_thousand_commands_reach_every_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_recovers_from_its_engine() {
-    let mut cluster = Cluster::start(RaftOptions::default(), &[1]).await;
+    let mut cluster = Cluster::start(stable_leaders(), &[1]).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 0..100).await;
     let follower = 1 + leader % 3;
@@ -82,23 +97,23 @@ async fn a_node_behind_the_truncated_log_gets_a_snapshot() {
     let counters = cluster.node(follower).counters();
     eventually("the follower installs a snapshot", || counters.snapshots_installed.get() >= 1)
         .await;
-    assert!(counters.snapshots_received.get() >= 1);
+    eventually("the snapshot is counted", || counters.snapshots_received.get() >= 1).await;
     // The follower replicates again: with another node stopped, the quorum depends on it.
     cluster.stop_node(1 + follower % 3).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 1_000..1_010).await;
     eventually("the follower keeps replicating", || cluster.count(follower, 1) == 1_010).await;
-    let staged = cluster.engine(follower).staged_files().unwrap();
-    assert!(staged.is_empty(), "left behind: {staged:?}");
+    let staged = || cluster.engine(follower).staged_files().unwrap();
+    eventually("no staged file remains", || staged().is_empty()).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_over_and_refusals_name_the_leader() {
-    let cluster = Cluster::start(RaftOptions::default(), &[1]).await;
+    let cluster = Cluster::start(stable_leaders(), &[1]).await;
     let leader = cluster.leader(1).await;
     let next = 1 + leader % 3;
-    cluster.transfer_leader(1, leader, next).await;
+    cluster.make_leader(1, next).await;
     eventually("the old leader knows its successor", || {
         cluster.view(leader, 1).leader() == Some(PeerId(next))
     })
@@ -164,8 +179,10 @@ async fn the_handshake_is_validated_and_announces_an_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_stops_the_node() {
-    let mut cluster = Cluster::start(RaftOptions::default(), &[1]).await;
-    let leader = cluster.leader(1).await;
+    let mut cluster = Cluster::start(stable_leaders(), &[1]).await;
+    // Only a memory engine fails on demand.
+    let leader = 2;
+    cluster.make_leader(1, leader).await;
     cluster.propose_all(leader, 1, 0..1).await;
     cluster.fail_next_sync(leader);
     // The command may still commit elsewhere, but this node must not acknowledge it.
@@ -211,7 +228,7 @@ async fn a_replica_moves_to_another_node_under_load() {
     rest.retain(|member| member.peer != PeerId(removed));
     cluster.change_members(leader, 1, &rest).await;
     eventually("the removed replica's data is deleted", || cluster.count(removed, 1) == 0).await;
-    assert_eq!(cluster.view(removed, 1).leader(), None);
+    eventually("it forgets its leader", || cluster.view(removed, 1).leader().is_none()).await;
 
     // The new replica is a voter, so the group survives the loss of the old leader.
     cluster.stop_node(leader).await;

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use quorate_consensus::node::{SnapshotOptions, SnapshotProgress};
-use quorate_proto::{NodeId, RegionId};
 use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::snapshot_answer::Answer;
 use quorate_wire::peer::{
@@ -39,7 +38,7 @@ async fn make_lag(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
         let leader = cluster.leader(*group).await;
         if leader == lagging {
             let next = 1 + lagging % 3;
-            cluster.transfer_leader(*group, lagging, next).await;
+            cluster.make_leader(*group, next).await;
         }
         let leader = cluster.leader(*group).await;
         cluster.propose_all(leader, *group, 0..10).await;
@@ -54,9 +53,11 @@ async fn make_lag(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
 }
 
 /// Returns a cluster with one group, in which `lagging` has just restarted and needs a snapshot.
+/// All connections to it pass through a proxy.
 async fn catching_up(snapshots: SnapshotOptions, lagging: u64) -> Cluster {
     let mut cluster = start(snapshots, &[1]).await;
     make_lag(&mut cluster, lagging, &[1]).await;
+    cluster.route_through_proxy(lagging).await;
     cluster.start_node(lagging).await;
     cluster
 }
@@ -90,13 +91,14 @@ async fn await_caught_up(cluster: &Cluster, node: u64, group: u64) {
 async fn a_transfer_resumes_after_a_cut_connection() {
     // Node 1 is on RocksDB, node 3 in memory.
     for lagging in [1, 3] {
-        let mut cluster = catching_up(slow_options(), lagging).await;
-        cluster.route_through_proxy(lagging).await;
+        let cluster = catching_up(slow_options(), lagging).await;
         cluster.proxy(lagging).cut_after(BYTES / 2);
         let leader = cluster.leader(1).await;
         await_caught_up(&cluster, lagging, 1).await;
         assert_eq!(cluster.proxy(lagging).fault_counts().0, 1, "expected one cut connection");
         let counters = cluster.node(leader).counters();
+        // The receiver may install the snapshot before the sender has read its response.
+        eventually("the delivery is counted", || counters.snapshots_sent.get() > 0).await;
         assert!(counters.snapshots_broken.get() >= 1);
         assert!(counters.snapshots_resumed.get() >= 1);
         assert_eq!(counters.snapshots_sent.get(), 1);
@@ -154,8 +156,7 @@ async fn a_restarted_sender_starts_a_new_transfer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chunk_damaged_in_transit_is_resent() {
-    let mut cluster = catching_up(slow_options(), 1).await;
-    cluster.route_through_proxy(1).await;
+    let cluster = catching_up(slow_options(), 1).await;
     cluster.proxy(1).flip_after(BYTES / 3);
     await_caught_up(&cluster, 1, 1).await;
     assert_eq!(cluster.proxy(1).fault_counts().1, 1, "expected one flipped byte");
@@ -180,14 +181,10 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
     make_lag(&mut cluster, 3, &groups).await;
     // Make one node the sender of all snapshots.
     for group in groups {
-        if !cluster.leads(2, group) {
-            cluster.node(1).transfer_leader(RegionId(group), NodeId(2));
-        }
+        cluster.make_leader(group, 2).await;
     }
-    eventually("one node leads all groups", || groups.iter().all(|group| cluster.leads(2, *group)))
-        .await;
-    cluster.start_node(3).await;
     let started_at = Instant::now();
+    cluster.start_node(3).await;
     let (mut max_sent, mut max_received) = (0, 0);
     let done = || {
         let count = |node: u64, sending: bool| {

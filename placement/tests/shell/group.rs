@@ -65,7 +65,9 @@ async fn a_restarted_member_keeps_its_state_and_serves_routes_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn timestamps_continue_across_leader_transfers() {
     let dir = tempfile::tempdir().unwrap();
-    let configs = group(dir.path(), 3);
+    let mut configs = group(dir.path(), 3);
+    // With slow ticks, a scheduling delay causes no election.
+    configs.iter_mut().for_each(|config| config.raft.tick_ms = 300);
     let mut members: Vec<Option<Member>> =
         configs.iter().map(|config| Some(Member::start(config.clone()))).collect();
     for member in members.iter().flatten() {

@@ -80,8 +80,15 @@ pub async fn change(
         force: false,
         preview: false,
     };
-    let changed = at_leader(addresses, async |mut admin| admin.change_member(request).await);
-    changed.await.map(|_| ())
+    let mut changed = Ok(());
+    eventually("a leader responds", async || {
+        changed = at_leader(addresses, async |mut admin| admin.change_member(request).await)
+            .await
+            .map(drop);
+        !matches!(&changed, Err(status) if status.code() == Code::Unavailable)
+    })
+    .await;
+    changed
 }
 
 /// Requests timestamps from the leader until stopped, and checks that they increase.
@@ -124,12 +131,15 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     })
     .await;
     let voter_ids = active_voters(&all).await;
-    assert_eq!(cluster_id(&mut third.pd()).await, id, "the new member knows the cluster id");
-    assert_eq!(
-        second.members().await.unwrap().members.len(),
-        3,
-        "a joined member lists the whole group"
-    );
+    // Followers apply the change after the leader.
+    eventually("the new member knows the cluster id", async || {
+        cluster_id(&mut third.pd()).await == id
+    })
+    .await;
+    eventually("a joined member lists the whole group", async || {
+        second.members().await.unwrap().members.len() == 3
+    })
+    .await;
 
     // The second member dies and is replaced.
     let refused = change(&all, voter_ids[1], Action::Remove, 0).await.unwrap_err();

@@ -70,13 +70,7 @@ impl Layout {
     /// Puts placement's leader on host 1 and each region's leader on its host, and keeps them there.
     pub(crate) async fn pin_leaders(&self, cluster: &Cluster, placement: &PlacementClient) {
         placement.set_scheduler(LEADER_BALANCER, true).await.unwrap();
-        eventually("member 1 leads", SETTLE_TIMEOUT, || async {
-            match cluster.placement_leader().await {
-                0 => Ok(()),
-                _ => Err(format!("{:?}", placement.transfer_placement_leader(1).await)),
-            }
-        })
-        .await;
+        cluster.make_placement_leader(0).await;
         let prefixes = [self.per_host('k'), self.idle_prefixes(), vec![SPLITTING_END.to_owned()]];
         let (prefixes, ring) = (prefixes.concat(), self.stores.repeat(2));
         let pins = prefixes.iter().enumerate().map(|(index, prefix)| {

@@ -102,8 +102,8 @@ async fn a_client_uses_relays_with_its_own_role_and_returns_to_the_direct_path()
         use_certificates(process, certs);
         process.start();
     }
-    for store in &processes[3..] {
-        await_text("200 OK", || https(&dialer(certs, "admin"), &store.status_address, "/ready"));
+    for process in &processes {
+        await_text("200 OK", || https(&dialer(certs, "admin"), &process.status_address, "/ready"));
     }
     let tls = "--tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
     for line in ["scheduler pause balance-region", "role grant admin=admin shop=write:shop/"] {
@@ -115,7 +115,11 @@ async fn a_client_uses_relays_with_its_own_role_and_returns_to_the_direct_path()
 
     let route = shop.locate("shop/1").await.unwrap();
     let store = route.address;
-    let leader = shop.placement().leader_address().unwrap();
+    let leader = eventually("the client knows placement's leader", TIMEOUT, || async {
+        shop.placement().timestamp().await.unwrap();
+        shop.placement().leader_address().ok_or(String::new())
+    })
+    .await;
     let leader_id = members.iter().position(|it| *it == leader).unwrap() as u64 + 1;
     let cut = [&store, &leader].map(|at| links.iter().find(|link| link.address == *at).unwrap());
     cut.iter().for_each(|link| link.is_cut.store(true, SeqCst));

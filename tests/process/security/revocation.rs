@@ -42,13 +42,19 @@ impl TlsCluster {
         let addresses: Vec<_> = members.iter().map(|member| member.address.clone()).collect();
         let list: Vec<_> = (1..).zip(&addresses).map(|(id, at)| format!("{id}={at}")).collect();
         members.iter_mut().for_each(|it| it.replace_flag(&format!("--members={}", list.join(","))));
+        if members.len() > 1 {
+            members.iter_mut().for_each(|it| it.replace_flag(crate::SLOW_ELECTIONS));
+        }
         let placement = vec![format!("--placement={}", addresses.join(","))];
         let mut store = TestProcess::new(home.path(), "store", 1, placement);
         for process in members.iter_mut().chain([&mut store]) {
             use_certificates(process, certs);
             process.start();
         }
-        await_text("200 OK", || https(&dialer(certs, "admin"), &store.status_address, "/ready"));
+        // The store needs only a majority, so another member may not know the leader yet.
+        for it in members.iter().chain([&store]) {
+            await_text("200 OK", || https(&dialer(certs, "admin"), &it.status_address, "/ready"));
+        }
         let admin = connect(dialer(certs, "admin"), &addresses).await;
         let shop = connect(dialer(certs, "shop"), &addresses).await;
         admin.put("first", "write").await.unwrap();

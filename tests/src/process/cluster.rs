@@ -222,6 +222,22 @@ impl Cluster {
         .await
     }
 
+    /// Makes the member at `index` the placement leader. A single transfer is not enough: it fails
+    /// while the target catches up, and another member may win the election.
+    ///
+    /// # Panics
+    /// If that takes longer than a minute.
+    pub async fn make_placement_leader(&self, index: usize) {
+        let placement = self.placement().await;
+        eventually("the chosen member leads", HEALTH_TIMEOUT, || async {
+            if self.placement_leader().await == index {
+                return Ok(());
+            }
+            Err(format!("{:?}", placement.transfer_placement_leader(index as u64 + 1).await))
+        })
+        .await;
+    }
+
     /// Splits regions at `keys` and waits for the splits to finish.
     ///
     /// # Panics

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-/// Copies a directory recursively.
+/// Copies a directory recursively. Skips the files that a running server deletes meanwhile; for a
+/// consistent copy, stop or pause the server.
 ///
 /// # Panics
-/// On any IO error.
+/// On any other IO error.
 pub fn copy_dir(from: &Path, to: &Path) {
     let copied = (|| {
         std::fs::create_dir_all(to)?;
@@ -14,8 +15,10 @@ pub fn copy_dir(from: &Path, to: &Path) {
             let target = to.join(entry.file_name());
             if entry.file_type()?.is_dir() {
                 copy_dir(&entry.path(), &target);
-            } else {
-                std::fs::copy(entry.path(), target)?;
+            } else if let Err(error) = std::fs::copy(entry.path(), target)
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                return Err(error);
             }
         }
         std::io::Result::Ok(())

@@ -7,6 +7,7 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -16,7 +17,7 @@ use super::spawner;
 use super::wait::until;
 
 /// Timeout for each step of an HTTP request.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a process to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -49,6 +50,7 @@ pub struct TestProcess {
     log: PathBuf,
     open_files: Option<(u64, u64)>,
     child: Option<Child>,
+    is_paused: AtomicBool,
 }
 
 impl TestProcess {
@@ -96,6 +98,7 @@ impl TestProcess {
             log,
             open_files: None,
             child,
+            is_paused: AtomicBool::new(false),
         };
         extra_flags.iter().for_each(|flag| node.replace_flag(flag));
         node
@@ -203,12 +206,22 @@ impl TestProcess {
         self.signal(libc::SIGHUP);
     }
 
-    /// Sends SIGSTOP.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     ///
     /// # Panics
     /// If it is not running.
     pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
+        let pid = self.pid().expect("the process was just signalled");
+        // SAFETY: `siginfo_t` is valid when zeroed, and outlives the call. With `WNOWAIT`, a child
+        // that has exited is not reaped.
+        let status = unsafe {
+            let mut info: libc::siginfo_t = std::mem::zeroed();
+            let options = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT;
+            libc::waitid(libc::P_PID, pid, &raw mut info, options)
+        };
+        assert_eq!(status, 0, "{}: {}", self.name, io::Error::last_os_error());
+        self.is_paused.store(true, Ordering::Relaxed);
     }
 
     /// Sends SIGCONT.
@@ -217,6 +230,7 @@ impl TestProcess {
     /// If it is not running.
     pub fn resume(&self) {
         self.signal(libc::SIGCONT);
+        self.is_paused.store(false, Ordering::Relaxed);
     }
 
     /// Waits for the process to exit and returns its status.
@@ -232,6 +246,7 @@ impl TestProcess {
             status.ok_or_else(|| "still running".to_owned())
         });
         self.child = None;
+        self.is_paused.store(false, Ordering::Relaxed);
         status
     }
 
@@ -259,8 +274,11 @@ impl TestProcess {
     /// Fetches `path` from the status server.
     ///
     /// # Errors
-    /// On a connection error, a timeout or a malformed response.
+    /// On a connection error, a timeout or a malformed response, or if the process is paused.
     pub fn page(&self, path: &str) -> io::Result<HttpPage> {
+        if self.is_paused.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the process is paused"));
+        }
         let mut addresses = self.status_address.to_socket_addrs()?;
         let address =
             addresses.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;

@@ -3,9 +3,10 @@
 //! Each test binary starts its search at a different offset and reuses a port only after it has
 //! tried the whole range, so a stopped server's port normally stays free until it restarts.
 
-use std::net::TcpListener;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use tokio::net::TcpSocket;
 
 const FIRST_PORT: u16 = 22_000;
 const PORT_COUNT: u16 = 10_000;
@@ -44,9 +45,18 @@ fn reserve(width: u16) -> u16 {
     let process_offset = std::process::id() * 61;
     let next =
         |_| port_range(process_offset + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
-    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let found = (0..PORT_COUNT / width).filter_map(next).find(|ports| ports.clone().all(is_free));
     found.unwrap_or_else(|| panic!("no {width} ports in a row are free from {FIRST_PORT} on")).start
+}
+
+/// Binds the port without listening. A child that another thread forks meanwhile inherits the
+/// socket until its `exec`, and a listening one would keep the server from binding.
+fn is_free(port: u16) -> bool {
+    let bound = TcpSocket::new_v4().and_then(|socket| {
+        socket.set_reuseaddr(true)?;
+        socket.bind(([127, 0, 0, 1], port).into())
+    });
+    bound.is_ok()
 }
 
 /// Returns `width` ports at offset `offset`, or `None` if they would exceed the range.
