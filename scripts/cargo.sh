@@ -3,8 +3,8 @@
 #
 #   scripts/cargo.sh test --workspace --test raft leases_are_granted
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 set_up
 exec cargo "$@"

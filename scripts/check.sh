@@ -7,8 +7,8 @@
 #
 # scripts/test.sh adds the seed sweeps and the tests on real processes.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 # Prints the test targets of the crate $1 that need no other process and no network.
 core_tests() {

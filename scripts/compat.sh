@@ -20,8 +20,8 @@
 # Default regions are 96 MiB, as in production; small ones are the 4 MiB of `quorate up`.
 # The logs of a part that fails are kept in data/compat-failed.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 all=(go go-tls ycsb java python raw quickstart feed juicefs juicefs-data tls rust)
 parts=() sizes=() quick=false

@@ -10,15 +10,7 @@
 #   --memory-mib N  the store's memory setting
 #   --regions N     number of regions
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
-command -v python3 >/dev/null || install_packages "Python" python3
-conditions=(python3 -B "$QUORATE_ROOT/tests/bench/conditions.py")
-case " $* " in "  " | *" -h "* | *" --help "*) exec "${conditions[@]}" "$@" ;; esac
-
-set_up
-build
-own_cluster conditions
-case "$1" in cloud-disk | slow-store | stalled-disks) build_slow_sync ;; esac
-BENCH_QUORATE="$QUORATE" BENCH_SLOW_SYNC="$work/slow-sync" BENCH_WORK="$work" "${conditions[@]}" "$@"
+run_benchmark conditions "$@"

@@ -5,8 +5,8 @@
 #   scripts/dataset.sh > packages.tsv
 #   scripts/dataset.sh --fields Version,Depends,Description > packages.tsv
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 fields="Version,Section,Installed-Size,Depends,Description"
 while [ $# -gt 0 ]; do

@@ -2,8 +2,8 @@
 # Installs and builds as up.sh does, generates the sample records, and runs
 # `quorate demo rebalance`. Exit code 0 is PASS, 1 is FAIL. Arguments go to the demo (see --help).
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 set_up
 build

@@ -27,10 +27,8 @@
 #
 # QUORATE_PROGRAM names the program to test. QUORATE_KEEP=1 keeps the logs.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/bench-etcd-lib.sh
-. "$QUORATE_ROOT/scripts/bench-etcd-lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 quick_faults=(cut:h1:rest drop:s2:p1 mtu:s2:stores cut:c:h1 ahead:h1 power:all)
 single_faults=(

@@ -8,8 +8,8 @@
 #   --regions N    regions (default 300)
 #   --records FILE KEY TAB VALUE lines to load (default: Debian's package index, by dataset.sh)
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 kills=20 regions=300 records=()
 while [ $# -gt 0 ]; do

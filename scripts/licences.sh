@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Checks that every crate in the binary is available under permissive licences.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 allowed='Apache-2\.0|MIT|BSD-[23]-Clause|ISC|Unicode-3\.0|Zlib'
 

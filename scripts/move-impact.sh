@@ -9,8 +9,8 @@
 #   --regions N    regions (default 24)
 #   --records FILE KEY TAB VALUE lines to load (default: Debian's package index, by dataset.sh)
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 rounds=5 seconds=60 regions=24 records=()
 while [ $# -gt 0 ]; do

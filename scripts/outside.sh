@@ -3,8 +3,8 @@
 # and runs a project that has the SDK as a git dependency. Both come from this checkout's last commit and
 # are built without optimisation. Prints PASS on success.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 case "${1:-}" in
 "") ;;

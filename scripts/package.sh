@@ -5,8 +5,8 @@
 #
 # QUORATE_PROGRAM names a prebuilt binary. DEBFULLNAME and DEBEMAIL name the maintainer.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 case "${1:-}" in
 --help) sed -n '2,6s/^# \{0,1\}//p' "$0" && exit ;;

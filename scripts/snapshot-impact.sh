@@ -7,8 +7,8 @@
 #   --rate N            writes per second (default 500)
 #   --store-flag FLAG   an extra flag for every store, such as --snapshot-send-mib-per-sec=0
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 case "${1:-}" in
 -h | --help) sed -n '2,8s/^# \{0,1\}//p' "$0"; exit 0 ;;

@@ -8,10 +8,10 @@
 #
 # Further arguments go to `cargo test --workspace`, which then runs instead of the phases.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
-# shellcheck source=scripts/phases-lib.sh
-. "$QUORATE_ROOT/scripts/phases-lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
+# shellcheck source=scripts/lib/phases.sh
+. "$QUORATE_ROOT/scripts/lib/phases.sh"
 
 previous_release=617739b
 mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)

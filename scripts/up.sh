@@ -2,8 +2,8 @@
 # Installs what is missing, builds, and starts a cluster: 3 placement members and 3 stores.
 # Arguments go to `quorate up` (see `./quorate up --help`).
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 [ -n "${QUORATE_PROGRAM:-}" ] || set_up
 build

@@ -6,8 +6,8 @@
 #
 # The older binary is built once and cached. --build-only prints its path and runs nothing.
 set -euo pipefail
-# shellcheck source=scripts/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
 name=f1725df build_only=""
 for argument in "$@"; do

@@ -3,7 +3,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev
 WORKDIR /src
 COPY . .
 ARG QUORATE_COMMIT
-# Use the same command and profile as scripts/lib.sh, whose build the tests run.
+# Use the same command and profile as scripts/lib/common.sh, whose build the tests run.
 RUN --mount=type=cache,target=/src/target cargo build --locked --release -p quorate-cli --bin quorate \
     && install -D target/release/quorate /out/bin/quorate
 

@@ -1,72 +1,36 @@
-"""A cluster of real processes on loopback, with default settings and controllable disks and links."""
+"""A local cluster with default settings, which `quorate up` starts, and control over its disks and links."""
 
 from __future__ import annotations
 
-import json
 import os
-import socket
+import re
+import signal
 import subprocess
-import time
+import sys
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from delay_proxy import delay_proxy
-
-HOST = "127.0.0.1"
-START_TIMEOUT_SECONDS = 60
-
-
-class BenchmarkError(Exception):
-    """A benchmark could not run."""
+from environment import HOST, BenchmarkError, Environment, run, signal_all, to_arguments, wait_until
+from load import Load, Run
 
 
 @dataclass(frozen=True)
-class Environment:
-    """The programs to run, and the directory for their data."""
-
-    quorate: Path
-    slow_sync: Path
-    work: Path
-
-
-@dataclass(frozen=True)
-class Run:
-    """The figures of one `quorate bench` run."""
-
-    operations: int
-    per_second: float
-    errors: int
-    p50_ms: float
-    p99_ms: float
-    max_ms: float
-    cpu_us_per_operation: float
-
-    @staticmethod
-    def parse(text: str) -> Run:
-        report = json.loads(text)
-        p50, p99, longest = (report["latency_us"][name] / 1000 for name in ("p50", "p99", "max"))
-        cpu = report["cpu_us_per_operation"]["system"]
-        return Run(report["operations"], report["operations_per_second"], report["errors"], p50, p99, longest, cpu)
-
-    def __str__(self) -> str:
-        return (
-            f"{self.per_second:7.0f} op/s  p50 {self.p50_ms:7.2f}  p99 {self.p99_ms:7.2f}  max {self.max_ms:5.0f} ms"
-            f"  CPU {self.cpu_us_per_operation:5.0f} µs/op  {self.errors} errors"
-        )
-
-
-@dataclass(frozen=True)
-class Store:
-    """A running store."""
+class Server:
+    """A running store or placement member."""
 
     pid: int
-    status_port: int
+    port: int
+    status_address: str
     data: Path
-    delay_file: Path
+
+    @property
+    def delay_file(self) -> Path:
+        return self.data.with_suffix(".delay")
 
     def delay_syncs(self, millis: float) -> None:
         """Adds this latency to every later sync. The cluster must have `slow_disks`."""
@@ -76,13 +40,34 @@ class Store:
 
     def metric(self, name: str) -> float:
         """Returns the sum of a metric over all its labels."""
-        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with without_proxy.open(f"http://{HOST}:{self.status_port}/metrics", timeout=30) as page:
-            lines = page.read().decode().splitlines()
+        lines = self._page("/metrics").splitlines()
         samples = [float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", f"{name}{{"))]
         if not samples:
             raise BenchmarkError(f"the store has no metric {name}")
         return sum(samples)
+
+    def is_ready(self) -> bool:
+        try:
+            self._page("/ready")
+        except OSError:
+            return False
+        return True
+
+    def is_running(self) -> bool:
+        try:
+            return self._stat()[0] != "Z" or self._proc_field("status", "Threads") > 1
+        except OSError:
+            return False
+
+    def stop(self) -> None:
+        os.kill(self.pid, signal.SIGTERM)
+        wait_until(lambda: not self.is_running(), f"{self.data.name} does not stop", interval=0.01)
+
+    def cpu_seconds(self) -> float:
+        return sum(map(int, self._stat()[11:13])) / os.sysconf("SC_CLK_TCK")
+
+    def resident_bytes(self) -> int:
+        return self._proc_field("status", "VmRSS") * 1024
 
     def written_bytes(self) -> int:
         return self._proc_field("io", "write_bytes")
@@ -99,125 +84,121 @@ class Store:
         fields = dict(line.split(":", 1) for line in Path(f"/proc/{self.pid}/{file}").read_text().splitlines())
         return int(fields[name].split()[0])
 
+    def _stat(self) -> list[str]:
+        return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
 
-@dataclass
+    def _page(self, path: str) -> str:
+        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with without_proxy.open(f"http://{self.status_address}{path}", timeout=30) as page:
+            return page.read().decode()
+
+
+@dataclass(frozen=True)
 class Cluster:
-    """One placement member and its stores. `start_cluster` creates it."""
+    """A cluster of the binary `program`. Client commands always use this checkout's binary."""
 
     environment: Environment
+    program: Path
     directory: Path
-    placement: str
-    stores: list[Store] = field(default_factory=list)
-    processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
-    def command(self, *arguments: object) -> subprocess.CompletedProcess[str]:
-        """Runs a client command. Raises an error if a server has exited."""
-        done = subprocess.run(
-            [self.environment.quorate, *map(str, arguments)],
-            env=self._variables() | {"QUORATE_PLACEMENT": self.placement},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        for name, process in self.processes.items():
-            if process.poll() is not None:
-                log = (self.directory / f"{name}.log").read_text(errors="replace")
-                raise BenchmarkError(f"{name} exited with {process.returncode}: {log[-1000:]}")
-        return done
+    def up(self, settings: str = "", launcher: Sequence[object] = (), **flags: object) -> str:
+        """Starts the servers that are not running, with `settings` as the stores' config file. Returns a summary."""
+        # Even an empty file replaces the small regions of a local cluster.
+        config = self.directory.with_suffix(".toml")
+        config.write_text(settings)
+        return run(*launcher, self.program, "up", *to_arguments(data=self.directory, store_config=config, **flags))
+
+    def down(self) -> None:
+        if (self.directory / "cluster.toml").exists():
+            signal_all(self.pids, signal.SIGCONT)
+            command = [self.program, "down", "--force", "--data", self.directory]
+            subprocess.run(command, stdout=subprocess.DEVNULL, check=False)
+
+    @property
+    def servers(self) -> list[Server]:
+        sections = (self.directory / "cluster.toml").read_text().split("[[member]]")
+        members = (dict(re.findall(r'^(\w+) = "?([^"\n]*)', section, re.MULTILINE)) for section in sections)
+        return [
+            Server(
+                int(it["pid"]),
+                int(it["address"].split(":")[1]),
+                it["status_address"],
+                self.directory / f"{it['role']}-{it['number']}",
+            )
+            for it in members
+            if "pid" in it
+        ]
+
+    @property
+    def stores(self) -> list[Server]:
+        return [server for server in self.servers if server.data.name.startswith("store")]
+
+    @property
+    def pids(self) -> list[int]:
+        return [server.pid for server in self.servers]
+
+    @property
+    def client(self) -> list[object]:
+        """The start of a client command for this cluster."""
+        return ["env", f"QUORATE_CLUSTER={self.directory}", self.environment.quorate]
+
+    def command(self, *arguments: object) -> str:
+        return run(*self.client, *arguments)
+
+    def load(self, **flags: object) -> Load:
+        return Load(self.client, self.pids, flags)
 
     def prepare(self, **flags: object) -> None:
-        """Splits, loads or balances, as `quorate bench` does with these flags."""
-        done = self.command("bench", *_to_arguments(prepare=True, **flags))
-        if done.returncode != 0:
-            raise BenchmarkError(done.stderr.strip())
+        self.load().prepare(**flags)
 
     def bench(self, label: str, **flags: object) -> Run:
-        """Runs `quorate bench` with these flags and prints its figures. Failed operations are only counted."""
-        pids = ",".join(str(process.pid) for process in self.processes.values())
-        done = self.command("bench", *_to_arguments(output="json", pids=pids, **flags))
-        if not done.stdout:
-            raise BenchmarkError(f"{label}: {done.stderr.strip()}")
-        run = Run.parse(done.stdout)
-        if run.operations == 0:
-            raise BenchmarkError(f"{label}: no operation completed ({run.errors} errors)")
-        print(f"  {label:<28} {run}", flush=True)
-        return run
+        """Measures a load and prints its figures. Failed operations are only counted."""
+        result = self.load().measure(may_fail=True, **flags)
+        for server in self.servers:
+            if not server.is_running():
+                log = (self.directory / "logs" / f"{server.data.name}.log").read_text(errors="replace")
+                raise BenchmarkError(f"{server.data.name} exited: {log[-1000:]}")
+        if result.operations == 0:
+            raise BenchmarkError(f"{label}: no operation completed ({result.errors} errors)")
+        print(f"  {label:<28} {result}")
+        return result
 
     def leader_changes(self) -> float:
         """Returns the leader changes that the stores have seen. Each store counts an election separately."""
         return sum(store.metric("quorate_raft_leader_changes_total") for store in self.stores)
 
-    def spawn(self, name: str, command: Sequence[object], cleanup: ExitStack) -> int:
-        """Starts a server, which `cleanup` kills, and returns its pid."""
-        with (self.directory / f"{name}.log").open("wb") as log:
-            process = subprocess.Popen(
-                [str(word) for word in command], env=self._variables(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
-        cleanup.callback(process.wait)
-        cleanup.callback(process.kill)
-        self.processes[name] = process
-        return process.pid
-
-    def _variables(self) -> dict[str, str]:
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-        return inherited | {"XDG_STATE_HOME": str(self.directory / "state")}
-
 
 @contextmanager
 def start_cluster(
     environment: Environment,
+    settings: str = "",
     *,
-    stores: int = 3,
+    program: Path | None = None,
+    launcher: Sequence[object] = (),
     slow_disks: bool = False,
     round_trip_ms: float = 0,
-    store_flags: Sequence[str] = (),
+    verbose: bool = False,
+    **flags: object,
 ) -> Iterator[Cluster]:
-    """Starts a cluster and waits until it accepts a write. Kills it and deletes its data afterwards.
+    """Starts a cluster with these flags of `quorate up`. Stops it and deletes its data afterwards.
 
     With `round_trip_ms`, the stores are that far from each other and from clients. Placement stays close.
     """
-    with ExitStack() as cleanup:
-        directory = Path(cleanup.enter_context(TemporaryDirectory(dir=environment.work)))
-        cluster = Cluster(environment, directory, f"{HOST}:{_reserve_port(cleanup)}")
-        flags = _to_arguments(
-            listen=cluster.placement,
-            status_address=f"{HOST}:{_reserve_port(cleanup)}",
-            data=directory / "placement",
-            initial_stores=stores,
-            replicas=min(stores, 3),
-        )
-        cluster.spawn("placement", [environment.quorate, "placement", *flags], cleanup)
-        for number in range(1, stores + 1):
-            name, port, status_port = f"store-{number}", _reserve_port(cleanup), _reserve_port(cleanup)
-            advertised = cleanup.enter_context(delay_proxy(HOST, port, round_trip_ms / 2000)) if round_trip_ms else port
-            flags = _to_arguments(
-                listen=f"{HOST}:{port}",
-                advertise=f"{HOST}:{advertised}",
-                status_address=f"{HOST}:{status_port}",
-                placement=cluster.placement,
-                data=directory / name,
-            )
-            delay_file = directory / f"{name}.delay"
-            launcher = [environment.slow_sync, delay_file] if slow_disks else []
-            pid = cluster.spawn(name, [*launcher, environment.quorate, "store", *flags, *store_flags], cleanup)
-            cluster.stores.append(Store(pid, status_port, directory / name, delay_file))
-        deadline = time.monotonic() + START_TIMEOUT_SECONDS
-        while (write := cluster.command("kv", "put", "ready", "yes")).returncode != 0:
-            if time.monotonic() > deadline:
-                raise BenchmarkError(f"the cluster accepts no write: {write.stderr.strip()}")
-            time.sleep(0.1)
+    with TemporaryDirectory(dir=environment.work) as directory, ExitStack() as proxies, ExitStack() as cleanup:
+        cluster = Cluster(environment, program or environment.quorate, Path(directory) / "cluster")
+        cleanup.callback(cluster.down)
+        summary = cluster.up(settings, launcher, ephemeral=True, **flags)
+        if verbose:
+            sys.stderr.write(summary)
+        ports = [store.port for store in cluster.stores]
+        if round_trip_ms:
+            ports = [proxies.enter_context(delay_proxy(HOST, port, round_trip_ms / 2000)) for port in ports]
+        # `quorate up` starts all missing stores alike, so restart each one with its own disk and address.
+        # The second pass closes the connections that were opened to an old address, and so bypass a proxy.
+        for _ in range(2 if round_trip_ms else 1 if slow_disks else 0):
+            for store, port in zip(cluster.stores, ports, strict=True):
+                store.stop()
+                disk = [environment.slow_sync, store.delay_file] if slow_disks else launcher
+                cluster.up(f'advertise = "{HOST}:{port}"\n{settings}', disk, **flags)
+                cleanup.callback(store.delay_syncs, 0)
         yield cluster
-
-
-def _reserve_port(cleanup: ExitStack) -> int:
-    """Returns a port that a server can listen on, and that the kernel assigns to no other socket."""
-    holder = cleanup.enter_context(socket.socket())
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind((HOST, 0))
-    return int(holder.getsockname()[1])
-
-
-def _to_arguments(**flags: object) -> list[str]:
-    """Converts `value_size=8, load=True` to `--value-size=8 --load`."""
-    return [f"--{name.replace('_', '-')}{'' if value is True else f'={value}'}" for name, value in flags.items()]

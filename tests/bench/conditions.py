@@ -9,15 +9,16 @@ import argparse
 import inspect
 import math
 import os
-import signal
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from pathlib import Path
 
-from cluster import BenchmarkError, Cluster, Environment, Run, start_cluster
+from cluster import Cluster, start_cluster
+from environment import Environment
+from load import Run
+from options import positive
 
 GIB = 1 << 30
 KEY_BYTES = 16
@@ -46,7 +47,7 @@ class Figure:
 
 def cloud_disk(environment: Environment, *, delay_ms: float = 3, seconds: float = 6) -> list[Figure]:
     """Every sync takes a few milliseconds. Concurrent writers should share syncs."""
-    with start_cluster(environment, slow_disks=True) as cluster:
+    with _start(environment, slow_disks=True) as cluster:
         _load_few_keys(cluster)
         for store in cluster.stores:
             store.delay_syncs(delay_ms)
@@ -63,7 +64,7 @@ def cloud_disk(environment: Environment, *, delay_ms: float = 3, seconds: float 
 def slow_store(environment: Environment, *, delay_ms: float = 100, seconds: float = 15) -> list[Figure]:
     """One store's disk becomes slow. After two runs, the other stores should lead its regions."""
     load = {"workload": "mixed", "keys": FEW_KEYS, "rate": 1000, "clients": 256, "seconds": seconds}
-    with start_cluster(environment, slow_disks=True) as cluster:
+    with _start(environment, slow_disks=True) as cluster:
         _load_few_keys(cluster)
         before = cluster.bench("all disks fast", **load)
         slow = cluster.stores[0]
@@ -80,7 +81,7 @@ def slow_store(environment: Environment, *, delay_ms: float = 100, seconds: floa
 def stalled_disks(environment: Environment, *, delay_ms: float = 1000, seconds: float = 20) -> list[Figure]:
     """All disks are very slow. Leaders should stay, and reads should not wait for a sync."""
     load = {"keys": FEW_KEYS, "clients": 16, "seconds": seconds}
-    with start_cluster(environment, slow_disks=True) as cluster, ThreadPoolExecutor() as pool:
+    with _start(environment, slow_disks=True) as cluster, ThreadPoolExecutor() as pool:
         _load_few_keys(cluster)
         changes = cluster.leader_changes()
         for store in cluster.stores:
@@ -99,7 +100,7 @@ def stalled_disks(environment: Environment, *, delay_ms: float = 1000, seconds: 
 def far_stores(environment: Environment, *, delay_ms: float = 150, seconds: float = 12) -> list[Figure]:
     """The stores and the client are a long round trip apart. A get should need one, a put two."""
     load = {"keys": 1000, "seconds": seconds}
-    with start_cluster(environment, round_trip_ms=delay_ms) as cluster:
+    with _start(environment, round_trip_ms=delay_ms) as cluster:
         cluster.prepare(keys=1000, regions=12, load=True)
         puts = cluster.bench("put", workload="put", clients=16, **load)
         gets = cluster.bench("get", workload="get", clients=16, **load)
@@ -117,7 +118,7 @@ def big_data(environment: Environment, *, gib: float = 4, value_size: int = 1024
     keys = _key_count(gib, value_size)
     few = {"prefix": "few", "keys": min(keys, FEW_KEYS), "value_size": value_size}
     many = {"keys": keys, "value_size": value_size, "seconds": seconds}
-    with start_cluster(environment) as cluster:
+    with _start(environment) as cluster:
         cluster.prepare(regions=30, load=True, balanced=True, **few)
         few_gets, few_puts = (
             cluster.bench(f"{it}, few keys", workload=it, seconds=seconds, **few) for it in ("get", "put")
@@ -149,7 +150,7 @@ def memory(
 ) -> list[Figure]:
     """A single store holds much more data than its memory setting, which it should keep to."""
     keys = _key_count(gib, value_size)
-    with start_cluster(environment, stores=1, store_flags=[f"--memory-mib={memory_mib}"]) as cluster:
+    with _start(environment, stores=1, memory_mib=memory_mib) as cluster:
         _load(cluster, keys, value_size)
         load = {"keys": keys, "value_size": value_size, "seconds": seconds}
         runs = [cluster.bench(workload, workload=workload, **load) for workload in ("get", "put", "mixed")]
@@ -163,7 +164,7 @@ def memory(
 def hot_range(environment: Environment, *, seconds: float = 60) -> list[Figure]:
     """All load is on one small region. It should be split, and its parts led by different stores."""
     load = {"workload": "b", "distribution": "uniform", "keys": FEW_KEYS}
-    with start_cluster(environment) as cluster:
+    with _start(environment) as cluster:
 
         def requests() -> list[float]:
             return [store.metric("quorate_store_requests_total") for store in cluster.stores]
@@ -188,7 +189,7 @@ def many_regions(environment: Environment, *, regions: int = 2000, seconds: floa
     }
     keys = max(FEW_KEYS, 50 * regions)
     timing = {"keys": keys, "seconds": seconds, "warm_up": min(seconds, 3)}
-    with start_cluster(environment) as cluster:
+    with _start(environment) as cluster:
         cluster.prepare(keys=keys, load=True)
 
         def measure(count: int) -> list[Run]:
@@ -215,6 +216,11 @@ CONDITIONS: dict[str, Callable[..., list[Figure]]] = {
 }
 
 
+def _start(environment: Environment, memory_mib: int = 0, **options: object) -> AbstractContextManager[Cluster]:
+    # With 0, each store has the default memory of a server, instead of a share of it.
+    return start_cluster(environment, f"memory_mib = {memory_mib}", placements=1, same_session=True, **options)
+
+
 def _load_few_keys(cluster: Cluster) -> None:
     cluster.prepare(keys=FEW_KEYS, regions=60, load=True, balanced=True)
 
@@ -232,17 +238,7 @@ def _load(cluster: Cluster, keys: int, value_size: int) -> None:
     print(f"  loaded {size / GIB:.2f} GiB at {rate:.0f} MiB/s, write amplification {amplification:.1f}", flush=True)
 
 
-def _positive(number_type: type[int | float]) -> Callable[[str], float]:
-    def positive_number(text: str) -> float:
-        number = number_type(text)
-        if not 0 < number < math.inf:
-            raise ValueError(text)
-        return number
-
-    return positive_number
-
-
-def _parse_arguments() -> dict[str, object]:
+def parse(arguments: list[str]) -> argparse.Namespace:
     """Parses the command line. The keyword parameters of a condition are its flags."""
     parser = argparse.ArgumentParser(prog="scripts/conditions.sh", description=__doc__)
     commands = parser.add_subparsers(dest="condition", metavar="CONDITION", required=True)
@@ -251,30 +247,19 @@ def _parse_arguments() -> dict[str, object]:
         for parameter in list(inspect.signature(condition).parameters.values())[1:]:
             command.add_argument(
                 f"--{parameter.name.replace('_', '-')}",
-                type=_positive(int if parameter.annotation == "int" else float),
+                type=positive(int if parameter.annotation == "int" else float),
                 default=parameter.default,
                 metavar="N",
                 help="default %(default)s",
             )
-    return vars(parser.parse_args())
+    return parser.parse_args(arguments)
 
 
-def main() -> int:
-    arguments = _parse_arguments()
-    condition = CONDITIONS[str(arguments.pop("condition"))]
-    # Exit through an exception, so that the cluster is stopped.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    environment = Environment(*(Path(os.environ[name]) for name in ("BENCH_QUORATE", "BENCH_SLOW_SYNC", "BENCH_WORK")))
-    try:
-        figures = condition(environment, **arguments)
-    except (BenchmarkError, OSError) as error:
-        print(f"conditions.sh: {error}", file=sys.stderr)
-        return 2
-    except KeyboardInterrupt:
-        return 130
+def measure(environment: Environment, options: argparse.Namespace) -> int:
+    # The targets assume default settings.
+    for name in [name for name in os.environ if name.startswith("QUORATE_")]:
+        del os.environ[name]
+    flags = vars(options)
+    figures = CONDITIONS[flags.pop("condition")](environment, **flags)
     print(*figures, sep="\n")
     return 0 if all(figure.is_met() for figure in figures) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

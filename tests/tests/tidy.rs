@@ -86,8 +86,8 @@ fn scripts_can_be_run_and_stop_at_errors() {
     let mut problems = Vec::new();
     for (path, full) in &scripts {
         let text = std::fs::read_to_string(full).unwrap();
-        // `lib.sh` is only sourced, and the packaging files are inputs of dpkg, systemd and Docker.
-        if path.ends_with("lib.sh") || path.starts_with("scripts/packaging/") {
+        // `lib/` is only sourced, and the packaging files are inputs of dpkg, systemd and Docker.
+        if path.starts_with("scripts/lib/") || path.starts_with("scripts/packaging/") {
             continue;
         }
         let executable = std::fs::metadata(full).unwrap().permissions().mode() & 0o111 != 0;

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Toolchains for the programs in tests/compat, and their linters. Sourced by lib.sh.
+# Toolchains for the programs in tests/compat, and their linters. Sourced by common.sh.
 
 COMPAT_VENV="$QUORATE_CACHE/compat-venv"
 
@@ -28,7 +28,7 @@ set_up_go() {
     unset GOROOT
     export PATH="$prefix/bin:$PATH"
     have_go && return
-    if conda="$(type -P micromamba || type -P mamba || type -P conda)"; then
+    if conda="$(conda_client)"; then
         say "fetching Go from conda-forge"
         rm -rf "$prefix"
         "$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \

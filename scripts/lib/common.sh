@@ -2,7 +2,7 @@
 # Helpers that the scripts share: the build directory, installing prerequisites, and building.
 # Sourced, not run.
 
-QUORATE_ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
+QUORATE_ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 # All checkouts share one cache of builds and downloads.
 QUORATE_CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/quorate"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$QUORATE_CACHE/target}"
@@ -14,10 +14,12 @@ esac
 # This checkout's symlink to the binary in the build directory.
 QUORATE="$QUORATE_ROOT/quorate"
 
-# shellcheck source=scripts/rocksdb-lib.sh
-. "$QUORATE_ROOT/scripts/rocksdb-lib.sh"
-# shellcheck source=scripts/compat-lib.sh
-. "$QUORATE_ROOT/scripts/compat-lib.sh"
+# shellcheck source=scripts/lib/rocksdb.sh
+. "$QUORATE_ROOT/scripts/lib/rocksdb.sh"
+# shellcheck source=scripts/lib/compat.sh
+. "$QUORATE_ROOT/scripts/lib/compat.sh"
+# shellcheck source=scripts/lib/etcd.sh
+. "$QUORATE_ROOT/scripts/lib/etcd.sh"
 
 # Fails if an option lacks its value. $1: the option, $2: the remaining arguments, including it.
 needs_value() {
@@ -85,6 +87,7 @@ have_libclang() {
 # Installs the prerequisites of a build.
 set_up() {
     cd "$QUORATE_ROOT" || exit
+    advise_on_rocksdb
     if ! command -v cargo >/dev/null; then
         fail "Rust is missing: install it from https://rustup.rs (1.88 or newer) and run this again"
     fi
@@ -109,8 +112,7 @@ lint_text() {
     need_component fmt
     set_up_shellcheck
     cargo fmt --all --check
-    shellcheck --external-sources scripts/{cargo,check,compat,compat-lib,lib,licences,rocksdb-lib,test}.sh \
-        scripts/{bench,bench-etcd-lib,bench-report-lib,conditions,faults,phases-lib}.sh
+    shellcheck --external-sources scripts/*.sh scripts/lib/*.sh
     scripts/licences.sh
 }
 
@@ -224,22 +226,11 @@ end_own_cluster() {
     rm -rf "$work"
 }
 
-# Compiles the launcher that delays a program's syncs into $work/slow-sync.
-build_slow_sync() {
-    cc -O2 -Wall -o "$work/slow-sync" "$QUORATE_ROOT/tests/bench/slow_sync.c" ||
-        fail "slow syncs need a C compiler and the headers of Linux 5.19 or newer"
+# Replaces the script with the benchmark driver. $1: the benchmark, then its arguments.
+run_benchmark() {
+    command -v python3 >/dev/null || install_packages "Python" python3
+    exec python3 -B -u "$QUORATE_ROOT/tests/bench/driver.py" "$@"
 }
-
-# Prints the page $2 of the status address $1. Fails unless the HTTP status is 200.
-page() {
-    local host="${1%:*}" port="${1##*:}" line
-    exec 3<>"/dev/tcp/$host/$port" || return 1
-    printf 'GET %s HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n\r\n' "$2" "$1" >&3
-    read -r line <&3
-    cat <&3
-    exec 3>&-
-    [[ "$line" == *" 200 "* ]]
-} 2>/dev/null
 
 # Builds the release program and links it into the checkout. Tests, benchmarks and packages all use
 # this build. QUORATE_PROGRAM names a program to use instead.

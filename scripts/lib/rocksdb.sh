@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Provides one static RocksDB library for every Cargo profile and checkout. Sourced by lib.sh.
+# Provides one static RocksDB library for every Cargo profile and checkout. Sourced by common.sh.
 #
 # The library comes from conda-forge if a conda client is installed and has the version that
 # librocksdb-sys bundles. Otherwise the bundled source is compiled. Either way it is linked
@@ -13,12 +13,36 @@ rocksdb_crate_version() {
     sed -n '/^name = "librocksdb-sys"$/{n;s/^version = "\(.*\)"$/\1/p;}' "$1/Cargo.lock"
 }
 
+rocksdb_cache() { printf '%s\n' "$QUORATE_CACHE/rocksdb/$(rocksdb_crate_version "$QUORATE_ROOT")-$(uname -m)"; }
+
+conda_client() { type -P micromamba || type -P mamba || type -P conda; }
+
+supports_prebuilt_rocksdb() { [ "$(uname -sm)" = "Linux x86_64" ] && getconf GNU_LIBC_VERSION >/dev/null 2>&1; }
+
+# Says how to avoid compiling RocksDB, if only a conda client is missing for that.
+advise_on_rocksdb() {
+    local base
+    base="$(rocksdb_cache)"
+    if [ -n "${ROCKSDB_LIB_DIR:-}${QUORATE_ROCKSDB:-}" ] || conda_client >/dev/null || ! supports_prebuilt_rocksdb ||
+        [ -f "$base/prebuilt/librocksdb.a" ] || [ -f "$base/source/librocksdb.a" ]; then
+        return
+    fi
+    say "To avoid compiling RocksDB (up to half an hour), press Ctrl-C, put micromamba, mamba or conda on the
+PATH, and run this again: it then downloads a prebuilt RocksDB. micromamba is one file and needs no root:
+  https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
+    # The output of the build would scroll the advice away.
+    if [ -t 2 ]; then
+        say "Continuing in 10 seconds (QUORATE_ROCKSDB=source skips this advice)."
+        sleep 10
+    fi
+}
+
 # Exports the variables that make librocksdb-sys link the cached library. Creates it if needed.
 set_up_rocksdb() {
     [ -z "${ROCKSDB_LIB_DIR:-}" ] || return 0
     local version base kinds=(prebuilt source) kind
     version="$(rocksdb_crate_version "$QUORATE_ROOT")"
-    base="$QUORATE_CACHE/rocksdb/$version-$(uname -m)"
+    base="$(rocksdb_cache)"
     case "${QUORATE_ROCKSDB:-}" in
     "") ;;
     source) kinds=(source) ;;
@@ -57,12 +81,8 @@ compile_rocksdb() {
 # Builds $2/librocksdb.a from conda-forge's RocksDB $1. Returns 1 if that is not possible.
 fetch_rocksdb() {
     local version="$1" scratch="$2" conda
-    [ "$(uname -sm)" = "Linux x86_64" ] || return 1
-    getconf GNU_LIBC_VERSION >/dev/null 2>&1 || return 1
-    if ! conda="$(type -P micromamba || type -P mamba || type -P conda)"; then
-        say "with micromamba, mamba or conda on the PATH, a prebuilt RocksDB would be used"
-        return 1
-    fi
+    supports_prebuilt_rocksdb || return 1
+    conda="$(conda_client)" || return 1
     say "fetching RocksDB $version from conda-forge"
     if ! {
         "$conda" create --yes --quiet --prefix "$scratch/env" --override-channels --channel conda-forge \

@@ -1,0 +1,225 @@
+"""Compares Quorate with etcd, with another release, or with and without a feature. See scripts/bench.sh."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from signal import SIGSTOP
+
+from cluster import Cluster, start_cluster
+from environment import ROOT, Environment, run, say, signal_all, wait_until
+from etcd import Etcd
+from options import ScriptParser
+from rounds import Rounds
+
+REGIONS = 100
+# The methods of `Comparison` that run by default, in order. Each yields its part of the final report.
+PARTS = ["raw", "transactions", "cas", "ids", "watchers", "feed", "expiry", "versions"]
+
+
+def parse(arguments: list[str]) -> argparse.Namespace:
+    parser = ScriptParser(
+        "scripts/bench.sh", rounds=3, seconds=10.0, keys=100_000, value_size=256, slice_ms=None, sync_ms=None
+    )
+    for flag, default in (("--parts", None), ("--clients", "1 64 256"), ("--workloads", "put get")):
+        parser.add_argument(flag, type=str.split, default=default)
+    for flag in ("--against", "--etcd", "--plot"):
+        parser.add_argument(flag, type=lambda path: Path(path).resolve())
+    parser.add_argument("--csv", type=ROOT.joinpath)
+    aliases = {"--quick": ["--rounds=1", "--seconds=3"]}
+    options = parser.parse_args([word for argument in arguments for word in aliases.get(argument, [argument])])
+    allowed = ["tls"] if options.parts == ["tls"] else ["raw"] if options.against else PARTS
+    options.other = "tls" if allowed == ["tls"] else "other" if options.against else "etcd"
+    for part in set(options.parts or ()) - set(allowed):
+        parser.error(f"part {part} is unknown, cannot run against {options.other}, or must run alone")
+    options.parts = [part for part in allowed if part in (options.parts or allowed)]
+    for is_invalid, message in (
+        (options.slice_ms and not 10 <= options.slice_ms <= 999, "--slice-ms takes a number from 10 to 999"),
+        (not 100 <= options.keys < 10**12, "--keys takes a number from 100"),
+        (options.value_size >= 10**7, "--value-size takes a number of bytes"),
+        (options.sync_ms and options.sync_ms > 9999, "--sync-ms takes a number from 1 to 9999"),
+        (options.slice_ms and options.sync_ms, "--sync-ms excludes --slice-ms: delays would pass during pauses"),
+        (options.slice_ms and options.plot, "--plot excludes --slice-ms, which measures no latency"),
+        (options.plot and "raw" not in options.parts, "--plot needs the part raw"),
+    ):
+        if is_invalid:
+            parser.error(message)
+    return options
+
+
+def measure(environment: Environment, options: argparse.Namespace) -> None:
+    needs_etcd = options.other == "etcd" and {"raw", "transactions"} & set(options.parts)
+    etcd = Etcd(options.etcd) if needs_etcd else None
+    if options.against:
+        run(options.against, "--version")
+    delay_file = environment.work / "sync-ms"
+    launcher = [environment.slow_sync, delay_file] if options.sync_ms else []
+    data = {"keys": options.keys, "value_size": options.value_size}
+    rounds = Rounds(options.rounds, options.seconds, options.slice_ms)
+    with ExitStack() as cleanup:
+
+        def start(name: str, description: str, **flags: object) -> Cluster:
+            starting = start_cluster(environment, launcher=launcher, verbose=True, same_session=True, **flags)
+            cluster = cleanup.enter_context(starting)
+            say(f"loading {description}")
+            cluster.prepare(regions=REGIONS, load=True, balanced=True, verbose=True, **data)
+            rounds.systems[name] = cluster.load(**data)
+            return cluster
+
+        ours = start(
+            "quorate", f"{options.keys} keys of 16 B with values of {options.value_size} B into {REGIONS} regions"
+        )
+        signal_all(ours.pids, SIGSTOP)
+        if options.other == "tls":
+            secure = start("tls", "the same keys into a cluster with TLS", tls=True)
+            certs = secure.directory / "certs"
+            # Measure without the admin role, which skips the key checks.
+            secure.command("cert", "client", "bench", "--dir", certs)
+            secure.command("role", "grant", "admin=admin", "bench=monitor", "bench=write:key")
+            rounds.systems["tls"] = secure.load(tls_cert=certs / "bench.crt", tls_key=certs / "bench.key", **data)
+        elif options.against:
+            start("other", f"the same keys into the cluster of {options.against}", program=options.against)
+        elif etcd:
+            load = cleanup.enter_context(etcd.start(environment, launcher)).with_flags(**data)
+            load.wait_for_writes("etcd")
+            say(f"loading the same keys into {etcd.label}")
+            load.prepare(load=True, verbose=True)
+            rounds.systems |= {"etcd": load, "etcd-transactions": load.with_flags(target="etcd-transactions")}
+        delay_file.write_text(f"{options.sync_ms or 0}\n")
+        comparison = Comparison(options, ours, rounds)
+        print(*(text for part in options.parts for text in getattr(comparison, part)()), sep="\n")
+    if options.csv:
+        rounds.write_csv(options.csv)
+    if options.plot:
+        rounds.write_csv(runs := environment.work / "runs.csv")
+        labels = "quorate=Quorate", f"{options.other}={etcd.label if etcd else options.against}"
+        options.plot.write_text(run(sys.executable, ROOT / "tests/bench/plot.py", runs, *labels))
+
+
+class Comparison:
+    """The parts of the benchmark, on a loaded cluster."""
+
+    def __init__(self, options: argparse.Namespace, cluster: Cluster, rounds: Rounds) -> None:
+        self.options, self.cluster, self.rounds, self.systems = options, cluster, rounds, rounds.systems
+        variants = {
+            **{name: {} for name in ("plain", "raw", "puts", "with-ids")},
+            "snapshots": {"target": "snapshots"},
+            "transactions": {"target": "transactions"},
+            # This is reported under the put workload that it is compared with.
+            "swaps": {"workload": "cas"},
+            "without-ids": {"no_operation_ids": True},
+            # Each uses separate keys, because a region keeps recording changes after a watch has ended.
+            "unwatched": {"prefix": "wa0"},
+            "key-watchers": {"prefix": "wa1", "watchers": 1000, "watch": "key"},
+            "share-watchers": {"prefix": "wa2", "watchers": 1000, "watch": "share"},
+            "without-feed": {"target": "transactions", "prefix": "fe0"},
+            "with-feed": {"target": "transactions", "prefix": "fe1", "watchers": 1, "watch": "all"},
+            "never-expired": {"prefix": "ex0", "keys": options.keys // 10},
+            "collected": {"prefix": "ex1", "keys": options.keys // 10},
+        }
+        self.systems |= {name: self.systems["quorate"].with_flags(**flags) for name, flags in variants.items()}
+
+    def raw(self) -> Iterator[str]:
+        other = self.options.other
+        names = {workload: [other, "quorate"] for workload in self.options.workloads}
+        # Keep the comparison fair if the other binary predates operation ids.
+        if self.options.against and "put" in names:
+            names["put"].append("without-ids")
+        self.rounds.measure(
+            *((workload, count, names[workload]) for workload in names for count in self.options.clients)
+        )
+        yield self.rounds.ratios("quorate", other)
+        if "without-ids" in names.get("put", ()):
+            yield self.rounds.ratios("without-ids", other)
+
+    def tls(self) -> Iterator[str]:
+        self.rounds.measure(*((workload, 64, ["plain", "tls"]) for workload in self.options.workloads))
+        yield self.rounds.ratios("tls", "plain")
+
+    def transactions(self) -> Iterator[str]:
+        self._begin("loading the same keys with transactions, into separate regions")
+        self._load("transactions", regions=REGIONS, balanced=True)
+        both = ["transactions", "etcd-transactions"]
+        self.rounds.measure(("put", 64, ["raw", *both]), ("get", 64, ["raw", "snapshots", *both]))
+        yield self.rounds.ratios("snapshots", "raw")
+        yield self.rounds.ratios("transactions", "raw")
+        yield self.rounds.ratios(*both)
+
+    def cas(self) -> Iterator[str]:
+        # Compare-and-swap fails if another generator writes the same keys.
+        self.rounds.measure(("put", 64, ["puts", "swaps"]), may_slice=False)
+        yield self.rounds.ratios("swaps", "puts")
+
+    def ids(self) -> Iterator[str]:
+        self.rounds.measure(("put", 64, ["without-ids", "with-ids"]))
+        yield self.rounds.ratios("with-ids", "without-ids")
+
+    def watchers(self) -> Iterator[str]:
+        names = ["key-watchers", "unwatched", "share-watchers"]
+        self._begin("loading the same keys into three more regions")
+        self.cluster.command("region", "split", "wa0", "wa1", "wa2", "wa3")
+        self._load(*names)
+        self.rounds.measure(("put", 1, names), ("put", 64, names))
+        yield self.rounds.ratios("key-watchers", "unwatched")
+        yield self.rounds.ratios("share-watchers", "unwatched")
+
+    def feed(self) -> Iterator[str]:
+        self._begin(f"loading the same keys with transactions, into {2 * REGIONS} more regions")
+        self._load("without-feed", "with-feed", regions=REGIONS, balanced=True)
+        self.rounds.measure(("put", 64, ["without-feed", "with-feed"]))
+        yield self.rounds.ratios("with-feed", "without-feed")
+        paced = self.systems["with-feed"].with_flags(keys=self.options.keys // 20, workload="put", rate=1000)
+        latency = paced.measure(seconds=self.options.seconds).report["delivery_latency_us"]
+        figures = "  ".join(f"{name} {latency[name]}" for name in ("mean", "p50", "p90", "p99", "p999", "max"))
+        yield f"µs from the start of a transaction to its event, at 1,000/s in 5 of {REGIONS} regions: {figures}"
+
+    def expiry(self) -> Iterator[str]:
+        keys = self.options.keys // 10
+        self._begin(f"loading {keys} keys into two more regions; in one of them, nine expiring keys follow each key")
+        self.cluster.command("region", "split", "ex0", "ex1", "ex2")
+        self._load("never-expired")
+        self._load("collected", expiring=9)
+        wait_until(
+            lambda: any(store.metric("quorate_store_expired_keys_total") >= 9 * keys for store in self.cluster.stores),
+            "no replica collected all expired keys",
+            seconds=300,
+        )
+        self.rounds.measure(("scan", 16, ["never-expired", "collected"]))
+        yield self.rounds.ratios("collected", "never-expired")
+
+    def versions(self) -> Iterator[str]:
+        keys, versions = 5000, 100
+        self._begin(f"writing {keys} keys {versions} times")
+        self._load("transactions", keys=keys, versions=versions)
+        written_ms = time.time() * 1000
+        scans = self.systems["transactions"].with_flags(keys=keys, workload="scan", clients=16, warm_up=1)
+        before = scans.measure(seconds=self.options.seconds).per_second
+        self.cluster.command("settings", "set", "gc.retention_ms=5000")
+        wait_until(
+            lambda: self._collected_ms() > written_ms,
+            "GC has not removed the old versions",
+            seconds=300,
+        )
+        self.cluster.command("settings", "set", "gc.retention_ms=3600000")
+        after = scans.measure(seconds=self.options.seconds).per_second
+        yield f"scans of 100 keys, with {versions} versions each: {before}/s; after GC: {after}/s"
+
+    def _collected_ms(self) -> int:
+        collection = json.loads(self.cluster.command("status", "-o", "json"))["collection"]
+        return collection["collected_ms"] if collection else 0
+
+    def _begin(self, message: str) -> None:
+        self.rounds.run_alone("quorate")
+        self.systems["transactions"].wait_for_writes("quorate")
+        # These parts compare single regions, which must stay whole.
+        self.cluster.command("settings", "set", "hot.split_load=0")
+        say(message)
+
+    def _load(self, *names: str, **flags: object) -> None:
+        for name in names:
+            self.systems[name].prepare(load=True, verbose=True, **flags)

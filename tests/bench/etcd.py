@@ -1,0 +1,55 @@
+"""Builds and starts the etcd that Quorate is compared with."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from environment import HOST, BenchmarkError, Environment, build_step, run, spawn, to_arguments
+from load import Load
+
+
+class Etcd:
+    """An etcd binary: the given one, or one that is built into the cache."""
+
+    def __init__(self, program: Path | None) -> None:
+        self.program = program or build_step('build_etcd; echo "$etcd"')
+        version = re.search("etcd Version: (.+)", run(self.program, "--version"))
+        if not version:
+            raise BenchmarkError(f"{self.program} is not an etcd binary that runs on this machine")
+        self.label = f"etcd {version[1]}"
+
+    @contextmanager
+    def start(self, environment: Environment, launcher: Sequence[object]) -> Iterator[Load]:
+        """Starts three nodes, and kills them afterwards."""
+        with ExitStack() as cleanup:
+            peers = {f"etcd-{number}": f"http://{_reserve_address(cleanup)}" for number in range(3)}
+            clients, pids = [_reserve_address(cleanup) for _ in peers], []
+            for (name, peer), client in zip(peers.items(), clients, strict=True):
+                flags = to_arguments(
+                    name=name,
+                    data_dir=environment.work / name,
+                    listen_client_urls=f"http://{client}",
+                    advertise_client_urls=f"http://{client}",
+                    listen_peer_urls=peer,
+                    initial_advertise_peer_urls=peer,
+                    initial_cluster=",".join(map("=".join, peers.items())),
+                    quota_backend_bytes=64 << 30,
+                    logger="zap",
+                    log_level="error",
+                )
+                log = cleanup.enter_context((environment.work / f"{name}.log").open("w"))
+                pids.append(cleanup.enter_context(spawn(*launcher, self.program, *flags, stderr=log)).pid)
+            target = {"target": "etcd", "endpoints": ",".join(clients), "pids": ",".join(map(str, pids))}
+            yield Load([environment.quorate], pids, target)
+
+
+def _reserve_address(cleanup: ExitStack) -> str:
+    """Returns an address that a server can listen on, and that the kernel assigns to no other socket."""
+    holder = cleanup.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind((HOST, 0))
+    return f"{HOST}:{holder.getsockname()[1]}"
