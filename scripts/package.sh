@@ -1,21 +1,28 @@
 #!/usr/bin/env bash
 # Builds the Debian package, for this machine's architecture and libraries, and prints its path.
 #
-#   scripts/package.sh [DIR]         default: target/debian
+#   scripts/package.sh [--tarball] [DIR]      default: target/debian
+#
+#   --tarball   also build a tarball of the binary and its documentation, and print its path too
 #
 # QUORATE_PROGRAM names a prebuilt binary. DEBFULLNAME and DEBEMAIL name the maintainer.
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
-case "${1:-}" in
---help) sed -n '2,6s/^# \{0,1\}//p' "$0" && exit ;;
--*) fail "unknown option $1: see --help" ;;
-esac
-[ $# -le 1 ] || fail "takes at most one directory: see --help"
+tarball=false directories=()
+for argument in "$@"; do
+    case "$argument" in
+    --tarball) tarball=true ;;
+    --help) sed -n '2,8s/^# \{0,1\}//p' "$0" && exit ;;
+    -*) fail "unknown option $argument: see --help" ;;
+    *) directories+=("$argument") ;;
+    esac
+done
+[ ${#directories[@]} -le 1 ] || fail "takes at most one directory: see --help"
 command -v dpkg-deb >/dev/null || fail "needs Debian or a derivative; see docs/install.md for other ways to install"
 command -v dpkg-shlibdeps >/dev/null || install_packages "dpkg-shlibdeps" dpkg-dev
-out="$(realpath -m -- "${1:-$QUORATE_ROOT/target/debian}")"
+out="$(realpath -m -- "${directories[0]:-$QUORATE_ROOT/target/debian}")"
 mkdir -p "$out"
 if [ -z "${QUORATE_PROGRAM:-}" ]; then
     set_up
@@ -79,3 +86,12 @@ package="$out/quorate_${version}_$architecture.deb"
 dpkg-deb --root-owner-group --build . "$work/package.deb" >/dev/null
 mv "$work/package.deb" "$package"
 printf '%s\n' "$package"
+
+if "$tarball"; then
+    name="quorate-${version%+*}-linux-$architecture"
+    mv usr "$name"
+    tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner \
+        -czf "$work/tarball" "$name"/{bin,share}
+    mv "$work/tarball" "$out/$name.tar.gz"
+    printf '%s\n' "$out/$name.tar.gz"
+fi
