@@ -13,7 +13,10 @@ use quorate_proto::{
 };
 use tokio::time::Instant;
 
-use crate::{Client, Error, Result};
+use crate::{
+    base::error::{Error, Result},
+    dispatch::client::Client,
+};
 
 /// Describes a fork, in the errors of all consumers.
 pub const FORKED: &str = "the history has forked: the position belongs to another cluster, or the \

@@ -26,7 +26,7 @@ use quorate_wire::{
     },
 };
 
-use crate::io::Io;
+use crate::transport::io::Io;
 
 /// Number of later writes after which an unfinished write is treated as acknowledged. Without this
 /// limit, a stuck write would force regions to keep the ids of all later writes.

@@ -27,76 +27,59 @@
 //! # }
 //! ```
 //!
-//! From the public API down to the transport:
-//! - [`Client`]: raw operations on one key (`single`), many keys (`batch`) and ranges (`scan`);
-//! - [`RawKv`]: the same operations as a trait, which [`Fake`] implements for application tests;
-//! - [`Transaction`]: Percolator transactions with snapshot isolation (`txn`);
-//! - [`Operation`]: a write with a user-chosen idempotency key;
-//! - [`Watcher`]: a stream of changes to raw keys ([`watch`]);
-//! - [`change_feed`]: the commits of transactional keys, in timestamp order;
-//! - [`bulk`]: export and import, for backup and restore;
-//! - [`idempotency`]: the operation ids that make retried writes idempotent;
-//! - `execute`, `retry`: the retry loop of one operation on one region;
-//! - [`router`]: the route cache, which maps keys to regions and leaders;
-//! - `io`: the clock, randomness, tasks and requests, which the simulator replaces;
-//! - `stores`, `lane`: connections to stores, each with one `BatchCommands` stream;
-//! - `link`, `path`: detection of unresponsive servers, and connections through relays;
-//! - [`placement`]: the client of placement (TiKV's PD), with leader discovery.
+//! The modules are layers, from the public API down. Each imports only from those after it.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `simulation` | the entry points for the simulator |
+//! | `raw_kv` | [`RawKv`], the raw operations as a trait, and [`Fake`] for application tests |
+//! | [`bulk`] | export and import, for backup and restore |
+//! | [`change_feed`] | the commits of transactional keys, in timestamp order |
+//! | [`watch`] | [`Watcher`], a stream of changes to raw keys |
+//! | `history` | detects that the cluster's history has forked |
+//! | `txn` | [`Transaction`]: Percolator transactions with snapshot isolation |
+//! | `raw` | operations on raw keys, and [`Operation`], a write with a user-chosen idempotency key |
+//! | `dispatch` | [`Client`], and the retry loop of one operation on one region |
+//! | [`idempotency`] | the operation ids that make retried writes idempotent |
+//! | `transport` | batched streams to stores, and the IO boundary that the simulator replaces |
+//! | [`router`] | the route cache, which maps keys to regions and leaders |
+//! | [`placement`] | the client of placement (TiKV's PD), with leader discovery |
+//! | `connection` | detection of unresponsive servers, and connections through relays |
+//! | `base` | errors, options, limits and key ranges |
 //!
 //! The SDK speaks TiKV's wire protocol and does not depend on the Raft implementation.
 
-mod backoff;
-mod batch;
+mod base;
 pub mod bulk;
 pub mod change_feed;
-mod checksum;
-mod client;
-mod command;
-mod error;
-mod execute;
-mod expired_locks;
-mod fake;
+#[doc(hidden)]
+pub mod connection;
+mod dispatch;
 #[doc(hidden)]
 pub mod history;
 pub mod idempotency;
-mod ingest;
-mod io;
-mod lane;
-#[doc(hidden)]
-pub mod link;
-mod operation;
-mod options;
-mod parts;
-#[doc(hidden)]
-pub mod path;
 pub mod placement;
-mod range;
+mod raw;
 mod raw_kv;
-mod region_error;
-mod replica_selector;
-mod retry;
 pub mod router;
-mod routers;
-mod scan;
 #[doc(hidden)]
 pub mod simulation;
-mod single;
-mod stores;
+mod transport;
 mod txn;
 pub mod watch;
 
-pub use client::{Client, KvPair, RegionRoute};
-pub use error::{Error, Result};
-pub use fake::{Fake, FakeWatch};
-pub use operation::{Operation, OperationStatus};
-pub use options::{ClientOptions, ReadFrom, ReadOptions};
+pub use base::error::{Error, Result};
+pub use base::options::{ClientOptions, ReadFrom, ReadOptions};
+pub use base::range::{IntoKeyRange, only, prefix};
+pub use dispatch::client::{Client, KvPair, RegionRoute};
 pub use placement::{PlacementClient, PlacementOptions, RegionInfo, Timestamp};
 pub use quorate_proto::tls::{CertificateError, Dialer, TlsFiles};
 pub use quorate_proto::{KeyRange, checksum::Checksum};
-pub use range::{IntoKeyRange, only, prefix};
+pub use raw::operation::{Operation, OperationStatus};
+pub use raw::scan::Scan;
+pub use raw::single::{Swap, Ttl};
+pub use raw_kv::fake::{Fake, FakeWatch};
 pub use raw_kv::{RawKv, WatchStream};
-pub use scan::Scan;
-pub use single::{Swap, Ttl};
 pub use txn::{
     KeyVersion, ResolvedTransaction, Snapshot, Transaction, TxnError, TxnLock, TxnResult,
 };

@@ -4,7 +4,7 @@
 //! members, and the wall clock of the machine that runs the command.
 
 use quorate_client::PlacementClient;
-use quorate_consensus::node::clock::wall_ms;
+use quorate_consensus::shell::clock::wall_ms;
 use quorate_placement::core::health::clocks::describe_offset;
 
 /// How far placement's clock is ahead, in milliseconds; negative if it is behind. Change log

@@ -6,7 +6,7 @@
 //! [`StoreConfig::default`] suits a small, shared machine. The program starts from
 //! [`StoreConfig::for_memory`] instead.
 
-pub(crate) mod dynamic;
+mod dynamic;
 mod help;
 mod ranges;
 mod sizing;
@@ -15,8 +15,10 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use quorate_consensus::multi_raft::RaftOptions;
-use quorate_consensus::node::{MAILBOX_BYTES, SnapshotOptions};
+use quorate_consensus::shell::MAILBOX_BYTES;
+use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_engine::RocksOptions;
+use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_server::listen;
 use quorate_server::security::TlsConfig;
 use serde::{Deserialize, Serialize};
@@ -32,6 +34,9 @@ pub use sizing::{DERIVED, MIN_MEMORY_MIB};
 /// [`StoreConfig`]; the configuration source that is passed to [`run_with`](crate::run_with)
 /// provides it.
 pub const DEFAULT_SLOW_REQUEST_MS: u64 = 500;
+/// Minimum of `limits.answer_bytes`: fits the largest response, or four responses of 4 MiB, the
+/// most that clients accept by default.
+pub(crate) const MIN_RESPONSE_BYTES: u64 = MAX_FRAME_BYTES as u64;
 
 /// Settings of a store node. Unknown keys are rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

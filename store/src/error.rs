@@ -5,7 +5,7 @@ use quorate_proto::StoreId;
 use quorate_server::listen::ListenError;
 use thiserror::Error;
 
-use crate::core::startup::BootstrapError;
+use crate::core::replica::startup::BootstrapError;
 
 /// An error that prevents a store from starting or forces it to stop. Stopping loses no
 /// acknowledged data.

@@ -42,9 +42,11 @@ fn dependencies_point_down() {
 }
 
 #[test]
-fn placement_layers_import_downwards() {
+fn layers_import_downwards() {
     let files = Workspace::open().unwrap().texts("rs").unwrap();
-    assert!(files.iter().any(|(path, _)| path.starts_with(layers::PLACEMENT_CORE)));
+    for (dir, _) in layers::STACKS {
+        assert!(files.iter().any(|(path, _)| path.starts_with(dir)), "{dir} has no files");
+    }
     let problems = files.iter().filter_map(|(path, text)| {
         layers::imports_point_down(path, text).err().map(|why| format!("{path} {why}"))
     });

@@ -35,8 +35,17 @@ use tonic::{Code, Status};
 
 use super::{FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget};
 use crate::{
-    Client, Error, Result, Timestamp, execute::RegionLookup, history::HistoryGuard, link::Link,
-    options::MAX_TIMEOUT, path::PathHealth, routers::KeyMode, scan::lower_end, txn::TxnOutcome,
+    base::{
+        error::{Error, Result},
+        options::MAX_TIMEOUT,
+    },
+    connection::{link::Link, path::PathHealth},
+    dispatch::{client::Client, execute::RegionLookup},
+    history::HistoryGuard,
+    placement::Timestamp,
+    raw::scan::lower_end,
+    router::routers::KeyMode,
+    txn::TxnOutcome,
 };
 
 const OPERATION: &str = "change_feed";

@@ -4,8 +4,9 @@ use quorate_proto::{KeyRange, key::display};
 use thiserror::Error as ThisError;
 
 use crate::{
-    Error, Timestamp,
+    base::error::Error,
     history::{FORKED, is_fork},
+    placement::Timestamp,
 };
 
 /// The error of a [`ChangeFeed`](super::ChangeFeed).

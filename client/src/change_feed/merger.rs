@@ -17,7 +17,7 @@ use quorate_wire::change_feed::{
 };
 
 use super::{Commit, FeedEvent, FeedOptions, KeyChange};
-use crate::Timestamp;
+use crate::placement::Timestamp;
 
 /// The state of one feed. Public only for the simulator: this is not a stable API.
 #[derive(Debug)]

@@ -32,6 +32,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::Stream;
+use quorate_proto::KeyRange;
 use tokio::sync::mpsc;
 
 #[doc(hidden)]
@@ -40,7 +41,11 @@ use self::driver::{EventBatch, FeedDriver};
 pub use self::error::FeedError;
 #[doc(hidden)]
 pub use self::merger::{FeedMerger, NextRound};
-use crate::{Client, Error, IntoKeyRange, KeyRange, Timestamp, scan::check_range};
+use crate::{
+    base::{error::Error, limits::check_range, range::IntoKeyRange},
+    dispatch::client::Client,
+    placement::Timestamp,
+};
 
 /// The options of [`Client::change_feed`].
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,7 @@ use quorate_proto::{
 use tonic::Streaming;
 
 use super::{PlacementClient, calls::DECODE_BYTES};
-use crate::{Result, link::Link};
+use crate::{base::error::Result, connection::link::Link};
 
 impl PlacementClient {
     /// Explains a region's state: its replicas, running operators and recent scheduling decisions.

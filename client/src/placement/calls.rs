@@ -10,7 +10,10 @@ use tonic::Streaming;
 
 use super::PlacementClient;
 use super::leader_link::until_retired;
-use crate::{Error, Result, link::Link};
+use crate::{
+    base::error::{Error, Result},
+    connection::link::Link,
+};
 
 /// Maximum response size.
 pub(super) const DECODE_BYTES: usize = 32 * 1024 * 1024;

@@ -12,7 +12,10 @@ use quorate_wire::placement::{BeginChangeRequest, admin_client::AdminClient};
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use super::PlacementClient;
-use crate::{Error, Result, lane::status_message, link::Link};
+use crate::{
+    base::error::{Error, Result},
+    connection::{grpc::status_message, link::Link},
+};
 
 /// Metadata keys that tell placement's own errors from those of the transport or a relay.
 const FROM_PLACEMENT: [&str; 2] = ["quorate-known-at", "quorate-leader"];

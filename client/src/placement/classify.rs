@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use tonic::{Code, Status};
 
-use crate::{Error, lane::status_message, stores::strip_scheme};
+use crate::{
+    base::error::Error,
+    connection::grpc::{status_message, strip_scheme},
+};
 
 /// The gRPC metadata key in which a follower names the leader.
 const LEADER_HINT: &str = "quorate-leader";

@@ -5,7 +5,7 @@ use quorate_proto::wire::placement::{ClockRequest, ClockResponse};
 
 use super::PlacementClient;
 use super::history::empty_if_older;
-use crate::Result;
+use crate::base::error::Result;
 
 impl PlacementClient {
     /// Reads placement's clock. Returns `None` if the leader runs a release without this call.

@@ -8,7 +8,13 @@ use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
 use super::change::{had_no_effect, undetermined};
-use crate::{Error, Result, lane::status_message, link::Link, stores::endpoint};
+use crate::{
+    base::error::{Error, Result},
+    connection::{
+        grpc::{endpoint, status_message},
+        link::Link,
+    },
+};
 
 impl PlacementClient {
     /// Returns the settings of the process at `address`, each with its origin. Not retried.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use quorate_proto::tls::is_handshake_failure;
+use quorate_proto::tls::{Dialer, is_handshake_failure};
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use tonic::{
     Code, Status,
@@ -21,11 +21,14 @@ use tracing::info;
 
 use super::{MEMBER_REFRESH_INTERVAL, PlacementClient, PlacementOptions, leader::LeaderClient};
 use crate::{
-    Dialer, Error, Result,
-    backoff::{BackoffKind, RetryDelays},
-    lane::status_message,
-    link::Link,
-    stores::strip_scheme,
+    base::{
+        backoff::{BackoffKind, RetryDelays},
+        error::{Error, Result},
+    },
+    connection::{
+        grpc::{status_message, strip_scheme},
+        link::Link,
+    },
 };
 
 /// Timeout of a `GetMembers` call.

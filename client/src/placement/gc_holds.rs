@@ -4,7 +4,7 @@ use quorate_proto::wire::placement::gc_holds_client::GcHoldsClient;
 use quorate_proto::wire::placement::{GcHoldEntry, ListGcHoldsRequest, RemoveGcHoldRequest};
 
 use super::PlacementClient;
-use crate::Result;
+use crate::base::error::Result;
 
 impl PlacementClient {
     /// Returns the unexpired GC holds, oldest safe point first. Needs the role `monitor`.

@@ -6,7 +6,7 @@ use quorate_proto::wire::placement::{ForkRequest, HistoryRequest, HistoryRespons
 use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
-use crate::Result;
+use crate::base::error::Result;
 
 impl PlacementClient {
     /// Returns the part of the history that covers `since` and all later timestamps.

@@ -12,7 +12,7 @@ use tonic::{Code, Response};
 
 use super::PlacementClient;
 use super::calls::DECODE_BYTES;
-use crate::Result;
+use crate::base::error::Result;
 
 /// Timeout of one attempt at a keyspace change, during which placement waits for the stores to
 /// revoke the keyspace's role grants.

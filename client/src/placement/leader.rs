@@ -11,7 +11,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use quorate_proto::wire::pdpb;
+use quorate_proto::{tls::Dialer, wire::pdpb};
 use tokio::{
     runtime::Handle,
     sync::{Notify, watch},
@@ -23,10 +23,14 @@ use super::PlacementOptions;
 use super::classify::{PlacementFailure, classify};
 use super::discovery::{GET_MEMBERS_TIMEOUT, get_members};
 use crate::{
-    Dialer, Error, Result,
-    backoff::{BackoffKind, RetryDelays},
-    link::Link,
-    stores::{endpoint, strip_scheme},
+    base::{
+        backoff::{BackoffKind, RetryDelays},
+        error::{Error, Result},
+    },
+    connection::{
+        grpc::{endpoint, strip_scheme},
+        link::Link,
+    },
 };
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{MEMBER_REFRESH_INTERVAL, discovery::GET_MEMBERS_TIMEOUT, leader::LeaderClient};
-use crate::{
+use crate::connection::{
     link::{Connector, Link, LinkState},
     path::{HEAD_START, PathHealth, TICK},
 };

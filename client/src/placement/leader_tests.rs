@@ -4,14 +4,14 @@
 use quorate_proto::wire::pdpb;
 
 use super::{LeaderClient, MAX_ENDPOINTS};
-use crate::PlacementOptions;
+use crate::placement::PlacementOptions;
 
 #[tokio::test]
 async fn former_member_addresses_are_evicted() {
     let client = LeaderClient::new(
         &["given:1".to_owned()],
         PlacementOptions::default(),
-        crate::Dialer::default(),
+        quorate_proto::tls::Dialer::default(),
     )
     .unwrap();
     let moves = 3 * MAX_ENDPOINTS;
@@ -28,9 +28,13 @@ async fn former_member_addresses_are_evicted() {
     assert!(known.contains(&"given:1".to_owned()) && known.len() <= MAX_ENDPOINTS, "{known:?}");
 
     let many: Vec<String> = (0..=MAX_ENDPOINTS).map(|number| format!("given:{number}")).collect();
-    let refused = LeaderClient::new(&many, PlacementOptions::default(), crate::Dialer::default())
-        .err()
-        .unwrap()
-        .to_string();
+    let refused = LeaderClient::new(
+        &many,
+        PlacementOptions::default(),
+        quorate_proto::tls::Dialer::default(),
+    )
+    .err()
+    .unwrap()
+    .to_string();
     assert!(refused.contains("list only the placement members"), "{refused}");
 }

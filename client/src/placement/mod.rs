@@ -13,9 +13,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use quorate_proto::{Peer, Region};
+use quorate_proto::{Peer, Region, tls::Dialer};
 
-use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE, options::MAX_TIMEOUT};
+use crate::base::{
+    error::{Error, Result},
+    options::{DEFAULT_DEADLINE, MAX_TIMEOUT},
+};
 
 mod admin;
 mod calls;

@@ -2,15 +2,21 @@
 
 use std::time::Instant;
 
-use quorate_proto::limits::MAX_RECOVERY_BYTES;
 use quorate_proto::wire::recovery::{
     self as wire, placement_recovery_client::PlacementRecoveryClient,
     store_recovery_client::StoreRecoveryClient,
 };
+use quorate_proto::{limits::MAX_RECOVERY_BYTES, tls::Dialer};
 use tonic::{Code, Response, Status, transport::Channel};
 
 use super::{PlacementClient, PlacementOptions, discovery::get_members};
-use crate::{Dialer, Error, Result, lane::status_message, link::Link, stores::endpoint};
+use crate::{
+    base::error::{Error, Result},
+    connection::{
+        grpc::{endpoint, status_message},
+        link::Link,
+    },
+};
 
 impl PlacementClient {
     /// Returns placement's metadata for a recovery from the loss of the stores `lost`, and

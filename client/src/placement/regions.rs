@@ -13,7 +13,10 @@ use quorate_proto::{
 use tonic::{Response, Status};
 
 use super::{PlacementClient, RegionInfo, Timestamp};
-use crate::{Error, Result, link::Link};
+use crate::{
+    base::error::{Error, Result},
+    connection::link::Link,
+};
 
 /// Maximum regions per response.
 const PAGE: usize = 1_024;

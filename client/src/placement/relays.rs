@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use quorate_proto::wire::metapb::StoreState;
 
 use super::PlacementClient;
-use crate::{link::Link, stores::strip_scheme};
+use crate::connection::{grpc::strip_scheme, link::Link};
 
 /// How long the list of stores is cached. An older list is used while placement is unavailable.
 const STORE_LIST_TTL: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use quorate_wire::placement::{ResilienceRequest, ResilienceResponse};
 
 use super::PlacementClient;
 use super::calls::DECODE_BYTES;
-use crate::{Error, Result};
+use crate::base::error::{Error, Result};
 
 impl PlacementClient {
     /// Returns the cluster status, the number of store failures that the least resilient region

@@ -7,7 +7,7 @@ use quorate_proto::wire::access::{
 };
 
 use super::PlacementClient;
-use crate::Result;
+use crate::base::error::Result;
 
 /// Timeout of one attempt at a role change. Placement waits for the stores to apply the change
 /// before it responds.

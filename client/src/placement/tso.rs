@@ -14,9 +14,11 @@ use tracing::debug;
 
 use super::{Timestamp, leader::LeaderClient};
 use crate::{
-    Error, Result,
-    backoff::{BackoffKind, RetryDelays},
-    link::Link,
+    base::{
+        backoff::{BackoffKind, RetryDelays},
+        error::{Error, Result},
+    },
+    connection::link::Link,
 };
 
 /// Capacity of the request queue. Further callers wait for space.

@@ -19,6 +19,8 @@ use bytes::Bytes;
 use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId};
 
 mod floor;
+pub(crate) mod replica_selector;
+pub(crate) mod routers;
 #[cfg(test)]
 mod tests;
 

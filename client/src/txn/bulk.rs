@@ -1,14 +1,17 @@
 //! Bulk export and import of transactional keys; see [`crate::bulk`].
 
 use bytes::Bytes;
-use quorate_proto::Tso;
+use quorate_proto::{KeyRange, Tso};
 
 use super::{Transaction, TxnResult, read::TxnSnapshot, resolve::ResolvedLocks};
 use crate::{
-    Client, KeyRange, Result, Timestamp,
-    bulk::BulkRecord,
-    parts::{PART_BYTES, WRITE_ITEMS},
-    scan::{PAGE_BYTES, check_range, next_page_limit},
+    base::{error::Result, limits::check_range, record::BulkRecord},
+    dispatch::{
+        client::Client,
+        parts::{PART_BYTES, WRITE_ITEMS},
+    },
+    placement::Timestamp,
+    raw::scan::{PAGE_BYTES, next_page_limit},
 };
 
 /// An upper bound on a mutation's encoded size, excluding its key and value.

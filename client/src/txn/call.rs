@@ -11,10 +11,12 @@ use quorate_wire::{
 };
 
 use crate::{
-    Error, Result,
-    client::{Inner, unexpected_response},
-    command::StoreResponse,
-    execute::{Exchange, OperationKind, RegionLookup, RetryState},
+    base::error::{Error, Result},
+    dispatch::{
+        client::{Inner, unexpected_response},
+        execute::{Exchange, OperationKind, RegionLookup, RetryState},
+    },
+    transport::command::StoreResponse,
 };
 
 /// A transactional request with its response type.

@@ -26,10 +26,8 @@ use super::{
     error::{TxnError, blocked_by, from_key_error},
     lock::{TxnOutcome, is_pessimistic},
 };
-use crate::Error;
+use crate::base::error::Error;
 
-/// The default maximum number of keys in an async commit.
-pub(super) const ASYNC_KEYS: usize = 256;
 /// Maximum total bytes of the keys in an async commit.
 const ASYNC_BYTES: usize = 4 * 1024;
 
@@ -330,7 +328,7 @@ impl Committer {
             (Ok(TxnOutcome::Alive { .. }), _) => "the transaction still holds its locks".to_owned(),
             (Err(error), _) => error.to_string(),
         };
-        let start = crate::Timestamp::from_u64(self.start.0);
+        let start = crate::placement::Timestamp::from_u64(self.start.0);
         CommitStep::Failed(TxnError::Undetermined { start, cause })
     }
 }

@@ -22,8 +22,8 @@ use super::{
     pessimistic::TxnStart,
     resolve::LockResolver,
 };
-use crate::{
-    Client,
+use crate::dispatch::{
+    client::Client,
     execute::RetryState,
     parts::{BatchSpec, PART_BYTES, WRITE_ITEMS},
 };

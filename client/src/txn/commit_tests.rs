@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_wire::kvrpcpb::{CommitTsExpired, Op, TxnLockNotFound, WriteConflict};
 
 use super::*;
+use crate::base::limits::ASYNC_KEYS;
 
 fn puts(keys: usize) -> Vec<Mutation> {
     let put = |number| Mutation { op: Op::Put.into(), key: key(number), ..Mutation::default() };

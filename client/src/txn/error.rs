@@ -7,7 +7,7 @@ use quorate_proto::key::display;
 use quorate_wire::kvrpcpb;
 use thiserror::Error as ThisError;
 
-use crate::{Error, Timestamp};
+use crate::{base::error::Error, placement::Timestamp};
 
 /// The error of a transaction. Unless [`TxnError::is_undetermined`] is true, none of its writes
 /// were or will be applied.

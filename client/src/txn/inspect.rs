@@ -11,9 +11,13 @@ use quorate_wire::kvrpcpb::{
 
 use super::{TxnError, TxnResult, call::RegionResponse, error::from_key_error, lock::is_expired};
 use crate::{
-    Client, Error, Timestamp,
-    client::check_key,
-    scan::{check_range, key_after, lower_end},
+    base::{
+        error::Error,
+        limits::{check_key, check_range},
+    },
+    dispatch::client::Client,
+    placement::Timestamp,
+    raw::scan::{key_after, lower_end},
 };
 
 /// Maximum locks per scan request.

@@ -14,8 +14,10 @@ use super::{
     resolve::by_transaction,
 };
 use crate::{
-    Client, Error, Timestamp,
-    scan::{check_range, key_after, lower_end},
+    base::{error::Error, limits::check_range},
+    dispatch::client::Client,
+    placement::Timestamp,
+    raw::scan::{key_after, lower_end},
 };
 
 /// Number of transactions resolved concurrently, so that their writes share log entries and fsyncs.

@@ -23,6 +23,7 @@ mod call;
 mod commit;
 mod commit_driver;
 mod error;
+mod expired_locks;
 mod inspect;
 mod lock;
 mod maintenance;
@@ -48,12 +49,15 @@ use self::{
     writes::WriteBuffer,
 };
 use crate::{
-    Client, Error, KvPair, Timestamp,
-    backoff::{BackoffKind, RetryDelays},
-    client::{check_key, check_pair},
-    io::AsyncMutex,
-    options::MAX_TIMEOUT,
-    scan::check_range,
+    base::{
+        backoff::{BackoffKind, RetryDelays},
+        error::Error,
+        limits::{check_key, check_pair, check_range},
+        options::MAX_TIMEOUT,
+    },
+    dispatch::client::{Client, KvPair},
+    placement::Timestamp,
+    transport::io::AsyncMutex,
 };
 
 /// The time limit, in multiples of the operation deadline, for determining the outcome of a commit
@@ -68,22 +72,6 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 const RESERVED_TIMESTAMPS: u8 = 2;
 /// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
-
-/// Thresholds of the commit protocol. The simulator lowers them, so that its short runs and small
-/// transactions exceed them.
-#[derive(Clone, Copy, Debug)]
-pub struct TxnLimits {
-    /// How long locks outlive their client's last heartbeat. Default: 3 s, as in TiKV's clients.
-    pub lock_ttl: Duration,
-    /// Maximum keys in an async commit. The primary lock lists them all. Default: 256.
-    pub async_keys: usize,
-}
-
-impl Default for TxnLimits {
-    fn default() -> Self {
-        Self { lock_ttl: Duration::from_secs(3), async_keys: commit::ASYNC_KEYS }
-    }
-}
 
 /// A transaction with snapshot isolation. It sees the data committed before it began, and its own
 /// writes. It commits only if no other transaction has changed a key that it writes, inserts,
@@ -205,7 +193,9 @@ impl Client {
             let Some(result) = io.timeout_at(end + DEADLINE_MARGIN, client.run_once(&body)).await
             else {
                 let cause = format!("no result within {time_limit:?}");
-                return Err(crate::Error::Undetermined { operation: "commit", cause }.into());
+                return Err(
+                    crate::base::error::Error::Undetermined { operation: "commit", cause }.into()
+                );
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
             match result {

@@ -27,7 +27,7 @@ use super::{
     lock::TxnOutcome,
     resolve::LockResolver,
 };
-use crate::Error;
+use crate::base::error::Error;
 
 /// The keys that a transaction has locked or tried to lock.
 #[derive(Clone, Debug, Default)]

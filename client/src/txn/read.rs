@@ -11,9 +11,12 @@ use super::{
     resolve::{LockResolver, ResolvedLocks},
 };
 use crate::{
-    Client, Error, KvPair,
-    execute::RetryState,
-    scan::{key_after, lower_end},
+    base::error::Error,
+    dispatch::{
+        client::{Client, KvPair},
+        execute::RetryState,
+    },
+    raw::scan::{key_after, lower_end},
 };
 
 /// A read view at one timestamp.
@@ -142,7 +145,7 @@ impl Client {
         operation: &'static str,
         key: Bytes,
         at: Tso,
-    ) -> crate::Result<()> {
+    ) -> crate::base::error::Result<()> {
         let request = ScanRequest {
             start_key: key.clone(),
             end_key: key_after(&key),

@@ -25,10 +25,12 @@ use super::{
     read::TxnSnapshot,
 };
 use crate::{
-    Client,
-    backoff::BackoffKind,
-    execute::{OperationKind, RetryState},
-    parts::{BatchSpec, WRITE_ITEMS},
+    base::backoff::BackoffKind,
+    dispatch::{
+        client::Client,
+        execute::{OperationKind, RetryState},
+        parts::{BatchSpec, WRITE_ITEMS},
+    },
 };
 
 /// Maximum number of transactions whose locks a reader bypasses. Each request lists them all.

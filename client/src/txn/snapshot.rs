@@ -1,10 +1,14 @@
 //! Reads of transactional keys at a chosen timestamp, outside any transaction.
 
 use bytes::Bytes;
-use quorate_proto::Tso;
+use quorate_proto::{KeyRange, Tso};
 
 use super::{TxnResult, read::TxnSnapshot, resolve::ResolvedLocks};
-use crate::{Client, KeyRange, KvPair, Timestamp, client::check_key, scan::check_range};
+use crate::{
+    base::limits::{check_key, check_range},
+    dispatch::client::{Client, KvPair},
+    placement::Timestamp,
+};
 
 /// A read-only view of the transactional keys at one timestamp, created by [`Client::snapshot`].
 pub struct Snapshot {

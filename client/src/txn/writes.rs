@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::{Assertion, Mutation, Op};
 
-use crate::KvPair;
+use crate::dispatch::client::KvPair;
 
 /// The buffered operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -34,8 +34,14 @@ use tokio::task::JoinSet;
 pub use self::cursors::Cursors;
 pub use self::timed::{TimedEvent, TimedWatcher};
 use crate::{
-    Client, Error, IntoKeyRange, ReadOptions, Result, client::unexpected_response,
-    history::HistoryGuard, scan::check_range,
+    base::{
+        error::{Error, Result},
+        limits::check_range,
+        options::ReadOptions,
+        range::IntoKeyRange,
+    },
+    dispatch::client::{Client, unexpected_response},
+    history::HistoryGuard,
 };
 
 /// Maximum bytes of changes that a watch requests at a time, across all its regions. Each poll can

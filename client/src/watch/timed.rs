@@ -18,7 +18,15 @@ use tokio::{
 use super::{
     BUFFER_BYTES, Cursors, Revision, WatchEvent, foreign_revision, progress::WatchProgress,
 };
-use crate::{Client, Error, IntoKeyRange, Result, Timestamp, history::HistoryGuard};
+use crate::{
+    base::{
+        error::{Error, Result},
+        range::IntoKeyRange,
+    },
+    dispatch::client::Client,
+    history::HistoryGuard,
+    placement::Timestamp,
+};
 
 /// A leader without a lease cannot confirm that its feed has the latest write. After this many
 /// milliseconds without progress, a poll finds the end by subscribing again, which goes through the

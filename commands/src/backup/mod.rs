@@ -42,7 +42,7 @@ use quorate_client::{Client, PlacementClient};
 use quorate_proto::Tso;
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::rate_limit::ByteLimiter;
-use quorate_store::core::journal::feed::RETENTION_BYTES;
+use quorate_store::core::state::journal::watch_log::RETENTION_BYTES;
 use serde_json::Value;
 use tokio::{task::JoinHandle, time::Instant};
 

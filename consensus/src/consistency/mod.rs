@@ -8,7 +8,7 @@
 //!    same verdict from it ([`judge`]) and acts on its own replica only.
 //!
 //! A marker has no effect on a replica that was not notified of the check, so replaying a log
-//! starts no work, and nothing about a check is persisted. `node::consistency` runs these steps in
+//! starts no work, and nothing about a check is persisted. `shell::consistency` runs these steps in
 //! production.
 
 mod checksum;

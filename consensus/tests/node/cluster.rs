@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_consensus::multi_raft::{GroupMember, NewGroup, RaftOptions, UnknownPeer};
-use quorate_consensus::node::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
+use quorate_consensus::shell::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions};
+use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_consensus::view::GroupView;
 use quorate_engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};

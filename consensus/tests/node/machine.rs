@@ -10,9 +10,9 @@ use quorate_consensus::multi_raft::{
     ApplyTask, GroupMember, LeaderChange, OutgoingMessage, Reconfigured, Reply, SnapshotInstall,
     UnknownPeer, forget_group,
 };
-use quorate_consensus::node::{
-    ApplyOutcome, ApplyProgress, InstallOutcome, RaftCallbacks, SnapshotSource, StateMachine,
-};
+use quorate_consensus::shell::RaftCallbacks;
+use quorate_consensus::snapshot::SnapshotSource;
+use quorate_consensus::worker::{ApplyOutcome, ApplyProgress, InstallOutcome, StateMachine};
 use quorate_engine::{Cf, Direction, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use tokio::sync::oneshot;

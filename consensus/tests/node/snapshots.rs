@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_consensus::node::{SnapshotOptions, SnapshotProgress};
+use quorate_consensus::snapshot::{SnapshotOptions, SnapshotProgress};
 use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::snapshot_answer::Answer;
 use quorate_wire::peer::{

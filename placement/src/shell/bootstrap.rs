@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_consensus::node::clock;
+use quorate_consensus::shell::clock;
 use quorate_engine::Engine;
 use quorate_proto::NodeId;
 use quorate_proto::tls::Dialer;

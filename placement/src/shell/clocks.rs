@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_consensus::node::clock;
+use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
 use quorate_server::listen::Caller;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use quorate_consensus::node::Monitor;
+use quorate_consensus::shell::Monitor;
 use quorate_engine::EngineError;
 use quorate_wire::placement::conditions_client::ConditionsClient;
 use quorate_wire::placement::conditions_server::Conditions;

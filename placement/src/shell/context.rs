@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_consensus::multi_raft::RaftRefusal;
-use quorate_consensus::node::{Monitor, Node, NodeCounters, clock};
+use quorate_consensus::shell::{Monitor, Node, NodeCounters, clock};
 use quorate_proto::{LogIndex, Term};
 use quorate_server::security::Security;
 use quorate_server::status::ProcessHealth;

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_consensus::node::Node;
+use quorate_consensus::shell::Node;
 use quorate_consensus::view::PeerProgress;
 use quorate_engine::Engine;
 use quorate_proto::{NodeId, Role};

@@ -48,8 +48,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::multi_raft::RaftOptions;
-use quorate_consensus::node::consistency::CheckedMachine;
-use quorate_consensus::node::{MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
+use quorate_consensus::shell::consistency::CheckedMachine;
+use quorate_consensus::shell::{MAILBOX_BYTES, Node, NodeOptions};
+use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_engine::{Engine, RocksEngine};
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::listen::{self, Incoming, ListenerLimits};
@@ -140,7 +141,7 @@ async fn run_member(
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     consistency::refuse_diverged(engine.as_ref())?;
-    quorate_consensus::node::refuse_stale(engine.as_ref(), &config.data)?;
+    quorate_consensus::shell::refuse_stale(engine.as_ref(), &config.data)?;
     let start = tokio::select! {
         start = start::start(&config, &engine, bound, &sockets) => start?,
         never = supervisor::report(|| Err("waiting for the other members".into())) => match never {},

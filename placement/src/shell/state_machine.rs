@@ -5,10 +5,10 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, Reply, SnapshotInstall};
-use quorate_consensus::node::{
-    AddressResolver, ApplyOutcome, InstallOutcome, RaftCallbacks, SnapshotSource, StateMachine,
-};
+use quorate_consensus::shell::{AddressResolver, RaftCallbacks};
+use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::view::GroupView;
+use quorate_consensus::worker::{ApplyOutcome, InstallOutcome, StateMachine};
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::tls::Dialer;
 use quorate_proto::{NodeId, PeerId, RegionId};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::Monitor;
+use quorate_consensus::shell::Monitor;
 use quorate_engine::RocksEngine;
 use quorate_server::EventSink;
 use quorate_server::config::ConfigTarget;

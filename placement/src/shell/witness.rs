@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::Witness;
+use quorate_consensus::shell::Witness;
 use quorate_proto::StoreId;
 use quorate_wire::placement::witness_server::{self, WitnessServer};
 use quorate_wire::placement::{ObserveRequest, ObserveResponse};

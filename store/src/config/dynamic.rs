@@ -1,17 +1,4 @@
-//! The settings that change while a store runs, and how they take effect.
-
-use std::sync::Arc;
-
-use quorate_consensus::node::Node;
-use quorate_engine::RocksEngine;
-use quorate_server::EventSink;
-use quorate_server::config::{ConfigSource, ConfigTarget};
-use quorate_wire::placement::ProcessId;
-use tokio::sync::watch;
-
-use super::{DEFAULT_SLOW_REQUEST_MS, SplitConfig, StoreConfig};
-use crate::placement::AgentDriver;
-use crate::service::{RequestHandler, RequestToken};
+//! The settings that change while a store runs. `shell::admin::settings` applies them.
 
 /// The settings that can be changed while a store runs.
 pub const DYNAMIC: &[&str] = &[
@@ -29,55 +16,3 @@ pub const DYNAMIC: &[&str] = &[
     "split.region_bytes",
     "split.region_keys",
 ];
-
-/// The components of a store that have dynamic settings.
-pub(crate) struct DynamicSettings {
-    id: ProcessId,
-    engine: RocksEngine,
-    node: Arc<Node<RequestToken>>,
-    handler: Arc<RequestHandler>,
-    split: watch::Sender<SplitConfig>,
-    source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
-}
-
-impl DynamicSettings {
-    /// Creates the store's `ConfigTarget`, and the channel on which its background `Agent`
-    /// receives changes of the split settings.
-    pub(crate) fn new(
-        driver: &AgentDriver,
-        engine: &RocksEngine,
-        config: &StoreConfig,
-        source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
-    ) -> (Arc<Self>, watch::Receiver<SplitConfig>) {
-        let (cluster_id, node_id) = (driver.identity.cluster_id, driver.identity.store.0);
-        let id = ProcessId { cluster_id, node_id, placement: false };
-        let (node, handler) = (Arc::clone(&driver.node), Arc::clone(&driver.handler));
-        let (split, changes) = watch::channel(config.split.clone());
-        let settings = Self { id, engine: engine.clone(), node, handler, split, source };
-        settings.apply_slow_request_threshold();
-        (Arc::new(settings), changes)
-    }
-
-    fn apply_slow_request_threshold(&self) {
-        let millis = self.source.as_ref().and_then(|source| source.slow_request_ms());
-        self.handler.slow_log.set_threshold_ms(millis.unwrap_or(DEFAULT_SLOW_REQUEST_MS));
-    }
-}
-
-impl ConfigTarget<StoreConfig> for DynamicSettings {
-    fn id(&self) -> ProcessId {
-        self.id
-    }
-
-    fn apply(&self, config: &StoreConfig) {
-        self.engine.resize_cache(config.engine.options().block_cache_bytes);
-        self.handler.limits.set(&config.limits);
-        self.apply_slow_request_threshold();
-        self.node.limit_snapshots(&config.snapshot);
-        self.split.send_replace(config.split.clone());
-    }
-
-    fn events(&self) -> &dyn EventSink {
-        self.node.monitor().as_ref()
-    }
-}

@@ -3,8 +3,7 @@
 use quorate_server::ranges::{DAY_MS, HOUR_MS, MAX_THREADS, SettingRange, TEBIBYTE_MIB, UNLIMITED};
 use quorate_server::setting_ranges;
 
-use super::StoreConfig;
-use crate::budget::MIN_RESPONSE_BYTES;
+use super::{MIN_RESPONSE_BYTES, StoreConfig};
 
 /// Maximum of a setting in ticks. With the longest tick, an election timeout still fits into `u64`
 /// nanoseconds.

@@ -6,8 +6,7 @@
 use quorate_server::machine::Machine;
 use quorate_server::ranges::TEBIBYTE_MIB;
 
-use super::{StoreConfig, StoreLimitsConfig};
-use crate::budget::MIN_RESPONSE_BYTES;
+use super::{MIN_RESPONSE_BYTES, StoreConfig, StoreLimitsConfig};
 
 /// The smallest amount of memory for which a store can be sized, in MiB.
 pub const MIN_MEMORY_MIB: u64 = 256;

@@ -8,8 +8,10 @@ use quorate_consensus::multi_raft::UnknownPeer;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_KEY_BYTES};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Term};
-use quorate_store::core::agent::placement_time::PlacementTime;
-use quorate_store::core::agent::{Agent, AgentEffect, AgentEvent, AgentOptions, SplitCounts};
+use quorate_store::core::background::agent::{
+    Agent, AgentEffect, AgentEvent, AgentOptions, SplitCounts,
+};
+use quorate_store::core::state::placement_time::PlacementTime;
 use quorate_store::core::{ApplyResponse, SplitOptions};
 use quorate_wire::placement::{StoreOrders, StoreReport};
 

@@ -4,7 +4,7 @@
 use quorate_consensus::multi_raft::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
-use quorate_store::core::agent::{AgentEffect, AgentEvent};
+use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
 use quorate_wire::placement::change_peers_step::Change;
 use quorate_wire::placement::order::Step;
 use quorate_wire::placement::{

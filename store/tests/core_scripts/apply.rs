@@ -4,9 +4,10 @@
 use bytes::Bytes;
 use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
-use quorate_store::core::apply::BATCH_BYTES;
-use quorate_store::core::command::{self, delete, delete_range, put, put_all};
-use quorate_store::core::{AppliedRequest, ApplyResponse, RegionError, keys};
+use quorate_store::core::format::command::{self, delete, delete_range, put, put_all};
+use quorate_store::core::format::keys;
+use quorate_store::core::replica::apply::BATCH_BYTES;
+use quorate_store::core::{AppliedRequest, ApplyResponse, RegionError};
 
 use super::world::{World, region, stamp, task};
 

@@ -11,9 +11,10 @@ use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound}
 use quorate_engine::WriteBatch;
 use quorate_proto::limits::CHANGE_FEED_SINCE;
 use quorate_proto::{KeyRange, RegionId, Term, Tso};
-use quorate_store::core::change_feed::{ChangeFeeds, FeedLimits, FeedRead};
-use quorate_store::core::txn_scheduler::TxnStep;
-use quorate_store::core::{command, keys, mvcc};
+use quorate_store::core::execution::change_feed::{ChangeFeeds, FeedLimits, FeedRead};
+use quorate_store::core::execution::txn_scheduler::TxnStep;
+use quorate_store::core::format::{command, keys};
+use quorate_store::core::mvcc;
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{HistoryGap, Position};
 use quorate_wire::kvrpcpb::{BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest};

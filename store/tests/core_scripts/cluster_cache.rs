@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_engine::MemoryEngine;
 use quorate_proto::{NodeId, StoreId};
 use quorate_store::core::RegionDirectory;
-use quorate_store::core::cluster_cache::ClusterCache;
+use quorate_store::core::state::cluster_cache::ClusterCache;
 use quorate_wire::metapb;
 use quorate_wire::placement::{JoinResponse, StoreOrders};
 use quorate_wire::recovery::StoreSurvey;

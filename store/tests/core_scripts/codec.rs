@@ -10,10 +10,10 @@ use quorate_proto::limits::{
     SizeLimits,
 };
 use quorate_proto::{KeyRange, RegionId};
-use quorate_store::core::command::{
+use quorate_store::core::format::command::{
     CommandError, Commands, Stamp, check_bounds, delete_all, delete_range, put, put_all, split,
 };
-use quorate_store::core::keys;
+use quorate_store::core::format::keys;
 use quorate_wire::command::{Command, RegionState, StoreIdent, Write};
 
 use super::world::child;

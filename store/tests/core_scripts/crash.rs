@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_engine::Cf;
-use quorate_store::core::command::{self, delete, delete_range, put};
-use quorate_store::core::keys;
+use quorate_store::core::format::command::{self, delete, delete_range, put};
+use quorate_store::core::format::keys;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use quorate_proto::{Epoch, PeerId, Region, RegionId, StoreId, Term};
-use quorate_store::core::directory::RegionConflict;
-use quorate_store::core::peers::epoch_proves_removal;
+use quorate_store::core::background::peers::epoch_proves_removal;
+use quorate_store::core::state::directory::RegionConflict;
 use quorate_store::core::{PeerAdmission, RegionError, ReplicaState};
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::metapb;

@@ -8,15 +8,14 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_engine::Engine;
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::ReadMode;
-use quorate_store::core::agent::placement_time::PlacementTime;
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
+use quorate_store::core::execution::txn_scheduler::{TxnStep, TxnTask};
 use quorate_store::core::mvcc::{
     CommitMode, Lock, MAX_LOCK_TTL_MS, MvccReader, Prewrite, PrewriteStep, ReadAt, get, prewrite,
     scan_locks,
 };
-use quorate_store::core::request::{
-    ClientRequest, FirstStep, PendingOp, ReadStep, RequestFailure, RequestOutput,
-};
-use quorate_store::core::txn_scheduler::{TxnStep, TxnTask};
+use quorate_store::core::request::{ClientRequest, FirstStep, PendingOp, ReadStep};
+use quorate_store::core::state::placement_time::PlacementTime;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -134,7 +133,7 @@ impl Store {
                 return Ok(());
             }
             FirstStep::Wait(_, PendingOp::Watch(poll)) => {
-                let mut polls = quorate_store::core::read::FeedPolls::default();
+                let mut polls = quorate_store::core::execution::read::WatchPolls::default();
                 polls.push(poll, (), NOW);
                 polls.run_round(&self.reads, NOW, |(), _| {});
                 return Ok(());

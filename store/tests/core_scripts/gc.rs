@@ -6,14 +6,13 @@ use std::sync::Arc;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::{RegionId, Term, Tso};
-use quorate_store::core::agent::{AgentEffect, AgentEvent};
-use quorate_store::core::command::txn_writes;
+use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
+use quorate_store::core::execution::result::RequestResult;
+use quorate_store::core::execution::txn_scheduler::{LOCK_BATCH, TxnRuntime, TxnStep, TxnTask};
+use quorate_store::core::format::command::txn_writes;
 use quorate_store::core::mvcc::{
-    CommitMode, Mutation, MvccReader, Prewrite, PrewriteStep, batch_rollback, commit, prewrite,
-};
-use quorate_store::core::request::RequestResult;
-use quorate_store::core::txn_scheduler::{
-    ConcurrencyManager, LOCK_BATCH, TxnRuntime, TxnStep, TxnTask,
+    CommitMode, ConcurrencyManager, Mutation, MvccReader, Prewrite, PrewriteStep, batch_rollback,
+    commit, prewrite,
 };
 use quorate_store::core::{ApplyResponse, ReadMode};
 use quorate_wire::kvrpcpb::LockInfo;

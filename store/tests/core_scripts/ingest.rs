@@ -7,8 +7,9 @@ use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
-use quorate_store::core::ingest::{self, IngestError, IngestPlan, IngestWriter};
-use quorate_store::core::{Applier, ApplyResponse, RegionError, command, keys, mvcc};
+use quorate_store::core::format::{command, keys};
+use quorate_store::core::replica::ingest::{self, IngestError, IngestPlan, IngestWriter};
+use quorate_store::core::{Applier, ApplyResponse, RegionError, mvcc};
 use quorate_wire::command::{Command, command::Raw};
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 

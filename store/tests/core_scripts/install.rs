@@ -7,9 +7,10 @@ use bytes::Bytes;
 use quorate_consensus::multi_raft::{GroupMember, SnapshotInstall};
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
-use quorate_store::core::command::{delete_range, put_all};
-use quorate_store::core::snapshot::{SnapshotMetadata, parse_state};
-use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, ReplicaState, keys};
+use quorate_store::core::format::command::{delete_range, put_all};
+use quorate_store::core::format::keys;
+use quorate_store::core::replica::snapshot::{SnapshotMetadata, parse_state};
+use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, ReplicaState};
 
 use super::disk::Disk;
 use super::world::{STORE, World, child, dump, region, stage, stamp};
@@ -66,7 +67,7 @@ fn assert_installed(world: &World) {
 fn a_snapshot_carries_region_time_and_applied_index() {
     let mut sender = sender();
     let stamp = super::world::stamp(&sender.region(1), 77);
-    let put = quorate_store::core::command::put(stamp, b"i", b"x").unwrap();
+    let put = quorate_store::core::format::command::put(stamp, b"i", b"x").unwrap();
     sender.apply(1, put);
     let source = sender.applier.snapshot(RegionId(1)).unwrap().unwrap();
     let SnapshotMetadata { region: descriptor, time_ms, .. } =

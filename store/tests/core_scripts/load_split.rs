@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::{PeerId, RegionId, Term, Tso, memcomparable};
-use quorate_store::core::agent::{AgentEffect, AgentEvent};
+use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
+use quorate_store::core::execution::read::TxnRead;
 use quorate_store::core::mvcc::ReadAt;
-use quorate_store::core::read::TxnRead;
 use quorate_store::core::request::{ClientRequest, ReadStep};
 use quorate_store::core::{AdmittedRead, RawScan, ReadMode, ReadPath};
 use quorate_wire::kvrpcpb::{RawGetRequest, RawPutRequest};

@@ -2,13 +2,14 @@
 //! neighbour or rolled back.
 
 use bytes::Bytes;
-use quorate_consensus::node::ApplyOutcome;
+use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, Role};
-use quorate_store::core::command::{self, Stamp, put};
-use quorate_store::core::directory::PendingMerge;
-use quorate_store::core::merge::MERGE_VERSION_GAP;
-use quorate_store::core::{ApplyResponse, RegionError, ReplicaState, keys};
+use quorate_store::core::format::command::{self, Stamp, put};
+use quorate_store::core::format::keys;
+use quorate_store::core::replica::merge_rules::MERGE_VERSION_GAP;
+use quorate_store::core::state::directory::PendingMerge;
+use quorate_store::core::{ApplyResponse, RegionError, ReplicaState};
 use quorate_wire::command::PeerState;
 
 use super::disk::Disk;
@@ -299,7 +300,7 @@ fn frozen_state_survives_a_restart_and_is_in_snapshots<D: Disk>() {
     assert!(matches!(&*world.local(1).state(), ReplicaState::Merging(_, it) if *it == merging));
     assert!(world.local(1).view().is_kept_awake());
     let source = world.applier.snapshot(RegionId(1)).unwrap().unwrap();
-    let snapshot_state = quorate_store::core::snapshot::parse_state(source.state).unwrap();
+    let snapshot_state = quorate_store::core::replica::snapshot::parse_state(source.state).unwrap();
     assert_eq!(
         (snapshot_state.merging, snapshot_state.region),
         (Some(merging), frozen_source.clone())

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{forget_group, has_records};
-use quorate_consensus::node::ApplyOutcome;
+use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, WriteBatch};
 use quorate_proto::{PeerId, RegionId};
 use quorate_store::core::ApplyResponse;
-use quorate_store::core::command::{self, put};
+use quorate_store::core::format::command::{self, put};
 
 use super::disk::Disk;
 use super::merge::commit_command;
@@ -202,7 +202,7 @@ fn catch_up_applies_earlier_merges_into_the_source<D: Disk>() {
     assert_eq!(outcome.merged, [(RegionId(1), PeerId(11)), (RegionId(2), PeerId(21))]);
     assert_eq!(groups(&outcome), [9]);
     pair.assert_converged();
-    let states = quorate_store::core::keys::region_states(&pair.behind.engine).unwrap();
+    let states = quorate_store::core::format::keys::region_states(&pair.behind.engine).unwrap();
     let (_, last) = states.iter().find(|(id, _)| id.0 == 3).unwrap();
     assert_eq!(last.taken_in, [1, 2]);
 }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{MergeNotice, SnapshotInstall};
-use quorate_consensus::node::InstallOutcome;
+use quorate_consensus::worker::InstallOutcome;
 use quorate_engine::Cf;
 use quorate_proto::{PeerId, Region, RegionId};
-use quorate_store::core::directory::{PeerAdmission, RegionConflict};
-use quorate_store::core::snapshot::parse_state;
-use quorate_store::core::{ApplyResponse, ReplicaState, keys};
+use quorate_store::core::format::keys;
+use quorate_store::core::replica::snapshot::parse_state;
+use quorate_store::core::state::directory::{PeerAdmission, RegionConflict};
+use quorate_store::core::{ApplyResponse, ReplicaState};
 
 use super::disk::Disk;
 use super::install::receive;

@@ -2,8 +2,8 @@
 //! fetches a fresh one.
 
 use quorate_proto::{Term, Tso};
+use quorate_store::core::execution::txn_scheduler::TxnStep;
 use quorate_store::core::request::{ClientRequest, ReadStep};
-use quorate_store::core::txn_scheduler::TxnStep;
 use quorate_store::core::{ReadError, ReadMode};
 use quorate_wire::kvrpcpb::{
     BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest,

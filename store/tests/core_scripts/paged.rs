@@ -5,10 +5,10 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::time::Instant;
 use quorate_proto::memcomparable;
-use quorate_store::core::command::put_all;
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
+use quorate_store::core::format::command::put_all;
 use quorate_store::core::request::{
-    ClientRequest, MAX_STREAMED_BYTES, Measurement, PagedRead, ReadStep, RequestFailure,
-    RequestOutput,
+    ClientRequest, MAX_STREAMED_BYTES, Measurement, PagedRead, ReadStep,
 };
 use quorate_store::core::{ReadMode, RegionError};
 use quorate_wire::kvrpcpb::{Context, KvPair, RawScanRequest, RawScanResponse};

@@ -4,9 +4,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::node::StateMachine;
+use quorate_consensus::worker::StateMachine;
 use quorate_proto::{LogIndex, PeerId, RegionId};
-use quorate_store::core::command::{self, has_only_data_commands};
+use quorate_store::core::format::command::{self, has_only_data_commands};
 use quorate_store::core::{AppliedRequest, ApplyListener, ApplyResponse, StoreMachine};
 use quorate_wire::command::Command;
 

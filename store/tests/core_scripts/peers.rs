@@ -6,10 +6,11 @@ use bytes::Bytes;
 use quorate_consensus::multi_raft::{GroupMember, Reconfigured};
 use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::{Epoch, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_store::core::command::{self, Stamp};
-use quorate_store::core::directory::RegionConflict;
-use quorate_store::core::peers::{PeersPlan, plan};
-use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, RegionError, ReplicaState, keys};
+use quorate_store::core::background::peers::{PeersPlan, plan};
+use quorate_store::core::format::command::{self, Stamp};
+use quorate_store::core::format::keys;
+use quorate_store::core::state::directory::RegionConflict;
+use quorate_store::core::{Applier, ApplyResponse, PeerAdmission, RegionError, ReplicaState};
 use quorate_wire::placement::change_peers_step::Change as Step;
 use quorate_wire::placement::{EnterJoint, LeaveJoint};
 
@@ -342,6 +343,7 @@ fn a_snapshot_carries_a_joint_configuration() {
     let source = world.applier.snapshot(RegionId(1)).unwrap().unwrap();
     let roles: Vec<Role> = source.members.iter().map(|member| member.role).collect();
     assert_eq!(roles, [Role::Voter, Role::DemotingVoter, Role::Voter, Role::IncomingVoter]);
-    let described = quorate_store::core::snapshot::parse_state(source.state).unwrap().region;
+    let described =
+        quorate_store::core::replica::snapshot::parse_state(source.state).unwrap().region;
     assert_eq!(described, Region::clone(&world.region(1)));
 }

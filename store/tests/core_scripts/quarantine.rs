@@ -3,8 +3,8 @@
 use quorate_engine::{Cf, Damage, Engine, EngineError, Reader};
 use quorate_proto::RegionId;
 use quorate_store::core::ApplyResponse;
-use quorate_store::core::command::delete_range;
-use quorate_store::core::quarantine::{Containment, rebuilding_regions, repair};
+use quorate_store::core::format::command::delete_range;
+use quorate_store::core::replica::quarantine::{Containment, rebuilding_regions, repair};
 
 use super::install::receive;
 use super::world::{World, child, context, region, stamp};

@@ -5,12 +5,12 @@ use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::time::Instant;
 use quorate_engine::Cf;
 use quorate_proto::limits::{KNOWN_VERSION, TIMED_WATCH_SINCE, TIMED_WATCH_TAG};
-use quorate_store::core::journal::{feed, operations};
-use quorate_store::core::read::FeedPolls;
-use quorate_store::core::request::{
-    ClientRequest, ReadStep, RequestFailure, RequestKind, RequestOutput, to_wire,
-};
-use quorate_store::core::{ApplyResponse, ReadMode, RegionError, WriteOutput, command};
+use quorate_store::core::execution::read::WatchPolls;
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
+use quorate_store::core::format::command;
+use quorate_store::core::request::{ClientRequest, ReadStep, RequestKind, to_wire};
+use quorate_store::core::state::journal::{operations, watch_log};
+use quorate_store::core::{ApplyResponse, ReadMode, RegionError, WriteOutput};
 use quorate_wire::kvrpcpb::{
     Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
 };
@@ -267,7 +267,7 @@ fn poll_with(world: &World, revision: u64, limit_bytes: u64) -> WatchResponse {
     let ClientRequest::Watch(poll) = parse(world, 1, watch_with(&cursor, limit_bytes)) else {
         panic!("expected a watch")
     };
-    let (mut polls, mut polled) = (FeedPolls::default(), None);
+    let (mut polls, mut polled) = (WatchPolls::default(), None);
     polls.push(poll, (), Instant(0));
     polls.run_round(&world.read_path(), Instant(0), |(), result| {
         polled = Some(to_wire(RequestKind::Watch, result))
@@ -323,7 +323,7 @@ fn watch_history_is_bounded_and_missed_changes_are_reported() {
     assert_eq!(poll(&world, 1), gap_response);
     assert_eq!(poll(&world, 10).changes[0].revision, 10);
 
-    let later = NOW + 2 * feed::RETENTION_MS;
+    let later = NOW + 2 * watch_log::RETENTION_MS;
     world.apply(1, command::tick(stamp(&world.region(1), later)));
     assert!(dump(&world.engine, Cf::Journal).is_empty());
     write(&mut world, 1, later, put("unwatched".into(), 0));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_READ_BYTES, MAX_SCAN_LIMIT, MAX_VALUE_BYTES};
 use quorate_proto::{PeerId, RegionId, Term};
-use quorate_store::core::command::put_all;
+use quorate_store::core::format::command::put_all;
 use quorate_store::core::{
     AdmittedRead, ConfirmError, RawScan, ReadAdmission, ReadError, ReadMode, RegionError,
 };

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_engine::Cf;
 use quorate_proto::{Epoch, LogIndex, Region};
-use quorate_store::core::merge::MERGE_VERSION_GAP;
-use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};
-use quorate_store::core::{Applier, ApplyResponse, command};
+use quorate_store::core::format::command;
+use quorate_store::core::replica::merge_rules::MERGE_VERSION_GAP;
+use quorate_store::core::replica::unsafe_recovery::{RecoveryOrderError, survey};
+use quorate_store::core::{Applier, ApplyResponse};
 use quorate_wire::recovery::RecoveryOrder;
 
 use super::merge::commit_command;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_consensus::node::SnapshotProgress;
+use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::PeerProgress;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};

@@ -2,9 +2,8 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{PeerId, RegionId, Term};
-use quorate_store::core::request::{
-    ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestOutput, to_wire,
-};
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
+use quorate_store::core::request::{ClientRequest, ReadRequest, ReadStep, to_wire};
 use quorate_store::core::{
     AdmittedRead, ApplyResponse, ReadMode, ReadPath, RegionError, StaleClock,
 };

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{KeyRange, Region};
-use quorate_store::core::command::{Commands, delete_all, put_all};
-use quorate_store::core::split::{
+use quorate_store::core::background::split::{
     self, MAX_PARTS, SplitError, SplitOptions, check, needs_check, plan_half, plan_split,
     validate_keys,
 };
+use quorate_store::core::format::command::{Commands, delete_all, put_all};
 use quorate_store::core::{ApplyResponse, RegionError};
 use quorate_wire::command::SplitTo;
 use quorate_wire::placement::SplitIds;
@@ -212,7 +212,7 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     assert_empty_sentinel(&world);
     let put = |world: &mut World, key: &[u8]| {
         let stamp = stamp(&world.region(1), 0);
-        let command = quorate_store::core::command::put(stamp, key, b"v").unwrap();
+        let command = quorate_store::core::format::command::put(stamp, key, b"v").unwrap();
         world.apply(1, command).1
     };
     assert_eq!(put(&mut world, b"\xff\x01"), ApplyResponse::Done);

@@ -5,13 +5,16 @@ use quorate_consensus::multi_raft::SnapshotInstall;
 use quorate_engine::{Cf, Engine, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
-use quorate_store::core::command::{CommandError, delete_range, delete_versions, txn_writes};
+use quorate_store::core::background::split::{SplitOptions, plan_half, plan_split};
+use quorate_store::core::format::command::{
+    CommandError, delete_range, delete_versions, txn_writes,
+};
+use quorate_store::core::format::keys;
 use quorate_store::core::mvcc::{
     Assertion, CommitMode, Mutation, MutationKind, MvccReader, PessimisticAction, Prewrite,
     PrewriteStep, ReadAt, encoded_range, get, prewrite,
 };
-use quorate_store::core::split::{SplitOptions, plan_half, plan_split};
-use quorate_store::core::{ApplyResponse, RegionError, keys};
+use quorate_store::core::{ApplyResponse, RegionError};
 use quorate_wire::command::Command;
 
 use super::merge;

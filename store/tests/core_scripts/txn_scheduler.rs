@@ -6,11 +6,10 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{Term, Tso};
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
+use quorate_store::core::execution::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
 use quorate_store::core::mvcc::WaitFor;
-use quorate_store::core::request::{
-    ClientRequest, MemoryLockStep, ReadStep, RequestFailure, RequestOutput,
-};
-use quorate_store::core::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
+use quorate_store::core::request::{ClientRequest, MemoryLockStep, ReadStep};
 use quorate_store::core::{ApplyResponse, ReadError, ReadMode, ReadPath, RegionError};
 use quorate_wire::kvrpcpb::{
     CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,

@@ -8,10 +8,11 @@ use quorate_engine::Cf;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{KEPT_HISTORY_SINCE, KNOWN_VERSION, SPARSE_FEEDS_SINCE};
 use quorate_proto::wire::raw::WatchResponse;
-use quorate_store::core::journal::{feed, watched};
-use quorate_store::core::read::FeedPolls;
+use quorate_store::core::ApplyResponse;
+use quorate_store::core::execution::read::WatchPolls;
+use quorate_store::core::format::keys;
 use quorate_store::core::request::{ClientRequest, RequestKind, to_wire};
-use quorate_store::core::{ApplyResponse, keys};
+use quorate_store::core::state::journal::{watch_log, watched};
 use quorate_wire::kvrpcpb::RawPutRequest;
 use quorate_wire::raw::{Cursor, WatchRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -102,7 +103,7 @@ impl Script {
             else {
                 return None;
             };
-            let mut polls = FeedPolls::default();
+            let mut polls = WatchPolls::default();
             polls.push(poll, (), Instant(0));
             let is_current = cursor.revision > self.world.local(1).raw().revision();
             let now = Instant::from_millis(if is_current { 0 } else { 2_000 });
@@ -186,7 +187,7 @@ fn too_many_watched_ranges_are_coalesced_and_expire_with_their_watchers() {
     assert!(script.write_is_recorded(1, "00007+"));
 
     script.watch(1, only("c"));
-    script.time_ms += 2 * feed::RETENTION_MS;
+    script.time_ms += 2 * watch_log::RETENTION_MS;
     script.write_is_recorded(1, "b");
     assert!(dump(&script.world.engine, Cf::Journal).is_empty());
     script.watch(1, only("e"));
@@ -207,13 +208,13 @@ fn changes_are_retained_for_an_hour_through_any_number_of_splits_and_merges() {
             script.merge_into_first(id);
         }
         script.world.restart();
-        script.time_ms += feed::RETENTION_MS;
+        script.time_ms += watch_log::RETENTION_MS;
         assert!(script.write_is_recorded(1, "a"));
         assert_eq!(script.replay(KeyRange::default()), replayed);
         let state = keys::apply_states(&script.world.engine).unwrap().remove(0).1;
         assert_eq!(prost::Message::encoded_len(&state) < 200, replayed.is_some());
 
-        script.time_ms += 2 * feed::RETENTION_MS;
+        script.time_ms += 2 * watch_log::RETENTION_MS;
         script.write_is_recorded(1, "a");
         assert!(dump(&script.world.engine, Cf::Journal).is_empty());
     }

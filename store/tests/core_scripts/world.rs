@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
-use quorate_consensus::node::ApplyOutcome;
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
+use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader};
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term,
 };
-use quorate_store::core::command::{self, Stamp};
+use quorate_store::core::format::command::{self, Stamp};
+use quorate_store::core::format::keys;
 use quorate_store::core::{
     AdmittedRegion, AppliedRequest, Applier, ApplyResponse, LocalRegion, ReadPath, RegionDirectory,
-    keys,
 };
 use quorate_wire::command::{Command, SplitTo};
 use quorate_wire::kvrpcpb::Context;

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_engine::Cf;
 use quorate_proto::{RegionId, Tso, memcomparable};
-use quorate_store::core::command::Commands;
+use quorate_store::core::format::command::Commands;
 use quorate_wire::command::{Command, StoredLock, Write, stored_lock};
 use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
 use quorate_wire::placement::StoreOrders;

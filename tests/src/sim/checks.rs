@@ -14,7 +14,8 @@ use std::sync::Arc;
 use quorate_consensus::multi_raft::{ApplyTask, LeaderChange};
 use quorate_engine::{Cf, Direction, EngineError, MemoryEngine, Reader};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Term};
-use quorate_store::core::{RegionDirectory, ReplicaState, keys};
+use quorate_store::core::format::keys;
+use quorate_store::core::{RegionDirectory, ReplicaState};
 
 use self::clock::ClockReadings;
 use self::disks::Acknowledged;

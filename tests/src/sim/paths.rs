@@ -1,12 +1,12 @@
 //! The paths of calls from SDK clients and stores, as chosen by the SDK's
-//! [`path`](quorate_client::path) logic.
+//! [`path`](quorate_client::connection::path) logic.
 //!
 //! Requests and responses cross both links of a relayed path, with all their faults. Probes are not
 //! packets: one succeeds if the links and the processes on its path work at that tick.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_client::path::{HEAD_START, PathHealth, PathMonitor, TICK, select_relays};
+use quorate_client::connection::path::{HEAD_START, PathHealth, PathMonitor, TICK, select_relays};
 use quorate_proto::NodeId;
 
 use super::network::Network;

@@ -13,12 +13,13 @@ use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
     memcomparable,
 };
-use quorate_store::core::command::{self, Stamp};
+use quorate_store::core::execution::result::RequestOutput;
+use quorate_store::core::format::command::{self, Stamp};
 use quorate_store::core::mvcc::{
     Assertion, CommitMode, Mutation, MutationKind, MvccReader, PessimisticAction, Prewrite,
     PrewriteStep, prewrite,
 };
-use quorate_store::core::request::{ClientRequest, ReadStep, RequestOutput, route, to_wire};
+use quorate_store::core::request::{ClientRequest, ReadStep, route, to_wire};
 use quorate_store::core::{Applier, ApplyResponse, ReadMode, ReadPath};
 use quorate_wire::command::SplitTo;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;

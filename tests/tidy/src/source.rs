@@ -2,10 +2,11 @@
 //! logic), does no IO.
 
 /// Names banned in cores, each with the reason.
-const BANNED_IN_CORES: [(&str, &str); 13] = [
+const BANNED_IN_CORES: [(&str, &str); 14] = [
     ("tokio", "deterministic code must not use an async runtime"),
     ("tonic::", "deterministic code must not make RPCs"),
     ("quorate_server", "deterministic code must not use threads or sockets"),
+    ("shell::", "a core must not depend on a shell"),
     ("std::thread", "deterministic code must not use threads"),
     ("std::fs", "deterministic code must not use files"),
     ("std::net", "deterministic code must not use sockets"),
@@ -19,21 +20,22 @@ const BANNED_IN_CORES: [(&str, &str); 13] = [
 ];
 
 /// The parts of `consensus` and `engine` that may do IO (threads, sockets and disks).
-const SHELLS: [&str; 3] = ["consensus/src/node/", "engine/src/rocks/", "engine/src/writeback.rs"];
+const SHELLS: [&str; 3] = ["consensus/src/shell/", "engine/src/rocks/", "engine/src/writeback.rs"];
 
 /// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
-const CLIENT_SHELLS: [&str; 13] = [
+const CLIENT_SHELLS: [&str; 14] = [
+    "bulk/ingest.rs",
     "change_feed/driver.rs",
     "change_feed/mod.rs",
-    "client.rs",
-    "fake/",
+    "connection/grpc.rs",
+    "connection/link.rs",
+    "dispatch/client.rs",
     "history.rs",
-    "ingest.rs",
-    "io.rs",
-    "lane/",
-    "link.rs",
     "placement/",
-    "stores.rs",
+    "raw_kv/fake/",
+    "transport/io.rs",
+    "transport/lane/",
+    "transport/stores.rs",
     "watch/mod.rs",
     "watch/timed.rs",
 ];
@@ -94,12 +96,12 @@ mod tests {
     fn cores_are_distinguished_from_shells() {
         assert!(is_core("store/src/core/applier/mod.rs"));
         assert!(is_core("consensus/src/multi_raft/mod.rs"));
-        assert!(!is_core("consensus/src/node/mod.rs"));
+        assert!(!is_core("consensus/src/shell/mod.rs"));
         assert!(is_core("engine/src/memory/mod.rs"));
         assert!(!is_core("engine/src/rocks/mod.rs"));
-        assert!(!is_core("store/src/run.rs"));
+        assert!(!is_core("store/src/shell/run/mod.rs"));
         assert!(is_core("client/src/txn/resolve.rs"));
-        assert!(!is_core("client/src/lane/mod.rs"));
+        assert!(!is_core("client/src/transport/lane/mod.rs"));
     }
 
     #[test]

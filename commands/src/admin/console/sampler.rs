@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quorate_client::Dialer;
-use quorate_client::link::{Connector, Link};
+use quorate_client::connection::link::{Connector, Link};
 use quorate_placement::core::cluster::performance::{
     INTERVAL_MS, PerformanceHistory, PerformancePoint, SampleRound,
 };

@@ -8,7 +8,8 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::multi_raft::{self, ApplyTask, Reconfigured, SnapshotInstall};
-use quorate_consensus::node::{ApplyOutcome, ApplyProgress, SnapshotSource};
+use quorate_consensus::snapshot::SnapshotSource;
+use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{LogIndex, RegionId, Term};

@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_consensus::consistency::{ThrottleCallback, checksum};
-use quorate_consensus::node::SnapshotSource;
+use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::EngineError;
 use quorate_proto::RegionId;
 use quorate_wire::consistency::StateChecksum;

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft;
-use quorate_consensus::node::SnapshotProgress;
+use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
 use quorate_proto::{NodeId, StoreId, Term};

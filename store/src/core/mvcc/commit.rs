@@ -7,7 +7,7 @@ use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::Tso;
 
 use super::changes::{TxnEffect, commit_lock, remove_lock, roll_back};
-use super::error::{LockInfo, MvccError, TxnFailure};
+use super::failure::{LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::record::Lock;
 use super::view::MvccReader;

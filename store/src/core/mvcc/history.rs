@@ -1,4 +1,5 @@
-//! Reads MVCC records as a history of changes, for [change feeds](crate::core::change_feed).
+//! Reads MVCC records as a history of changes, for [change
+//! feeds](crate::core::execution::change_feed).
 
 use std::ops::ControlFlow;
 
@@ -7,11 +8,11 @@ use quorate_engine::{Cf, EngineError};
 use quorate_proto::{KeyRange, Tso, memcomparable};
 use quorate_wire::change_feed::{Change, Position};
 
-use super::error::LockInfo;
+use super::failure::LockInfo;
 use super::key::{Key, key_of};
 use super::record::{Lock, LockKind, WriteKind, WriteRecord};
 use super::view::{MvccReader, parse_write};
-use crate::core::keys::corrupt;
+use crate::core::format::keys::corrupt;
 
 /// A put or delete that is prewritten, but not committed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::{KeyRange, Tso, key, memcomparable};
 
-use crate::core::keys::corrupt;
+use crate::core::format::keys::corrupt;
 
 /// Length of the timestamp suffix.
 const TIMESTAMP_BYTES: usize = 8;

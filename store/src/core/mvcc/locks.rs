@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use quorate_engine::{Cf, Direction, EngineError};
 use quorate_proto::{KeyRange, Tso};
 
-use super::error::LockInfo;
+use super::failure::LockInfo;
 use super::key::Key;
 use super::record::Lock;
 use super::view::MvccReader;

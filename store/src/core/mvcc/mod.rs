@@ -34,8 +34,9 @@
 
 mod changes;
 mod commit;
+mod concurrency;
 mod delete_keys;
-mod error;
+mod failure;
 mod gc;
 pub(super) mod history;
 mod key;
@@ -60,8 +61,9 @@ pub use self::commit::{
     CleanupOutcome, batch_rollback, cleanup, commit, pessimistic_rollback, resolve_locks,
     split_unverified_rollbacks,
 };
+pub use self::concurrency::{ConcurrencyManager, Leadership};
 pub(super) use self::delete_keys::plan_deletion;
-pub use self::error::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure, WaitFor};
+pub use self::failure::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure, WaitFor};
 pub use self::gc::{GcCursor, GcLimits, collect};
 pub use self::key::{Key, encoded_range, key_of};
 pub use self::latches::{Latches, Ticket};

@@ -6,7 +6,7 @@ use quorate_proto::Tso;
 use quorate_proto::limits::{MAX_READ_BYTES, PAIR_OVERHEAD};
 
 use super::changes::{TxnEffect, replace_lock};
-use super::error::{ConflictReason, LockInfo, MvccError, TxnFailure};
+use super::failure::{ConflictReason, LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::record::{Lock, LockKind};
 use super::view::{MvccReader, Version};

@@ -17,7 +17,7 @@ use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
 
 use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};
-use super::error::{Assertion, LockInfo, MvccError, TxnFailure};
+use super::failure::{Assertion, LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::prewrite_check::{KeyCheckResult, PlannedLock, check};
 use super::record::{Lock, LockKind};

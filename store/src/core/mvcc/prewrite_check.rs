@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use quorate_proto::Tso;
 
-use super::error::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure};
+use super::failure::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::prewrite::{
     AssertionLevel, CommitMode, Mutation, MutationKind, PessimisticAction, Prewrite,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_engine::{Cf, Direction};
 use quorate_proto::{KeyRange, Tso};
 
-use super::error::{ConflictReason, MvccError, TxnFailure};
+use super::failure::{ConflictReason, MvccError, TxnFailure};
 use super::key::{Key, key_of};
 use super::locks::find_locks;
 use super::read::ReadAt;

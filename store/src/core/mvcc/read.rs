@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_engine::EngineError;
 use quorate_proto::Tso;
 
-use super::error::{LockInfo, MvccError, TxnFailure};
+use super::failure::{LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::memory_locks::MemoryLockId;
 use super::rc_check_ts;

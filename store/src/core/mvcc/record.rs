@@ -15,7 +15,7 @@ use quorate_engine::EngineError;
 use quorate_proto::Tso;
 use quorate_wire::command::{StoredLock, stored_lock};
 
-use crate::core::keys::corrupt;
+use crate::core::format::keys::corrupt;
 
 /// Longest TTL of a lock, in milliseconds: 400 days. A TTL counts from the start of the
 /// transaction, which may run for as long as the longest `gc.retention_ms`, a year.

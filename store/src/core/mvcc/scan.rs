@@ -12,7 +12,7 @@ use quorate_engine::{Cf, Direction, EngineError};
 use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_proto::{KeyRange, Tso};
 
-use super::error::{LockInfo, TxnFailure};
+use super::failure::{LockInfo, TxnFailure};
 use super::key::{Key, key_of};
 use super::locks::find_locks;
 use super::rc_check_ts;

@@ -7,7 +7,7 @@ use quorate_proto::limits::MAX_READ_BYTES;
 
 use super::changes::{TxnEffect, remove_lock, replace_lock, roll_back};
 use super::commit::roll_back_key;
-use super::error::{LockInfo, MvccError, TxnFailure};
+use super::failure::{LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::record::Lock;
 use super::view::MvccReader;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use quorate_engine::{Cf, Direction, EngineError, Reader};
 use quorate_proto::{KeyRange, Tso, key};
 
-use super::error::{MvccError, TxnFailure};
+use super::failure::{MvccError, TxnFailure};
 use super::key::{Key, commit_ts_of};
 use super::record::{Lock, WriteKind, WriteRecord};
-use crate::core::keys::corrupt;
+use crate::core::format::keys::corrupt;
 
 /// The data that requests are evaluated against: an engine snapshot, or the engine itself if the
 /// keys cannot change meanwhile.

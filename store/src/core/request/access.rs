@@ -17,8 +17,9 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::keyspace::{self, API_V2};
 use super::unsupported::unsupported_command;
-use super::{ClientRequest, RequestFailure, RequestKind, RequestResult, open_scans};
-use crate::core::RegionError;
+use super::{ClientRequest, RequestKind, open_scans};
+use crate::core::execution::result::{RequestFailure, RequestResult};
+use crate::core::format::region_error::RegionError;
 
 type AccessResult = Result<(), AccessDenial>;
 

@@ -3,9 +3,11 @@
 
 use quorate_proto::{NodeId, RegionId, StoreId};
 
+use super::ClientRequest;
 use super::write::RawWrite;
-use super::{ClientRequest, RequestFailure};
-use crate::core::{RegionDirectory, RegionError};
+use crate::core::execution::result::RequestFailure;
+use crate::core::format::region_error::RegionError;
+use crate::core::state::directory::RegionDirectory;
 
 impl ClientRequest {
     /// Checks that the request would add no data to a store in `full`.

@@ -5,11 +5,13 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_wire::kvrpcpb::{Context, ScanRequest};
 
-use super::{ClientRequest, ReadRequest, RequestFailure};
-use crate::core::agent::placement_time::PlacementTime;
-use crate::core::read::FeedPoll;
-use crate::core::txn_scheduler::TxnTask;
-use crate::core::{RegionDirectory, RegionError};
+use super::{ClientRequest, ReadRequest};
+use crate::core::execution::read::WatchPoll;
+use crate::core::execution::result::RequestFailure;
+use crate::core::execution::txn_scheduler::TxnTask;
+use crate::core::format::region_error::RegionError;
+use crate::core::state::directory::RegionDirectory;
+use crate::core::state::placement_time::PlacementTime;
 
 /// The first step of a request.
 #[derive(Debug)]
@@ -30,7 +32,7 @@ pub enum PendingOp {
     /// expiry of a key that the read has found.
     Tick(Bytes, Box<ReadRequest>),
     /// Changes to watched keys.
-    Watch(Box<FeedPoll>),
+    Watch(Box<WatchPoll>),
     /// A ReadIndex round.
     ReadIndex(Box<ReadRequest>),
     /// The response of the leader's store to this read barrier: an empty scan that a follower sends
@@ -48,7 +50,8 @@ pub enum PendingOp {
 }
 
 impl PendingOp {
-    /// Returns true if the operation is subject to [admission control](crate::core::admission).
+    /// Returns true if the operation is subject to [admission
+    /// control](crate::core::request::admission).
     #[inline]
     pub fn is_throttled(&self) -> bool {
         match self {

@@ -20,9 +20,10 @@ use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse, TxnContext};
 
 use super::read::ReadOp;
-use super::{ReadRequest, ReadStep, RequestFailure};
-use crate::core::RegionError;
-use crate::core::read::{ReadPath, TxnRead};
+use super::{ReadRequest, ReadStep};
+use crate::core::execution::read::{ReadPath, TxnRead};
+use crate::core::execution::result::RequestFailure;
+use crate::core::format::region_error::RegionError;
 
 /// Whether a follower or learner may serve a transactional read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

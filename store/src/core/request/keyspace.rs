@@ -10,8 +10,8 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::read::ReadOp;
 use super::write::{RawPair, RawWrite};
-use super::{RequestFailure, RequestOutput};
-use crate::core::read::{AdmittedRead, RawScan, ReadError, ReadMode, ReadPath};
+use crate::core::execution::read::{AdmittedRead, RawScan, ReadError, ReadMode, ReadPath};
+use crate::core::execution::result::{RequestFailure, RequestOutput};
 
 /// The value of `api_version` for V2 in a request's context.
 pub(super) const API_V2: u32 = 2;

@@ -1,7 +1,7 @@
 //! The request kinds, and the parsing of wire requests.
 //!
 //! To add a request, add a line to [`RequestKind`] and its gRPC method to
-//! `store/src/service/tikv.rs`. Compile errors then point to the remaining places.
+//! `store/src/shell/service/tikv.rs`. Compile errors then point to the remaining places.
 
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES};
@@ -14,10 +14,12 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use super::read::ReadOp;
 use super::unsupported::unsupported_command;
 use super::write::{RawPair, RawWrite};
-use super::{ClientRequest, ReadRequest, RequestFailure, WriteRequest, keyspace, route, txn_parse};
-use crate::core::RegionError;
-use crate::core::command::CommandError;
-use crate::core::read::{FeedPoll, RawScan};
+use super::{ClientRequest, ReadRequest, WriteRequest, keyspace, txn_parse};
+use crate::core::execution::read::{RawScan, WatchPoll};
+use crate::core::execution::result::RequestFailure;
+use crate::core::format::command::CommandError;
+use crate::core::format::region_error::RegionError;
+use crate::core::format::route_tag;
 
 macro_rules! kinds {
     ($($kind:ident $name:literal $is_read:literal,)*) => {
@@ -217,7 +219,7 @@ fn watch(mut req: WatchRequest) -> Result<ClientRequest, RequestFailure> {
     } else if cursor.revision == 0 {
         write(req.context, "", RawWrite::Subscribe(Box::new(cursor), is_timed))
     } else {
-        let poll = FeedPoll::new(context, cursor, limit_bytes, is_timed, is_older_client);
+        let poll = WatchPoll::new(context, cursor, limit_bytes, is_timed, is_older_client);
         Ok(ClientRequest::Watch(Box::new(poll)))
     }
 }
@@ -244,7 +246,7 @@ fn validated_context(context: Option<Context>, cf: &str) -> Result<Context, Requ
     let context = context.unwrap_or_default();
     keyspace::check_version(context.api_version)?;
     match cf {
-        "" | "default" => Ok(route::resolve(context, context.api_version == keyspace::API_V2)),
+        "" | "default" => Ok(route_tag::resolve(context, context.api_version == keyspace::API_V2)),
         _ => Err(RequestFailure::Invalid(format!(
             "column family {cf:?} is not supported: use \"default\", or leave it empty"
         ))),

@@ -18,10 +18,11 @@
 //! ([`no_response_failure`]).
 //!
 //! A request passes through `access` (authorization), `kinds` or `txn_parse` (parsing), `dispatch`
-//! (its first step), then `read`, `write` or the [transaction scheduler](super::txn_scheduler), and
-//! finally `response`.
+//! (its first step), then `read`, `write` or the [transaction
+//! scheduler](crate::core::execution::txn_scheduler), and finally `response`.
 
 pub(crate) mod access;
+pub mod admission;
 mod disk_full;
 mod dispatch;
 mod follower;
@@ -29,6 +30,7 @@ pub(crate) mod keyspace;
 mod kinds;
 mod open_scans;
 mod paged;
+pub(crate) mod quota;
 mod read;
 mod response;
 pub mod route;
@@ -37,12 +39,8 @@ mod txn_parse;
 mod unsupported;
 mod write;
 
-use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftRefusal;
-use quorate_engine::EngineError;
 use quorate_proto::RegionId;
-use quorate_wire::kvrpcpb::KvPair;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 pub use self::dispatch::{FirstStep, PendingOp, check_not_stalled};
 pub use self::kinds::RequestKind;
@@ -51,10 +49,11 @@ pub use self::read::{MemoryLockStep, ReadRequest, ReadStep};
 pub use self::response::to_wire;
 pub use self::unsupported::refuse_unsupported;
 pub use self::write::WriteRequest;
-use super::command::CommandError;
-use super::read::{FeedPoll, ReadError};
-use super::txn_scheduler::TxnTask;
-use super::{RegionDirectory, RegionError};
+use crate::core::execution::read::WatchPoll;
+use crate::core::execution::result::RequestFailure;
+use crate::core::execution::txn_scheduler::TxnTask;
+use crate::core::format::region_error::RegionError;
+use crate::core::state::directory::RegionDirectory;
 
 /// A parsed client request that has not started yet.
 #[derive(Debug)]
@@ -66,36 +65,7 @@ pub enum ClientRequest {
     /// A transactional command, which may write.
     Transaction(Box<TxnTask>),
     /// A long poll for changes.
-    Watch(Box<FeedPoll>),
-}
-
-/// The result of a request.
-pub type RequestResult = Result<RequestOutput, RequestFailure>;
-
-/// The output of a successful request.
-#[derive(Debug, Clone, PartialEq)]
-pub enum RequestOutput {
-    /// The write is applied.
-    Done,
-    /// The value of a key, if it exists.
-    Value(Option<Bytes>),
-    /// Pairs that were found.
-    Pairs(Vec<KvPair>),
-    /// Any other output, already in wire form.
-    Wire(Box<ResponseCmd>),
-}
-
-/// The reason why a request failed.
-#[derive(Debug)]
-pub enum RequestFailure {
-    /// The request had no effect. The client may retry, here or elsewhere.
-    Region(RegionError),
-    /// The request is invalid, so retrying does not help.
-    Invalid(String),
-    /// The outcome of a write to this region is unknown: it may have been applied, or may be later.
-    Undetermined(RegionId),
-    /// The engine failed. If the error is fatal, stop the process.
-    Engine(EngineError),
+    Watch(Box<WatchPoll>),
 }
 
 /// Converts a Raft refusal to the failure of a request of this kind.
@@ -140,33 +110,5 @@ pub fn no_response_failure(kind: RequestKind, region: RegionId) -> RequestFailur
         // A read has no effects, so it is safe to retry.
         true => RequestFailure::Region(RegionError::ReadNotReady(region)),
         false => RequestFailure::Undetermined(region),
-    }
-}
-
-impl From<RegionError> for RequestFailure {
-    fn from(error: RegionError) -> Self {
-        RequestFailure::Region(error)
-    }
-}
-
-impl From<ReadError> for RequestFailure {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Region(error) => RequestFailure::Region(error),
-            ReadError::Engine(error) => RequestFailure::Engine(error),
-            // Callers normally wait and retry instead of returning these two.
-            ReadError::Expiring => RequestFailure::Region(RegionError::Busy(
-                "a key's TTL has passed, but its expiry is not replicated yet; retry later",
-            )),
-            ReadError::CommitPending => {
-                RequestFailure::Region(RegionError::Busy("an in-flight commit blocks this read"))
-            }
-        }
-    }
-}
-
-impl From<CommandError> for RequestFailure {
-    fn from(error: CommandError) -> Self {
-        RequestFailure::Invalid(error.to_string())
     }
 }

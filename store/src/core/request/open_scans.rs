@@ -14,11 +14,12 @@ use quorate_wire::kvrpcpb::KvPair;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
+use super::ReadRequest;
 use super::keyspace::{API_V2, KEYSPACE_BYTES};
 use super::read::ReadOp;
-use super::{ReadRequest, RequestOutput};
-use crate::core::RegionError;
-use crate::core::read::{AdmittedRead, ReadError, TxnRead};
+use crate::core::execution::read::{AdmittedRead, ReadError, TxnRead};
+use crate::core::execution::result::RequestOutput;
+use crate::core::format::region_error::RegionError;
 
 /// Limits an open scan to the readable range that it starts in. Returns all readable ranges of the
 /// original scan, for [`ReadRequest::extend_to`], or an empty vector for any other request.

@@ -15,11 +15,12 @@ use quorate_wire::kvrpcpb::Context;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::read::ReadOp;
-use super::{ReadRequest, RequestKind, RequestOutput, RequestResult, keyspace, to_wire};
-use crate::core::RegionError;
-use crate::core::read::{
+use super::{ReadRequest, RequestKind, keyspace, to_wire};
+use crate::core::execution::read::{
     AdmittedRead, LockScan, PageSink, ReadError, ReadPath, RegionSnapshot, TxnRead,
 };
+use crate::core::execution::result::{RequestOutput, RequestResult};
+use crate::core::format::region_error::RegionError;
 
 /// Largest response in bytes. Protobuf limits a message to 2 GiB.
 pub const MAX_STREAMED_BYTES: usize = (2 << 30) - (64 << 10);
@@ -59,7 +60,7 @@ pub struct ResponseSize {
 
 impl ReadRequest {
     /// Creates a read of locks, which only the leader serves.
-    pub(in crate::core) fn for_lock_scan(context: Context, scan: LockScan) -> Self {
+    pub(crate) fn for_lock_scan(context: Context, scan: LockScan) -> Self {
         Self::new(
             Context { replica_read: false, stale_read: false, ..context },
             ReadOp::Locks(scan),

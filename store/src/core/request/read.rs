@@ -14,13 +14,15 @@ use quorate_wire::kvrpcpb::{Context, ScanRequest};
 use quorate_wire::raw::OperationId;
 
 use super::follower::FollowerRead;
-use super::{ClientRequest, RequestFailure, RequestOutput, RequestResult, keyspace};
-use crate::core::read::{
+use super::{ClientRequest, keyspace};
+use crate::core::execution::read::{
     AdmittedRead, ConfirmError, LockScan, RawScan, ReadAdmission, ReadError, ReadMode, ReadPath,
     StaleClock, TxnRead,
 };
-use crate::core::txn_scheduler::{MaintenanceTask, TxnRuntime, TxnTask};
-use crate::core::{RegionDirectory, RegionError};
+use crate::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
+use crate::core::execution::txn_scheduler::{MaintenanceTask, TxnRuntime, TxnTask};
+use crate::core::format::region_error::RegionError;
+use crate::core::state::directory::RegionDirectory;
 
 /// A read in progress.
 #[derive(Debug, Clone)]

@@ -11,14 +11,10 @@ use quorate_wire::kvrpcpb::{
 use quorate_wire::raw::{IncrementResponse, OperationResponse, WatchResponse};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::{RequestFailure, RequestKind, RequestOutput, RequestResult, txn_parse};
-use crate::core::{RegionError, WriteOutput};
-
-impl From<ResponseCmd> for RequestOutput {
-    fn from(response: ResponseCmd) -> Self {
-        Self::Wire(Box::new(response))
-    }
-}
+use super::{RequestKind, txn_parse};
+use crate::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
+use crate::core::format::region_error::RegionError;
+use crate::core::replica::apply::WriteOutput;
 
 impl WriteOutput {
     /// Converts the output to the request's result.

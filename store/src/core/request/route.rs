@@ -17,21 +17,6 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::keyspace::API_V2;
 
-/// Removes the tag from the region id. `is_memcomparable` is true if the request's keys are stored
-/// in their memcomparable form.
-///
-/// If the tag does not match the request, the epoch is removed too. A missing epoch counts as
-/// version 0, which no region has, so the epoch check then fails with `epoch_not_match`.
-pub(in crate::core) fn resolve(context: Context, is_memcomparable: bool) -> Context {
-    let (region, tag) = RouteTag::detach(context.region_id);
-    let fits = match tag {
-        None => return context,
-        Some(RouteTag::Rounded { .. }) => is_memcomparable,
-        Some(RouteTag::Exact) => !is_memcomparable,
-    };
-    Context { region_id: region.0, region_epoch: context.region_epoch.filter(|_| fits), ..context }
-}
-
 /// If the raw API V1 request `cmd` was routed with rounded boundaries, returns the id of the
 /// client's connection to placement. Placement must be notified of its wrong guess, because some
 /// clients take routes only from placement and not from region errors.

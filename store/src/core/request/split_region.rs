@@ -12,7 +12,9 @@ use quorate_wire::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 use quorate_wire::metapb;
 
 use super::{keyspace, route};
-use crate::core::{RegionDirectory, RegionError};
+use crate::core::format::region_error::RegionError;
+use crate::core::format::route_tag;
+use crate::core::state::directory::RegionDirectory;
 
 /// Maximum number of keys in one request. This is the Go client's batch size.
 pub const MAX_SPLIT_KEYS: usize = 2_048;
@@ -78,7 +80,7 @@ impl RequestedSplit {
             if is_memcomparable { route::round_boundaries(error) } else { error }
         };
         let admitted =
-            directory.admit(&route::resolve(context, is_memcomparable)).map_err(refuse)?;
+            directory.admit(&route_tag::resolve(context, is_memcomparable)).map_err(refuse)?;
         admitted.check_leader().map_err(refuse)?;
         // The region's first key needs no split, which makes a repeated request succeed.
         let mut first = admitted.region.range.start.to_vec();

@@ -1,5 +1,6 @@
 //! Parses transactional requests and builds their error responses. They are executed in
-//! [`txn_scheduler`](crate::core::txn_scheduler) and [`read`](crate::core::read).
+//! [`txn_scheduler`](crate::core::execution::txn_scheduler) and
+//! [`read`](crate::core::execution::read).
 
 use std::time::Duration;
 
@@ -14,15 +15,16 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use super::follower::FollowerRead;
 use super::read::ReadOp;
 use super::unsupported::unsupported_command;
-use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace, route};
-use crate::core::command::CommandError;
+use super::{ClientRequest, ReadRequest, RequestKind, keyspace, route};
+use crate::core::execution::read::TxnRead;
+use crate::core::execution::result::RequestFailure;
+use crate::core::execution::txn_scheduler::{LockSelection, TxnCommand, TxnTask};
+use crate::core::format::command::CommandError;
 use crate::core::mvcc::wire::{
     check_txn_keys, parse_check_txn_status, parse_enum, parse_lock_ttl, parse_outcomes,
     parse_pessimistic_lock, parse_prewrite, read_at, region_context,
 };
 use crate::core::mvcc::{Key, MvccError, encoded_range};
-use crate::core::read::TxnRead;
-use crate::core::txn_scheduler::{LockSelection, TxnCommand, TxnTask};
 
 /// Maximum time to wait for another transaction's lock.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(1);

@@ -10,12 +10,14 @@ use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::raw::{Cursor, OperationId};
 
-use super::{RequestFailure, keyspace};
-use crate::core::command::{self, CommandError, Stamp};
-use crate::core::journal::operations::MAX_CLOCK_SKEW_MS;
-use crate::core::split::KeySampler;
-use crate::core::value::{self, NEVER};
-use crate::core::{AdmittedRegion, RegionDirectory, RegionError};
+use super::keyspace;
+use crate::core::execution::result::RequestFailure;
+use crate::core::format::command::{self, CommandError, Stamp};
+use crate::core::format::region_error::RegionError;
+use crate::core::format::value::{self, NEVER};
+use crate::core::state::directory::{AdmittedRegion, RegionDirectory};
+use crate::core::state::journal::operations::MAX_CLOCK_SKEW_MS;
+use crate::core::state::key_sampler::KeySampler;
 
 /// A raw write request.
 #[derive(Debug)]

@@ -2,8 +2,8 @@
 
 use prost::Message as _;
 use quorate_proto::limits::KEPT_HISTORY_SINCE;
-use quorate_store::core::journal::feed::RETENTION_MS;
-use quorate_store::core::request::RequestOutput;
+use quorate_store::core::execution::result::RequestOutput;
+use quorate_store::core::state::journal::watch_log::RETENTION_MS;
 use quorate_wire::command::{Command, command::Raw};
 use quorate_wire::kvrpcpb::DeleteRangeRequest;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;

@@ -2,7 +2,7 @@
 
 use quorate_consensus::multi_raft::{GroupMember, conf_of};
 use quorate_proto::{NodeId, Peer, Region};
-use quorate_store::core::snapshot::parse_state;
+use quorate_store::core::replica::snapshot::parse_state;
 use quorate_wire::peer::{Envelope, SnapshotMeta};
 
 use super::Checks;

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{ApplyTask, GroupMember, SnapshotInstall};
-use quorate_consensus::node::{ApplyOutcome, InstallOutcome, SnapshotSource};
+use quorate_consensus::snapshot::SnapshotSource;
+use quorate_consensus::worker::{ApplyOutcome, InstallOutcome};
 use quorate_engine::EngineError;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::RaftOutcome;

@@ -8,8 +8,7 @@ use quorate_consensus::multi_raft::{
     self, ApplyTask, LeaderChange, MergeNotice, OutgoingMessage, Plane, RaftRefusal, Reply,
     SnapshotInstall, SnapshotRequest, UnknownPeer,
 };
-use quorate_consensus::node::SnapshotSource;
-use quorate_consensus::snapshot::SendTicket;
+use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
 use quorate_engine::{Engine, EngineError, WriteBatch};

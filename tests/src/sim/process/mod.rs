@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use quorate_consensus::liveness::{self, STALL_TIMEOUT, StoreLiveness};
 use quorate_consensus::multi_raft::{self, MultiRaft};
-use quorate_consensus::node::raft_logger;
 use quorate_consensus::pressure::Pressure;
 use quorate_consensus::quiescence::QuiescentGroups;
+use quorate_consensus::shell::raft_logger;
 use quorate_consensus::support::StoreSupport;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{
@@ -29,7 +29,7 @@ use quorate_consensus::worker::{
 };
 use quorate_engine::{Engine, EngineError, MemoryEngine};
 use quorate_proto::{NodeId, PeerId, RegionId};
-use quorate_store::core::agent::admit_snapshot;
+use quorate_store::core::background::agent::admit_snapshot;
 use quorate_wire::peer::{Beat, Envelope};
 use raft::eraftpb::MessageType;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::liveness::StoreLiveness;
 use quorate_consensus::multi_raft::{self, NewGroup};
-use quorate_consensus::node::SnapshotSource;
+use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
 use quorate_engine::{EngineError, MemoryEngine};

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use quorate_proto::{RegionId, Tso};
-use quorate_store::core::admission::{MAX_DELAY, WriteDemand};
 use quorate_store::core::request::PendingOp;
+use quorate_store::core::request::admission::{MAX_DELAY, WriteDemand};
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller, TokenWaiter};

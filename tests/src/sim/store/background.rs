@@ -1,5 +1,5 @@
-//! A store's background work: runs its [`Agent`](quorate_store::core::agent::Agent) in virtual
-//! time.
+//! A store's background work: runs its [`Agent`](quorate_store::core::background::agent::Agent) in
+//! virtual time.
 //!
 //! An RPC to placement is one message each way and times out after a second. The heartbeat stream
 //! is modelled as one RPC per report, one at a time.
@@ -13,8 +13,10 @@ use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::backoff::Backoff;
 use quorate_proto::{NodeId, RegionId, StoreId};
-use quorate_store::core::agent::{AgentEffect, AgentEvent, AgentOptions, merged_response};
-use quorate_store::core::split;
+use quorate_store::core::background::agent::{
+    AgentEffect, AgentEvent, AgentOptions, merged_response,
+};
+use quorate_store::core::background::split;
 use quorate_store::identity::{StoreIdentity, bootstrap_regions};
 use quorate_wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 

@@ -3,7 +3,8 @@
 //! in flight.
 
 use quorate_proto::StoreId;
-use quorate_store::core::request::{RequestFailure, to_wire};
+use quorate_store::core::execution::result::RequestFailure;
+use quorate_store::core::request::to_wire;
 use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quorate_consensus::multi_raft::RaftEvent;
 use quorate_engine::EngineError;
 use quorate_proto::{NodeId, RegionId};
-use quorate_store::core::change_feed::{FeedLimits, FeedRead};
-use quorate_store::core::txn_scheduler::TxnRuntime;
+use quorate_store::core::execution::change_feed::{FeedLimits, FeedRead};
+use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{ReadRequest, Retry};
 

@@ -5,10 +5,10 @@ use std::ops::ControlFlow;
 
 use quorate_consensus::consistency::{PendingCheck, apply_with_markers, checksum, mark};
 use quorate_consensus::multi_raft::ApplyTask;
-use quorate_consensus::node::ApplyOutcome;
+use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::EngineError;
 use quorate_proto::{LogIndex, Region};
-use quorate_store::core::command::{self, Stamp};
+use quorate_store::core::format::command::{self, Stamp};
 use quorate_store::core::{AppliedRequest, Applier};
 use quorate_wire::consistency::StateChecksum;
 

@@ -4,8 +4,8 @@
 use quorate_consensus::multi_raft::RaftEvent;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::RegionId;
-use quorate_store::core::keys;
-use quorate_store::core::quarantine::{Containment, rebuilding_regions};
+use quorate_store::core::format::keys;
+use quorate_store::core::replica::quarantine::{Containment, rebuilding_regions};
 
 use super::StoreRole;
 use crate::sim::mutant::Mutant;

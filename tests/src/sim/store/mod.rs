@@ -25,20 +25,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, NewGroup, SnapshotInstall};
-use quorate_consensus::node::{ApplyOutcome, InstallOutcome};
 use quorate_consensus::time::Instant;
+use quorate_consensus::worker::{ApplyOutcome, InstallOutcome};
 use quorate_engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
-use quorate_store::core::admission::WriteAdmission;
-use quorate_store::core::agent::placement_time::PlacementTime;
-use quorate_store::core::agent::{Agent, AgentEvent, OUTCOME_UNKNOWN};
-use quorate_store::core::change_feed::ChangeFeeds;
-use quorate_store::core::cluster_cache::ClusterCache;
-use quorate_store::core::read::FeedPolls;
-use quorate_store::core::txn_scheduler::TxnRuntime;
-use quorate_store::core::{
-    Applier, ApplyResponse, ReadPath, RegionDirectory, keys, request as requests,
-};
+use quorate_store::core::background::agent::{Agent, AgentEvent, OUTCOME_UNKNOWN};
+use quorate_store::core::execution::change_feed::ChangeFeeds;
+use quorate_store::core::execution::read::WatchPolls;
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
+use quorate_store::core::execution::txn_scheduler::TxnRuntime;
+use quorate_store::core::format::keys;
+use quorate_store::core::request::admission::WriteAdmission;
+use quorate_store::core::state::cluster_cache::ClusterCache;
+use quorate_store::core::state::placement_time::PlacementTime;
+use quorate_store::core::{Applier, ApplyResponse, ReadPath, RegionDirectory};
 use quorate_store::identity::StoreIdentity;
 use quorate_wire::placement::StoreReport;
 
@@ -67,7 +67,7 @@ pub(crate) struct StoreRole {
     transactions: TxnRuntime<u64>,
     tasks: BTreeMap<u64, Task>,
     /// The waiting watch polls of each region.
-    polls: BTreeMap<RegionId, FeedPolls<SimCaller>>,
+    polls: BTreeMap<RegionId, WatchPolls<SimCaller>>,
     feeds: ChangeFeeds,
     feed_reads: BTreeMap<u64, PendingFeedRead>,
     /// Whether a graceful shutdown is in progress.
@@ -215,10 +215,10 @@ impl StoreRole {
                 continue;
             };
             let result = |region| match applied.response {
-                ApplyResponse::Done => Ok(requests::RequestOutput::Done),
+                ApplyResponse::Done => Ok(RequestOutput::Done),
                 ApplyResponse::Output(output) => output.result(),
                 ApplyResponse::Refused(refused) => Err(refused.into()),
-                ApplyResponse::Undetermined => Err(requests::RequestFailure::Undetermined(region)),
+                ApplyResponse::Undetermined => Err(RequestFailure::Undetermined(region)),
             };
             match waiting {
                 TokenWaiter::Transaction(task, region) => {

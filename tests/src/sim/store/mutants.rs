@@ -3,7 +3,7 @@
 
 use quorate_consensus::multi_raft::{GroupMember, is_joint};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, Role};
-use quorate_store::core::command::{self, Stamp};
+use quorate_store::core::format::command::{self, Stamp};
 use quorate_wire::placement::order::Step;
 use quorate_wire::placement::{CommitMergeStep, StoreOrders, StoreReport};
 

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use quorate_engine::{Cf, Reader};
-use quorate_store::core::request::{
-    ReadRequest, ReadStep, RequestFailure, RequestKind, RequestOutput,
-};
-use quorate_store::core::{AdmittedRead, ReadError, ReadMode, ReadPath, RegionError, keys};
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
+use quorate_store::core::format::keys;
+use quorate_store::core::request::{ReadRequest, ReadStep, RequestKind};
+use quorate_store::core::{AdmittedRead, ReadError, ReadMode, ReadPath, RegionError};
 
 use super::StoreRole;
 use super::reading::{PendingRead, RawRead};

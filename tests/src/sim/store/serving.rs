@@ -7,9 +7,9 @@
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_engine::EngineError;
 use quorate_proto::{NodeId, RegionId};
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
 use quorate_store::core::request::{
-    self, FirstStep, PagedRead, PendingOp, ReadStep, RequestFailure, RequestKind, ResponseSize,
-    to_wire,
+    self, FirstStep, PagedRead, PendingOp, ReadStep, RequestKind, ResponseSize, to_wire,
 };
 use quorate_store::core::{AdmittedRead, ReadError};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -58,7 +58,7 @@ pub(super) enum ServingJob {
     Next(Box<PendingRead>),
     Execute(Box<PendingRead>, AdmittedRead),
     /// Rechecks the lease and the region after the engine read.
-    Validate(Box<PendingRead>, AdmittedRead, Result<request::RequestOutput, ReadError>),
+    Validate(Box<PendingRead>, AdmittedRead, Result<RequestOutput, ReadError>),
     /// Measures a streamed response.
     Measure(Box<PendingRead>, Box<PagedRead>),
     /// Encodes a streamed response.
@@ -104,12 +104,7 @@ impl StoreRole {
         host.schedule_job(after, number);
     }
 
-    pub(super) fn respond(
-        &self,
-        caller: SimCaller,
-        result: request::RequestResult,
-        host: &mut Host<'_>,
-    ) {
+    pub(super) fn respond(&self, caller: SimCaller, result: RequestResult, host: &mut Host<'_>) {
         let SimCaller { client, call, kind } = caller;
         if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &result
             && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use quorate_consensus::multi_raft;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::ReadMode;
-use quorate_store::core::agent::AgentEvent;
+use quorate_store::core::background::agent::AgentEvent;
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
+use quorate_store::core::execution::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
 use quorate_store::core::mvcc::WaitFor;
-use quorate_store::core::request::{self, MemoryLockStep, RequestFailure};
-use quorate_store::core::txn_scheduler::{TxnRuntime, TxnStep, TxnTask};
+use quorate_store::core::request::MemoryLockStep;
 use quorate_wire::placement::LockWait;
 
 use super::StoreRole;
@@ -268,7 +269,7 @@ impl StoreRole {
                 return host.cx.checks.fail(|| "ContinueBlocking in blocking mode".to_owned());
             }
             TxnStep::Respond(response) => {
-                if let Ok(request::RequestOutput::Wire(response)) = &response
+                if let Ok(RequestOutput::Wire(response)) = &response
                     && let Err(message) =
                         host.cx.checks.txn_guarantees.check_response(task.expected, response)
                 {
@@ -334,12 +335,7 @@ impl StoreRole {
 
     /// Resumes a read when its barrier task ends. That task waits until the commit that blocked the
     /// read either is applied or can never be.
-    fn on_barrier_task_done(
-        &mut self,
-        read: u64,
-        response: request::RequestResult,
-        host: &mut Host<'_>,
-    ) {
+    fn on_barrier_task_done(&mut self, read: u64, response: RequestResult, host: &mut Host<'_>) {
         let Some(ServingJob::AwaitCommit(read)) = self.jobs.remove(&read) else { return };
         match response {
             Ok(_) => self.schedule(ServingJob::AwaitCommit(read), host),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_consensus::multi_raft::ApplyTask;
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::{Tso, memcomparable};
-use quorate_store::core::command::Commands;
+use quorate_store::core::format::command::Commands;
 use quorate_store::core::mvcc::{MvccReader, key_of, versions_of};
 
 use crate::sim::process::role::Host;

@@ -1,7 +1,7 @@
 //! Serves watch long-polls in a simulated store.
 
 use quorate_proto::RegionId;
-use quorate_store::core::read::FeedPoll;
+use quorate_store::core::execution::read::WatchPoll;
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller};
@@ -15,7 +15,7 @@ const PASS_INTERVAL: u64 = 60 * MS;
 impl StoreRole {
     pub(super) fn poll_feed(
         &mut self,
-        poll: Box<FeedPoll>,
+        poll: Box<WatchPoll>,
         caller: SimCaller,
         host: &mut Host<'_>,
     ) {

@@ -15,8 +15,8 @@ use quorate_consensus::consistency::{
 use quorate_consensus::multi_raft::GroupMember;
 use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
-use quorate_store::core::keys::PLAIN;
-use quorate_store::core::quarantine::rebuilding_regions;
+use quorate_store::core::format::keys::PLAIN;
+use quorate_store::core::replica::quarantine::rebuilding_regions;
 use quorate_wire::consistency::{CheckReport, StateChecksum};
 
 use super::World;

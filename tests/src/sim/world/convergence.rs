@@ -11,7 +11,7 @@ use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{KeyRange, NodeId, PeerId, Region, RegionId, Role, StoreId};
 use quorate_wire::command::{PeerState, RegionState};
 
-use quorate_store::core::keys;
+use quorate_store::core::format::keys;
 
 use super::World;
 use crate::sim::checks::region_hash;

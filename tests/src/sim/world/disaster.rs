@@ -12,7 +12,7 @@ use quorate_consensus::multi_raft::RaftEvent;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery;
 use quorate_proto::{NodeId, Region, StoreId};
-use quorate_store::core::unsafe_recovery::{RecoveryOrderError, survey};
+use quorate_store::core::replica::unsafe_recovery::{RecoveryOrderError, survey};
 use quorate_wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
 
 use super::World;

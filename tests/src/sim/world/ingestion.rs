@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use quorate_proto::NodeId;
-use quorate_store::core::ingest::IngestWriter;
+use quorate_store::core::replica::ingest::IngestWriter;
 
 use super::World;
 

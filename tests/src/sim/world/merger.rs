@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use quorate_proto::{Epoch, Region, RegionId, StoreId};
 use quorate_store::core::LocalRegion;
-use quorate_store::core::directory::PendingMerge;
+use quorate_store::core::state::directory::PendingMerge;
 use quorate_wire::placement::order::Step;
 use quorate_wire::placement::{
     CommitMergeStep, PrepareMergeStep, RefuseMergeStep, RollbackMergeStep,

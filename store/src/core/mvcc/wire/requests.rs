@@ -13,12 +13,12 @@ use quorate_wire::kvrpcpb::{
     prewrite_request,
 };
 
+use crate::core::format::route_tag;
 use crate::core::mvcc::{
     Assertion, AssertionLevel, CheckTxnStatus, CommitMode, MAX_LOCK_TTL_MS, Mutation, MutationKind,
     MvccError, PessimisticAction, PessimisticLock, Prewrite, ReadAt, ReturnMode, TxnScan,
     encoded_range,
 };
-use crate::core::request::route;
 
 /// Maximum keys of a request that takes latches. Evaluating it takes hundreds of bytes for each key,
 /// and the records of more keys would not fit into a log entry.
@@ -29,7 +29,10 @@ pub fn region_context(context: &TxnContext) -> Context {
     let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
     let &TxnContext { replica_read, stale_read, api_version, cluster_id, .. } = context;
     let context = Context { region_id, region_epoch, peer, term, ..Context::default() };
-    route::resolve(Context { replica_read, stale_read, api_version, cluster_id, ..context }, true)
+    route_tag::resolve(
+        Context { replica_read, stale_read, api_version, cluster_id, ..context },
+        true,
+    )
 }
 
 /// Parses an enum field. The generated getter would silently map an unknown value to the default.

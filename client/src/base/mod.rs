@@ -1,0 +1,8 @@
+//! The types that all layers share: errors, options, limits, key ranges and backoff.
+
+pub(crate) mod backoff;
+pub(crate) mod error;
+pub(crate) mod limits;
+pub(crate) mod options;
+pub(crate) mod range;
+pub(crate) mod record;

@@ -1,0 +1,173 @@
+//! Bulk ingestion: uploads sorted records one region at a time, to be ingested as files.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
+use prost::Message as _;
+use quorate_proto::{limits::PAIR_OVERHEAD, memcomparable};
+use quorate_wire::ingest::{
+    IngestChunk, IngestHeader, IngestRecord, IngestRecords, ingest_chunk::Part,
+    ingest_client::IngestClient,
+};
+use quorate_wire::kvrpcpb::Context;
+use tokio::{sync::mpsc, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+
+use crate::{
+    base::{
+        error::{Error, Result},
+        record::BulkRecord,
+    },
+    dispatch::client::Client,
+};
+
+const OPERATION: &str = "ingest";
+/// Approximate message size. A message of this size stays in the CPU cache while it is copied from
+/// buffer to buffer.
+const CHUNK_BYTES: usize = 128 * 1024;
+/// Timeout of each step of an upload. It exceeds the store's own timeouts.
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Loads many keys at a fraction of the cost of ordinary writes. It is worthwhile if each region
+/// receives at least a few MiB.
+///
+/// It requires the `admin` role, **all** replicas of each region to be available, and no watch on
+/// those regions. It is not isolated from transactions, so do not run any on these keys meanwhile.
+/// After an error, the keys of some regions may have been written: drop the `Ingestion`, then start
+/// again or fall back to ordinary writes.
+pub struct Ingestion {
+    client: Client,
+    transactional: bool,
+    upload: Option<RegionUpload>,
+}
+
+/// The upload stream to one region's leader.
+struct RegionUpload {
+    /// The region's end key.
+    end: Bytes,
+    parts: mpsc::Sender<Part>,
+    call: BoxFuture<'static, Result<()>>,
+}
+
+impl Ingestion {
+    /// Creates an ingestion of raw keys. Each record may have an expiry time.
+    pub fn raw(client: &Client) -> Self {
+        Self { client: client.clone(), transactional: false, upload: None }
+    }
+
+    /// Creates an ingestion of transactional keys.
+    pub fn transactional(client: &Client) -> Self {
+        Self { transactional: true, ..Self::raw(client) }
+    }
+
+    /// Sends records. Their keys must be ascending and greater than all keys added before.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with a store's reason; [`Error::Unavailable`]; [`Error::Undetermined`].
+    pub async fn add(&mut self, records: Vec<BulkRecord>) -> Result<()> {
+        let mut records = records.into_iter();
+        while let Some(first) = records.as_slice().first() {
+            let mut upload = match self.upload.take() {
+                Some(upload) => upload,
+                None => self.open(self.routing_key(first)).await?,
+            };
+            let (rest, mut bytes) = (records.as_slice(), 0);
+            let records_in_region = rest
+                .partition_point(|it| upload.end.is_empty() || self.routing_key(it) < upload.end);
+            if !upload.end.is_empty() && self.routing_key(first) >= upload.end {
+                upload.finish().await?;
+                continue;
+            }
+            let fitting = rest[..records_in_region].iter().take_while(|record| {
+                bytes += record.size() + PAIR_OVERHEAD;
+                bytes <= CHUNK_BYTES
+            });
+            let count = fitting.count().max(1);
+            let wire =
+                |BulkRecord { key, value, expires_ms }| IngestRecord { key, value, expires_ms };
+            let chunk = IngestRecords { records: records.by_ref().take(count).map(wire).collect() };
+            upload.send(Part::Records(chunk.encode_to_vec().into())).await?;
+            self.upload = Some(upload);
+        }
+        Ok(())
+    }
+
+    /// Waits until all added records are applied.
+    ///
+    /// # Errors
+    /// As [`Self::add`].
+    pub async fn finish(self) -> Result<()> {
+        match self.upload {
+            Some(upload) => upload.finish().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the key in the encoding of region boundaries.
+    fn routing_key(&self, record: &BulkRecord) -> Bytes {
+        match self.transactional {
+            true => memcomparable::encode(&record.key).into(),
+            false => record.key.clone(),
+        }
+    }
+
+    async fn open(&mut self, key: Bytes) -> Result<RegionUpload> {
+        // Bypass the route cache, because each upload changes the region's epoch.
+        let found = self.client.placement().get_region(key).await?;
+        let (leader, region) = (found.leader()?, found.region);
+        let channel = self.client.inner.io.directory().dial(leader.store).await;
+        let channel =
+            channel.map_err(|last| Error::Unavailable { what: leader.store.to_string(), last })?;
+        let (parts, queued) = mpsc::channel(2);
+        let chunks = ReceiverStream::new(queued).map(|part| IngestChunk { part: Some(part) });
+        let call = async move {
+            IngestClient::new(channel).load(chunks).await.map(drop).map_err(status_to_error)
+        };
+        let mut upload = RegionUpload { end: region.range.end.clone(), parts, call: call.boxed() };
+        let context = Some(Context {
+            region_id: region.id.0,
+            region_epoch: Some(region.epoch.into()),
+            peer: Some(leader.into()),
+            ..Context::default()
+        });
+        let header =
+            IngestHeader { context, transactional: self.transactional, ..IngestHeader::default() };
+        upload.send(Part::Header(Box::new(header))).await?;
+        Ok(upload)
+    }
+}
+
+impl RegionUpload {
+    async fn send(&mut self, part: Part) -> Result<()> {
+        let sent = async {
+            tokio::select! {
+                            Ok(()) = self.parts.send(part) => Ok(()),
+                            ended = &mut self.call => ended.and(Err(no_response())),
+            }
+        };
+        timeout(STEP_TIMEOUT, sent).await.map_err(|_| no_response())?
+    }
+
+    async fn finish(mut self) -> Result<()> {
+        self.send(Part::End(true)).await?;
+        drop(self.parts);
+        timeout(STEP_TIMEOUT, self.call).await.map_err(|_| no_response())?
+    }
+}
+
+fn no_response() -> Error {
+    status_to_error(Status::unknown("no response from the store"))
+}
+
+fn status_to_error(status: Status) -> Error {
+    let message = status.message().to_owned();
+    match status.code() {
+        Code::FailedPrecondition
+        | Code::PermissionDenied
+        | Code::Unauthenticated
+        | Code::Unimplemented => Error::Refused { operation: OPERATION, reason: message },
+        _ => Error::Undetermined { operation: OPERATION, cause: message },
+    }
+}

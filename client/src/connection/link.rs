@@ -1,0 +1,342 @@
+//! A monitored connection to one server, direct or through a relay.
+//! [`path`](crate::connection::path) makes the decisions. **Not part of the stable API.**
+//!
+//! The kernel keeps accepting connections and bytes for a hung process, and a failed link drops
+//! them silently. A connection is therefore used only after a successful health check (*probe*),
+//! which is repeated while nothing else arrives. On a slow link the probe is queued behind large
+//! messages, so the server also counts as alive if any bytes arrive, or if it responds on a new
+//! connection while an upload may be in transit.
+//!
+//! A link never changes its path and never repeats a call. Its owner opens another one when it is
+//! no longer [usable](Link::is_usable).
+
+use std::{
+    error::Error as _,
+    pin::pin,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use quorate_proto::{
+    forwarding::{FORWARD_TO, FORWARDED, PADDING},
+    tls::{Dialer, LinkActivity},
+    wire::health::{HealthCheckRequest, health_client::HealthClient},
+};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use tonic::{
+    body::Body,
+    codegen::{
+        Service,
+        http::{HeaderValue, Request, Response},
+    },
+    transport::{self, Channel},
+};
+use tracing::info;
+
+use super::{
+    grpc::{endpoint, status_message},
+    path::{HEAD_START, PathHealth, PathMonitor, TICK, select_relays},
+};
+
+/// The padding of a connection's first probe. It exceeds an Ethernet frame, so a path that loses
+/// large packets fails the probe.
+const PADDING_BYTES: usize = 2_000;
+/// After this time without a handshake, a second direct connection is tried. The kernel would
+/// repeat its attempt only after a second.
+const REDIAL_DELAY: Duration = Duration::from_millis(600);
+/// How long a probe without a response may keep its connection open.
+const PROBE_LIFETIME: Duration = Duration::from_secs(5);
+
+/// Opens [`Link`]s.
+#[derive(Clone)]
+pub struct Connector {
+    pub(crate) dialer: Dialer,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) keepalive: Duration,
+    /// Whether to stop waiting for relays once the direct path has failed.
+    pub(crate) fails_fast: bool,
+}
+
+/// A connection for gRPC clients. Its clones share it.
+#[derive(Clone)]
+pub struct Link {
+    channel: Channel,
+    shared: Arc<SharedLink>,
+}
+
+struct SharedLink {
+    target: String,
+    /// The relay's address, and `target` as a header.
+    relay: Option<(String, HeaderValue)>,
+    activity: Arc<LinkActivity>,
+    state: watch::Sender<LinkState>,
+    is_used: AtomicBool,
+    is_uploading: AtomicBool,
+}
+
+/// The condition of a [`Link`].
+#[derive(Clone, Copy, Default)]
+pub(crate) struct LinkState {
+    pub(crate) health: PathHealth,
+    /// True if the connection has failed, or there is a better one. Running calls may still finish.
+    pub(crate) is_retired: bool,
+}
+
+impl LinkState {
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.is_retired && self.health != PathHealth::Silent
+    }
+}
+
+impl Connector {
+    /// Creates a connector whose connections must open, and respond to pings, within `timeout`.
+    pub fn new(dialer: Dialer, timeout: Duration) -> Self {
+        Self { dialer, connect_timeout: timeout, keepalive: timeout, fails_fast: false }
+    }
+
+    /// Connects to the server at `target`. `servers` lists the possible relays, and is polled only
+    /// if the direct path is slow or fails.
+    ///
+    /// # Errors
+    /// Returns the failure of the direct path if no path works.
+    pub fn connect<'a>(
+        &'a self,
+        target: &'a str,
+        servers: BoxFuture<'a, Vec<String>>,
+    ) -> BoxFuture<'a, Result<Link, String>> {
+        Box::pin(async move {
+            let link = self.race(target, servers).await?;
+            if let Some(relay) = link.relay() {
+                info!(server = target, relay, "connected through a relay");
+            }
+            tokio::spawn(self.clone().monitor(link.channel.clone(), Arc::downgrade(&link.shared)));
+            Ok(link)
+        })
+    }
+
+    async fn race(
+        &self,
+        target: &str,
+        servers: BoxFuture<'_, Vec<String>>,
+    ) -> Result<Link, String> {
+        let deadline = Instant::now() + HEAD_START + self.connect_timeout;
+        let mut relayed = pin!(async { self.open_relayed(target, servers.await).await }.fuse());
+        let mut has_relays = true;
+        let after_head_start = async {
+            sleep(HEAD_START).await;
+            let link = relayed.as_mut().await;
+            has_relays = false;
+            link
+        };
+        let dialed = tokio::select! {
+            biased;
+            dialed = self.dial(target, None) => dialed,
+            Ok(link) = sleep(REDIAL_DELAY).then(|()| self.dial(target, None)) => Ok(link),
+            Some(link) = after_head_start => return Ok(link),
+        };
+        // A server that accepts the connection is more likely to be busy than cut off, so it gets
+        // no further connections while this probe runs.
+        let (why, is_silent) = match dialed {
+            Ok(link) => match timeout(self.connect_timeout, link.probe(PADDING_BYTES)).await {
+                Ok(Ok(link)) => return Ok(link),
+                Ok(Err(why)) => (why, false),
+                Err(_) => (self.no_response(), true),
+            },
+            Err(why) => (why, false),
+        };
+        if self.fails_fast || !(has_relays || is_silent) {
+            return Err(why);
+        }
+        if !is_silent {
+            return timeout_at(deadline, relayed).await.ok().flatten().ok_or(why);
+        }
+        // The last choice is a direct path that is very slow, or carries only small packets.
+        let unpadded = async {
+            sleep(HEAD_START).await;
+            timeout(PROBE_LIFETIME, self.dial(target, None).await.ok()?.probe(0)).await.ok()?.ok()
+        };
+        tokio::select! {
+            link = unpadded => link.ok_or(why),
+            Some(link) = relayed => Ok(link),
+        }
+    }
+
+    fn no_response(&self) -> String {
+        format!("connected, but no response within {:?}", self.connect_timeout)
+    }
+
+    async fn open_relayed(&self, target: &str, servers: Vec<String>) -> Option<Link> {
+        let mut attempts = FuturesUnordered::new();
+        for relay in select_relays(&target.to_owned(), servers, rand::random()) {
+            attempts.push(self.open(target, Some(&relay)));
+        }
+        loop {
+            if let Ok(link) = attempts.next().await? {
+                return Some(link);
+            }
+        }
+    }
+
+    /// Opens and probes a connection on one path.
+    fn open(&self, target: &str, relay: Option<&str>) -> BoxFuture<'static, Result<Link, String>> {
+        let (dialing, limit, late) =
+            (self.dial(target, relay), self.connect_timeout, self.no_response());
+        Box::pin(async move {
+            let link = dialing.await?;
+            timeout(limit, link.probe(PADDING_BYTES)).await.unwrap_or(Err(late))
+        })
+    }
+
+    fn dial(&self, target: &str, relay: Option<&str>) -> BoxFuture<'static, Result<Link, String>> {
+        let Self { dialer, connect_timeout, keepalive, .. } = self.clone();
+        let (target, relay) = (target.to_owned(), relay.map(str::to_owned));
+        Box::pin(async move {
+            let endpoint = endpoint(relay.as_ref().unwrap_or(&target), connect_timeout, keepalive);
+            let (Ok(endpoint), Ok(header)) = (endpoint, HeaderValue::from_str(&target)) else {
+                return Err("not a valid address; expected HOST:PORT".to_owned());
+            };
+            let (channel, activity) = dialer.connect_monitored(&endpoint, keepalive).await?;
+            let (state, is_used, is_uploading) = Default::default();
+            let relay = relay.map(|relay| (relay, header));
+            let shared = SharedLink { target, relay, activity, state, is_used, is_uploading };
+            Ok(Link { channel, shared: Arc::new(shared) })
+        })
+    }
+
+    /// Runs the [`PathMonitor`] of a link until the link is dropped.
+    async fn monitor(self, channel: Channel, shared: Weak<SharedLink>) {
+        let mut monitor = PathMonitor::new(shared.upgrade().is_some_and(|it| it.relay.is_some()));
+        let (mut received, mut upload_checks, mut direct) = (0, JoinSet::new(), JoinSet::new());
+        loop {
+            sleep(TICK).await;
+            let Some(shared) = shared.upgrade() else { return };
+            let link = Link { channel: channel.clone(), shared };
+            let SharedLink { target, activity, state, is_used, is_uploading, .. } = &*link.shared;
+            if is_used.swap(false, Relaxed) {
+                monitor.on_use();
+            }
+            if std::mem::replace(&mut received, activity.received()) != received {
+                monitor.on_data();
+            }
+            if let Some(Ok(Ok(_))) = upload_checks.try_join_next() {
+                is_uploading.store(true, Relaxed);
+                monitor.on_data();
+            }
+            if let Some(Ok(Ok(_))) = direct.try_join_next() {
+                info!(server = target, "the direct path works again");
+                state.send_modify(|state| state.is_retired = true);
+            }
+            let (probes, health) = (monitor.tick(), monitor.health());
+            if probes.current {
+                // The monitor sees the response as received bytes.
+                tokio::spawn(timeout(PROBE_LIFETIME, link.clone().probe(0)));
+            }
+            if probes.direct && direct.is_empty() && !link.state().is_retired {
+                direct.spawn(self.open(target, None));
+            }
+            if health == PathHealth::Suspect && activity.has_backlog() && upload_checks.is_empty() {
+                upload_checks.spawn(self.open(target, link.relay()));
+            }
+            state.send_if_modified(|state| std::mem::replace(&mut state.health, health) != health);
+        }
+    }
+}
+
+impl Link {
+    /// Returns the address of the relay, or `None` on the direct path.
+    pub fn relay(&self) -> Option<&str> {
+        self.shared.relay.as_ref().map(|(address, _)| address.as_str())
+    }
+
+    /// Returns true if new calls should use this link.
+    pub fn is_usable(&self) -> bool {
+        self.state().is_usable()
+    }
+
+    pub(crate) fn target(&self) -> &str {
+        &self.shared.target
+    }
+
+    pub(crate) fn state(&self) -> LinkState {
+        *self.shared.state.borrow()
+    }
+
+    /// Waits until the state meets `condition`.
+    pub(crate) async fn until(&self, condition: fn(&LinkState) -> bool) {
+        // Cannot fail: `self` holds the sender.
+        let _ = self.shared.state.subscribe().wait_for(condition).await;
+    }
+
+    /// Keeps the link probed for the next few seconds.
+    pub(crate) fn mark_used(&self) {
+        self.shared.is_used.store(true, Relaxed);
+    }
+
+    /// Returns the number of bytes received so far.
+    pub(crate) fn received(&self) -> u64 {
+        self.shared.activity.received()
+    }
+
+    /// Returns true if, since the last call, a probe was found to be queued behind an upload.
+    pub(crate) fn take_upload_progress(&self) -> bool {
+        self.shared.is_uploading.swap(false, Relaxed)
+    }
+
+    /// Marks the link as unusable. If the server does not respond on it, also fails its calls.
+    pub(crate) fn retire(&self) {
+        self.shared.state.send_modify(|state| state.is_retired = true);
+        if self.state().health != PathHealth::Responsive {
+            self.shared.activity.close();
+        }
+    }
+
+    /// Returns the link if the server sends any response to a health check, even an error.
+    async fn probe(self, padding: usize) -> Result<Self, String> {
+        let mut request = tonic::Request::new(HealthCheckRequest::default());
+        // Header compression does not shorten this character.
+        if let (1.., Ok(padding)) = (padding, "~".repeat(padding).parse()) {
+            request.metadata_mut().insert(PADDING, padding);
+        }
+        match HealthClient::new(self.clone()).check(request).await {
+            Err(status) if status.source().is_some() => Err(status_message(&status)),
+            _ if self.state().is_retired => Err("the call was not forwarded".to_owned()),
+            _ => Ok(self),
+        }
+    }
+}
+
+impl Service<Request<Body>> for Link {
+    type Response = Response<Body>;
+    type Error = transport::Error;
+    type Future = BoxFuture<'static, Result<Response<Body>, transport::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some((_, target)) = &self.shared.relay {
+            request.headers_mut().insert(FORWARD_TO, target.clone());
+        }
+        let (response, shared) = (self.channel.call(request), Arc::clone(&self.shared));
+        Box::pin(async move {
+            let response = response.await;
+            let is_from_target = response
+                .as_ref()
+                .is_ok_and(|it| shared.relay.is_none() || it.headers().contains_key(FORWARDED));
+            if !is_from_target {
+                shared.state.send_modify(|state| state.is_retired = true);
+            }
+            response
+        })
+    }
+}

@@ -1,0 +1,6 @@
+//! Monitored connections to stores and placement members, direct or through a relay. **Not part of
+//! the stable API.**
+
+pub(crate) mod grpc;
+pub mod link;
+pub mod path;

@@ -1,0 +1,347 @@
+//! The [`Client`] handle and the state that its clones share.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_proto::{Peer, Region, RegionId};
+use quorate_wire::{
+    kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
+};
+use tokio::runtime::Handle;
+
+use super::execute::{Exchange, OperationKind, RegionLookup, RetryState};
+use crate::{
+    base::{
+        error::{Error, Result},
+        limits::{TxnLimits, check_bound},
+        options::{ClientOptions, ReadFrom, ReadOptions},
+    },
+    idempotency::OperationIdIssuer,
+    placement::{PlacementClient, PlacementOptions},
+    router::{replica_selector::ReplicaSelector, routers::Routers},
+    transport::{
+        command::StoreResponse,
+        io::{Io, Semaphore},
+        stores::{StoreDirectory, StoreLanes},
+    },
+};
+
+/// A key and its value.
+pub type KvPair = (Bytes, Bytes);
+
+/// Maximum concurrent lookups of uncached regions.
+const MAX_LOOKUPS: usize = 4;
+/// Maximum concurrent watch polls: half of a store's request limit per stream.
+const MAX_POLLS: usize = 2_048;
+
+/// A key-value client of one cluster. Cheap to clone; all clones share connections and caches.
+///
+/// Its connections run on the tokio runtime on which it was created, so it must not outlive that
+/// runtime.
+///
+/// # Retries
+/// Calls are retried until their deadline. Each write carries an operation id, so it is applied
+/// **once** however often it is sent. If a write was sent and the deadline passes without a
+/// response, it fails with [`Error::Undetermined`]: it may have been applied, or may still be.
+/// Below `cluster_version` 8 there are no operation ids, and a write fails that way as soon as its
+/// response is lost.
+#[derive(Clone)]
+pub struct Client {
+    pub(crate) inner: Arc<Inner>,
+}
+
+/// The location of a key.
+#[derive(Clone, Debug)]
+pub struct RegionRoute {
+    /// The region that contains the key.
+    pub region: Region,
+    /// The region's last known leader.
+    pub leader: Peer,
+    /// HOST:PORT of the leader's store.
+    pub address: String,
+}
+
+/// A client's options and its handles to shared state.
+#[derive(Clone)]
+pub(crate) struct Inner {
+    pub(crate) options: ClientOptions,
+    /// Default options of reads.
+    pub(crate) read_options: ReadOptions,
+    pub(crate) has_operation_ids: bool,
+    pub(crate) awaits_lock_release: bool,
+    /// See [`with_operation_id`](crate::simulation::with_operation_id).
+    pub(crate) fixed_operation_id: Option<Box<OperationId>>,
+    pub(crate) txn_limits: TxnLimits,
+    pub(crate) io: Io,
+    pub(crate) routers: Arc<Routers>,
+    pub(crate) lookup_permits: Arc<Semaphore>,
+    pub(crate) poll_permits: Arc<Semaphore>,
+    pub(crate) pending_lookups: Arc<PendingLookups>,
+    pub(crate) replica_selector: Arc<ReplicaSelector>,
+    pub(crate) operation_ids: Arc<OperationIdIssuer>,
+    round_robin: Arc<AtomicUsize>,
+}
+
+/// Regions with a lookup in flight, which deduplicates concurrent lookups.
+#[derive(Default)]
+pub(crate) struct PendingLookups(Mutex<BTreeSet<RegionId>>);
+
+/// Marks a lookup as finished when dropped.
+pub(crate) struct LookupGuard<'a>(&'a PendingLookups, RegionId);
+
+impl PendingLookups {
+    /// Registers a lookup of `region`, or returns `None` if one is in flight.
+    pub(crate) fn start(&self, region: RegionId) -> Option<LookupGuard<'_>> {
+        // Create the guard after releasing the lock, because dropping it takes the lock.
+        let first = self.0.lock().insert(region);
+        first.then(|| LookupGuard(self, region))
+    }
+}
+
+impl Drop for LookupGuard<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().remove(&self.1);
+    }
+}
+
+impl Inner {
+    /// Returns the next round-robin counter value, which spreads reads over the replicas.
+    pub(crate) fn next_round_robin(&self) -> usize {
+        self.round_robin.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns the retry state for a raw read that starts now.
+    pub(crate) fn read_retry_state(
+        &self,
+        operation: &'static str,
+        options: ReadOptions,
+    ) -> RetryState {
+        let deadline = options.deadline.unwrap_or(self.options.deadline);
+        RetryState::new(operation, OperationKind::Read(options.from), deadline, self.io.now())
+    }
+
+    /// Returns the retry state for a raw write that starts now.
+    pub(crate) fn write_retry_state(&self, operation: &'static str) -> RetryState {
+        let mut state =
+            RetryState::new(operation, OperationKind::Write, self.options.deadline, self.io.now());
+        state.named_operation_id.clone_from(&self.fixed_operation_id);
+        state
+    }
+
+    /// Sends a single-key request to the region that contains `key`.
+    pub(crate) async fn send_single_key(
+        &self,
+        attempt: &mut RetryState,
+        key: Bytes,
+        make: impl Fn(kvrpcpb::Context) -> RequestCmd + Sync,
+    ) -> Result<StoreResponse> {
+        let lookup = RegionLookup::At(key);
+        match self.send_with_retry(attempt, &lookup, &|_, context| Some(make(context))).await? {
+            Exchange::Response(response, _) => Ok(response),
+            Exchange::TooLarge(reason) => {
+                Err(Error::Refused { operation: attempt.operation, reason })
+            }
+            Exchange::Moved => unreachable!("a single-key request cannot span regions"),
+        }
+    }
+}
+
+impl Client {
+    /// Connects to the cluster whose placement members listen at `placement` (HOST:PORT each). One
+    /// reachable member is enough.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if no member responds within the deadline,
+    /// [`Error::WrongCluster`] if the members belong to different clusters, and
+    /// [`Error::InvalidArgument`] if an address is invalid.
+    pub async fn connect(placement: &[String], options: ClientOptions) -> Result<Client> {
+        Self::connect_with(quorate_proto::tls::Dialer::default(), placement, options).await
+    }
+
+    /// Like [`Self::connect`], with a dialer such as [`Dialer::tls`](crate::Dialer::tls).
+    ///
+    /// # Errors
+    /// As for [`Self::connect`], and [`Error::Refused`] at once if either side rejects the other's
+    /// certificate.
+    pub async fn connect_with(
+        dialer: quorate_proto::tls::Dialer,
+        placement: &[String],
+        options: ClientOptions,
+    ) -> Result<Client> {
+        let placement_options = PlacementOptions {
+            deadline: options.deadline,
+            connect_timeout: options.connect_timeout,
+            keepalive: options.keepalive,
+        };
+        let placement =
+            PlacementClient::connect_with(dialer, 0, placement, placement_options).await?;
+        Self::with_placement(placement, options).await
+    }
+
+    /// Creates a client from a connected placement client. Must be called on a tokio runtime.
+    ///
+    /// # Errors
+    /// [`Error::InvalidArgument`] outside a tokio runtime.
+    #[allow(clippy::unused_async)]
+    pub async fn with_placement(
+        placement: PlacementClient,
+        options: ClientOptions,
+    ) -> Result<Client> {
+        let runtime = Handle::try_current().map_err(|_| {
+            Error::InvalidArgument("the client must be created on a tokio runtime".to_owned())
+        })?;
+        let options = options.clamped();
+        let routers = Arc::new(Routers::default());
+        let directory =
+            StoreDirectory::new(options.clone(), placement.clone(), Arc::clone(&routers), runtime);
+        let stores = StoreLanes::new(Arc::new(directory)).into();
+        Ok(Self::new(Io::Network { placement, stores }, routers, options, TxnLimits::default()))
+    }
+
+    pub(crate) fn new(
+        io: Io,
+        routers: Arc<Routers>,
+        options: ClientOptions,
+        txn_limits: TxnLimits,
+    ) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                poll_permits: Semaphore::new((options.max_in_flight / 2).clamp(1, MAX_POLLS))
+                    .into(),
+                options,
+                read_options: ReadOptions::default(),
+                has_operation_ids: true,
+                awaits_lock_release: false,
+                fixed_operation_id: None,
+                txn_limits,
+                routers,
+                lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
+                pending_lookups: Arc::default(),
+                replica_selector: Arc::default(),
+                operation_ids: OperationIdIssuer::new(&io).into(),
+                round_robin: Arc::default(),
+                io,
+            }),
+        }
+    }
+
+    /// Returns a clone with another deadline per call, including retries. It is cheap enough to
+    /// create for a single call.
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Client {
+        self.clone_with(|inner| inner.options.deadline = deadline)
+    }
+
+    /// Returns a clone whose raw reads go, by default, to the replicas that `from` selects.
+    #[must_use]
+    pub fn with_consistency(&self, from: ReadFrom) -> Client {
+        self.clone_with(|inner| inner.read_options.from = from)
+    }
+
+    /// Returns a clone that sends each write at most once, without an operation id. That is
+    /// slightly cheaper, but every lost response becomes [`Error::Undetermined`].
+    #[must_use]
+    pub fn without_operation_ids(&self) -> Client {
+        self.clone_with(|inner| inner.has_operation_ids = false)
+    }
+
+    /// Returns a clone whose commits return only after releasing their locks, which otherwise
+    /// happens in the background. Use it in a program that exits right after a commit: the locks
+    /// that it would leave behind can delay other clients for a few seconds.
+    #[must_use]
+    pub fn awaiting_lock_release(&self) -> Client {
+        self.clone_with(|inner| inner.awaits_lock_release = true)
+    }
+
+    /// Returns a clone for low-priority reads, such as long scans. While a store has foreground
+    /// load, it limits the clone's requests to `percent` (1 to 100) of its CPU time. The quota is
+    /// per connection; other connections and all writes count as foreground load. The clone has its
+    /// own connections and route cache, so create it once.
+    #[must_use]
+    pub fn in_background(&self, percent: u8) -> Client {
+        // A route cache marks stores as down, and only its own connections clear that mark, so the
+        // new connections need their own cache.
+        let routers = Arc::<Routers>::default();
+        let directory = self.inner.io.directory();
+        let directory = directory.in_background(percent.clamp(1, 100), Arc::clone(&routers));
+        let stores = StoreLanes::new(Arc::new(directory)).into();
+        let io = Io::Network { placement: self.placement().clone(), stores };
+        self.clone_with(|inner| {
+            (inner.routers, inner.io, inner.pending_lookups) = (routers, io, Arc::default());
+        })
+    }
+
+    /// Returns a clone with `change` applied to it.
+    pub(crate) fn clone_with(&self, change: impl FnOnce(&mut Inner)) -> Client {
+        let mut inner = Inner::clone(&self.inner);
+        change(&mut inner);
+        Client { inner: Arc::new(inner) }
+    }
+
+    /// Returns the region and leader of `key`, from the route cache if possible.
+    ///
+    /// # Errors
+    /// As for [`Self::get`], and [`Error::Unavailable`] while the region has no known leader.
+    pub async fn locate(&self, key: impl Into<Bytes>) -> Result<RegionRoute> {
+        let key = key.into();
+        check_bound(&key)?;
+        let mut attempt = self.inner.read_retry_state("locate", ReadOptions::default());
+        let (region, leader) = self.inner.find_leader(&mut attempt, key).await?;
+        let address = self.inner.io.directory().address(leader.store).await;
+        let address = address
+            .map_err(|last| Error::Unavailable { what: leader.store.to_string(), last })?
+            .to_string();
+        Ok(RegionRoute { region, leader, address })
+    }
+
+    /// Returns the placement client.
+    pub fn placement(&self) -> &PlacementClient {
+        self.inner.io.placement()
+    }
+
+    /// Returns the cluster id, which is 0 until the cluster is bootstrapped.
+    pub fn cluster_id(&self) -> u64 {
+        self.placement().cluster_id()
+    }
+}
+
+/// Builds the error for a response of the wrong kind, which indicates a broken server.
+pub(crate) fn unexpected_response(attempt: &RetryState, response: &StoreResponse) -> Error {
+    let operation = attempt.operation;
+    let reason = format!(
+        "unexpected response type ({}); check that the address belongs to a store",
+        response.kind()
+    );
+    match attempt.kind {
+        OperationKind::Read(_) => Error::Refused { operation, reason },
+        // The server may have applied the write.
+        OperationKind::Write | OperationKind::Transactional => {
+            Error::Undetermined { operation, cause: reason }
+        }
+    }
+}
+
+#[cfg(test)]
+mod pending_lookups_tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_lookups_of_a_region_are_deduplicated() {
+        let refreshing = PendingLookups::default();
+        let first_lookup = refreshing.start(RegionId(7));
+        assert!(first_lookup.is_some());
+        assert!(refreshing.start(RegionId(7)).is_none());
+        assert!(refreshing.start(RegionId(7)).is_none(), "a duplicate must not end the lookup");
+        assert!(refreshing.start(RegionId(8)).is_some());
+        drop(first_lookup);
+        assert!(refreshing.start(RegionId(7)).is_some());
+    }
+}

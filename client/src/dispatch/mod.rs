@@ -1,0 +1,7 @@
+//! Routes and retries requests. [`client`] has the shared state, [`execute`] and [`retry`] run one
+//! operation on one region, and [`parts`] divides a batch among regions.
+
+pub(crate) mod client;
+pub(crate) mod execute;
+pub(crate) mod parts;
+mod retry;

@@ -1,0 +1,237 @@
+//! Named writes: a user-chosen idempotency key deduplicates a write across calls and processes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, future::join_all, stream};
+use quorate_proto::{KeyRange, limits::MAX_OPERATION_NAME_BYTES};
+use quorate_wire::{
+    kvrpcpb::Context,
+    raw::{OperationRequest, operation_response::Status},
+    tikvpb::{
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::response::Cmd as ResponseCmd,
+    },
+};
+
+use super::single::{Swap, ttl_to_seconds};
+use crate::{
+    base::{
+        error::{Error, Result},
+        limits::check_key,
+        options::ReadOptions,
+        range::only,
+    },
+    dispatch::{client::Client, execute::RegionLookup},
+    idempotency,
+    transport::{
+        command::{self, RequestMode, StoreResponse},
+        lane::{AttemptDeadline, Outcome},
+    },
+};
+
+/// A write with a user-chosen idempotency key, such as an order id. If any client repeats it within
+/// 20 minutes, it changes nothing and returns the original result. A name identifies one write: a
+/// region rejects a different write with a name that it already knows. Each region records names
+/// separately, so reusing a name for a key in another region may go undetected.
+///
+/// The write methods and their errors are the same as those of [`Client`].
+#[derive(Clone)]
+pub struct Operation {
+    client: Client,
+    name: String,
+}
+
+/// The progress of an [`Operation`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OperationStatus {
+    /// No region has a record of the write: it has not arrived, was rejected, was lost in a leader
+    /// change, or is older than 20 minutes.
+    Unknown,
+    /// The write is in some replica's log, but is not known to be on a quorum.
+    Pending,
+    /// The write is in the logs of a quorum, but is not applied yet.
+    Replicated,
+    /// The write was applied without effect: a compare-and-swap found another value, or an
+    /// increment overflowed or found a value that is not a decimal integer.
+    Failed,
+    /// The write was applied.
+    Committed,
+}
+
+impl Client {
+    /// Returns a handle for the write named `name`, which must have 1 to 255 bytes.
+    pub fn operation(&self, name: impl Into<String>) -> Operation {
+        Operation { client: self.clone(), name: name.into() }
+    }
+}
+
+impl Operation {
+    /// Runs [`Client::put`] at most once for this name.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
+        self.client.inner.put(Some(self.name()?), key.into(), value.into(), 0).await
+    }
+
+    /// Runs [`Client::put_with_ttl`] at most once for this name.
+    pub async fn put_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<()> {
+        self.client
+            .inner
+            .put(Some(self.name()?), key.into(), value.into(), ttl_to_seconds(ttl)?)
+            .await
+    }
+
+    /// Runs [`Client::delete`] at most once for this name.
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
+        self.client.inner.delete(Some(self.name()?), key.into()).await
+    }
+
+    /// Runs [`Client::compare_and_swap`] at most once for this name.
+    pub async fn compare_and_swap(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Swap> {
+        self.client.inner.swap(Some(self.name()?), key.into(), expected, value.into(), 0).await
+    }
+
+    /// Runs [`Client::compare_and_swap_with_ttl`] at most once for this name.
+    pub async fn compare_and_swap_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<Swap> {
+        self.client
+            .inner
+            .swap(Some(self.name()?), key.into(), expected, value.into(), ttl_to_seconds(ttl)?)
+            .await
+    }
+
+    /// Runs [`Client::increment`] at most once for this name.
+    pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64> {
+        self.client.inner.increment(Some(self.name()?), key.into(), by).await
+    }
+
+    /// Returns the status by querying every region. [`Self::status_at`] is cheaper if the key is
+    /// known.
+    ///
+    /// # Errors
+    /// As [`Client::get`], if no replica has the write and some region has no responsive leader.
+    pub async fn status(&self) -> Result<OperationStatus> {
+        self.status_in(KeyRange::default()).await
+    }
+
+    /// Returns the status by querying only the region of the written key.
+    ///
+    /// # Errors
+    /// As [`Self::status`].
+    pub async fn status_at(&self, key: impl AsRef<[u8]>) -> Result<OperationStatus> {
+        check_key(key.as_ref())?;
+        self.status_in(only(key)).await
+    }
+
+    async fn status_in(&self, keys: KeyRange) -> Result<OperationStatus> {
+        // The id of a named operation carries the name in its `client` field.
+        let client = idempotency::named(self.name()?, 0).client;
+        let make_request = |context| {
+            RequestCmd::Operation(OperationRequest {
+                context: Some(context),
+                client: client.clone(),
+                sequence: 0,
+            })
+        };
+        let mut status = self.query_replicas(&keys, &make_request).await?;
+        if status == OperationStatus::Unknown {
+            // Only leaders can confirm that the write does not exist.
+            let on_response = |response: &StoreResponse| {
+                status = status.max(parse(response)?);
+                Some(())
+            };
+            self.client
+                .inner
+                .read_regions(
+                    "status",
+                    ReadOptions::default(),
+                    &keys,
+                    |_, context| make_request(context),
+                    on_response,
+                )
+                .await?;
+        }
+        Ok(status)
+    }
+
+    /// Returns the most advanced status on any replica. This needs no quorum, which matters because
+    /// operations stay pending when the quorum is lost.
+    async fn query_replicas(
+        &self,
+        keys: &KeyRange,
+        make_request: &impl Fn(Context) -> RequestCmd,
+    ) -> Result<OperationStatus> {
+        let inner = &self.client.inner;
+        let routes = stream::try_unfold(Some(keys.start.clone()), |from| async move {
+            let Some(from) = from else { return Ok(None) };
+            let mut attempt = inner.read_retry_state("status", ReadOptions::default());
+            let route = inner.route(&mut attempt, &RegionLookup::At(from)).await?;
+            let end = Some(route.region.range.end.clone()).filter(|end| keys.can_split_at(end));
+            Ok(Some((route, end)))
+        });
+        let region_statuses = routes.map_ok(|route| async move {
+            let wait =
+                inner.options.read_attempt.min(inner.options.deadline).min(Duration::from_secs(1));
+            let responses = route.region.peers.iter().map(|peer| {
+                let request =
+                    make_request(command::context(&route, *peer, RequestMode::Stale(wait)));
+                async move {
+                    let (bytes, end) = (command::size(&request), inner.io.now() + wait);
+                    let deadline = AttemptDeadline { attempt: end, operation: end };
+                    let sent = inner.io.send(peer.store, request, bytes, deadline);
+                    let Outcome::Response(response) = sent.await else { return None };
+                    parse(&response)
+                }
+            });
+            Ok(join_all(responses)
+                .await
+                .into_iter()
+                .flatten()
+                .fold(OperationStatus::Unknown, Ord::max))
+        });
+        let mut region_statuses = std::pin::pin!(
+            region_statuses.try_buffer_unordered(inner.options.batch_concurrency.max(1))
+        );
+        let mut max = OperationStatus::Unknown;
+        while max < OperationStatus::Failed
+            && let Some(status) = region_statuses.next().await
+        {
+            max = max.max(status?);
+        }
+        Ok(max)
+    }
+
+    fn name(&self) -> Result<&str> {
+        match self.name.len() {
+            1..=MAX_OPERATION_NAME_BYTES => Ok(&self.name),
+            bytes => Err(Error::InvalidArgument(format!(
+                "the operation name has {bytes} bytes; it must have 1 to {MAX_OPERATION_NAME_BYTES}"
+            ))),
+        }
+    }
+}
+
+fn parse(response: &StoreResponse) -> Option<OperationStatus> {
+    let ResponseCmd::Operation(response) = response.other()? else { return None };
+    Some(match response.status() {
+        Status::Unknown => OperationStatus::Unknown,
+        Status::Pending => OperationStatus::Pending,
+        Status::Replicated => OperationStatus::Replicated,
+        Status::Committed => OperationStatus::Committed,
+        Status::Failed => OperationStatus::Failed,
+    })
+}

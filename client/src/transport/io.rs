@@ -1,0 +1,211 @@
+//! The boundary between the SDK's logic and the outside: time, randomness, tasks and requests.
+//!
+//! Routing, retries, batches, scans and transactions use nothing else, so they are deterministic
+//! and the simulator runs them unchanged (ADR 74). [`Io`] is an enum and not a trait object, so
+//! that a request on the network needs no allocation or indirect call here.
+
+use std::{
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use bytes::Bytes;
+use futures::{
+    FutureExt,
+    future::{Either, select},
+};
+use quorate_proto::{StoreId, Tso};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+// These two are fair and need no runtime, so deterministic code may use them.
+pub(crate) use tokio::sync::{Mutex as AsyncMutex, Semaphore};
+
+use super::{
+    environment::Environment,
+    lane::{AttemptDeadline, Outcome},
+    stores::{StoreDirectory, StoreLanes},
+};
+use crate::{
+    base::error::Result,
+    placement::{PlacementClient, RegionInfo},
+};
+
+/// A client's access to the outside.
+#[derive(Clone)]
+pub(crate) enum Io {
+    /// gRPC connections, the system's clocks and a Tokio runtime.
+    Network {
+        placement: PlacementClient,
+        stores: Arc<StoreLanes>,
+    },
+    Simulated(Arc<dyn Environment>),
+}
+
+impl Io {
+    #[inline]
+    pub(crate) fn now(&self) -> Instant {
+        match self {
+            Self::Network { .. } => Instant::now(),
+            Self::Simulated(environment) => environment.now(),
+        }
+    }
+
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        match self {
+            Self::Network { .. } => {
+                SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+            }
+            Self::Simulated(environment) => environment.wall_ms(),
+        }
+    }
+
+    pub(crate) fn random(&self) -> u64 {
+        match self {
+            Self::Network { .. } => rand::random(),
+            Self::Simulated(environment) => environment.random(),
+        }
+    }
+
+    pub(crate) async fn sleep(&self, duration: Duration) {
+        match self {
+            Self::Network { .. } => tokio::time::sleep(duration).await,
+            Self::Simulated(environment) => environment.sleep(duration).await,
+        }
+    }
+
+    /// Returns the output of `future`, or `None` if `deadline` passes first.
+    pub(crate) async fn timeout_at<F: Future>(
+        &self,
+        deadline: Instant,
+        future: F,
+    ) -> Option<F::Output> {
+        let timer = self.sleep(deadline.saturating_duration_since(self.now()));
+        match select(pin!(future), pin!(timer)).await {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
+        }
+    }
+
+    /// Runs `task` in the background.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        match self {
+            Self::Network { stores, .. } => drop(stores.directory().runtime().spawn(task)),
+            Self::Simulated(environment) => environment.spawn(Box::pin(task)),
+        }
+    }
+
+    /// Sends one attempt of a request of about `bytes` bytes. The request is queued before this
+    /// returns, so that the future does not have to hold it.
+    #[inline]
+    pub(crate) fn send(
+        &self,
+        store: StoreId,
+        request: RequestCmd,
+        bytes: usize,
+        deadline: AttemptDeadline,
+    ) -> impl Future<Output = Outcome> {
+        Either::Right(match self {
+            Self::Network { stores, .. } => {
+                match stores.lane(store, bytes) {
+                    Ok(lane) => match lane.send(request, bytes, deadline) {
+                        Ok(queued) => {
+                            return Either::Left(queued.map(|outcome| {
+                                outcome.unwrap_or_else(|_| Outcome::runtime_ended())
+                            }));
+                        }
+                        Err(deferred) => async move { lane.send_later(deferred).await }.boxed(),
+                    },
+                    Err(reason) => std::future::ready(Outcome::NotSent(reason)).boxed(),
+                }
+            }
+            Self::Simulated(environment) => {
+                environment.send(store, request, deadline.attempt).map(Outcome::from).boxed()
+            }
+        })
+    }
+
+    /// Starts to connect to `store`, unless it is connected, and keeps the connection probed.
+    pub(crate) fn connect(&self, store: StoreId) {
+        if let Self::Network { stores, .. } = self
+            && let Ok(lane) = stores.lane(store, 0)
+        {
+            lane.mark_used();
+        }
+    }
+
+    /// Closes the connections to `store` and forgets its address.
+    pub(crate) fn disconnect(&self, store: StoreId) {
+        if let Self::Network { stores, .. } = self {
+            stores.drop_lanes(store);
+        }
+    }
+
+    /// Allocates `count` consecutive timestamps and returns the first.
+    pub(crate) async fn timestamps(&self, count: u8, timeout: Duration) -> Result<Tso> {
+        match self {
+            Self::Network { placement, .. } => {
+                Ok(Tso(placement.timestamps(count, timeout).await?.as_u64()))
+            }
+            Self::Simulated(environment) => environment.timestamps(count, timeout).await,
+        }
+    }
+
+    /// Allocates a timestamp within the placement client's own deadline.
+    pub(crate) async fn timestamp(&self) -> Result<Tso> {
+        match self {
+            Self::Network { placement, .. } => Ok(Tso(placement.timestamp().await?.as_u64())),
+            Self::Simulated(environment) => {
+                environment.timestamps(1, crate::base::options::DEFAULT_DEADLINE).await
+            }
+        }
+    }
+
+    /// Looks up the region that contains `key`.
+    pub(crate) async fn region(&self, key: Bytes, deadline: Instant) -> Result<RegionInfo> {
+        match self {
+            Self::Network { placement, .. } => placement.region_until(key, deadline).await,
+            Self::Simulated(environment) => environment.region(key, deadline).await,
+        }
+    }
+
+    /// Looks up the region that contains the keys just below `end`.
+    pub(crate) async fn region_below(&self, end: Bytes, deadline: Instant) -> Result<RegionInfo> {
+        match self {
+            Self::Network { placement, .. } => placement.region_below_until(end, deadline).await,
+            Self::Simulated(environment) => environment.region_below(end, deadline).await,
+        }
+    }
+
+    /// Looks up at most `limit` regions, starting at `key`.
+    pub(crate) async fn regions_from(
+        &self,
+        key: Bytes,
+        limit: usize,
+        deadline: Instant,
+    ) -> Result<Vec<RegionInfo>> {
+        match self {
+            Self::Network { placement, .. } => {
+                placement.regions_until(key, Bytes::new(), limit, deadline).await
+            }
+            Self::Simulated(environment) => Ok(vec![environment.region(key, deadline).await?]),
+        }
+    }
+
+    /// Returns the placement client, for calls that are not simulated.
+    pub(crate) fn placement(&self) -> &PlacementClient {
+        self.network().0
+    }
+
+    /// Returns the stores' addresses and connections, for calls that are not simulated.
+    pub(crate) fn directory(&self) -> &StoreDirectory {
+        self.network().1.directory()
+    }
+
+    fn network(&self) -> (&PlacementClient, &StoreLanes) {
+        match self {
+            Self::Network { placement, stores } => (placement, stores),
+            Self::Simulated(_) => panic!("a simulated client has no gRPC connections"),
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! Sends one request to one store, without retries. Requests pass through [`io`], either to a
+//! [`lane`] of [`stores`] or to a simulated [`environment`].
+
+pub(crate) mod command;
+pub(crate) mod environment;
+pub(crate) mod io;
+pub(crate) mod lane;
+pub(crate) mod region_error;
+pub(crate) mod stores;

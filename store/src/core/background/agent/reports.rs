@@ -1,0 +1,287 @@
+//! The store's side of the heartbeat stream to placement: it sends reports and receives orders
+//! (operator steps to execute).
+//!
+//! Periodic reports carry what has changed ([`Reporter`]). A report is sent immediately if a region
+//! splits, changes membership, elects the local peer or is unknown to placement, or if an order is
+//! refused. If the stream breaks because placement changed its leader or is unreachable, a new
+//! stream starts with a full report. The store keeps serving meanwhile.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use prost::Message;
+use quorate_consensus::time::Instant;
+use quorate_proto::RegionId;
+use quorate_proto::limits::{KNOWN_VERSION, MAX_FRAME_BYTES};
+use quorate_wire::placement::{OrderRefusal, RegionReport, StoreOrders, StoreReport};
+
+use super::super::backoff::RetryState;
+use super::{Agent, AgentEffect, AgentOptions};
+use crate::core::background::follower_report::{leaderless_region, leaderless_replica};
+use crate::core::background::report::{RegionReports, Reporter};
+use crate::core::state::directory::LocalRegion;
+
+/// Maximum regions and bytes per message. Keys can be long and placement rejects messages above
+/// [`MAX_FRAME_BYTES`], half of which is left for the other fields.
+const MAX_REGIONS_PER_MESSAGE: usize = 4_096;
+const MAX_BYTES_PER_MESSAGE: usize = MAX_FRAME_BYTES / 2;
+/// Minimum interval between immediate reports. It limits their rate when many elections finish at
+/// once, and while a merge source is polled until all its replicas have its `PrepareMerge` entry.
+const MIN_URGENT_INTERVAL: Duration = Duration::from_millis(20);
+/// Longest time without any report, whatever the report interval: placement detects a paused store
+/// by missing reports.
+const KEEPALIVE: Duration = Duration::from_secs(1);
+/// Maximum rejected orders kept for the next report. Placement detects further ones when their
+/// operators time out.
+const MAX_REFUSALS: usize = 1_024;
+
+#[derive(Debug, Clone, Copy)]
+enum ReportStream {
+    /// Disconnected; reconnects at this time.
+    Broken(Instant),
+    Opening,
+    Open {
+        since: Instant,
+        last_seen: Instant,
+        /// When the next regular report is due.
+        next: Instant,
+        /// The earliest time for the next immediate report.
+        earliest_urgent: Instant,
+    },
+}
+
+impl Default for ReportStream {
+    fn default() -> Self {
+        Self::Broken(Instant::default())
+    }
+}
+
+/// State of the report stream and of the reports still to be sent.
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    reporter: Reporter,
+    stream: ReportStream,
+    backoff: RetryState,
+    /// Sequence number of the last report. It continues across streams, so that a late response is
+    /// never matched to the wrong report.
+    sequence: u64,
+    /// When the last report was sent.
+    last_sent_at: Instant,
+    /// Sequence number of the last report that placement responded to.
+    acknowledged: u64,
+    urgent_regions: BTreeSet<RegionId>,
+    refusals: Vec<OrderRefusal>,
+    /// The store is shutting down and should receive no leaders.
+    stopping: bool,
+    /// True if the `stopping` flag has not been reported yet.
+    is_stopping_unreported: bool,
+}
+
+impl Reports {
+    /// Schedules an immediate report of the region.
+    pub(super) fn report_soon(&mut self, region: RegionId) {
+        self.urgent_regions.insert(region);
+    }
+
+    /// Queues a report that an order was refused or failed.
+    pub(super) fn refuse(&mut self, operator_id: u64, region: RegionId, reason: String) {
+        tracing::info!(operator = operator_id, %region, reason, "refused an order");
+        if self.refusals.len() < MAX_REFUSALS {
+            self.refusals.push(OrderRefusal { operator_id, region_id: region.0, reason });
+        }
+    }
+
+    pub(super) fn mark_stopping(&mut self) {
+        (self.stopping, self.is_stopping_unreported) = (true, true);
+    }
+
+    fn has_urgent(&self) -> bool {
+        !self.urgent_regions.is_empty() || !self.refusals.is_empty() || self.is_stopping_unreported
+    }
+
+    pub(super) fn due(&self, options: &AgentOptions) -> Instant {
+        match self.stream {
+            ReportStream::Broken(reconnect_at) => reconnect_at,
+            ReportStream::Opening => Instant(u64::MAX),
+            ReportStream::Open { last_seen, next, earliest_urgent, .. } => {
+                let next =
+                    next.min(last_seen + idle_timeout(options)).min(self.last_sent_at + KEEPALIVE);
+                if self.has_urgent() { next.min(earliest_urgent) } else { next }
+            }
+        }
+    }
+}
+
+/// Returns the idle timeout of the stream.
+fn idle_timeout(options: &AgentOptions) -> Duration {
+    options.stream_silence.max(options.report_interval * 5)
+}
+
+impl Agent {
+    /// Starts a new stream with a full report.
+    pub(super) fn on_connected(&mut self, now: Instant) {
+        self.reports.stream =
+            ReportStream::Open { since: now, last_seen: now, next: now, earliest_urgent: now };
+        self.reports.reporter.restart();
+    }
+
+    pub(super) fn on_disconnected(&mut self, why: &str, now: Instant) {
+        let reports = &mut self.reports;
+        if let ReportStream::Open { since, .. } = reports.stream {
+            self.effects.push(AgentEffect::Disconnect);
+            if now.since(since) > self.options.stream_silence {
+                reports.backoff = RetryState::default();
+            }
+        }
+        let pause = reports.backoff.next_delay(why, self.options.reconnect_backoff, now);
+        reports.stream = ReportStream::Broken(now + pause);
+    }
+
+    /// Records placement's clock time and safe points from its message, and executes its orders.
+    pub(super) fn on_orders(&mut self, orders: StoreOrders, now: Instant) {
+        if let ReportStream::Open { last_seen, .. } = &mut self.reports.stream {
+            *last_seen = now;
+        }
+        self.reports.acknowledged = self.reports.acknowledged.max(orders.sequence);
+        if orders.time_ms > 0 {
+            self.time.on_response(orders.sequence, orders.time_ms, now);
+        }
+        if let Some(points) = orders.safe_points {
+            self.on_safe_points(points);
+        }
+        for order in orders.orders {
+            self.on_order(order, now);
+        }
+    }
+
+    /// Sends the reports that are due, and reconnects or times out the stream if necessary.
+    pub(super) fn send_reports(&mut self, now: Instant) {
+        let has_urgent = self.reports.has_urgent();
+        let (idle_time, regular, urgent) = match &mut self.reports.stream {
+            ReportStream::Broken(reconnect_at) if now >= *reconnect_at => {
+                self.reports.stream = ReportStream::Opening;
+                return self.effects.push(AgentEffect::Connect);
+            }
+            ReportStream::Broken(_) | ReportStream::Opening => return,
+            ReportStream::Open { last_seen, next, earliest_urgent, .. } => {
+                let (regular, urgent) = (now >= *next, has_urgent && now >= *earliest_urgent);
+                if regular {
+                    *next = now + self.options.report_interval;
+                }
+                if urgent {
+                    *earliest_urgent = now + MIN_URGENT_INTERVAL;
+                }
+                (now.since(*last_seen), regular, urgent)
+            }
+        };
+        if idle_time >= idle_timeout(&self.options) {
+            let why = format!("the stream to placement ended: no response for {idle_time:?}");
+            return self.on_disconnected(&why, now);
+        }
+        if regular {
+            let regions = self.reports.reporter.report(&self.directory, now);
+            self.send(regions, now);
+        }
+        if urgent {
+            self.send_urgent_report(now);
+        }
+        if now >= self.reports.last_sent_at + KEEPALIVE {
+            self.send(RegionReports::default(), now);
+        }
+    }
+
+    /// Reports urgent region changes, refused orders and a pending shutdown immediately.
+    fn send_urgent_report(&mut self, now: Instant) {
+        let reports = &mut self.reports;
+        let mut regions = RegionReports::default();
+        // Never report a split child before its parent, because the parent's old range overlaps the
+        // child. So include every parent whose split may have just been applied.
+        reports.urgent_regions.extend(self.splits.changed());
+        for id in std::mem::take(&mut reports.urgent_regions) {
+            let Some(local) = self.directory.get(id) else { continue };
+            if awaits_merge_replication(&local) {
+                // Keep polling, so that placement learns promptly when the last replica catches up.
+                reports.urgent_regions.insert(id);
+                if reports.reporter.has_sent(&local) {
+                    continue;
+                }
+            }
+            regions.reports.extend(reports.reporter.report_one(&local, now));
+            regions.leaderless.extend(leaderless_region(&local));
+            regions.hosted.extend(leaderless_replica(&local));
+        }
+        if regions != RegionReports::default()
+            || !reports.refusals.is_empty()
+            || reports.is_stopping_unreported
+        {
+            self.send(regions, now);
+        }
+    }
+
+    /// Sends a report in as many messages as needed, and at least one.
+    fn send(&mut self, mut regions: RegionReports, now: Instant) {
+        loop {
+            let overflow = split_overflow(&mut regions);
+            let RegionReports { reports, full, leaderless, hosted, traffic } = regions;
+            let all = self.directory.all();
+            let leaders = all.iter().filter(|local| local.view().is_leader()).count();
+            self.reports.sequence += 1;
+            let sequence = self.reports.sequence;
+            self.time.on_request_sent(sequence, now);
+            self.reports.is_stopping_unreported = false;
+            self.reports.last_sent_at = now;
+            self.effects.push(AgentEffect::Report(Box::new(StoreReport {
+                region_count: all.len() as u32,
+                leader_count: leaders as u32,
+                regions: reports,
+                full,
+                sequence,
+                // Add 1, because 0 identifies an older release that does not set this field.
+                answered: self.reports.acknowledged + 1,
+                stopping: self.reports.stopping,
+                refusals: std::mem::take(&mut self.reports.refusals),
+                unled: leaderless,
+                hosted,
+                traffic,
+                split_bytes: self.options.split.max_bytes,
+                split_keys: self.options.split.max_keys,
+                known_version: KNOWN_VERSION,
+                ..StoreReport::default()
+            })));
+            if overflow == RegionReports::default() {
+                return;
+            }
+            regions = overflow;
+        }
+    }
+}
+
+/// Returns whether this store leads a merge source whose `PrepareMerge` entry is not yet known to
+/// be on all replicas.
+fn awaits_merge_replication(local: &LocalRegion) -> bool {
+    let view = local.view();
+    let awaits_replication = |frozen| view.is_leader() && view.lowest_match() < frozen;
+    local.merging().is_some_and(|(_, merging)| awaits_replication(merging.frozen_index))
+}
+
+/// Keeps what fits into one message and returns the rest. Leaderless regions go last.
+fn split_overflow(regions: &mut RegionReports) -> RegionReports {
+    let reports = regions.reports.split_off(count_fitting(&regions.reports));
+    let fits = if regions.reports.is_empty() { count_fitting(&regions.leaderless) } else { 0 };
+    RegionReports {
+        reports,
+        leaderless: regions.leaderless.split_off(fits),
+        ..RegionReports::default()
+    }
+}
+
+/// Returns how many reports fit into one message: at least one, unless `reports` is empty.
+fn count_fitting(reports: &[RegionReport]) -> usize {
+    let mut bytes = 0;
+    let fits = reports.iter().take(MAX_REGIONS_PER_MESSAGE).take_while(|report| {
+        // Allow for the protobuf tag and length.
+        bytes += report.encoded_len() + 8;
+        bytes <= MAX_BYTES_PER_MESSAGE
+    });
+    fits.count().max(1).min(reports.len())
+}

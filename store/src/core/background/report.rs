@@ -1,0 +1,317 @@
+//! Builds incremental reports (region heartbeats) to placement about the regions this store leads.
+//!
+//! The first report on a stream is full. Afterwards a region is reported if:
+//!
+//! - its metadata, term or GC progress has changed;
+//! - its size has changed by an eighth;
+//! - it has served enough writes or reads to matter for load balancing;
+//! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
+//!   or unreachable peer) has made progress.
+//!
+//! Regions with an unreachable peer, a snapshot in progress or a pending merge are in every report.
+//! A sent report is assumed to be delivered; after a broken stream, [`Reporter::restart`] starts
+//! over. Each report also lists a few replicas that this store does not lead.
+//!
+//! A quarantined (damaged) replica serves nothing, so it is not reported as a leader.
+//!
+//! Only the snapshot sender knows a transfer's progress, which [`add_snapshots`] fills in.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_consensus::multi_raft::MAX_BEHIND;
+use quorate_consensus::snapshot::SnapshotProgress;
+use quorate_consensus::time::Instant;
+use quorate_consensus::view::{PeerProgress, ReplicationStatus};
+use quorate_proto::{Region, RegionId, Term, Tso};
+use quorate_wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
+
+use super::follower_report::ReplicaCycle;
+use super::traffic::TrafficMeter;
+use crate::core::state::directory::{LocalRegion, RegionDirectory};
+
+/// Minimum size change that triggers a report.
+const SIZE_STEP: u64 = 64 * 1024;
+/// Bytes written that trigger a report.
+const WRITTEN_BYTES: u64 = 1024 * 1024;
+/// Keys written that trigger a report.
+const WRITTEN_KEYS: u64 = 4096;
+/// Keys read that trigger a report.
+const READ_KEYS: u64 = 65_536;
+/// A replica that lags by more entries than this, in its log or in applying, is reported as
+/// pending. So is a stalled one.
+const PENDING_LAG: u64 = MAX_BEHIND;
+/// A replica that is unreachable for this long is reported as down. A restart takes less time.
+const DOWN_AFTER: Duration = Duration::from_secs(10);
+
+/// Tracks what was reported on the current stream, in order to send only changes.
+#[derive(Debug, Default)]
+pub struct Reporter {
+    sent: BTreeMap<RegionId, ReportedRegion>,
+    started: bool,
+    cycle: ReplicaCycle,
+    meter: TrafficMeter,
+}
+
+#[derive(Debug, Clone)]
+struct ReportedRegion {
+    region: Arc<Region>,
+    term: Term,
+    bytes: u64,
+    counters: RegionCounters,
+    /// The replicas' progress, if the group was not in a steady state.
+    replication: Option<ReplicationStatus>,
+    /// Whether the region had applied `PrepareMerge`, and so accepted no writes.
+    frozen: bool,
+    /// The timestamp up to which locks were resolved.
+    resolved_ts: Tso,
+    /// The timestamp up to which GC has removed old versions.
+    collected_ts: Tso,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct RegionCounters {
+    written_bytes: u64,
+    written_keys: u64,
+    read_keys: u64,
+}
+
+/// The region-level part of a store report.
+#[derive(Debug, Default, PartialEq)]
+pub struct RegionReports {
+    /// Ordered by region id. `written_*` and `read_keys` count since the region was last reported.
+    pub reports: Vec<RegionReport>,
+    /// True if `reports` covers all regions that this store leads.
+    pub full: bool,
+    /// Regions that placement does not know: see [`follower_report`](super::follower_report).
+    pub leaderless: Vec<RegionReport>,
+    /// A few of this store's non-leader replicas, chosen round-robin.
+    pub hosted: Vec<HostedReplica>,
+    /// The traffic that replicas have served since the last report.
+    pub traffic: Vec<wire::RegionTraffic>,
+}
+
+impl Reporter {
+    /// Creates a reporter whose first report is full.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Starts a new stream, so that the next report is full. Traffic counters are not reset.
+    pub fn restart(&mut self) {
+        self.started = false;
+        self.cycle = ReplicaCycle::default();
+    }
+
+    /// Returns true if the region's current metadata and term were reported on this stream.
+    pub fn has_sent(&self, local: &LocalRegion) -> bool {
+        let sent = self.sent.get(&local.id()).filter(|_| self.started);
+        let is_unchanged = |sent: &ReportedRegion, region: &Arc<Region>| {
+            Arc::ptr_eq(&sent.region, region) && sent.term == local.view().term()
+        };
+        sent.is_some_and(|sent| {
+            local.replicated_region().is_some_and(|region| is_unchanged(sent, &region))
+        })
+    }
+
+    /// Builds the next report. It visits every region, so call it on a timer.
+    pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> RegionReports {
+        let all = directory.all();
+        // Send a full report if a reported leader is now quarantined. Only a full report makes
+        // placement forget that leader, and there may be no intact replica to replace it.
+        let has_quarantined_leader =
+            all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
+        let full = !std::mem::replace(&mut self.started, true) || has_quarantined_leader;
+        let mut led = BTreeMap::new();
+        let mut reports = Vec::new();
+        for local in &all {
+            let before = self.sent.remove(&local.id());
+            if local.view().is_quarantined() {
+                // If the quarantine began after the check above, keep the entry, so that the next
+                // report is a full one.
+                led.extend(before.filter(|_| !full).map(|before| (local.id(), before)));
+                continue;
+            }
+            let Some((sent, report)) = build_report(local, before, full, now) else { continue };
+            led.insert(local.id(), sent);
+            reports.extend(report);
+        }
+        self.sent = led;
+        reports.sort_by_key(|report| report.region.as_ref().map_or(0, |region| region.id));
+        let hosted = self.cycle.next(&all, now);
+        let mut traffic = self.meter.take(&all);
+        if full {
+            // Traffic accumulated while the stream was down would look like a burst.
+            traffic.clear();
+        }
+        RegionReports { reports, full, leaderless: Vec::new(), hosted, traffic }
+    }
+
+    /// Builds an immediate report of one region after a split, election or membership change.
+    /// Returns `None` before the first full report, which will include the region.
+    pub fn report_one(&mut self, local: &LocalRegion, now: Instant) -> Option<RegionReport> {
+        if !self.started || local.view().is_quarantined() {
+            return None;
+        }
+        let before = self.sent.remove(&local.id());
+        let (sent, report) = build_report(local, before, false, now)?;
+        self.sent.insert(local.id(), sent);
+        report
+    }
+}
+
+/// Returns the region's state as placement will know it, and a report if one is due. Returns `None`
+/// if this store does not lead the region.
+fn build_report(
+    local: &LocalRegion,
+    before: Option<ReportedRegion>,
+    full: bool,
+    at: Instant,
+) -> Option<(ReportedRegion, Option<RegionReport>)> {
+    let view = local.view();
+    let term = view.led_term()?;
+    // Read the merge state before the match index: see `GroupView::lowest_match`.
+    let merging = local.merging();
+    let region =
+        merging.as_ref().map(|(region, _)| Arc::clone(region)).or_else(|| local.region())?;
+    let merging = merging.map(|(_, merging)| wire::MergingReport {
+        target_id: merging.target.0,
+        target_epoch: Some(merging.target_epoch.into()),
+        frozen_index: merging.frozen_index.0,
+        everywhere: view.lowest_match() >= merging.frozen_index,
+    });
+    let leader = *region.peer(local.peer())?;
+    let stats = local.stats();
+    let counters = RegionCounters {
+        written_bytes: stats.written_bytes(),
+        written_keys: stats.written_keys(),
+        read_keys: stats.read_keys(),
+    };
+    let replication = view.replication();
+    let frozen = merging.is_some();
+    let (bytes, resolved) = (stats.bytes(), local.resolved_ts(region.epoch.version));
+    let current = ReportedRegion {
+        region,
+        term,
+        bytes,
+        counters,
+        replication,
+        frozen,
+        resolved_ts: resolved,
+        collected_ts: local.collected_ts(),
+    };
+    // Traffic from before this store led the region is not leader load.
+    let last = before.as_ref().map_or(counters, |before| before.counters);
+    let delta = RegionCounters {
+        // Saturate, because a recreated replica of the region counts from zero.
+        written_bytes: counters.written_bytes.saturating_sub(last.written_bytes),
+        written_keys: counters.written_keys.saturating_sub(last.written_keys),
+        read_keys: counters.read_keys.saturating_sub(last.read_keys),
+    };
+    match before {
+        Some(before) if !full && !differs(&before, &current, delta) => return Some((before, None)),
+        Some(_) | None => {}
+    }
+    let commit_index = view.committed().0;
+    let mut report = RegionReport {
+        region: Some(current.region.as_ref().into()),
+        leader: Some(leader.into()),
+        term: term.0,
+        approximate_bytes: current.bytes,
+        approximate_keys: stats.keys(),
+        written_bytes: delta.written_bytes,
+        written_keys: delta.written_keys,
+        read_keys: delta.read_keys,
+        commit_index,
+        last_index: commit_index,
+        merging,
+        resolved_safe_point: resolved.0,
+        collected_safe_point: current.collected_ts.0,
+        ..RegionReport::default()
+    };
+    if let Some(replication) = &current.replication {
+        add_replication(&mut report, replication, at);
+    }
+    Some((current, Some(report)))
+}
+
+fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, now: Instant) {
+    let silence =
+        |peer: &PeerProgress| peer.unresponsive_since.map_or(Duration::ZERO, |at| now.since(at));
+    let last = replication.last_index.0;
+    report.last_index = last;
+    // Use the commit index sampled with the applied indexes, which are compared with it.
+    report.commit_index = replication.committed.0;
+    for peer in &replication.peers {
+        if peer.needs_snapshot
+            || peer.stalled
+            || peer.matched.0 + PENDING_LAG < last
+            || replication.unapplied(peer) > PENDING_LAG
+        {
+            report.pending_peers.push(peer.peer.0);
+        }
+        if silence(peer) >= DOWN_AFTER {
+            report.down_peers.push(peer.peer.0);
+        }
+        report.progress.push(wire::PeerProgress {
+            peer_id: peer.peer.0,
+            match_index: peer.matched.0,
+            applied_index: peer.applied.map_or(0, |applied| applied.0),
+            silent_ms: silence(peer).as_millis() as u64,
+            poorly_connected: peer.poorly_connected,
+            ..wire::PeerProgress::default()
+        });
+    }
+}
+
+fn differs(before: &ReportedRegion, current: &ReportedRegion, delta: RegionCounters) -> bool {
+    !Arc::ptr_eq(&before.region, &current.region)
+        || replication_changed(before.replication.as_ref(), current.replication.as_ref())
+        || before.term != current.term
+        || before.frozen
+        || current.frozen
+        || (before.resolved_ts, before.collected_ts) != (current.resolved_ts, current.collected_ts)
+        || before.bytes.abs_diff(current.bytes) >= SIZE_STEP.max(before.bytes / 8)
+        || delta.written_bytes >= WRITTEN_BYTES
+        || delta.written_keys >= WRITTEN_KEYS
+        || delta.read_keys >= READ_KEYS
+}
+
+/// Returns true if replication progress has changed, or a peer is unreachable or gets a snapshot.
+fn replication_changed(
+    before: Option<&ReplicationStatus>,
+    current: Option<&ReplicationStatus>,
+) -> bool {
+    let needs_report =
+        |peer: &PeerProgress| peer.needs_snapshot || peer.unresponsive_since.is_some();
+    before != current || current.is_some_and(|status| status.peers.iter().any(needs_report))
+}
+
+/// Adds the number of snapshot transfers and the progress of outgoing ones. A queued snapshot is
+/// reported with zero bytes sent and the region's approximate size.
+pub fn add_snapshots(report: &mut StoreReport, snapshots: &[SnapshotProgress]) {
+    let running = |sending| {
+        snapshots.iter().filter(|snapshot| snapshot.running && snapshot.sending == sending).count()
+            as u32
+    };
+    (report.snapshots_sending, report.snapshots_receiving) = (running(true), running(false));
+    for report in &mut report.regions {
+        let region = report.region.as_ref().map_or(0, |region| region.id);
+        for progress in &mut report.progress {
+            let is_sent_to_peer = |snapshot: &&SnapshotProgress| {
+                snapshot.sending
+                    && (snapshot.group.0, snapshot.peer.0) == (region, progress.peer_id)
+            };
+            let Some(snapshot) = snapshots.iter().find(is_sent_to_peer) else { continue };
+            let estimated_bytes = match snapshot.total_bytes {
+                0 => report.approximate_bytes,
+                known => known,
+            };
+            progress.snapshot_sent_bytes = snapshot.bytes;
+            // Report at least 1, because 0 means that there is no snapshot.
+            progress.snapshot_total_bytes = estimated_bytes.max(snapshot.bytes).max(1);
+            progress.snapshot_queue = snapshot.queue_progress;
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Per-region traffic since the last report to placement, for the console's heat map.
+//!
+//! A region's load is otherwise reported only if it is high enough to matter for balancing.
+//! These small counters are therefore sent with every periodic report, for each region that had
+//! traffic.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_proto::RegionId;
+use quorate_wire::placement::{RegionTraffic, TrafficCounts};
+
+use crate::core::state::directory::LocalRegion;
+
+/// The counters of this store's replicas as of the last report.
+#[derive(Debug, Default)]
+pub(in crate::core) struct TrafficMeter {
+    last: BTreeMap<RegionId, TrafficCounts>,
+}
+
+impl TrafficMeter {
+    /// Returns the traffic since the last call.
+    pub(in crate::core) fn take(&mut self, replicas: &[Arc<LocalRegion>]) -> Vec<RegionTraffic> {
+        let last = std::mem::take(&mut self.last);
+        let mut traffic = Vec::new();
+        for local in replicas {
+            let stats = local.stats();
+            let current = TrafficCounts {
+                read_keys: stats.read_keys(),
+                written_keys: stats.written_keys(),
+                written_bytes: stats.written_bytes(),
+            };
+            self.last.insert(local.id(), current);
+            let before = last.get(&local.id()).copied().unwrap_or_default();
+            let read_keys = current.read_keys.saturating_sub(before.read_keys);
+            let mut counts = TrafficCounts { read_keys, ..TrafficCounts::default() };
+            // Every replica applies a write, so count it only on the leader.
+            if local.view().is_leader() {
+                counts.written_keys = current.written_keys.saturating_sub(before.written_keys);
+                counts.written_bytes = current.written_bytes.saturating_sub(before.written_bytes);
+            }
+            if counts != TrafficCounts::default() {
+                traffic.push(RegionTraffic { region_id: local.id().0, counts: Some(counts) });
+            }
+        }
+        traffic
+    }
+}

@@ -1,0 +1,88 @@
+//! Lets several Raft workers apply entries at the same time.
+//!
+//! A data command reads and writes only the keys and the apply state of its own region, and each
+//! region belongs to one worker. A worker therefore detaches its regions from the store's
+//! [`Applier`], applies their entries in parallel with other workers, and attaches them again.
+//!
+//! Everything else may involve other regions: splits, merges, membership changes, ingestion,
+//! snapshots and repairs. These operations take an exclusive lock, which waits until no region is
+//! detached.
+
+use std::sync::Arc;
+
+use parking_lot::{MappedRwLockWriteGuard, Mutex, RwLock, RwLockWriteGuard};
+use quorate_consensus::multi_raft::ApplyTask;
+use quorate_consensus::worker::ApplyOutcome;
+use quorate_engine::EngineError;
+
+use super::{AppliedRequest, Applier};
+use crate::core::format::command::has_only_data_commands;
+use crate::core::replica::quarantine::DamageFinding;
+
+/// A store's [`Applier`], shared between threads.
+pub struct SharedApplier {
+    /// A worker holds the read lock for as long as its regions are detached. It takes the mutex
+    /// only to detach and attach them.
+    applier: RwLock<Mutex<Applier>>,
+}
+
+impl SharedApplier {
+    /// Wraps `applier`.
+    pub fn new(applier: Applier) -> Self {
+        Self { applier: RwLock::new(Mutex::new(applier)) }
+    }
+
+    /// Returns the applier with all its regions. No worker applies until the guard is dropped.
+    pub fn lock(&self) -> MappedRwLockWriteGuard<'_, Applier> {
+        RwLockWriteGuard::map(self.applier.write(), Mutex::get_mut)
+    }
+
+    /// Calls [`Applier::take_findings`] without pausing the workers.
+    pub fn take_findings(&self) -> Vec<DamageFinding> {
+        self.applier.read().lock().take_findings()
+    }
+
+    /// Calls [`Applier::apply`], in parallel with other callers if the entries only change data.
+    /// Concurrent calls must be for different regions.
+    ///
+    /// # Errors
+    /// See [`Applier::apply`].
+    pub fn apply<T>(
+        &self,
+        tasks: Vec<ApplyTask<T>>,
+        responses: &mut Vec<AppliedRequest<T>>,
+    ) -> Result<ApplyOutcome, EngineError> {
+        if !Applier::can_detach(&tasks) {
+            return self.lock().apply(tasks, responses);
+        }
+        let shared = self.applier.read();
+        let mut detached = shared.lock().detach(&tasks);
+        let outcome = detached.apply(tasks, responses)?;
+        shared.lock().attach(detached);
+        Ok(outcome)
+    }
+}
+
+impl Applier {
+    /// Returns true if applying `tasks` involves no other regions.
+    pub fn can_detach<T>(tasks: &[ApplyTask<T>]) -> bool {
+        let mut entries = tasks.iter().flat_map(|task| &task.entries);
+        entries.all(|entry| has_only_data_commands(&entry.data))
+    }
+
+    /// Moves the regions of `tasks` into a new applier. Requires [`Applier::can_detach`].
+    pub fn detach<T>(&mut self, tasks: &[ApplyTask<T>]) -> Self {
+        Self {
+            engine: Arc::clone(&self.engine),
+            directory: Arc::clone(&self.directory),
+            slots: tasks.iter().filter_map(|task| self.slots.remove_entry(&task.group)).collect(),
+            excising: Vec::new(),
+            findings: Vec::new(),
+        }
+    }
+
+    /// Takes back the regions that [`Applier::detach`] moved out.
+    pub fn attach(&mut self, detached: Self) {
+        self.slots.extend(detached.slots);
+    }
+}

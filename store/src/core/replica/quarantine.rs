@@ -1,0 +1,265 @@
+//! Replicas whose data is damaged or differs from that of the other replicas.
+//!
+//! A quarantined replica serves no request and sends no snapshot. It stays in its Raft group and
+//! applies splits, merges and membership changes, but no data writes. Replicas that are split from
+//! it, or into which it is merged, are quarantined too. It requests a snapshot, whose installation
+//! ends the quarantine (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
+//!
+//! Damage is handled in two steps. It is *contained* by quarantining the affected replicas, and
+//! then *excised*: the engine drops the damaged range from its files.
+//!
+//! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that
+//! makes the replica's data readable but wrong.
+
+use std::cell::{RefCell, RefMut};
+use std::ops::DerefMut;
+
+use bytes::Bytes;
+use quorate_engine::{Cf, Damage, Engine, EngineError, Reader, WriteBatch};
+use quorate_proto::{KeyRange, Region, RegionId, Role};
+
+use super::apply::{AppliedRegion, Applier};
+use crate::core::format::keys;
+use crate::core::state::directory::{LocalRegion, RegionDirectory};
+
+/// The first `StoreIdent::format` with quarantine markers. It is a cluster version, not the number
+/// in the `FORMAT` file. Older binaries would ignore the marker and serve the replica.
+const MARKER_SINCE: u32 = 11;
+
+/// Maximum number of [`DamageFinding`]s queued for reporting. Further ones are only logged.
+const MAX_FINDINGS: usize = 64;
+
+/// The result of [`Applier::contain`]: the quarantined replicas and the ranges left to excise.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Containment {
+    /// The replicas that are quarantined. Their Raft groups must be woken to request a snapshot.
+    pub quarantined: Vec<RegionId>,
+    /// The ranges to excise. Call [`Applier::finish_excision`] after each.
+    pub to_excise: Vec<Damage>,
+    /// An affected region that has no other voter. It keeps its data, so that its intact keys stay
+    /// readable.
+    pub only_replica: Option<RegionId>,
+}
+
+/// Damage whose replicas were quarantined, to be reported as an event.
+#[derive(Debug, PartialEq, Eq)]
+pub struct DamageFinding {
+    /// A description of the damage, including the file name.
+    pub reason: String,
+    /// The replicas that were quarantined.
+    pub regions: Vec<RegionId>,
+}
+
+/// The result of [`repair`].
+#[derive(Debug, Default)]
+pub struct RepairOutcome {
+    /// True if any range was excised.
+    pub has_excised: bool,
+    /// For each damage that stays, a region whose only voter has it, and the reason.
+    pub unrepairable: Vec<(RegionId, String)>,
+}
+
+/// Quarantines the replicas affected by any damage that the engine lists, and excises the damaged
+/// ranges. An excision may block, so the applier is unlocked during it, and `on_quarantine` is
+/// called before it. See [`Applier::contain`] for `installing`.
+///
+/// # Errors
+/// An engine error: stop the process.
+pub fn repair<G: DerefMut<Target = Applier>>(
+    engine: &dyn Engine,
+    lock: impl Fn() -> G,
+    installing: Option<&Region>,
+    on_quarantine: impl Fn(),
+) -> Result<RepairOutcome, EngineError> {
+    let mut outcome = RepairOutcome::default();
+    for damage in engine.damage() {
+        let Containment { to_excise: excise, only_replica, .. } =
+            lock().contain(&damage, installing)?;
+        if let Some(region) = only_replica {
+            outcome.unrepairable.push((region, damage.reason));
+        }
+        for part in excise {
+            on_quarantine();
+            let result = engine.excise(&part);
+            lock().finish_excision(&part);
+            match result {
+                Ok(()) => outcome.has_excised = true,
+                Err(error) if error.is_fatal() => return Err(error),
+                Err(error) => tracing::warn!(%error, "could not remove damaged data; will retry"),
+            }
+        }
+    }
+    Ok(outcome)
+}
+
+impl Applier {
+    /// Durably quarantines a replica. Returns false, and changes nothing, if the replica has no
+    /// data here or is the only voter of its region.
+    ///
+    /// # Errors
+    /// An engine error: stop the process.
+    pub fn quarantine(&mut self, region: RegionId) -> Result<bool, EngineError> {
+        let Some(slot) = self.slots.get(&region).filter(|slot| can_rebuild(slot)) else {
+            return Ok(false);
+        };
+        let mut batch = WriteBatch::new();
+        self.mark_quarantined(&slot.local, &mut batch)?;
+        self.engine.write_synced(batch)?;
+        Ok(true)
+    }
+
+    /// Durably quarantines the replicas whose applied log contradicts their leader's. Returns those
+    /// that were not quarantined before.
+    ///
+    /// # Errors
+    /// An engine error: stop the process.
+    pub fn quarantine_diverged(&mut self) -> Result<Vec<RegionId>, EngineError> {
+        let views = self.slots.values().map(|slot| slot.local.view());
+        let diverged = views.filter(|view| view.is_diverged() && !view.is_quarantined());
+        let mut regions: Vec<_> = diverged.map(|view| view.group()).collect();
+        regions.sort_unstable();
+        let mut quarantined = Vec::new();
+        for region in regions {
+            if self.quarantine(region)? {
+                quarantined.push(region);
+            }
+        }
+        Ok(quarantined)
+    }
+
+    /// Durably quarantines every replica that has keys in a damaged range and can be rebuilt.
+    /// `installing` is a region whose data is being replaced, so that its part of the range can be
+    /// excised too.
+    ///
+    /// # Errors
+    /// An engine error: stop the process.
+    pub fn contain(
+        &mut self,
+        damage: &Damage,
+        installing: Option<&Region>,
+    ) -> Result<Containment, EngineError> {
+        let affected = self.slots.values().filter(|slot| part_in(damage, &slot.region).is_some());
+        let mut affected: Vec<_> = affected.collect();
+        affected.sort_by_key(|slot| slot.region.id);
+        let only_replica = affected.iter().find(|it| !can_rebuild(it)).map(|it| it.region.id);
+        affected.retain(|slot| can_rebuild(slot));
+        let regions = affected.iter().map(|slot| &*slot.region).chain(installing);
+        let excise: Vec<_> = match only_replica {
+            Some(_) => regions.filter_map(|region| part_in(damage, region)).collect(),
+            None => vec![damage.clone()],
+        };
+        if excise.is_empty() {
+            return Ok(Containment { only_replica, ..Containment::default() });
+        }
+        let mut batch = WriteBatch::new();
+        if only_replica.is_some() {
+            // Raise the data directory's format version: an older binary would serve the part that
+            // stays damaged.
+            keys::require_version(self.engine.as_ref(), &mut batch, MARKER_SINCE)?;
+        }
+        for slot in &affected {
+            self.mark_quarantined(&slot.local, &mut batch)?;
+        }
+        self.engine.write_synced(batch)?;
+        let quarantined: Vec<_> = affected.iter().map(|slot| slot.region.id).collect();
+        let finding = DamageFinding { reason: damage.reason.clone(), regions: quarantined.clone() };
+        if self.findings.len() < MAX_FINDINGS {
+            self.findings.push(finding);
+        } else {
+            tracing::warn!(?finding, "found a damaged file");
+        }
+        self.excising.extend(excise.iter().cloned());
+        Ok(Containment { quarantined, to_excise: excise, only_replica })
+    }
+
+    /// Returns the damage that was contained since the last call.
+    pub fn take_findings(&mut self) -> Vec<DamageFinding> {
+        std::mem::take(&mut self.findings)
+    }
+
+    /// Records that the engine has finished excising a range, so that snapshots can repair it.
+    pub fn finish_excision(&mut self, damage: &Damage) {
+        if let Some(at) = self.excising.iter().position(|other| other == damage) {
+            self.excising.swap_remove(at);
+        }
+    }
+
+    /// Stops a replica from serving, and adds its marker to a batch.
+    pub(in crate::core) fn mark_quarantined(
+        &self,
+        local: &LocalRegion,
+        batch: &mut WriteBatch,
+    ) -> Result<(), EngineError> {
+        local.view().set_quarantined(true);
+        put_first_marker(self.engine.as_ref(), batch, local.id())
+    }
+
+    /// Ingests a snapshot's file. An installation cannot be abandoned once it has begun, so damage
+    /// that makes the ingestion fail is excised at once, and the ingestion is retried.
+    pub(in crate::core) fn ingest_despite_damage(
+        &mut self,
+        name: &str,
+        region: &Region,
+    ) -> Result<(), EngineError> {
+        let KeyRange { start, end } = &region.range;
+        // Each attempt reveals only the first damaged file.
+        loop {
+            let error = match self.engine.ingest(name, start, end) {
+                Err(error @ EngineError::Damaged { .. }) => error,
+                result => return result,
+            };
+            let engine = self.engine.clone();
+            let this = RefCell::new(&mut *self);
+            let borrow = || RefMut::map(this.borrow_mut(), |this| &mut **this);
+            if !repair(engine.as_ref(), borrow, Some(region), || ())?.has_excised {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Returns true if an excision in progress may still change keys of the region.
+    pub(in crate::core) fn is_being_excised(&self, region: &Region) -> bool {
+        self.excising.iter().any(|damage| part_in(damage, region).is_some())
+    }
+}
+
+/// Returns the local replicas that wait for a rebuild, in key order.
+pub fn rebuilding_regions(directory: &RegionDirectory) -> Vec<RegionId> {
+    let locals = directory.all().into_iter();
+    locals.filter(|local| local.view().needs_rebuild()).map(|local| local.id()).collect()
+}
+
+/// Returns true if another voter can lead the region and send a snapshot.
+fn can_rebuild(slot: &AppliedRegion) -> bool {
+    slot.region.peers.iter().any(|peer| peer.id != slot.local.peer() && peer.role != Role::Learner)
+}
+
+/// Returns true if the replica has a quarantine marker.
+pub(in crate::core) fn has_marker(
+    reader: &dyn Reader,
+    region: RegionId,
+) -> Result<bool, EngineError> {
+    Ok(reader.get(Cf::Meta, &keys::quarantine(region))?.is_some())
+}
+
+/// Adds a quarantine marker to a batch, and raises the data directory's format so that older
+/// binaries refuse to open it.
+pub(in crate::core) fn put_first_marker(
+    reader: &dyn Reader,
+    batch: &mut WriteBatch,
+    region: RegionId,
+) -> Result<(), EngineError> {
+    put_marker(batch, region);
+    keys::require_version(reader, batch, MARKER_SINCE)
+}
+
+/// Adds a quarantine marker to a batch. The data directory's format must already support markers.
+pub(in crate::core) fn put_marker(batch: &mut WriteBatch, region: RegionId) {
+    batch.put(Cf::Meta, keys::quarantine(region), Bytes::new());
+}
+
+/// Returns the part of the damage that lies in a region.
+fn part_in(damage: &Damage, region: &Region) -> Option<Damage> {
+    let mut parts = Cf::region(&region.range.start, &region.range.end).into_iter();
+    parts.find_map(|(cf, range)| damage.intersection(cf, &range))
+}

@@ -1,0 +1,275 @@
+//! Creates and installs Raft snapshots.
+//!
+//! Installation has these steps, each durable before the next:
+//!
+//! 1. One fsynced batch writes the snapshot's log start and hard state, sets the region's state to
+//!    `Installing` with its new metadata, and deletes data outside the new range. Replicas of
+//!    regions that were merged into it become tombstones, and their data outside the range is
+//!    deleted too.
+//! 2. The staged file (the received snapshot data) is ingested over the new range.
+//! 3. One fsynced batch sets the state to `Serving` (or `Merging`) and writes the apply state.
+//! 4. The staged file is discarded.
+//!
+//! A crash before step 1 is durable changes nothing, and the leader resends. After step 1,
+//! [`Applier::recover`] resumes at step 2; after step 3, it only discards the file. Meanwhile the
+//! in-memory `RegionDirectory` shows `Installing`, and a read that started earlier detects the
+//! changed metadata.
+//!
+//! A snapshot is admitted before its first chunk is accepted ([`RegionDirectory::admit_snapshot`]),
+//! because Raft cannot undo the restore of a snapshot. Admission reserves its key range.
+//! Installation repeats the check for overlapping replicas as an invariant.
+//!
+//! [`RegionDirectory::admit_snapshot`]: crate::core::state::directory::RegionDirectory::admit_snapshot
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_consensus::multi_raft::SnapshotInstall;
+use quorate_consensus::snapshot::SnapshotSource;
+use quorate_consensus::worker::InstallOutcome;
+use quorate_engine::{Cf, EngineError, WriteBatch};
+use quorate_proto::{KeyRange, PeerId, Region, RegionId};
+use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState};
+
+use super::apply::{AppliedRegion, Applier};
+use crate::core::format::keys::{self, corrupt};
+use crate::core::state::directory::{
+    LocalRegion, MergedRegion, PendingMerge, ReplicaState, members,
+};
+
+/// Returns the stored state of a serving region.
+pub(in crate::core) fn serving_state(region: &Region, peer: PeerId) -> RegionState {
+    RegionState {
+        state: PeerState::Serving.into(),
+        region: Some(region.into()),
+        peer_id: peer.0,
+        ..RegionState::default()
+    }
+}
+
+/// Returns the stored state of a region that is serving or frozen for a merge. The regions that
+/// were merged into it are stored as `taken_in`.
+pub(in crate::core) fn replicated_state(
+    region: &Region,
+    peer: PeerId,
+    merging: Option<PendingMerge>,
+    merged_regions: &[RegionId],
+) -> RegionState {
+    let state = if merging.is_some() { PeerState::Merging } else { PeerState::Serving };
+    RegionState {
+        state: state.into(),
+        merging: merging.map(Into::into),
+        taken_in: merged_regions.iter().map(|region| region.0).collect(),
+        ..serving_state(region, peer)
+    }
+}
+
+/// Returns the stored state of a removed replica, with the region's final metadata if it was merged
+/// and otherwise the last metadata that the replica knew.
+pub(in crate::core) fn tombstone_state(
+    region: Option<&Region>,
+    peer: PeerId,
+    merged_region: Option<&MergedRegion>,
+) -> RegionState {
+    let region = merged_region.map(|merged_region| merged_region.region.as_ref()).or(region);
+    RegionState {
+        state: PeerState::Tombstone.into(),
+        region: region.map(Into::into),
+        peer_id: peer.0,
+        merged_into: merged_region.map_or(0, |merged_region| merged_region.into.0),
+        ..RegionState::default()
+    }
+}
+
+/// The region state that a snapshot carries besides its data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotMetadata {
+    /// The region's metadata.
+    pub region: Region,
+    /// The time of the region's last applied command, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The safe point: older MVCC versions may have been collected.
+    pub safe_point: u64,
+    /// The merge that the region is frozen for, if any.
+    pub merging: Option<PendingMerge>,
+    /// Regions that were merged into this one and no longer exist.
+    pub merged_regions: Vec<RegionId>,
+}
+
+/// Parses the region state of a snapshot.
+///
+/// # Errors
+/// The state is malformed, so the snapshot must be rejected.
+pub fn parse_state(state: Bytes) -> Result<SnapshotMetadata, EngineError> {
+    let (what, state) = (METADATA_NAME, decode_state(state)?);
+    let region = state.region.unwrap_or_default();
+    let region = Region::try_from(region).map_err(|error| corrupt(what, &error))?;
+    let merging = state.merging.map(PendingMerge::try_from).transpose();
+    let merging = merging.map_err(|reason| corrupt(what, &reason))?;
+    let merged_regions = state.taken_in.into_iter().map(RegionId).collect();
+    let SnapshotState { time_ms, safe_point, .. } = state;
+    Ok(SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions })
+}
+
+const METADATA_NAME: &str = "the metadata of a snapshot";
+
+fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
+    SnapshotState::decode(state).map_err(|error| corrupt(METADATA_NAME, &error))
+}
+
+impl Applier {
+    /// Takes a snapshot of a region at its applied index. Returns `None` if this store has no
+    /// intact data for the region.
+    ///
+    /// # Errors
+    /// Currently never fails.
+    pub fn snapshot(&self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
+        let Some(slot) = self.slots.get(&group) else { return Ok(None) };
+        if slot.local.view().is_quarantined() {
+            return Ok(None);
+        }
+        let state = SnapshotState {
+            region: Some(slot.region.as_ref().into()),
+            time_ms: slot.time_ms,
+            safe_point: slot.safe_point,
+            raw: slot.journal.state(),
+            history_gaps: slot.history_gaps.clone(),
+            merging: slot.merging.map(Into::into),
+            taken_in: slot.merged_regions.iter().map(|region| region.0).collect(),
+        };
+        Ok(Some(SnapshotSource {
+            index: slot.index,
+            term: slot.term,
+            members: members(&slot.region),
+            start: slot.region.range.start.clone(),
+            end: slot.region.range.end.clone(),
+            state: Bytes::from(state.encode_to_vec()),
+            reader: self.engine.snapshot(),
+        }))
+    }
+
+    /// Durably replaces a region's data with a received snapshot, and removes the replicas of
+    /// regions that it has absorbed. Returns the snapshot's members and the removed replicas. If
+    /// the region is no longer on this store, does nothing and returns no members.
+    ///
+    /// # Errors
+    /// The engine failed, or the snapshot was never admitted. Stop the process; at restart it
+    /// either keeps the old state or finishes the installation, depending on what reached the disk.
+    pub fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
+        let SnapshotInstall { group, id, index, term, state, mut batch } = install;
+        let is_hosted = |local: &Arc<LocalRegion>| match &*local.state() {
+            ReplicaState::Uninitialized { .. }
+            | ReplicaState::Serving(_)
+            | ReplicaState::Merging(..)
+            | ReplicaState::Installing(_) => true,
+            ReplicaState::Removing(_) | ReplicaState::Tombstone => false,
+        };
+        let Some(local) = self.directory.get(group).filter(is_hosted) else {
+            tracing::warn!(region = %group, "dropped a snapshot of a region that was removed");
+            return Ok(InstallOutcome::default());
+        };
+        let SnapshotState { raw, history_gaps, .. } = decode_state(state.clone())?;
+        let SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions } =
+            parse_state(state)?;
+        let region = Arc::new(region);
+        let refused = |reason: &dyn std::fmt::Display| EngineError::Fatal {
+            during: format!("installing a snapshot of {group}"),
+            reason: reason.to_string(),
+        };
+        if region.id != group {
+            return Err(refused(&format!("it belongs to {}", region.id)));
+        }
+        let old = local.state().region().cloned();
+        let started = self.directory.begin_install(&local, &region, &merged_regions);
+        let replaced = started.map_err(|conflict| refused(&conflict))?;
+        self.slots.remove(&group);
+
+        let (at, term) = (index.0, term.0);
+        let reference = SnapshotRef {
+            id: id.clone(),
+            index: at,
+            term,
+            time_ms,
+            safe_point,
+            raw: raw.clone(),
+            history_gaps: history_gaps.clone(),
+        };
+        let installing = RegionState {
+            state: PeerState::Installing.into(),
+            installing: Some(reference),
+            ..replicated_state(&region, local.peer(), merging, &merged_regions)
+        };
+        keys::put_region_state(&mut batch, group, &installing);
+        if let Some(old) = old {
+            delete_outside(&mut batch, &old.range, &region.range);
+        }
+        let mut merged = Vec::with_capacity(replaced.len());
+        for (other, old, merged_region) in replaced {
+            self.slots.remove(&other.id());
+            let state = tombstone_state(None, other.peer(), Some(&merged_region));
+            keys::put_region_state(&mut batch, other.id(), &state);
+            keys::delete_apply_state(&mut batch, other.id());
+            delete_outside(&mut batch, &old.range, &region.range);
+            merged.push((other.id(), other.peer()));
+        }
+        self.engine.write_synced(batch)?;
+        let applied = ApplyState { index: at, term, time_ms, safe_point, raw, history_gaps };
+        self.finish_install(&local, &region, (merging, merged_regions), &id, &applied)?;
+        self.engine.discard_staged(&id)?;
+        Ok(InstallOutcome { members: members(&region), merged })
+    }
+
+    /// Runs steps 2 and 3 of the module documentation for a replica in the state `Installing`.
+    pub(in crate::core) fn finish_install(
+        &mut self,
+        local: &Arc<LocalRegion>,
+        region: &Arc<Region>,
+        (merging, merged_regions): (Option<PendingMerge>, Vec<RegionId>),
+        id: &str,
+        applied: &ApplyState,
+    ) -> Result<(), EngineError> {
+        self.ingest_despite_damage(id, region)?;
+        let mut batch = WriteBatch::new();
+        let state = replicated_state(region, local.peer(), merging, &merged_regions);
+        keys::put_region_state(&mut batch, region.id, &state);
+        keys::put_apply_state(&mut batch, region.id, applied);
+        let stays_quarantined = self.is_being_excised(region);
+        if stays_quarantined {
+            self.mark_quarantined(local, &mut batch)?;
+        } else {
+            batch.delete(Cf::Meta, keys::quarantine(region.id));
+        }
+        self.engine.write_synced(batch)?;
+        local.view().set_quarantined(stays_quarantined);
+
+        let slot = AppliedRegion::new(
+            Arc::clone(local),
+            Arc::clone(region),
+            (merging, merged_regions),
+            applied,
+        );
+        self.slots.insert(region.id, slot);
+        // Publish a new `Arc`, so that reads that started earlier detect the change when they
+        // recheck the region before responding.
+        self.directory.set_merging(local, Arc::clone(region), merging);
+        // The size estimates describe the data that the snapshot has replaced.
+        local.stats().set_estimate((0, 0));
+        local.stats().invalidate_measurement();
+        Ok(())
+    }
+}
+
+/// Adds the deletion of the parts of `old` outside `new` to a batch.
+fn delete_outside(batch: &mut WriteBatch, old: &KeyRange, new: &KeyRange) {
+    if !old.overlaps(new) {
+        keys::delete_data(batch, old);
+        return;
+    }
+    if old.start < new.start {
+        keys::delete_data(batch, &KeyRange::new(old.start.clone(), new.start.clone()));
+    }
+    if !new.end.is_empty() && (old.end.is_empty() || new.end < old.end) {
+        keys::delete_data(batch, &KeyRange::new(new.end.clone(), old.end.clone()));
+    }
+}

@@ -1,0 +1,337 @@
+//! The state of a local replica that is shared between threads.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use quorate_consensus::view::GroupView;
+use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
+use quorate_wire::change_feed::HistoryGap;
+
+use super::merging::{MergedRegion, PendingMerge};
+use crate::core::state::feed_cache::subscribers::FeedSubscribers;
+use crate::core::state::journal::RawRegionState;
+use crate::core::state::key_sampler::KeySampler;
+
+/// The lifecycle state of a local replica. Only the applier replaces it, and always as a whole.
+#[derive(Debug, Clone)]
+pub enum ReplicaState {
+    /// The replica takes part in elections but waits for its first snapshot.
+    Uninitialized {
+        /// The epoch for which the replica was created; it is a member at that epoch.
+        since: Epoch,
+    },
+    /// The replica has data and applies its log.
+    Serving(Arc<Region>),
+    /// The replica is frozen as a merge source until the merge commits or is rolled back.
+    Merging(Arc<Region>, PendingMerge),
+    /// The replica's data is being replaced by a snapshot of this region.
+    Installing(Arc<Region>),
+    /// The replica was removed. Its range stays reserved until its data is deleted.
+    Removing(Arc<Region>),
+    /// The replica was removed and its data deleted. Its id is remembered permanently.
+    Tombstone,
+}
+
+impl ReplicaState {
+    /// Returns the region if the replica occupies a key range on this store.
+    pub fn region(&self) -> Option<&Arc<Region>> {
+        match self {
+            ReplicaState::Serving(region)
+            | ReplicaState::Merging(region, _)
+            | ReplicaState::Installing(region)
+            | ReplicaState::Removing(region) => Some(region),
+            ReplicaState::Uninitialized { .. } | ReplicaState::Tombstone => None,
+        }
+    }
+}
+
+/// A local replica, shared between threads. Requests read its lifecycle state without a lock.
+#[derive(Debug)]
+pub struct LocalRegion {
+    id: RegionId,
+    peer: PeerId,
+    view: Arc<GroupView>,
+    state: ArcSwap<ReplicaState>,
+    stats: LocalRegionStats,
+    sampler: KeySampler,
+    raw: RawRegionState,
+    feeds: FeedSubscribers,
+    history_gaps: Mutex<Vec<HistoryGap>>,
+    safe_point: AtomicU64,
+    collected_ts: AtomicU64,
+    /// The region version and the timestamp up to which locks were resolved at that version.
+    resolved_ts: Mutex<(u64, Tso)>,
+    pub(super) merged_into: OnceLock<MergedRegion>,
+    /// Held while the replica applies entries, which may change its range.
+    pub(in crate::core) apply_lock: Mutex<()>,
+}
+
+impl LocalRegion {
+    pub(super) fn new(
+        id: RegionId,
+        peer: PeerId,
+        view: Arc<GroupView>,
+        state: ReplicaState,
+    ) -> Arc<Self> {
+        let state = ArcSwap::from_pointee(state);
+        Arc::new(Self {
+            id,
+            peer,
+            view,
+            state,
+            stats: LocalRegionStats::default(),
+            sampler: KeySampler::default(),
+            raw: RawRegionState::default(),
+            feeds: FeedSubscribers::default(),
+            history_gaps: Mutex::default(),
+            safe_point: AtomicU64::new(0),
+            collected_ts: AtomicU64::new(0),
+            resolved_ts: Mutex::default(),
+            merged_into: OnceLock::new(),
+            apply_lock: Mutex::default(),
+        })
+    }
+    /// Returns the region id.
+    pub fn id(&self) -> RegionId {
+        self.id
+    }
+    /// Returns the id of the local peer.
+    pub fn peer(&self) -> PeerId {
+        self.peer
+    }
+    /// Returns the leadership, lease and progress of the local replica.
+    pub fn view(&self) -> &Arc<GroupView> {
+        &self.view
+    }
+    /// Returns the replica's lifecycle state.
+    pub fn state(&self) -> Arc<ReplicaState> {
+        self.state.load_full()
+    }
+    /// Returns the region if the replica is `Serving`.
+    pub fn region(&self) -> Option<Arc<Region>> {
+        match &**self.state.load() {
+            ReplicaState::Serving(region) => Some(Arc::clone(region)),
+            ReplicaState::Uninitialized { .. }
+            | ReplicaState::Merging(..)
+            | ReplicaState::Installing(_)
+            | ReplicaState::Removing(_)
+            | ReplicaState::Tombstone => None,
+        }
+    }
+    /// Returns the region if the replica applies its log, that is, is `Serving` or `Merging`.
+    pub fn replicated_region(&self) -> Option<Arc<Region>> {
+        match &**self.state.load() {
+            ReplicaState::Serving(region) | ReplicaState::Merging(region, _) => {
+                Some(Arc::clone(region))
+            }
+            ReplicaState::Uninitialized { .. }
+            | ReplicaState::Installing(_)
+            | ReplicaState::Removing(_)
+            | ReplicaState::Tombstone => None,
+        }
+    }
+    /// Returns the region and its pending merge if the replica is frozen as a merge source.
+    pub fn merging(&self) -> Option<(Arc<Region>, PendingMerge)> {
+        match &**self.state.load() {
+            ReplicaState::Merging(region, merging) => Some((Arc::clone(region), *merging)),
+            ReplicaState::Uninitialized { .. }
+            | ReplicaState::Serving(_)
+            | ReplicaState::Installing(_)
+            | ReplicaState::Removing(_)
+            | ReplicaState::Tombstone => None,
+        }
+    }
+    /// Returns the leader, if known.
+    pub fn leader(&self) -> Option<Peer> {
+        let leader = self.view.leader()?;
+        self.state.load().region()?.peer(leader).copied()
+    }
+    /// Returns the GC safe point. Reads below it and transactions that started at or below it are
+    /// rejected, because their versions may have been collected. Check it after reading: it is
+    /// raised before any version is deleted.
+    pub fn safe_point(&self) -> Tso {
+        Tso(self.safe_point.load(Ordering::Acquire))
+    }
+    pub(in crate::core) fn raise_safe_point(&self, to: u64) {
+        self.safe_point.fetch_max(to, Ordering::AcqRel);
+    }
+    /// Returns the timestamp up to which locks are resolved, or zero if it is not known for this
+    /// epoch `version`. No transaction that started at or before it holds a lock in the region, or
+    /// ever will. This tracks lock resolution for GC; it is not TiKV's resolved timestamp for CDC.
+    pub fn resolved_ts(&self, version: u64) -> Tso {
+        let (resolved_version, resolved) = *self.resolved_ts.lock();
+        if resolved_version == version { resolved } else { Tso::ZERO }
+    }
+    pub(in crate::core) fn set_resolved(&self, version: u64, up_to: Tso) {
+        let mut resolved = self.resolved_ts.lock();
+        if *resolved < (version, up_to) {
+            *resolved = (version, up_to);
+        }
+    }
+    /// Returns the safe point up to which this store has run GC on the region.
+    pub fn collected_ts(&self) -> Tso {
+        Tso(self.collected_ts.load(Ordering::Relaxed))
+    }
+    pub(in crate::core) fn set_collected(&self, up_to: Tso) {
+        self.collected_ts.store(up_to.0, Ordering::Relaxed);
+    }
+    /// Returns the region's raw KV state: its clock for TTLs, and the progress of its journal (the
+    /// recent writes kept for deduplication and watches).
+    pub fn raw(&self) -> &RawRegionState {
+        &self.raw
+    }
+    /// Returns the change feeds that read from this replica.
+    pub(in crate::core) fn feeds(&self) -> &FeedSubscribers {
+        &self.feeds
+    }
+    /// Returns the ranges that were changed outside MVCC, which leaves a gap in their version
+    /// history. Check them after reading: a gap is added before the data changes.
+    pub(in crate::core) fn history_gaps(&self) -> Vec<HistoryGap> {
+        self.history_gaps.lock().clone()
+    }
+    pub(in crate::core) fn set_history_gaps(&self, gaps: Vec<HistoryGap>) {
+        *self.history_gaps.lock() = gaps;
+    }
+    /// Returns the region's size estimates and counters.
+    pub fn stats(&self) -> &LocalRegionStats {
+        &self.stats
+    }
+    /// Returns the sampler of request keys, for a split by load.
+    pub(in crate::core) fn sampler(&self) -> &KeySampler {
+        &self.sampler
+    }
+    /// Returns true if the replica still serves this exact `region` (compared by pointer) and is
+    /// not quarantined.
+    pub(in crate::core) fn is_serving(&self, region: &Arc<Region>) -> bool {
+        match &**self.state.load() {
+            ReplicaState::Serving(current) => {
+                Arc::ptr_eq(current, region) && !self.view.is_quarantined()
+            }
+            ReplicaState::Uninitialized { .. }
+            | ReplicaState::Merging(..)
+            | ReplicaState::Installing(_)
+            | ReplicaState::Removing(_)
+            | ReplicaState::Tombstone => false,
+        }
+    }
+    /// Replaces the state. The caller must hold the write lock on the `RegionDirectory` index.
+    pub(super) fn set(&self, state: ReplicaState) {
+        let is_allowed = match &**self.state.load() {
+            ReplicaState::Tombstone => matches!(state, ReplicaState::Tombstone),
+            ReplicaState::Removing(_) => {
+                matches!(state, ReplicaState::Removing(_) | ReplicaState::Tombstone)
+            }
+            ReplicaState::Uninitialized { .. }
+            | ReplicaState::Serving(_)
+            | ReplicaState::Merging(..)
+            | ReplicaState::Installing(_) => true,
+        };
+        assert!(is_allowed, "{} of {} was removed and cannot become {state:?}", self.peer, self.id);
+        self.state.store(Arc::new(state));
+    }
+}
+
+/// Size estimates and counters of a local region. Counters are monotonic from process start. All
+/// accesses are relaxed, because nothing relies on their order.
+#[derive(Debug, Default)]
+pub struct LocalRegionStats {
+    bytes: AtomicU64,
+    keys: AtomicU64,
+    written_bytes: AtomicU64,
+    written_keys: AtomicU64,
+    read_keys: AtomicU64,
+    written_bytes_at_measurement: AtomicU64,
+    written_keys_at_measurement: AtomicU64,
+    removed: AtomicU64,
+    measured: AtomicU64,
+}
+
+impl LocalRegionStats {
+    /// Returns the estimated size of the keys and values, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+    /// Returns the estimated number of keys.
+    pub fn keys(&self) -> u64 {
+        self.keys.load(Ordering::Relaxed)
+    }
+    /// Returns the total bytes of keys and values written.
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+    /// Returns the total number of keys written or removed.
+    pub fn written_keys(&self) -> u64 {
+        self.written_keys.load(Ordering::Relaxed)
+    }
+    /// Returns the total number of keys read.
+    pub fn read_keys(&self) -> u64 {
+        self.read_keys.load(Ordering::Relaxed)
+    }
+    /// Returns true if this process has measured the region's size.
+    pub fn is_measured(&self) -> bool {
+        self.measured.load(Ordering::Relaxed) != 0
+    }
+    /// Returns the bytes written since the size was last measured.
+    pub fn unchecked_bytes(&self) -> u64 {
+        self.written_bytes()
+            .saturating_sub(self.written_bytes_at_measurement.load(Ordering::Relaxed))
+    }
+    /// Returns the number of keys written since the size was last measured.
+    pub fn unchecked_keys(&self) -> u64 {
+        self.written_keys().saturating_sub(self.written_keys_at_measurement.load(Ordering::Relaxed))
+    }
+    /// Returns the number of deletes since the last measurement, including those of missing keys. A
+    /// range deletion counts as all keys.
+    pub fn removed_keys(&self) -> u64 {
+        self.removed.load(Ordering::Relaxed)
+    }
+    /// Replaces the estimates with a fresh measurement.
+    pub fn set_measured(&self, bytes: u64, keys: u64) {
+        self.written_bytes_at_measurement.store(self.written_bytes(), Ordering::Relaxed);
+        self.written_keys_at_measurement.store(self.written_keys(), Ordering::Relaxed);
+        self.bytes.store(bytes, Ordering::Relaxed);
+        self.keys.store(keys, Ordering::Relaxed);
+        self.removed.store(0, Ordering::Relaxed);
+        self.measured.store(1, Ordering::Relaxed);
+    }
+    /// Marks the sizes as unmeasured.
+    pub(in crate::core) fn invalidate_measurement(&self) {
+        self.measured.store(0, Ordering::Relaxed);
+    }
+    /// Counts keys that were read.
+    pub fn record_read(&self, keys: u64) {
+        self.read_keys.fetch_add(keys, Ordering::Relaxed);
+    }
+    /// Records applied writes. Until the next measurement, every put counts as a new key.
+    pub(in crate::core) fn record_write(&self, written: RegionWrites) {
+        self.bytes.fetch_add(written.bytes, Ordering::Relaxed);
+        self.keys.fetch_add(written.puts, Ordering::Relaxed);
+        self.written_bytes.fetch_add(written.bytes, Ordering::Relaxed);
+        self.written_keys.fetch_add(written.puts + written.deletes, Ordering::Relaxed);
+        if written.range_deleted {
+            self.removed.fetch_max(self.keys(), Ordering::Relaxed);
+        } else if written.deletes > 0 {
+            self.removed.fetch_add(written.deletes, Ordering::Relaxed);
+        }
+    }
+    /// Returns the estimated bytes and keys of each part after a split into `parts` equal parts.
+    pub(super) fn size_per_part(&self, parts: u64) -> (u64, u64) {
+        (self.bytes() / parts, self.keys() / parts)
+    }
+    pub(in crate::core) fn set_estimate(&self, (bytes, keys): (u64, u64)) {
+        self.bytes.store(bytes, Ordering::Relaxed);
+        self.keys.store(keys, Ordering::Relaxed);
+    }
+}
+
+/// Totals of the writes that a region's entries applied.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::core) struct RegionWrites {
+    pub(in crate::core) bytes: u64,
+    pub(in crate::core) puts: u64,
+    pub(in crate::core) deletes: u64,
+    /// A range tombstone deleted an unknown number of keys.
+    pub(in crate::core) range_deleted: bool,
+}

@@ -1,0 +1,29 @@
+//! What a store caches for each change feed that reads from it.
+//!
+//! `index` has a feed's unread commits and locks in timestamp order, because the engine has them in
+//! key order. `scan` fills it from the engine, and `subscribers` updates it when writes are
+//! applied.
+
+pub(crate) mod index;
+pub(crate) mod scan;
+pub(crate) mod subscribers;
+
+use parking_lot::Mutex;
+use quorate_proto::KeyRange;
+
+use self::index::FeedIndex;
+use super::shares::Claim;
+
+/// The state that a store caches for one feed.
+#[derive(Debug)]
+pub(in crate::core) struct CachedFeed {
+    /// The watched user keys.
+    pub(in crate::core) range: KeyRange,
+    /// Held during a read, so that a retry cannot change the index under an earlier attempt.
+    pub(in crate::core) reading: Mutex<()>,
+    /// Never held during IO, because the applier needs it.
+    pub(in crate::core) index: Mutex<FeedIndex>,
+    /// The caller against whose shares the feed counts.
+    pub(in crate::core) caller: Option<String>,
+    pub(in crate::core) _slot: Claim,
+}

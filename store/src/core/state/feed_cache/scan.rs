@@ -1,0 +1,69 @@
+//! Fills a change feed's in-memory index of locks and commits (`FeedIndex`) from the engine, a page
+//! at a time.
+//!
+//! A scan needs no snapshot: the feed subscribes to the region first, so the applier adds whatever
+//! is written to keys that the scan has passed. Locks are scanned before commits, because the
+//! opposite order would miss a lock that is committed in between and that the applier has not
+//! added to the index yet.
+
+use parking_lot::Mutex;
+use quorate_engine::EngineError;
+use quorate_proto::{KeyRange, RegionId};
+
+use super::index::FeedIndex;
+use crate::core::mvcc::history::{HistoryUpdate, PendingChange, scan_commits};
+use crate::core::mvcc::{MvccReader, scan_locks};
+
+/// Maximum bytes of records per page. The applier may have to wait while a page is added.
+const PAGE_BYTES: usize = 256 << 10;
+/// The bytes of the scan budget that one seek or one lock counts for.
+const LOOKUP_COST: usize = 256;
+
+/// The next step of a region's scan. The ranges are memcomparable.
+#[derive(Clone, Debug)]
+pub(in crate::core) enum ScanCursor {
+    /// Scan the locks of `rest`, and then the commits of `whole`.
+    Locks { rest: KeyRange, whole: KeyRange },
+    /// Scan the commits of this range.
+    Commits(KeyRange),
+}
+
+impl ScanCursor {
+    pub(in crate::core) fn new(range: &KeyRange) -> Self {
+        Self::Locks { rest: range.clone(), whole: range.clone() }
+    }
+}
+
+/// Continues the index's unfinished scans for about `budget` bytes of records.
+pub(in crate::core) fn fill(
+    index: &Mutex<FeedIndex>,
+    reader: &MvccReader<'_>,
+    mut budget: usize,
+) -> Result<(), EngineError> {
+    let mut first = RegionId(0);
+    while budget > 0 {
+        let Some((region, cursor, min_ts)) = index.lock().next_scan(first) else { break };
+        let page_bytes = budget.min(PAGE_BYTES);
+        let (cost, found, next) = match cursor {
+            ScanCursor::Locks { rest, whole } => {
+                let page = scan_locks(reader, &rest, page_bytes.div_ceil(LOOKUP_COST), |_| true)?;
+                let found = page.locks.iter().map(|(key, lock)| {
+                    HistoryUpdate::Lock(key.user_key(), PendingChange::of(lock))
+                });
+                let next = match page.rest {
+                    Some(rest) => ScanCursor::Locks { rest, whole },
+                    None => ScanCursor::Commits(whole),
+                };
+                (page.locks.len() * LOOKUP_COST, found.collect(), Some(next))
+            }
+            ScanCursor::Commits(rest) => {
+                let page = scan_commits(reader, &rest, min_ts, page_bytes)?;
+                let found = page.positions.into_iter().map(HistoryUpdate::Commit).collect();
+                (page.scanned_bytes, found, page.rest.map(ScanCursor::Commits))
+            }
+        };
+        index.lock().on_scanned(region, found, next);
+        (first, budget) = (region, budget.saturating_sub(LOOKUP_COST + cost));
+    }
+    Ok(())
+}

@@ -1,0 +1,20 @@
+//! The state that requests, the applier and background work share.
+//!
+//! * [`directory`]: the regions on this store. Network threads validate requests against it; only
+//!   the applier changes initialized regions.
+//! * [`journal`]: the deduplication table and the recorded changes of watched raw keys.
+//! * `feed_cache`, `history_gaps`: the unread commits of change feeds, and the changes that they
+//!   cannot report.
+//! * `shares`: divides the limits of watches and change feeds among callers.
+//! * `key_sampler`: the keys of recent requests, for splits by load.
+//! * [`cluster_cache`], [`placement_time`]: store addresses, the cluster version and placement's
+//!   clock.
+
+pub mod cluster_cache;
+pub mod directory;
+pub(crate) mod feed_cache;
+pub(crate) mod history_gaps;
+pub mod journal;
+pub(crate) mod key_sampler;
+pub mod placement_time;
+pub(crate) mod shares;

@@ -1,0 +1,9 @@
+//! The interfaces for operators and tools: status pages, the console's samples, dynamic settings,
+//! consistency checks, the uploads of a restore, and unsafe recovery.
+
+pub(crate) mod consistency;
+pub(crate) mod performance;
+pub(crate) mod recovery;
+pub(crate) mod settings;
+pub(crate) mod status_pages;
+pub(crate) mod upload;

@@ -1,0 +1,157 @@
+//! The gRPC service through which `quorate recover` lists a store's replicas and recovers regions
+//! that have lost their quorum.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_consensus::shell::{Node, clock};
+use quorate_engine::{Engine, EngineError};
+use quorate_proto::limits::MAX_RECOVERY_BYTES;
+use quorate_wire::recovery::store_recovery_server::{StoreRecovery, StoreRecoveryServer};
+use quorate_wire::recovery::{
+    FenceRequest, RecoveryDone, RecoveryOrder, StoreSurvey, SurveyRequest,
+};
+use tonic::{Request, Response, Status};
+
+use crate::core::replica::unsafe_recovery::{RecoveryOrderError, survey};
+use crate::core::state::placement_time::PlacementTime;
+use crate::core::{RegionDirectory, SharedApplier};
+use crate::shell::cluster::addresses::AddressBook;
+use crate::shell::in_flight::token::RequestToken;
+use crate::shell::process::fatal::FatalErrors;
+use crate::shell::process::identity::StoreIdentity;
+use crate::shell::tasks::driver::AgentDriver;
+
+/// Serves the calls of an unsafe recovery. `survey` lists the replicas. `fence` makes the store
+/// ignore the lost stores, and any placement group that predates the recovery (its largest
+/// allocated id is below `id_floor`). `recover` replaces replicas that have no quorum with new
+/// regions.
+#[derive(Clone)]
+pub(crate) struct StoreRecoveryService {
+    identity: StoreIdentity,
+    engine: Arc<dyn Engine>,
+    directory: Arc<RegionDirectory>,
+    applier: Arc<SharedApplier>,
+    node: Arc<Node<RequestToken>>,
+    addresses: Arc<AddressBook>,
+    time: Arc<PlacementTime>,
+    fatal: FatalErrors,
+}
+
+impl StoreRecoveryService {
+    pub(crate) fn new(
+        store: &AgentDriver,
+        applier: Arc<SharedApplier>,
+        time: &Arc<PlacementTime>,
+    ) -> Self {
+        let directory = Arc::clone(applier.lock().directory());
+        Self {
+            identity: store.identity.clone(),
+            engine: Arc::clone(&store.joiner.engine),
+            directory,
+            applier,
+            node: Arc::clone(&store.node),
+            addresses: Arc::clone(&store.joiner.addresses),
+            time: Arc::clone(time),
+            fatal: store.fatal.clone(),
+        }
+    }
+
+    pub(crate) fn server(&self) -> StoreRecoveryServer<Self> {
+        StoreRecoveryServer::new(self.clone()).max_decoding_message_size(MAX_RECOVERY_BYTES)
+    }
+
+    /// Runs `work` on a blocking thread. It continues even if the caller disconnects.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, Status> + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let this = self.clone();
+        let result = tokio::task::spawn_blocking(move || work(&this)).await;
+        let result = result.inspect_err(|error| self.fatal.report_panic(error));
+        result.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
+    }
+
+    fn check_cluster(&self, theirs: u64) -> Result<(), Status> {
+        let ours = self.identity.cluster_id;
+        let message = || format!("this store belongs to cluster {ours}, not to {theirs}");
+        if ours == theirs { Ok(()) } else { Err(Status::failed_precondition(message())) }
+    }
+
+    /// Stops the store after a write failed partway. The next start completes the operation.
+    fn stop(&self, error: EngineError) -> Status {
+        let status = Status::internal(error.to_string());
+        self.fatal.report(error.into());
+        status
+    }
+
+    fn collect_survey(&self) -> Result<StoreSurvey, EngineError> {
+        let mut store_survey = survey(self.engine.snapshot().as_ref(), &self.directory)?;
+        (store_survey.cluster_id, store_survey.data_id) =
+            (self.identity.cluster_id, self.identity.data_id);
+        // The wall clock may be wrong, so use it only if placement has never responded.
+        let estimate_ms = Some(self.time.upper_bound_at(clock::now())).filter(|ms| *ms > 0);
+        store_survey.time_ms = store_survey.time_ms.max(estimate_ms.unwrap_or_else(clock::wall_ms));
+        store_survey.roles = crate::shell::process::roles::load(self.engine.as_ref())?;
+        store_survey.hears_placement = self.addresses.placement_connected.load(Ordering::Relaxed);
+        self.addresses.cluster.fill_survey(&mut store_survey);
+        Ok(store_survey)
+    }
+}
+
+#[tonic::async_trait]
+impl StoreRecovery for StoreRecoveryService {
+    async fn survey(&self, _: Request<SurveyRequest>) -> Result<Response<StoreSurvey>, Status> {
+        self.blocking(|this| {
+            this.collect_survey().map_err(|error| Status::internal(error.to_string()))
+        })
+        .await
+    }
+
+    async fn fence(
+        &self,
+        request: Request<FenceRequest>,
+    ) -> Result<Response<RecoveryDone>, Status> {
+        let FenceRequest { cluster_id, lost, id_floor } = request.into_inner();
+        self.check_cluster(cluster_id)?;
+        if lost.contains(&self.identity.store.0) {
+            return Err(Status::failed_precondition(format!(
+                "{} is alive, but the request lists it as lost",
+                self.identity.store
+            )));
+        }
+        self.blocking(move |this| {
+            this.addresses.cluster.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
+            tracing::warn!(?lost, id_floor, "fenced the lost stores for an unsafe recovery");
+            Ok(RecoveryDone {})
+        })
+        .await
+    }
+
+    async fn recover(
+        &self,
+        request: Request<RecoveryOrder>,
+    ) -> Result<Response<RecoveryDone>, Status> {
+        let order = request.into_inner();
+        self.check_cluster(order.cluster_id)?;
+        self.blocking(move |this| {
+            let groups =
+                this.applier.lock().execute_recovery(order).map_err(|error| match error {
+                    RecoveryOrderError::Changed(_) => {
+                        Status::failed_precondition(error.to_string())
+                    }
+                    RecoveryOrderError::Invalid(_) => Status::invalid_argument(error.to_string()),
+                    RecoveryOrderError::Engine(error) => this.stop(error),
+                })?;
+            for (region, peer) in groups.retired {
+                this.node.destroy(region, peer);
+            }
+            for group in groups.created {
+                tracing::warn!(region = %group.group, "starting a recovered region on this store");
+                this.node.create(group);
+            }
+            Ok(RecoveryDone {})
+        })
+        .await
+    }
+}

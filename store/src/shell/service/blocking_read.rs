@@ -1,0 +1,112 @@
+//! Runs reads on blocking threads, once memory for the response is reserved and a reader permit
+//! (from the semaphore that limits concurrent reads) is available.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::shell::clock;
+use quorate_proto::limits::MAX_ANSWER_BYTES;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::RequestHandler;
+use super::dispatch::RequestProgress;
+use crate::core::execution::result::RequestFailure;
+use crate::core::request::ReadRequest;
+use crate::core::{ReadMode, RegionError};
+use crate::shell::in_flight::budget::{MemoryPermit, ResponseQuota, VALUE_BYTES};
+use crate::shell::in_flight::response_accounting;
+use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
+
+/// The `server_is_busy` reason of a read that timed out waiting for a reader permit or for memory.
+pub(super) const READ_BUSY_REASON: &str =
+    "all read threads are busy, or the response buffer limit is reached (limits.answer_bytes)";
+
+impl RequestHandler {
+    /// Runs a read on a blocking thread and completes `token` with the result. `quota` is the
+    /// response quota of the client's connection.
+    pub(super) fn read_blocking(
+        self: &Arc<Self>,
+        read: Box<ReadRequest>,
+        token: RequestToken,
+        quota: Option<&ResponseQuota>,
+    ) {
+        if !self.is_large(&read) {
+            self.metrics.disk_reads.add(1);
+        }
+        let is_single_key = !read.is_scan() && read.max_keys() <= 1;
+        let bytes = if is_single_key { VALUE_BYTES } else { MAX_ANSWER_BYTES };
+        let quota = quota.cloned().unwrap_or_else(|| self.budget.quota(None));
+        self.reserve_and_read(bytes, quota, read, token);
+    }
+
+    /// Runs the read once `bytes` of response memory are reserved.
+    fn reserve_and_read(
+        self: &Arc<Self>,
+        bytes: usize,
+        quota: ResponseQuota,
+        read: Box<ReadRequest>,
+        token: RequestToken,
+    ) {
+        // Scans and point reads have separate queues, so neither kind delays the other.
+        let readers =
+            Arc::clone(if read.is_scan() { &self.scan_permits } else { &self.disk_reads });
+        let reservation = self.budget.reserve(bytes, &quota, &readers).now_or_never();
+        if let Some((reservation, reader)) = reservation.flatten() {
+            return self.spawn_read(reservation, reader, quota, read, token);
+        }
+        let handler = Arc::clone(self);
+        self.runtime.spawn(async move {
+            let reservation = handler.budget.reserve(bytes, &quota, &readers);
+            // Wait for half of the request timeout: a busy error is more informative than a
+            // timeout.
+            match tokio::time::timeout(handler.limits.timeout() / 2, reservation).await {
+                Ok(Some((reservation, reader))) => {
+                    handler.spawn_read(reservation, reader, quota, read, token)
+                }
+                Ok(None) | Err(_) => {
+                    token.complete(WaitOutcome::Refused(RaftRefusal::Busy {
+                        reason: READ_BUSY_REASON,
+                    }));
+                }
+            }
+        });
+    }
+
+    fn spawn_read(
+        self: &Arc<Self>,
+        mut reservation: MemoryPermit,
+        reader: OwnedSemaphorePermit,
+        quota: ResponseQuota,
+        mut read: Box<ReadRequest>,
+        token: RequestToken,
+    ) {
+        let handler = Arc::clone(self);
+        self.runtime.spawn_blocking(move || {
+            let may_stream =
+                quota.outbox().is_some_and(|it| it.may_stream()) && read.allow_paging();
+            match handler.read(ReadRequest::clone(&read), clock::now(), ReadMode::Blocking) {
+                RequestProgress::Done(
+                    Err(RequestFailure::Region(RegionError::ResponseTooLarge { .. })),
+                    _,
+                ) if may_stream => handler.stream_response(read, token, quota),
+                RequestProgress::Done(mut result, _) => {
+                    let bytes = response_accounting::memory_size(&result);
+                    if !reservation.resize(bytes) {
+                        // Retry with a reservation of the size that is now known.
+                        drop((result, reservation, reader));
+                        return handler.reserve_and_read(bytes, quota, read, token);
+                    }
+                    response_accounting::attach_reservation(&mut result, reservation);
+                    token.complete(WaitOutcome::Completed(Box::new(result)));
+                }
+                // Response memory is reserved again when the read resumes.
+                RequestProgress::Pending(region, op) => handler.dispatch(region, op, token, None),
+                RequestProgress::Streamed(response) => {
+                    token.complete(WaitOutcome::Streamed(response))
+                }
+            }
+            drop(reader);
+        });
+    }
+}

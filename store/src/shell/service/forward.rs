@@ -1,0 +1,64 @@
+//! Decides which calls a store [relays](quorate_server::forward) to another store.
+
+use std::sync::Arc;
+
+use quorate_proto::forwarding::{FORWARD_TO, FORWARD_TO_SINCE};
+use quorate_server::forward::{
+    ForwardingPolicy, TIKV_FORWARDED_HOST, Upstream, Upstreams, require_version, take_target,
+};
+use quorate_server::listen::Caller;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
+
+use crate::shell::cluster::addresses::AddressBook;
+
+/// The first cluster version in which `tikvpb.Tikv` authorizes the original caller on all stores.
+const TIKV_FORWARDING_SINCE: u32 = 11;
+/// The store opens at most `limits.connections` divided by this many relay connections.
+const RELAY_LIMIT_DIVISOR: usize = 4;
+
+/// Relays calls to the stores that are registered with placement.
+pub(crate) struct StoreForwarding {
+    own_address: String,
+    addresses: Arc<AddressBook>,
+    upstreams: Upstreams,
+}
+
+impl StoreForwarding {
+    /// Creates the policy of the store at `own_address`, whose connection limit is `connections`.
+    pub(crate) fn new(
+        own_address: String,
+        addresses: Arc<AddressBook>,
+        connections: usize,
+    ) -> Self {
+        let at_limit = Status::resource_exhausted(
+            "too many forwarded connections: the limit is a quarter of this store's `limits.connections`",
+        );
+        let upstreams = Upstreams::new(connections.div_ceil(RELAY_LIMIT_DIVISOR), at_limit);
+        Self { own_address, addresses, upstreams }
+    }
+}
+
+impl ForwardingPolicy for StoreForwarding {
+    fn upstream(&self, request: &mut Request<Body>) -> Result<Option<Arc<Upstream>>, Status> {
+        // TiKV relays only this service, so its clients' health checks are served here.
+        let tikv_target = take_target(request, TIKV_FORWARDED_HOST, &self.own_address)
+            .filter(|_| request.uri().path().starts_with("/tikvpb.Tikv/"));
+        let (target, since) =
+            match (take_target(request, FORWARD_TO, &self.own_address), tikv_target) {
+                (Some(target), _) => (target, FORWARD_TO_SINCE),
+                (None, Some(target)) => (target, TIKV_FORWARDING_SINCE),
+                (None, None) => return Ok(None),
+            };
+        let cluster = &self.addresses.cluster;
+        require_version(cluster.version(), since)?;
+        let store = cluster.store_at(&target).and_then(|node| Some((node, cluster.address(node)?)));
+        let Some((node, address)) = store else {
+            return Err(Status::failed_precondition(format!(
+                "cannot forward: {target:?} is not the address of a store of this cluster"
+            )));
+        };
+        self.upstreams.get(Caller::of(request.extensions())?, node.0, address).map(Some)
+    }
+}

@@ -1,0 +1,67 @@
+//! Tests of which requests admission control delays.
+
+#![allow(clippy::unwrap_used)]
+
+use quorate_consensus::pressure::Pressure;
+use quorate_consensus::shell::clock;
+use quorate_proto::{NodeId, StoreId};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+
+use super::testing::{LEFT, TestStore, ask, get, put};
+use super::tests::{Client, put_response};
+use super::transactions_tests::{commit, prewrite, put as mutation};
+use crate::config::StoreLimitsConfig;
+
+/// A write size that uses up 16 s of the rate limit at the highest write pressure.
+const LARGE: usize = 4 << 20;
+
+fn pressured_store() -> TestStore {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    store.raft.pressures.lock().record(NodeId(1), Pressure::MAX, clock::now());
+    store
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_and_small_writes_overtake_a_delayed_write() {
+    let store = pressured_store();
+    let mut client = Client::new(&store);
+    let large = |key| put(key, vec![0; LARGE]);
+    client.send(vec![(1, large("a")), (2, large("b")), (3, put("c", "1")), (4, get("d"))]).await;
+    let mut first = Vec::new();
+    while first.len() < 3 {
+        first.extend(client.next().await.request_ids);
+    }
+    first.sort_unstable();
+    assert_eq!(first, [1, 3, 4]);
+    assert!(store.handler.budget().bytes() > LARGE as u64, "the delayed write is accounted for");
+
+    let delayed = client.next().await;
+    assert_eq!(delayed.request_ids, [2]);
+    assert_eq!(put_response(&delayed, 0).region_error, None);
+    assert_eq!(store.metrics.writes_delayed.get(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn prewrites_are_throttled_but_commits_and_redirects_are_not() {
+    let store = pressured_store();
+    let keys: Vec<String> = (0..100).map(|number| format!("a{number:0100}")).collect();
+    let large = |start, keys: &[String]| {
+        let value = "v".repeat(LARGE / keys.len());
+        Box::new(prewrite(start, keys.iter().map(|key| mutation(key, &value)).collect()))
+    };
+    let response = ask!(store, Prewrite(large(10, &keys)));
+    assert!(response.region_error.is_none() && response.errors.is_empty(), "{response:?}");
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    let response = ask!(store, Commit(Box::new(commit(10, 11, &keys))));
+    assert!(response.region_error.is_none() && response.error.is_none(), "{response:?}");
+
+    store.follow(LEFT, StoreId(2));
+    let response = ask!(store, Prewrite(large(12, &["b".to_owned()])));
+    assert!(response.region_error.unwrap().not_leader.is_some());
+    assert_eq!(store.metrics.writes_delayed.get(), 0);
+
+    store.lead(LEFT);
+    assert_eq!(ask!(store, Prewrite(large(12, &["b".to_owned()]))).region_error, None);
+    assert_eq!(store.metrics.writes_delayed.get(), 1);
+}
