@@ -138,7 +138,10 @@ impl Budget {
     pub(crate) fn take_for(self: &Arc<Self>, op: &PendingOp) -> RequestPermit {
         let mut permit = self.take(op.bytes());
         permit.read_bytes = op.read_bytes() as u64;
-        self.read_bytes.fetch_add(permit.read_bytes, Ordering::Relaxed);
+        // Most requests are not batch reads, and need not touch this shared counter.
+        if permit.read_bytes > 0 {
+            self.read_bytes.fetch_add(permit.read_bytes, Ordering::Relaxed);
+        }
         permit
     }
 
@@ -281,7 +284,9 @@ impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.budget.requests.fetch_sub(1, Ordering::Relaxed);
         self.budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.budget.read_bytes.fetch_sub(self.read_bytes, Ordering::Relaxed);
+        if self.read_bytes > 0 {
+            self.budget.read_bytes.fetch_sub(self.read_bytes, Ordering::Relaxed);
+        }
     }
 }
 
