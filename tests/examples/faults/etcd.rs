@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::Options;
 use crate::clients::GoClient;
-use crate::fault::Survivors;
+use crate::fault::RequiredClients;
 use crate::network::{Node, PORT};
 use crate::progress::{Caller, Kind, Probes, SETTLE_TIMEOUT};
 use crate::testbed::Testbed;
@@ -43,7 +43,7 @@ pub(crate) async fn run(options: &Options, testbed: &mut Testbed, program: &Path
         let began = Instant::now();
         testbed.inject(fault, members.iter_mut().collect()).await;
         tokio::time::sleep(options.hold).await;
-        let has_majority = fault.survivors != Survivors::Nobody;
+        let has_majority = fault.required_clients != RequiredClients::None;
         if !probes.stalled(|_| has_majority, options.timeout).await.is_empty() {
             failed.push(fault.name.clone());
         }

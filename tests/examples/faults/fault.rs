@@ -9,7 +9,7 @@ pub(crate) struct Fault {
     /// Whether the rules are switched on and off a few times before they stay on.
     pub(crate) flaps: bool,
     pub(crate) processes: Vec<(Node, ProcessFault)>,
-    pub(crate) survivors: Survivors,
+    pub(crate) required_clients: RequiredClients,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub(crate) enum ProcessFault {
 
 /// The clients that must make progress while a fault lasts.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Survivors {
+pub(crate) enum RequiredClients {
     /// No majority is left.
-    Nobody,
+    None,
     /// Only a link of the clients has failed, so no server's response can steer client-go.
     Sdk,
     #[default]
@@ -45,9 +45,9 @@ impl Fault {
             };
             added.ok_or_else(|| format!("{part:?} is not a fault of this cluster: see --help"))?;
             if matches!(words[..], [_, "all"] | [_, "all", "all"]) {
-                fault.survivors = Survivors::Nobody;
+                fault.required_clients = RequiredClients::None;
             } else if words.contains(&"c") {
-                fault.survivors = fault.survivors.min(Survivors::Sdk);
+                fault.required_clients = fault.required_clients.min(RequiredClients::Sdk);
             }
         }
         Ok(fault)

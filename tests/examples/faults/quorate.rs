@@ -6,7 +6,7 @@ use quorate_client::{Client, ClientOptions};
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess};
 
 use crate::clients::GoClient;
-use crate::fault::{Fault, Survivors};
+use crate::fault::{Fault, RequiredClients};
 use crate::layout::Layout;
 use crate::progress::Caller::{Go, Sdk};
 use crate::progress::{Kind, Probes};
@@ -66,10 +66,10 @@ impl Run<'_> {
         self.layout.pin_leaders(&self.cluster, &placement).await;
         self.probes.settle().await;
         self.layout.unpin_leaders(&placement).await;
-        let mut required = match fault.survivors {
-            Survivors::Nobody => Vec::new(),
-            Survivors::Sdk => SDK_KINDS.to_vec(),
-            Survivors::All => [&SDK_KINDS[..], &GO_KINDS[..]].concat(),
+        let mut required = match fault.required_clients {
+            RequiredClients::None => Vec::new(),
+            RequiredClients::Sdk => SDK_KINDS.to_vec(),
+            RequiredClients::All => [&SDK_KINDS[..], &GO_KINDS[..]].concat(),
         };
         if fault.spares_stores(self.options.hosts) {
             required.push(Kind::Operator);
