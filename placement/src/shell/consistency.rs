@@ -11,13 +11,14 @@ use quorate_consensus::shell::consistency::{CheckHost, ConsistencyService, Local
 use quorate_consensus::shell::{Monitor, clock};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_proto::forwarding::FORWARD_TO;
 use quorate_proto::limits::CONSISTENCY_SINCE;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::consistency::{CheckRequest, StateChecksum};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tonic::Status;
+use tonic::{Request, Status};
 
 use super::context::ServiceContext;
 use super::state_machine::MemberAddresses;
@@ -116,7 +117,7 @@ async fn check(context: Arc<ServiceContext>, local_service: ConsistencyService, 
     for attempt in 1..=ATTEMPTS {
         let result = match group {
             GROUP => local_service.run_check(group).await.map(drop),
-            region => check_region(&context, region).await,
+            region => check_region(&context, region, attempt).await,
         };
         match result {
             Ok(()) => return,
@@ -128,14 +129,34 @@ async fn check(context: Arc<ServiceContext>, local_service: ConsistencyService, 
     }
 }
 
-async fn check_region(context: &ServiceContext, region: RegionId) -> Result<(), Status> {
-    let address = context.with_leader(|leader, state| {
-        let store = leader.tree().get(region)?.leader?.store;
-        Some(state.stores().get(&store)?.address.clone())
+/// Asks the region's leader to run a check. If no connection to its store opens, a follower's
+/// store relays the call (ADR 82); each attempt chooses a different one.
+async fn check_region(
+    context: &ServiceContext,
+    region: RegionId,
+    attempt: usize,
+) -> Result<(), Status> {
+    let addresses = context.with_leader(|leader, state| {
+        let info = leader.tree().get(region)?;
+        let target = info.leader?.store;
+        let address = |store| state.stores().get(&store).map(|it| it.address.clone());
+        let others = info.region.peers.iter().filter(|peer| peer.store != target);
+        let relay = others.cycle().nth(attempt).and_then(|peer| address(peer.store));
+        Some((address(target)?, relay))
     });
-    let address = address.flatten().ok_or_else(|| Status::unavailable("no leader is known"))?;
-    let mut store = connect(&context.security.dialer(), &address).await?;
-    store.check_scheduled(CheckRequest { region_id: region.0 }).await.map(drop)
+    let (target, relay) =
+        addresses.flatten().ok_or_else(|| Status::unavailable("no leader is known"))?;
+    let dialer = context.security.dialer();
+    let mut request = Request::new(CheckRequest { region_id: region.0 });
+    let mut store = match connect(&dialer, &target).await {
+        Ok(store) => store,
+        Err(error) => {
+            let (relay, target) = relay.zip(target.parse().ok()).ok_or(error)?;
+            request.metadata_mut().insert(FORWARD_TO, target);
+            connect(&dialer, &relay).await?
+        }
+    };
+    store.check_scheduled(request).await.map(drop)
 }
 
 struct MemberCheckHost {
