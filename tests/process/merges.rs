@@ -142,7 +142,10 @@ pub(crate) fn merge(
     until("the merge is accepted", RECOVERY_TIMEOUT, || {
         let output = cluster.quorate(&request);
         let is_refused = output.code == 1 && output.stderr.contains("merge_region refused");
-        let should_retry = is_refused && output.stderr.contains("retry once it is healthy");
+        // A store that stalls during the merge makes it roll back.
+        let is_rolled_back = output.code != 0 && output.stderr.contains(" is unreachable");
+        let should_retry =
+            is_rolled_back || (is_refused && output.stderr.contains("retry once it is healthy"));
         if should_retry { Err(output.stderr) } else { Ok(output.with_code(0)) }
     })
 }

@@ -121,8 +121,8 @@ fn any_order_without_an_epoch_is_refused() {
     }
 }
 
-#[test]
-fn a_region_that_waits_for_its_merge_is_not_split() {
+/// Returns a store on which r1 is frozen for a merge into r2.
+fn with_frozen_source() -> Script {
     let mut script = Script::connected();
     (1..=2).for_each(|id| script.world.local(id).view().set_lowest_match(LogIndex(5)));
     let prepare = PrepareMergeStep {
@@ -134,6 +134,25 @@ fn a_region_that_waits_for_its_merge_is_not_split() {
     let prepare_effects = script.order(Step::PrepareMerge(prepare));
     assert_eq!(describe(&prepare_effects), ["propose to r1"]);
     script.apply(prepare_effects);
+    script
+}
+
+#[test]
+fn a_frozen_source_is_reported_often_only_while_a_replica_is_unresponsive() {
+    let mut script = with_frozen_source();
+    script.advance_ms(50);
+    assert!(reports(&script.advance_ms(300)).is_empty());
+    let silent = PeerProgress { unresponsive_since: Some(script.now), ..peer_progress(13, 5) };
+    script.world.set_progress(1, (6, 6), vec![peer_progress(12, 6), silent]);
+    let effects = script.advance_ms(300);
+    let silence: Vec<u64> =
+        reports(&effects).iter().map(|it| it.regions[0].progress[1].silent_ms).collect();
+    assert!(silence.len() == 3 && silence[2] >= 200, "{silence:?}");
+}
+
+#[test]
+fn a_region_that_waits_for_its_merge_is_not_split() {
+    let mut script = with_frozen_source();
     let epoch = Some(script.world.local(1).merging().unwrap().0.epoch.into());
     let split =
         Step::Split(SplitStep { region_id: 1, epoch, keys: vec!["b".into()], load_parts: 0 });

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// Number of placement's voters.
 pub(crate) const MEMBERS: u64 = 3;
+/// Number of cases in which a store loses all its links during a merge.
+const LOST_STORE_CASES: usize = 9;
 
 /// A lasting network fault, and what the cluster is doing when it begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +65,23 @@ impl Change {
 impl LinkFault {
     /// Returns all cases.
     pub(crate) fn all() -> Vec<Self> {
-        Change::ALL.into_iter().flat_map(Self::during).collect()
+        let links = Change::ALL.into_iter().flat_map(Self::during);
+        // Each store fails several times, because a merge's source is frozen only briefly.
+        let stores = (0..Change::Merge.stores() as usize).cycle().take(LOST_STORE_CASES);
+        links.chain(stores.map(Self::lost_store)).collect()
+    }
+
+    /// Returns true if a store loses all its links, as in a silent power loss.
+    pub(crate) fn is_lost_store(&self) -> bool {
+        self.far.len() > 1 && self.far.contains(&Endpoint::Client)
+    }
+
+    fn lost_store(store: usize) -> Self {
+        let (change, near) = (Change::Merge, Endpoint::Store(store));
+        let stores = (0..change.stores() as usize).map(Endpoint::Store);
+        let ends = stores.chain((0..MEMBERS as usize).map(Endpoint::Member));
+        let far = ends.chain([Endpoint::Client]).filter(|far| *far != near).collect();
+        Self { change, near, far, loss: Loss::Both }
     }
 
     fn during(change: Change) -> Vec<Self> {

@@ -23,6 +23,8 @@ use crate::core::cluster::tree::RegionStatus;
 pub const SILENT_AFTER: Duration = Duration::from_millis(2_500);
 /// The shorter limit that replaces [`SILENT_AFTER`] if another store cannot reach the store either.
 const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);
+/// Time without a report after which the next one is overdue.
+const OVERDUE_AFTER: Duration = Duration::from_millis(1_200);
 /// Time for which a peer must be unreachable before the link counts as broken. It is just under the
 /// report interval of one second, so two consecutive regular reports suffice.
 const BROKEN_LINK_AFTER: Duration = Duration::from_millis(900);
@@ -150,6 +152,12 @@ impl FailureDetector {
         };
         (self.stores.contains_key(&store) && !self.is_reporting(store, now))
             || (self.silence(store, now) >= CONFIRMED_SILENT_AFTER && is_confirmed())
+    }
+
+    /// Returns whether a store's next report is overdue, or the store is not connected to this
+    /// placement leader. On its own, this does not show that the store has failed.
+    pub fn is_report_overdue(&self, store: StoreId, now: Instant) -> bool {
+        !self.is_reporting(store, now) || self.silence(store, now) >= OVERDUE_AFTER
     }
 
     /// Returns whether one of two stores keeps reporting that it cannot reach the other.

@@ -55,7 +55,7 @@ impl Leader {
         let operator = self.operators.of(region).cloned();
         match (operator, frozen_merge) {
             (Some(operator), _) if operator.goal.merge_target().is_some() => {
-                self.drive_merge(state, &operator, now_ms);
+                self.drive_merge(state, &operator, now);
             }
             (Some(_), Some(merging)) => {
                 let why = format!("{region} is frozen for a merge into {}", merging.target);
@@ -68,9 +68,10 @@ impl Leader {
         true
     }
 
-    fn drive_merge(&mut self, state: &ClusterState, operator: &Operator, now_ms: u64) {
-        let region = operator.region;
-        match merge::next(&self.tree, operator, now_ms) {
+    fn drive_merge(&mut self, state: &ClusterState, operator: &Operator, now: Instant) {
+        let (region, now_ms) = (operator.region, self.time_ms(now));
+        let is_overdue = |store| self.responsiveness.is_report_overdue(store, now);
+        match merge::next(&self.tree, operator, is_overdue, now_ms) {
             MergeStep::Finished(outcome) => return self.end_merge(operator, outcome, now_ms),
             MergeStep::Abort(outcome) => return self.abort_merge(region, outcome, now_ms),
             MergeStep::Wait(why) => self.operators.set_step(region, None, why),

@@ -2,9 +2,11 @@
 //! region "freezes" on `PrepareMerge`, "absorbs" its source on `CommitMerge`, and "resumes" on a
 //! rollback. It "refuses" on `RefuseMerge`, which raises its epoch to invalidate pending steps.
 
+use std::time::Duration;
+
 use quorate_placement::core::changes::operators::{Operator, OperatorGoal, OperatorOutcome};
 use quorate_placement::core::replicated::command::Command;
-use quorate_proto::RegionId;
+use quorate_proto::{LogIndex, RegionId, StoreId};
 
 use super::{Cluster, FIRST};
 
@@ -147,6 +149,40 @@ fn a_source_with_a_dead_replica_resumes() {
 }
 
 #[test]
+fn a_frozen_source_does_not_wait_for_an_unreachable_replica() {
+    for (silent_ms, store_reports, has_entry, rolls_back) in [
+        (900, false, false, false),
+        (1_000, false, false, true),
+        (2_400, true, false, false),
+        (2_500, true, false, true),
+        (2_500, false, true, false),
+    ] {
+        let mut cluster = Cluster::new(3, 3);
+        cluster.stores.get_mut(&3).unwrap().dead = true;
+        merge(&mut cluster);
+        cluster.run_until("r101 freezes for r100");
+        cluster.run_seconds(2);
+        if store_reports {
+            cluster.report_led(3, false);
+        }
+        let mut report = cluster.make_report(2, &[SECOND], false, Vec::new());
+        let source = &mut report.regions[0];
+        let peer = source.region.peer_on(StoreId(3)).unwrap().id;
+        let progress = source.progress.iter_mut().find(|it| it.peer == peer).unwrap();
+        progress.silent_for = Duration::from_millis(silent_ms);
+        if !has_entry {
+            progress.matched = LogIndex(1);
+        }
+        cluster.deliver_report(report);
+        cluster.tick();
+        let reason = &cluster.leader.operators().of(SECOND).unwrap().reason;
+        let is_aborted = reason.ends_with("its replica on s3 is unreachable");
+        assert_eq!(is_aborted, rolls_back, "silent for {silent_ms} ms: {reason}");
+        cluster.run_until("r101 resumes");
+    }
+}
+
+#[test]
 fn the_source_resumes_if_the_target_changes() {
     let mut cluster = Cluster::new(3, 3);
     cluster.stores.get_mut(&3).unwrap().dead = true;
@@ -206,7 +242,7 @@ fn a_late_prepare_merge_has_no_effect() {
     cluster.run_seconds(5);
     assert_eq!(cluster.executed, ["r101 refuses"]);
     for order in cluster.stores.get_mut(&2).unwrap().held_merge_orders.take().unwrap() {
-        cluster.deliver(quorate_proto::StoreId(2), order);
+        cluster.deliver(StoreId(2), order);
     }
     cluster.run_seconds(5);
     assert_eq!(cluster.executed, ["r101 refuses"]);
@@ -267,8 +303,8 @@ fn invalid_merges_are_refused_with_the_violated_rule() {
     let mut cluster = Cluster::settled(4, 4);
     let sentinel = RegionId(104);
     let elsewhere = cluster.regions.get_mut(&RegionId(103)).unwrap();
-    elsewhere.region.peers[0].store = quorate_proto::StoreId(4);
-    elsewhere.leader = quorate_proto::StoreId(2);
+    elsewhere.region.peers[0].store = StoreId(4);
+    elsewhere.leader = StoreId(2);
     elsewhere.region.epoch.conf_ver += 1;
     cluster.run_seconds(1);
     for (source, into, message) in [

@@ -5,8 +5,8 @@
 //! * [`OperatorGoal::MergeInto`]: the source freezes, which means that it stops serving
 //!   ([`OperatorStep::PrepareMerge`]). Once all its replicas have its whole log, it is merged into
 //!   the target ([`OperatorStep::CommitMerge`]). The merge is done when the target owns the
-//!   source's keys. If it times out or is cancelled, or if the target changes for another reason,
-//!   the operator becomes a rollback.
+//!   source's keys. If it times out or is cancelled, if it waits for an unreachable replica, or if
+//!   the target changes for another reason, the operator becomes a rollback.
 //! * [`OperatorGoal::RollBackMerge`]: if the source is frozen, the target bumps its epoch version,
 //!   so that a pending `CommitMerge` cannot apply ([`OperatorStep::RefuseMerge`]), and then the
 //!   source resumes ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have
@@ -25,7 +25,9 @@
 //!
 //! [`OperatorController::may_merge`]: crate::core::changes::operators::OperatorController::may_merge
 
-use quorate_proto::{Epoch, RegionId};
+use std::time::Duration;
+
+use quorate_proto::{Epoch, RegionId, StoreId};
 
 pub mod ages;
 pub mod rules;
@@ -34,6 +36,12 @@ use crate::core::changes::operators::{
     Operator, OperatorGoal, OperatorOutcome, OperatorProgress, OperatorStep,
 };
 use crate::core::cluster::tree::{RegionStatus, RegionTree, ReportedMerge};
+
+/// How long a frozen source waits for a silent replica whose store has also stopped reporting.
+const FAILED_STORE_WAIT: Duration = Duration::from_secs(1);
+/// The same if the store still reports. This leaves time for a better-connected voter to take over
+/// the source and finish the merge.
+const BROKEN_LINK_WAIT: Duration = Duration::from_millis(2_500);
 
 /// The next action for a merge.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +64,13 @@ pub enum MergeStep {
 }
 
 /// Returns the next action for a merge or its rollback. Any other operator ends as superseded.
-pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
+/// `is_overdue` returns whether a store's report to placement is overdue.
+pub fn next(
+    tree: &RegionTree,
+    operator: &Operator,
+    is_overdue: impl Fn(StoreId) -> bool,
+    now_ms: u64,
+) -> MergeStep {
     let (is_merge, target, start) = match &operator.goal {
         OperatorGoal::MergeInto { target, start } => (true, *target, start),
         OperatorGoal::RollBackMerge { target, start } => (false, *target, start),
@@ -104,7 +118,7 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
         None => {
             MergeStep::Order { at: id, epoch: source.region.epoch, step: OperatorStep::RefuseMerge }
         }
-        Some(merging) if is_merge => commit(tree, source, merging, target),
+        Some(merging) if is_merge => commit(tree, source, merging, target, is_overdue),
         Some(merging) => roll_back(tree, source, merging),
     }
 }
@@ -146,6 +160,7 @@ fn commit(
     source: &RegionStatus,
     merging: &ReportedMerge,
     target: RegionId,
+    is_overdue: impl Fn(StoreId) -> bool,
 ) -> MergeStep {
     if merging.target != target {
         let why = format!("it is frozen for a merge into {}, not into {target}", merging.target);
@@ -156,10 +171,9 @@ fn commit(
             MergeStep::Abort(OperatorOutcome::Failed(format!("{target} changed during the merge")))
         }
         TargetEpoch::Unknown => wait_for_target_epoch(target),
-        TargetEpoch::Expected if !merging.replicated_to_all => MergeStep::Wait(format!(
-            "every replica of {} to catch up to log entry {}",
-            source.region.id, merging.frozen_index.0
-        )),
+        TargetEpoch::Expected if !merging.replicated_to_all => {
+            await_replicas(source, merging, is_overdue)
+        }
         TargetEpoch::Expected => MergeStep::Order {
             at: target,
             epoch: merging.target_epoch,
@@ -168,6 +182,30 @@ fn commit(
                 frozen: merging.frozen_index,
             },
         },
+    }
+}
+
+/// Returns the next action for a frozen source whose `PrepareMerge` entry is not on all replicas.
+fn await_replicas(
+    source: &RegionStatus,
+    merging: &ReportedMerge,
+    is_overdue: impl Fn(StoreId) -> bool,
+) -> MergeStep {
+    let mut behind = source.progress.iter().filter(|it| it.matched < merging.frozen_index);
+    let unreachable = behind.find_map(|progress| {
+        let store = source.region.peer(progress.peer)?.store;
+        let limit = if is_overdue(store) { FAILED_STORE_WAIT } else { BROKEN_LINK_WAIT };
+        (progress.silent_for >= limit).then_some(store)
+    });
+    match unreachable {
+        Some(store) => {
+            let why = format!("its replica on {store} is unreachable");
+            MergeStep::Abort(OperatorOutcome::Failed(why))
+        }
+        None => MergeStep::Wait(format!(
+            "every replica of {} to catch up to log entry {}",
+            source.region.id, merging.frozen_index.0
+        )),
     }
 }
 

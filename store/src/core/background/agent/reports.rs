@@ -28,6 +28,9 @@ const MAX_BYTES_PER_MESSAGE: usize = MAX_FRAME_BYTES / 2;
 /// Minimum interval between immediate reports. It limits their rate when many elections finish at
 /// once, and while a merge source is polled until all its replicas have its `PrepareMerge` entry.
 const MIN_URGENT_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval between reports of a merge source that waits for an unresponsive replica. Placement
+/// needs them to roll the merge back early.
+const BLOCKED_MERGE_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest time without any report, whatever the report interval: placement detects a paused store
 /// by missing reports.
 const KEEPALIVE: Duration = Duration::from_secs(1);
@@ -202,7 +205,9 @@ impl Agent {
             if awaits_merge_replication(&local) {
                 // Keep polling, so that placement learns promptly when the last replica catches up.
                 reports.urgent_regions.insert(id);
-                if reports.reporter.has_sent(&local) {
+                let is_due = now >= reports.last_sent_at + BLOCKED_MERGE_INTERVAL
+                    && has_unresponsive_peer(&local);
+                if reports.reporter.has_sent(&local) && !is_due {
                     continue;
                 }
             }
@@ -262,6 +267,11 @@ fn awaits_merge_replication(local: &LocalRegion) -> bool {
     let view = local.view();
     let awaits_replication = |frozen| view.is_leader() && view.lowest_match() < frozen;
     local.merging().is_some_and(|(_, merging)| awaits_replication(merging.frozen_index))
+}
+
+fn has_unresponsive_peer(local: &LocalRegion) -> bool {
+    let mut peers = local.view().replication().into_iter().flat_map(|status| status.peers);
+    peers.any(|peer| peer.unresponsive_since.is_some())
 }
 
 /// Keeps what fits into one message and returns the rest. Leaderless regions go last.
