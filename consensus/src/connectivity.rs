@@ -33,11 +33,13 @@ static PADDING: [u8; 9_216] = [0; 9_216];
 const PADDING_INTERVAL: u64 = 10;
 /// The default vote promise. A shorter one does not make link detection more sensitive.
 const MIN_TIME_UNIT: Duration = Duration::from_millis(600);
+/// The time without a response from placement after which a store hands over its leaders.
+pub const PLACEMENT_LOST_AFTER: Duration = Duration::from_millis(3_200);
 /// Placement responds to a store every second. A store that loses only the link to placement's
 /// leader has time to find a relay.
 const PLACEMENT_TIMING: LinkTiming = LinkTiming {
     max_gap: Duration::from_millis(1_500),
-    broken_after: Duration::from_millis(3_200),
+    broken_after: PLACEMENT_LOST_AFTER,
     steady_after: Duration::from_secs(5),
 };
 

@@ -5,8 +5,10 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_consensus::connectivity::PLACEMENT_LOST_AFTER;
 use quorate_consensus::time::Instant;
 
 /// Maximum number of requests whose send times are remembered.
@@ -16,6 +18,10 @@ const MAX_PENDING_REQUESTS: usize = 64;
 /// then gives too high a bound. Stores that kept such a response would disagree with newer stores
 /// on the age of each other's closed timestamps.
 const RECENT_SAMPLES: usize = 8;
+/// The time in which a store that has lost placement transfers its leaders.
+const HANDOVER_TIME: Duration = Duration::from_millis(300);
+/// The shortest wait for a timestamp. Timestamps may be available before reports resume.
+const MIN_TIMESTAMP_WAIT: Duration = Duration::from_secs(1);
 
 /// Milliseconds since the Unix epoch by placement's clock.
 #[derive(Debug, Default)]
@@ -69,6 +75,13 @@ impl PlacementTime {
         Instant(self.last_response.load(Ordering::Relaxed))
     }
 
+    /// Returns when to stop waiting for a timestamp, unless placement responds to a report first.
+    /// By then this store has handed over its leaders, so the client should retry on another one.
+    pub fn timestamp_deadline(&self, requested_at: Instant) -> Instant {
+        (self.last_response() + PLACEMENT_LOST_AFTER + HANDOVER_TIME)
+            .max(requested_at + MIN_TIMESTAMP_WAIT)
+    }
+
     /// Returns a lower bound of placement's time at `now`, or zero before the first response. The
     /// result can decrease while placement slows its clock down, so the state machine uses the
     /// maximum of this value and the time of the previous command.
@@ -103,6 +116,16 @@ mod tests {
         assert_eq!(time.at(Instant::from_millis(400)), 1_000_300, "a slow response is ignored");
         time.on_response(3, 2_000_000, Instant::from_millis(500));
         assert_eq!(time.at(Instant::from_millis(500)), 2_000_000);
+    }
+
+    #[test]
+    fn a_timestamp_is_awaited_only_while_placement_responds() {
+        let (time, at) = (PlacementTime::default(), Instant::from_millis);
+        time.on_response(1, 1_000_000, at(10_000));
+        assert_eq!(time.timestamp_deadline(at(10_500)), at(13_500));
+        time.on_response(2, 1_003_000, at(13_000));
+        assert_eq!(time.timestamp_deadline(at(10_500)), at(16_500));
+        assert_eq!(time.timestamp_deadline(at(60_000)), at(61_000));
     }
 
     #[test]

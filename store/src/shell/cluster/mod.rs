@@ -29,6 +29,7 @@ use self::barriers::BarrierSender;
 use self::services::ClusterServices;
 use crate::core::background::backoff::RetryState;
 use crate::core::mvcc::WaitFor;
+use crate::core::state::placement_time::PlacementTime;
 use crate::error::StoreError;
 use crate::shell::process::fatal::FatalErrors;
 use crate::shell::process::identity::StoreIdentity;
@@ -76,6 +77,8 @@ pub(crate) struct PlacementHandle {
     /// The client for requests to other stores.
     stores: OnceCell<Client>,
     barriers: BarrierSender,
+    /// Placement's clock and the time of its last response, which the agent updates.
+    pub(crate) time: Arc<PlacementTime>,
 }
 
 impl PlacementHandle {
@@ -98,6 +101,7 @@ impl PlacementHandle {
             fatal,
             client: OnceCell::new(),
             stores: OnceCell::new(),
+            time: Arc::default(),
         }
     }
 
@@ -145,6 +149,28 @@ impl PlacementHandle {
         }
     }
 
+    async fn timestamp(&self) -> Option<Tso> {
+        // The future that connects is large; box it so that commits do not have to copy it.
+        let client = match self.client.get() {
+            Some(client) => client,
+            None => Box::pin(self.client()).await,
+        };
+        let timestamp = client.timestamp().await;
+        let timestamp =
+            timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
+        Some(Tso(timestamp.ok()?.as_u64()))
+    }
+
+    /// Waits until [`PlacementTime::timestamp_deadline`], which each response postpones.
+    async fn await_timestamp_deadline(&self) {
+        let requested_at = clock::now();
+        let mut now = requested_at;
+        while now < self.time.timestamp_deadline(requested_at) {
+            tokio::time::sleep(self.time.timestamp_deadline(requested_at).since(now)).await;
+            now = clock::now();
+        }
+    }
+
     fn refused(&self, error: Error) -> StoreError {
         match error {
             Error::WrongCluster { expected, found, .. } if self.cluster_id == expected => {
@@ -159,15 +185,11 @@ impl PlacementHandle {
 impl ClusterServices for PlacementHandle {
     fn fetch_timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
         Box::pin(async {
-            // The future that connects is large; box it so that commits do not have to copy it.
-            let client = match self.client.get() {
-                Some(client) => client,
-                None => Box::pin(self.client()).await,
-            };
-            let timestamp = client.timestamp().await;
-            let timestamp =
-                timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
-            Some(Tso(timestamp.ok()?.as_u64()))
+            tokio::select! {
+                biased;
+                timestamp = self.timestamp() => timestamp,
+                () = self.await_timestamp_deadline() => None,
+            }
         })
     }
 

@@ -35,7 +35,6 @@ use tokio::time::Instant;
 use crate::config::StoreConfig;
 use crate::core::background::agent::{Agent, AgentOptions};
 use crate::core::state::cluster_cache::ClusterCache;
-use crate::core::state::placement_time::PlacementTime;
 use crate::core::{Applier, StoreMachine};
 use crate::error::StoreError;
 use crate::shell::admin::performance::PerformanceService;
@@ -338,7 +337,7 @@ impl Store {
         directory.set_cluster_id(self.identity.cluster_id);
         directory.set_cluster_version(self.joiner.addresses.cluster.version());
         let (changed_regions, time) =
-            (Arc::new(ChangedRegions::default()), Arc::new(PlacementTime::default()));
+            (Arc::new(ChangedRegions::default()), Arc::clone(&placement.time));
         let (unknown_peer_sender, unknown_peers) = mpsc::channel(raft_callbacks::MAX_UNKNOWN_PEERS);
         let options = NodeOptions {
             node: self.identity.store.into(),
