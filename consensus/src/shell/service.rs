@@ -113,6 +113,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
                     self.witness.observe(from, run, sync_number);
                 }
                 self.heartbeats.on_heartbeat(from, &heartbeat);
+                self.receiver.on_heartbeat(from);
                 self.mailboxes.deliver_heartbeat(from, heartbeat.incarnation);
             }
             if !frame.envelopes.is_empty() {

@@ -25,6 +25,9 @@ use crate::snapshot::{
 
 /// Time limit for one chunk, which may contain a value of the maximum size.
 const CHUNK_TIMEOUT: Duration = quorate_proto::limits::SLOWEST_TRANSFER;
+/// A transfer is interrupted after this many seconds with neither a chunk nor a liveness heartbeat
+/// from its sender. It would otherwise hold its slot until [`CHUNK_TIMEOUT`].
+const SENDER_SILENCE_SECS: u32 = 3;
 /// Number of chunks buffered between the network and the disk writer.
 const CHUNK_QUEUE_LEN: usize = 4;
 /// Time limit for a superseded RPC to stop.
@@ -51,6 +54,8 @@ pub(super) struct SnapshotReceiver {
     monitor: Arc<Monitor>,
     limiter: Mutex<ByteLimiter>,
     state: Mutex<ReceiverState>,
+    /// The number of liveness heartbeats received from each node.
+    heartbeats: Mutex<HashMap<NodeId, u64>>,
     /// Notified when an RPC ends.
     ended: Notify,
     /// Like `ended`, for the blocking wait in [`Self::close`].
@@ -97,6 +102,7 @@ impl SnapshotReceiver {
                 stop_signals: HashMap::new(),
                 closed: false,
             }),
+            heartbeats: Mutex::default(),
             ended: Notify::new(),
             ended_blocking: Condvar::new(),
         }
@@ -105,6 +111,11 @@ impl SnapshotReceiver {
     pub(super) fn set_limits(&self, options: &SnapshotOptions) {
         *self.limiter.lock() = ByteLimiter::new(options.receive_mib_per_sec << 20);
         self.state.lock().registry.set_slots(options.receiving);
+    }
+
+    /// Records a liveness heartbeat, which distinguishes a slow sender from an unreachable one.
+    pub(super) fn on_heartbeat(&self, from: NodeId) {
+        *self.heartbeats.lock().entry(from).or_default() += 1;
     }
 
     /// Handles one RPC until it ends.
@@ -197,7 +208,7 @@ impl SnapshotReceiver {
     ) -> (TransferPosition, ReceiveOutcome) {
         let (sender, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
         let (opened, opening) = oneshot::channel();
-        let (this, request) = (Arc::clone(self), request.clone());
+        let (this, from, request) = (Arc::clone(self), request.from, request.clone());
         let mut writing = background::spawn("snapshot-receive", move || {
             this.write(request, position, opened, receiver)
         });
@@ -223,7 +234,7 @@ impl SnapshotReceiver {
                     interruption = Some("the receiver cancelled the transfer".to_owned());
                     sender = None;
                 }
-                next = self.next(&mut chunks), if sender.is_some() => match next {
+                next = self.next(from, &mut chunks), if sender.is_some() => match next {
                     Ok(chunk) => {
                         let last = chunk.last;
                         if let Some(sender) = &sender {
@@ -243,9 +254,30 @@ impl SnapshotReceiver {
         }
     }
 
+    /// Waits until a node's heartbeats have stopped. It counts intervals instead of reading the
+    /// clock, so that a pause of this process is not mistaken for silence.
+    async fn await_silence(&self, node: NodeId) {
+        let heartbeats = || self.heartbeats.lock().get(&node).copied();
+        let mut silent_secs = 0;
+        while silent_secs < SENDER_SILENCE_SECS {
+            let before = heartbeats();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            silent_secs = if heartbeats() == before { silent_secs + 1 } else { 0 };
+        }
+    }
+
     /// Returns the next chunk once the rate limit allows it.
-    async fn next(&self, chunks: &mut Streaming<SnapshotChunk>) -> Result<SnapshotChunk, String> {
-        match tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await {
+    async fn next(
+        &self,
+        from: NodeId,
+        chunks: &mut Streaming<SnapshotChunk>,
+    ) -> Result<SnapshotChunk, String> {
+        let received = tokio::select! {
+            biased;
+            received = tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()) => received,
+            () = self.await_silence(from) => return Err("the sender is unreachable".to_owned()),
+        };
+        match received {
             Ok(Ok(Some(chunk))) => {
                 let wait = self.limiter.lock().take(chunk.data.len() as u64, clock::now());
                 if !wait.is_zero() {

@@ -369,3 +369,15 @@ async fn a_slow_link_does_not_break_the_transfer() {
     assert_eq!([1, 2].map(|node| cluster.node(node).counters().snapshots_resumed.get()), [0, 0]);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unreachable_sender_does_not_keep_its_slot() {
+    let mut cluster = start(SnapshotOptions::default(), &[1]).await;
+    // The call is made in node 2's name and stays open, as it would after a power loss.
+    cluster.stop_node(2).await;
+    let mut sender = Sender::resume(&cluster, 3, 0).await;
+    let status = sender.response().await.unwrap_err();
+    assert_eq!(status.message(), "the sender is unreachable");
+    assert!(receiving(&cluster, 3).is_none_or(|snapshot| !snapshot.running));
+    cluster.stop().await;
+}
