@@ -14,6 +14,8 @@ pub mod backup;
 pub mod cert;
 mod clock;
 pub mod cluster;
+#[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
+pub mod dispatch;
 mod duration;
 pub mod exit;
 pub mod kv;
