@@ -100,7 +100,10 @@ fn rows(prefix: &str, count: usize, value_bytes: usize) -> Vec<KvPair> {
 /// Starts a cluster with the raw keys `k00000`, `k00001` and so on.
 async fn start_loaded_cluster(shape: ClusterShape) -> (Cluster, Client, Vec<KvPair>) {
     let cluster = Cluster::start(shape).await;
-    let (sdk, rows) = (cluster.client().await, rows("k", ROWS, VALUE_BYTES));
+    let (sdk, rows) = (
+        cluster.client().await.with_deadline(3 * crate::RECOVERY_TIMEOUT),
+        rows("k", ROWS, VALUE_BYTES),
+    );
     let pairs = rows.iter().map(|row| (row.key.clone(), row.value.clone()));
     sdk.batch_put(pairs.collect()).await.unwrap();
     (cluster, sdk, rows)

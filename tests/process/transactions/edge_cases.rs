@@ -16,7 +16,7 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_pair_and_many_keys_are_committed_and_destroyed() {
     let (cluster, tikv) = start().await;
-    let client = cluster.client().await;
+    let client = cluster.client().await.with_deadline(3 * RECOVERY_TIMEOUT);
     let (key, value) = (vec![b'z'; MAX_KEY_BYTES], vec![b'v'; MAX_VALUE_BYTES]);
     put(&client, key.clone(), value.clone()).await;
     let txn = client.begin().await.unwrap();
