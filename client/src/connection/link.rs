@@ -129,7 +129,9 @@ impl Connector {
         servers: BoxFuture<'_, Vec<String>>,
     ) -> Result<Link, String> {
         let deadline = Instant::now() + HEAD_START + self.connect_timeout;
-        let mut relayed = pin!(async { self.open_relayed(target, servers.await).await }.fuse());
+        let servers = servers.shared();
+        let mut relayed =
+            pin!(async { self.open_relayed(target, servers.clone().await).await }.fuse());
         let mut has_relays = true;
         let after_head_start = async {
             sleep(HEAD_START).await;
@@ -145,29 +147,62 @@ impl Connector {
         };
         // A server that accepts the connection is more likely to be busy than cut off, so it gets
         // no further connections while this probe runs.
-        let (why, is_silent) = match dialed {
-            Ok(link) => match timeout(self.connect_timeout, link.probe(PADDING_BYTES)).await {
-                Ok(Ok(link)) => return Ok(link),
-                Ok(Err(why)) => (why, false),
-                Err(_) => (self.no_response(), true),
-            },
-            Err(why) => (why, false),
+        let why = match dialed {
+            Ok(link) => {
+                let mut probe = link.clone().probe(PADDING_BYTES).boxed();
+                match timeout(self.connect_timeout, &mut probe).await {
+                    Ok(Ok(link)) => return Ok(link),
+                    Ok(Err(why)) => why,
+                    Err(_) if self.fails_fast => self.no_response(),
+                    Err(_) => {
+                        return self.race_late_probe(&link, probe, servers.clone().boxed()).await;
+                    }
+                }
+            }
+            Err(why) => why,
         };
-        if self.fails_fast || !(has_relays || is_silent) {
+        if self.fails_fast || !has_relays {
             return Err(why);
         }
-        if !is_silent {
-            return timeout_at(deadline, relayed).await.ok().flatten().ok_or(why);
-        }
-        // The last choice is a direct path that is very slow, or carries only small packets.
+        timeout_at(deadline, relayed).await.ok().flatten().ok_or(why)
+    }
+
+    /// Keeps waiting for the `probe` of the `direct` connection while it tries other paths. The
+    /// server may be overloaded, so this opens as few connections as possible.
+    async fn race_late_probe(
+        &self,
+        direct: &Link,
+        probe: BoxFuture<'static, Result<Link, String>>,
+        servers: BoxFuture<'_, Vec<String>>,
+    ) -> Result<Link, String> {
+        let target = direct.target().to_owned();
+        let relayed = async {
+            for relay in select_relays(&target, servers.await, rand::random()) {
+                if let Ok(link) = self.open(&target, Some(&relay), PROBE_LIFETIME).await {
+                    return Some(link);
+                }
+            }
+            None
+        };
+        // The last choice is a direct path that carries only small packets, such as the server's
+        // HTTP/2 settings.
         let unpadded = async {
             sleep(HEAD_START).await;
-            timeout(PROBE_LIFETIME, self.dial(target, None).await.ok()?.probe(0)).await.ok()?.ok()
+            if direct.received() == 0 {
+                return None;
+            }
+            self.dial(&target, None).await.ok()?.probe(0).await.ok()
         };
-        tokio::select! {
-            link = unpadded => link.ok_or(why),
-            Some(link) = relayed => Ok(link),
-        }
+        let first = async {
+            tokio::select! {
+                biased;
+                Ok(link) = probe => Some(link),
+                Some(link) = relayed => Some(link),
+                Some(link) = unpadded => Some(link),
+                else => None,
+            }
+        };
+        timeout(PROBE_LIFETIME, first).await.ok().flatten().ok_or_else(|| self.no_response())
     }
 
     fn no_response(&self) -> String {
@@ -177,7 +212,7 @@ impl Connector {
     async fn open_relayed(&self, target: &str, servers: Vec<String>) -> Option<Link> {
         let mut attempts = FuturesUnordered::new();
         for relay in select_relays(&target.to_owned(), servers, rand::random()) {
-            attempts.push(self.open(target, Some(&relay)));
+            attempts.push(self.open(target, Some(&relay), self.connect_timeout));
         }
         loop {
             if let Ok(link) = attempts.next().await? {
@@ -186,10 +221,14 @@ impl Connector {
         }
     }
 
-    /// Opens and probes a connection on one path.
-    fn open(&self, target: &str, relay: Option<&str>) -> BoxFuture<'static, Result<Link, String>> {
-        let (dialing, limit, late) =
-            (self.dial(target, relay), self.connect_timeout, self.no_response());
+    /// Opens and probes a connection on one path. The probe may take up to `limit`.
+    fn open(
+        &self,
+        target: &str,
+        relay: Option<&str>,
+        limit: Duration,
+    ) -> BoxFuture<'static, Result<Link, String>> {
+        let (dialing, late) = (self.dial(target, relay), self.no_response());
         Box::pin(async move {
             let link = dialing.await?;
             timeout(limit, link.probe(PADDING_BYTES)).await.unwrap_or(Err(late))
@@ -216,6 +255,7 @@ impl Connector {
     async fn monitor(self, channel: Channel, shared: Weak<SharedLink>) {
         let mut monitor = PathMonitor::new(shared.upgrade().is_some_and(|it| it.relay.is_some()));
         let (mut received, mut upload_checks, mut direct) = (0, JoinSet::new(), JoinSet::new());
+        let mut round_trips = JoinSet::new();
         loop {
             sleep(TICK).await;
             let Some(shared) = shared.upgrade() else { return };
@@ -235,16 +275,23 @@ impl Connector {
                 info!(server = target, "the direct path works again");
                 state.send_modify(|state| state.is_retired = true);
             }
+            while let Some(ended) = round_trips.try_join_next() {
+                if let Ok(Ok(Ok(time))) = ended {
+                    monitor.on_round_trip(time);
+                }
+            }
             let (probes, health) = (monitor.tick(), monitor.health());
             if probes.current {
                 // The monitor sees the response as received bytes.
-                tokio::spawn(timeout(PROBE_LIFETIME, link.clone().probe(0)));
+                let sent_at = Instant::now();
+                let probe = link.clone().probe(0).map(move |it| it.map(|_| sent_at.elapsed()));
+                round_trips.spawn(timeout(PROBE_LIFETIME, probe));
             }
             if probes.direct && direct.is_empty() && !link.state().is_retired {
-                direct.spawn(self.open(target, None));
+                direct.spawn(self.open(target, None, PROBE_LIFETIME));
             }
             if health == PathHealth::Suspect && activity.has_backlog() && upload_checks.is_empty() {
-                upload_checks.spawn(self.open(target, link.relay()));
+                upload_checks.spawn(self.open(target, link.relay(), self.connect_timeout));
             }
             state.send_if_modified(|state| std::mem::replace(&mut state.health, health) != health);
         }

@@ -26,6 +26,10 @@ const SILENT_TICKS: u32 = 10;
 const ACTIVE_TICKS: u32 = 100;
 /// Ticks between two attempts to return from a relay to the direct path.
 const RETURN_TICKS: u32 = 20;
+/// A slow server gets this many of its round trips more for each of the three limits on silence.
+const SLOW_ROUND_TRIPS: u32 = 3;
+/// The maximum of that extension, in ticks.
+const MAX_EXTRA_TICKS: u32 = 15;
 
 /// Returns the relays to try for `target`, out of the `servers` of its kind. `random` spreads
 /// callers and their attempts over a large cluster.
@@ -67,6 +71,9 @@ pub struct PathMonitor {
     active_ticks_left: u32,
     /// The age in ticks of the probe that awaits its response.
     probe_age: Option<u32>,
+    /// The last two round trips in ticks, and the age of the newer one.
+    round_trips: [u32; 2],
+    round_trip_age: u32,
 }
 
 impl PathMonitor {
@@ -85,21 +92,38 @@ impl PathMonitor {
         (self.quiet_ticks, self.probe_age) = (0, None);
     }
 
+    /// Records how long a successful probe took.
+    pub fn on_round_trip(&mut self, time: Duration) {
+        let ticks = time.div_duration_f32(TICK) as u32;
+        (self.round_trips, self.round_trip_age) = ([self.round_trips[1], ticks], 0);
+    }
+
+    /// Returns the extra time for a server that responds, but slowly. Probes, leader discovery and
+    /// new connections would slow it further. One late response, as after a pause, does not count.
+    fn extra_ticks(&self) -> u32 {
+        let [older, newer] = self.round_trips;
+        older.min(newer).saturating_mul(SLOW_ROUND_TRIPS).min(MAX_EXTRA_TICKS)
+    }
+
     /// Advances the time by one [`TICK`].
     pub fn tick(&mut self) -> Probes {
         self.ticks = (self.ticks + 1) % RETURN_TICKS;
         self.quiet_ticks = self.quiet_ticks.saturating_add(1);
         self.active_ticks_left = self.active_ticks_left.saturating_sub(1);
+        self.round_trip_age = self.round_trip_age.saturating_add(1);
+        if self.round_trip_age > ACTIVE_TICKS {
+            self.round_trips = [0; 2];
+        }
         let current = self.probe_age.is_none()
             && self.active_ticks_left > 0
-            && self.quiet_ticks > QUIET_TICKS;
+            && self.quiet_ticks > QUIET_TICKS + self.extra_ticks();
         self.probe_age = self.probe_age.map(|age| age.saturating_add(1)).or(current.then_some(0));
         Probes { current, direct: self.is_relayed && self.ticks == 0 }
     }
 
     /// Returns whether the server responds.
     pub fn health(&self) -> PathHealth {
-        match self.probe_age {
+        match self.probe_age.map(|age| age.saturating_sub(self.extra_ticks())) {
             Some(SILENT_TICKS..) => PathHealth::Silent,
             Some(SUSPECT_TICKS..) => PathHealth::Suspect,
             Some(_) | None => PathHealth::Responsive,
@@ -110,6 +134,24 @@ impl PathMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_server_that_is_repeatedly_slow_gets_more_time() {
+        for (round_trips_ms, expected) in
+            [([1, 900], 14), ([900, 1], 14), ([250, 250], 26), ([4_000, 4_000], 44)]
+        {
+            let mut monitor = PathMonitor::new(false);
+            monitor.on_use();
+            for ms in round_trips_ms {
+                monitor.on_round_trip(Duration::from_millis(ms));
+            }
+            let silent_at = (1..ACTIVE_TICKS).find(|_| {
+                monitor.tick();
+                monitor.health() == PathHealth::Silent
+            });
+            assert_eq!(silent_at, Some(expected));
+        }
+    }
 
     #[test]
     fn a_path_in_use_is_silent_within_1400_ms_and_recovers() {

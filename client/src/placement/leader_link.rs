@@ -121,9 +121,10 @@ impl LeaderClient {
                     old.retire();
                 }
             }
-            *current = Some(link.clone());
+            if current.replace(link.clone()).is_none() {
+                self.close_channel(leader);
+            }
             self.link.send_modify(|published| *published = Ok(link.clone()));
-            self.close_channel(leader);
             tokio::select! {
                 () = link.until(|state| !state.is_usable()) => {}
                 () = self.poll_members_while_suspect(&link) => {}

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
+use quorate_proto::tls::endpoint;
 use quorate_server::listen::Caller;
 use quorate_wire::placement::clock_client::ClockClient;
 use quorate_wire::placement::clock_server::{Clock, ClockServer};
@@ -46,9 +47,10 @@ impl Clock for ClockService {
     }
 }
 
-/// Reads the members' clocks. Keeps the connection to each address whose last call got a response.
+/// Reads the members' clocks. All rounds share one connection to each address until a call on it
+/// fails, so that a slow member does not also get a new connection in every round.
 #[derive(Default)]
-pub(super) struct ClockReader(Arc<Mutex<BTreeMap<String, Channel>>>);
+pub(super) struct ClockReader(Arc<Mutex<BTreeMap<String, Arc<Channel>>>>);
 
 impl ClockReader {
     /// Starts the calls of one round. Each response becomes an event of the driver.
@@ -58,26 +60,32 @@ impl ClockReader {
         round: Instant,
         members: Vec<(NodeId, String)>,
     ) {
-        // Taking all connections also closes those to former members.
-        let mut channels = std::mem::take(&mut *self.0.lock());
+        let mut channels = self.0.lock();
+        channels.retain(|known, _| members.iter().any(|(_, address)| address == known));
         for (member, address) in members {
-            let (channel, idle) = (channels.remove(&address), Arc::clone(&self.0));
-            let (events, dialer) = (ctx.events.clone(), ctx.security.dialer());
+            let Ok(endpoint) = endpoint(&address) else { continue };
+            let connect = || {
+                Arc::new(
+                    ctx.security.dialer().connect_lazy(&endpoint.connect_timeout(ROUND_TIMEOUT)),
+                )
+            };
+            let channel = Arc::clone(channels.entry(address).or_insert_with(connect));
+            let (events, all) = (ctx.events.clone(), Arc::clone(&self.0));
             let request =
                 WallClockRequest { fingerprint: ctx.local.fingerprint, member_id: member.0 };
-            tokio::spawn(timeout(ROUND_TIMEOUT, async move {
-                let channel = match channel {
-                    Some(channel) => channel,
-                    None => dialer.dial(&address).await.ok()?,
+            tokio::spawn(async move {
+                let mut client = ClockClient::new(Channel::clone(&channel));
+                let wall_ms = match timeout(ROUND_TIMEOUT, client.read_wall(request)).await {
+                    Ok(Ok(response)) => Some(response.into_inner().wall_ms),
+                    Ok(Err(status)) if status.code() == Code::Unimplemented => None,
+                    Ok(Err(_)) | Err(_) => {
+                        all.lock().retain(|_, open| !Arc::ptr_eq(open, &channel));
+                        return;
+                    }
                 };
-                let wall_ms = match ClockClient::new(channel.clone()).read_wall(request).await {
-                    Ok(response) => Some(response.into_inner().wall_ms),
-                    Err(status) if status.code() == Code::Unimplemented => None,
-                    Err(_) => return None,
-                };
-                idle.lock().insert(address, channel);
-                events.send(DriverEvent::ClockRead(MemberClock { round, member, wall_ms })).ok()
-            }));
+                // This fails only during shutdown.
+                let _ = events.send(DriverEvent::ClockRead(MemberClock { round, member, wall_ms }));
+            });
         }
     }
 }

@@ -6,8 +6,13 @@ mod tests;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::os::fd::AsRawFd as _;
 
 use thiserror::Error;
+
+/// Maximum connections that wait to be accepted. The kernel ignores further ones, so that a busy
+/// server would look unreachable, and its clients would open even more through relays.
+const BACKLOG: i32 = 4_096;
 
 /// The reason that an address cannot be used.
 #[derive(Debug, Error)]
@@ -66,6 +71,8 @@ pub fn bind(
     for candidate in resolved {
         match TcpListener::bind(candidate) {
             Ok(listener) => {
+                // SAFETY: the socket is open. If the call fails, the default backlog remains.
+                unsafe { libc::listen(listener.as_raw_fd(), BACKLOG) };
                 listener.set_nonblocking(true).map_err(failed)?;
                 let bound = listener.local_addr().map_err(failed)?;
                 return Ok((listener, bound));
