@@ -33,7 +33,7 @@ impl AdminChange for RoleChange {
         }
         self.at_ms = ctx.clock_ms();
         // Applying the command checks again.
-        if let Some(Err(reason)) = ctx.state.roles().map(|rules| rules.changed(self)) {
+        if let Err(reason) = ctx.state.roles_after(self) {
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, reason));
         }
         Ok((Command::ChangeRoles(self.clone()).into(), ()))

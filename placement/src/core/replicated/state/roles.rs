@@ -4,11 +4,16 @@ use std::sync::Arc;
 
 use quorate_engine::WriteBatch;
 use quorate_proto::access::AccessRules;
+use quorate_proto::keyspace;
 use quorate_wire::access::RoleChange;
+use quorate_wire::placement::keyspace_entry::State;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;
 use crate::core::replicated::record::StoredRecord;
+
+/// The first cluster version that refuses grants within a keyspace whose removal has begun.
+const KEYSPACE_CHECK_SINCE: u32 = 13;
 
 impl ClusterState {
     /// Returns the access rules, or `None` if this member has not yet received the cluster's state.
@@ -16,14 +21,26 @@ impl ClusterState {
         self.cluster.map(|_| &self.roles)
     }
 
+    /// Returns the access rules that `change` would result in, or the reason to refuse it.
+    pub(crate) fn roles_after(&self, change: &RoleChange) -> Result<AccessRules, String> {
+        let ids = change.grant.iter().filter_map(|grant| keyspace::id_of(&grant.prefix));
+        let mut keyspaces = ids.filter_map(|id| self.keyspaces.get(id));
+        if self.cluster.is_some_and(|cluster| cluster.version >= KEYSPACE_CHECK_SINCE)
+            && let Some(removed) = keyspaces.find(|it| it.state() != State::Enabled)
+        {
+            return Err(format!("the keyspace {} is removed or being removed", removed.name));
+        }
+        self.roles.changed(change)
+    }
+
     /// Applies a role change. It is validated here, in log order, so that two administrators cannot
-    /// concurrently remove each other.
+    /// concurrently remove each other, and no grant outlives its keyspace.
     pub(super) fn change_roles(
         &mut self,
         change: &RoleChange,
         batch: &mut WriteBatch,
     ) -> CommandOutcome {
-        match self.roles.changed(change) {
+        match self.roles_after(change) {
             Ok(rules) => {
                 StoredRecord::Roles(rules.clone()).put(batch);
                 self.roles = Arc::new(rules);
