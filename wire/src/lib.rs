@@ -9,6 +9,7 @@
 pub mod change_id;
 pub mod footprint;
 pub mod legacy;
+pub mod metadata;
 pub mod route;
 
 use prost::Message;

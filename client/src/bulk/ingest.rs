@@ -1,24 +1,29 @@
 //! Bulk ingestion: uploads sorted records one region at a time, to be ingested as files.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use prost::Message as _;
-use quorate_proto::{limits::PAIR_OVERHEAD, memcomparable};
+use quorate_proto::{StoreId, limits::PAIR_OVERHEAD, memcomparable};
 use quorate_wire::ingest::{
     IngestChunk, IngestHeader, IngestRecord, IngestRecords, ingest_chunk::Part,
     ingest_client::IngestClient,
 };
-use quorate_wire::kvrpcpb::Context;
+use quorate_wire::{kvrpcpb::Context, metadata::UPLOAD_ID};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use crate::{
     base::{
         error::{Error, Result},
         record::BulkRecord,
+    },
+    connection::{
+        link::Link,
+        path::{PathHealth, TICK},
     },
     dispatch::client::Client,
 };
@@ -114,6 +119,8 @@ impl Ingestion {
     }
 
     async fn open(&mut self, key: Bytes) -> Result<RegionUpload> {
+        // An upload that starts at the same key repeats this one.
+        let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(&key);
         // Bypass the route cache, because each upload changes the region's epoch.
         let found = self.client.placement().get_region(key).await?;
         let (leader, region) = (found.leader()?, found.region);
@@ -122,8 +129,16 @@ impl Ingestion {
             channel.map_err(|last| Error::Unavailable { what: leader.store.to_string(), last })?;
         let (parts, queued) = mpsc::channel(2);
         let chunks = ReceiverStream::new(queued).map(|part| IngestChunk { part: Some(part) });
+        let mut request = Request::new(chunks);
+        request.metadata_mut().insert(UPLOAD_ID, id.into());
+        let client = self.client.clone();
         let call = async move {
-            IngestClient::new(channel).load(chunks).await.map(drop).map_err(status_to_error)
+            let mut service = IngestClient::new(channel.clone());
+            tokio::select! {
+                biased;
+                loaded = service.load(request) => loaded.map(drop).map_err(status_to_error),
+                () = until_cut(&client, leader.store, &channel) => Err(no_response()),
+            }
         };
         let mut upload = RegionUpload { end: region.range.end.clone(), parts, call: call.boxed() };
         let context = Some(Context {
@@ -154,6 +169,24 @@ impl RegionUpload {
         self.send(Part::End(true)).await?;
         drop(self.parts);
         timeout(STEP_TIMEOUT, self.call).await.map_err(|_| no_response())?
+    }
+}
+
+/// Waits until `store` is silent on `link` but responds on another path, and closes the link.
+async fn until_cut(client: &Client, store: StoreId, link: &Link) {
+    let is_silent = || link.state().health == PathHealth::Silent;
+    loop {
+        link.mark_used();
+        tokio::time::sleep(TICK).await;
+        if is_silent()
+            && let Ok(other) = client.inner.io.directory().dial(store).await
+        {
+            if other.relay() != link.relay() && is_silent() {
+                return link.retire();
+            }
+            // The store or the link is only slow.
+            link.until(|state| state.health != PathHealth::Silent).await;
+        }
     }
 }
 

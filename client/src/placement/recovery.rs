@@ -1,4 +1,4 @@
-//! Calls for unsafe recovery after a lost quorum, to placement and directly to individual servers.
+//! Calls for unsafe recovery after a lost quorum, to placement and to individual servers.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::{
     base::error::{Error, Result},
     connection::{
         grpc::{endpoint, status_message},
-        link::Link,
+        link::{Connector, Link},
     },
 };
 
@@ -45,13 +45,14 @@ impl PlacementClient {
     /// Records the recovered ranges in the event log.
     ///
     /// # Errors
-    /// As [`Self::join`].
+    /// As [`Self::change_settings`].
     pub async fn announce_recovery(&self, ranges: &[wire::RecoveredRange]) -> Result<()> {
-        let call = |channel| {
-            let request = wire::AnnounceRequest { ranges: ranges.to_vec() };
-            async move { recovery_client(channel).announce(request).await }
-        };
-        self.core.call("announce", self.deadline(), call).await.map(drop)
+        // Placement recognizes a retry by the events that it has recorded.
+        let call =
+            |channel, request| async move { recovery_client(channel).announce(request).await };
+        self.change("announce", wire::AnnounceRequest { ranges: ranges.to_vec() }, call)
+            .await
+            .map(drop)
     }
 }
 
@@ -59,10 +60,13 @@ fn recovery_client(channel: Link) -> PlacementRecoveryClient<Link> {
     PlacementRecoveryClient::new(channel).max_decoding_message_size(MAX_RECOVERY_BYTES)
 }
 
-/// A direct connection to one server. Calls are not retried, and their errors are plain messages.
+/// A client of one server. Calls are not retried, and their errors are plain messages.
 #[derive(Clone, Debug)]
 pub struct RecoveryLink {
     channel: Channel,
+    dialer: Dialer,
+    address: String,
+    relays: Vec<String>,
     options: PlacementOptions,
 }
 
@@ -75,7 +79,19 @@ impl RecoveryLink {
         let options = options.clamped();
         let endpoint = endpoint(address, options.connect_timeout, options.keepalive)
             .map_err(|_| Error::InvalidArgument(format!("{address:?} is not a valid HOST:PORT")))?;
-        Ok(Self { channel: dialer.connect_lazy(&endpoint), options })
+        Ok(Self {
+            channel: dialer.connect_lazy(&endpoint),
+            dialer: dialer.clone(),
+            address: address.to_owned(),
+            relays: Vec::new(),
+            options,
+        })
+    }
+
+    /// Lets the stores at `relays` forward the calls to a store that cannot be reached directly.
+    #[must_use]
+    pub fn with_relays(self, relays: Vec<String>) -> Self {
+        Self { relays, ..self }
     }
 
     /// Returns the cluster id of the placement member at this address, or `None` if none responds.
@@ -97,7 +113,7 @@ impl RecoveryLink {
     /// # Errors
     /// Fails if no store responds.
     pub async fn survey(&self) -> Result<wire::StoreSurvey, String> {
-        self.response(self.store().survey(wire::SurveyRequest {})).await
+        self.response(|mut store| async move { store.survey(wire::SurveyRequest {}).await }).await
     }
 
     /// Instructs the store to ignore all further messages from the fenced stores.
@@ -105,7 +121,7 @@ impl RecoveryLink {
     /// # Errors
     /// Fails if the store does not respond or rejects the request.
     pub async fn fence(&self, request: &wire::FenceRequest) -> Result<(), String> {
-        self.response(self.store().fence(request.clone())).await.map(drop)
+        self.response(|mut store| async move { store.fence(request.clone()).await }).await.map(drop)
     }
 
     /// Instructs the store to execute its part of a recovery plan.
@@ -113,17 +129,21 @@ impl RecoveryLink {
     /// # Errors
     /// Fails if the store does not respond or rejects the order.
     pub async fn recover(&self, order: &wire::RecoveryOrder) -> Result<(), String> {
-        self.response(self.store().recover(order.clone())).await.map(drop)
+        self.response(|mut store| async move { store.recover(order.clone()).await }).await.map(drop)
     }
 
-    fn store(&self) -> StoreRecoveryClient<Channel> {
-        StoreRecoveryClient::new(self.channel.clone()).max_decoding_message_size(MAX_RECOVERY_BYTES)
-    }
-
-    async fn response<T>(
+    async fn response<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
-        call: impl Future<Output = Result<Response<T>, Status>>,
+        call: impl FnOnce(StoreRecoveryClient<Link>) -> F,
     ) -> Result<T, String> {
+        let call = async {
+            let connector = Connector::new(self.dialer.clone(), self.options.connect_timeout);
+            let connector = Connector { keepalive: self.options.keepalive, ..connector };
+            let relays = Box::pin(std::future::ready(self.relays.clone()));
+            let link =
+                connector.connect(&self.address, relays).await.map_err(Status::unavailable)?;
+            call(StoreRecoveryClient::new(link).max_decoding_message_size(MAX_RECOVERY_BYTES)).await
+        };
         match tokio::time::timeout(self.options.deadline, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {

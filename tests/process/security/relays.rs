@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
 use futures::StreamExt as _;
 use quorate_client::change_feed::{FeedEvent, FeedOptions};
+use quorate_client::placement::RecoveryLink;
 use quorate_client::{Transaction, prefix};
 use quorate_proto::wire::placement::{GetConfigRequest, ProcessId};
 use quorate_tests::process::ClusterPermit;
@@ -151,6 +152,10 @@ async fn a_client_uses_relays_with_its_own_role_and_returns_to_the_direct_path()
         assert_eq!(admin.placement().config(address, request).await.unwrap()[0].value, *address);
     }
     drop(admin);
+    let recovery = RecoveryLink::new(&dialer(certs, "admin"), &store, Default::default()).unwrap();
+    let recovery = recovery.with_relays(links[3..].iter().map(|it| it.address.clone()).collect());
+    let survey = eventually("a relayed survey", TIMEOUT, || recovery.survey()).await;
+    assert_eq!(survey.store_id, route.leader.store.0);
 
     cut.iter().for_each(|link| link.is_cut.store(false, SeqCst));
     eventually("both direct paths are in use again", TIMEOUT, || async {

@@ -1,7 +1,7 @@
 //! The gRPC service for [`replica::ingest`](crate::core::replica::ingest). The leader forwards a
 //! client's upload to all replicas, at the pace of the slowest one.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use quorate_wire::ingest::ingest_chunk::Part;
 use quorate_wire::ingest::ingest_client::IngestClient;
 use quorate_wire::ingest::ingest_server::{Ingest, IngestServer};
 use quorate_wire::ingest::{IngestChunk, IngestHeader, IngestResponse};
-use tokio::sync::{Semaphore, mpsc};
+use quorate_wire::metadata::{UPLOAD_ID, number};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -62,11 +63,18 @@ pub(crate) struct IngestService {
     writers: Arc<Semaphore>,
     /// Regions with an upload in progress through this store. Of two uploads at the same epoch,
     /// only one could apply, because an ingestion raises the epoch's version.
-    loading: Arc<Mutex<BTreeSet<RegionId>>>,
+    loading: Arc<Mutex<BTreeMap<RegionId, Arc<RunningUpload>>>>,
+}
+
+/// An upload that a retry can abort. After a link fails, the client notices that before the store.
+struct RunningUpload {
+    /// See [`UPLOAD_ID`].
+    id: Option<u64>,
+    retried: Notify,
 }
 
 /// Removes its region from `IngestService::loading` on drop.
-struct LoadGuard<'a>(&'a IngestService, RegionId);
+struct LoadGuard<'a>(&'a IngestService, RegionId, Arc<RunningUpload>);
 
 impl Drop for LoadGuard<'_> {
     fn drop(&mut self) {
@@ -100,7 +108,7 @@ impl IngestService {
             for region in
                 swept.inspect_err(|error| fatal.report_engine_error(error)).unwrap_or_default()
             {
-                if let Some(_guard) = self.claim(region)
+                if let Some(_guard) = self.claim(region, None)
                     && let Some(command) =
                         ingest::abort_command(self.handler.directory(), region, self.time_ms())
                 {
@@ -115,9 +123,19 @@ impl IngestService {
         self.time.at(clock::now())
     }
 
-    fn claim(&self, region: RegionId) -> Option<LoadGuard<'_>> {
-        let is_free = self.loading.lock().insert(region);
-        is_free.then(|| LoadGuard(self, region))
+    /// Reserves a free region. If an upload with the same `id` holds it, aborts that upload, so that
+    /// the next attempt succeeds.
+    fn claim(&self, region: RegionId, id: Option<u64>) -> Option<LoadGuard<'_>> {
+        let mut loading = self.loading.lock();
+        if let Some(running) = loading.get(&region) {
+            if id.is_some() && running.id == id {
+                running.retried.notify_one();
+            }
+            return None;
+        }
+        let upload = Arc::new(RunningUpload { id, retried: Notify::new() });
+        loading.insert(region, Arc::clone(&upload));
+        Some(LoadGuard(self, region, upload))
     }
 
     /// Stages the rest of the stream on the given replicas. Returns the local files once all are
@@ -229,11 +247,12 @@ impl Ingest for IngestService {
         request: Request<Streaming<IngestChunk>>,
     ) -> Result<Response<IngestResponse>, Status> {
         let caller = Caller::of(request.extensions())?.clone();
+        let id = number(request.metadata(), UPLOAD_ID);
         let mut chunks = request.into_inner();
         let Part::Header(mut header) = next(&mut chunks).await? else { return Err(malformed()) };
         let region = RegionId(header.context.as_ref().map_or(0, |context| context.region_id));
-        let _loading = self
-            .claim(region)
+        let loading = self
+            .claim(region, id)
             .ok_or_else(|| refused(format!("{region} is busy with another ingest")))?;
         for timestamp in [&mut header.start_ts, &mut header.commit_ts] {
             *timestamp = self
@@ -244,7 +263,10 @@ impl Ingest for IngestService {
                 .0;
         }
         let plan = IngestPlan::new(self.handler.directory(), *header).map_err(refused)?;
-        let files = self.stage_all(plan.headers(), chunks).await?;
+        let files = tokio::select! {
+            staged = self.stage_all(plan.headers(), chunks) => staged?,
+            () = loading.2.retried.notified() => return Err(refused("the upload was started again")),
+        };
         // The caller's admin role may have been revoked during the upload.
         if let Err(denial) = caller.permissions().check(Requirement::Admin) {
             caller.security().record_denial(&caller, &denial);
