@@ -82,7 +82,7 @@ pub async fn run(command: Txn) -> CliResult {
     match command {
         Txn::Show { key: text, limit, options } => {
             let key = parse_bytes(&text, "key")?;
-            let client = options.connection.client().await?;
+            let client = options.connection.short_client().await?;
             let versions = client.key_versions(key.clone(), limit).await?;
             let next_key = [key.as_ref(), &[0]].concat();
             let locks = client.txn_locks(key, next_key, 1).await?;

@@ -73,6 +73,7 @@ mod splits;
 mod stale;
 mod steps;
 mod terminal;
+mod timeouts;
 mod transactions;
 mod up;
 mod upgrade;

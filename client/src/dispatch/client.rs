@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -75,6 +75,8 @@ pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
     /// Default options of reads.
     pub(crate) read_options: ReadOptions,
+    /// See [`Client::until`].
+    pub(crate) end: Option<Instant>,
     pub(crate) has_operation_ids: bool,
     pub(crate) awaits_lock_release: bool,
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
@@ -126,12 +128,14 @@ impl Inner {
     ) -> RetryState {
         let deadline = options.deadline.unwrap_or(self.options.deadline);
         RetryState::new(operation, OperationKind::Read(options.from), deadline, self.io.now())
+            .until(self.end)
     }
 
     /// Returns the retry state for a raw write that starts now.
     pub(crate) fn write_retry_state(&self, operation: &'static str) -> RetryState {
         let mut state =
-            RetryState::new(operation, OperationKind::Write, self.options.deadline, self.io.now());
+            RetryState::new(operation, OperationKind::Write, self.options.deadline, self.io.now())
+                .until(self.end);
         state.named_operation_id.clone_from(&self.fixed_operation_id);
         state
     }
@@ -218,6 +222,7 @@ impl Client {
                     .into(),
                 options,
                 read_options: ReadOptions::default(),
+                end: None,
                 has_operation_ids: true,
                 awaits_lock_release: false,
                 fixed_operation_id: None,
@@ -238,6 +243,18 @@ impl Client {
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Client {
         self.clone_with(|inner| inner.options.deadline = deadline)
+    }
+
+    /// Returns a clone whose requests all time out at `end` at the latest. This is not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn until(&self, end: Option<Instant>) -> Client {
+        self.clone_with(|inner| {
+            inner.end = end;
+            if let Io::Network { placement, .. } = &mut inner.io {
+                *placement = placement.until(end);
+            }
+        })
     }
 
     /// Returns a clone whose raw reads go, by default, to the replicas that `from` selects.

@@ -68,6 +68,8 @@ pub(crate) struct RetryState {
     backoff: Option<Box<RetryDelays>>,
     /// Number of replicas that could not serve this read.
     pub(crate) replicas_tried: usize,
+    /// The store that got the previous attempt.
+    last_store: Option<StoreId>,
     /// Redirects since the last backoff.
     pub(crate) redirects: u32,
     /// The stores that have reported that they cannot reach a quorum of the region.
@@ -103,6 +105,7 @@ impl RetryState {
             time_limit,
             backoff: None,
             replicas_tried: 0,
+            last_store: None,
             redirects: 0,
             stores_without_quorum: Vec::new(),
             maybe_applied: false,
@@ -112,6 +115,12 @@ impl RetryState {
             named_operation_id: None,
             last_error: String::new(),
         }
+    }
+
+    /// Moves the deadline to `end` if that is earlier.
+    pub(crate) fn until(mut self, end: Option<Instant>) -> Self {
+        self.deadline = end.map_or(self.deadline, |end| end.min(self.deadline));
+        self
     }
 
     /// Returns a fresh state for one part of this operation, with the same deadline.
@@ -271,6 +280,7 @@ impl Inner {
                 Box::pin(attempt.pause(&self.io, BackoffKind::Ordinary, Duration::ZERO)).await?;
                 continue;
             };
+            attempt.last_store = Some(peer.store);
             let context = command::context(&route, peer, mode);
             let Some(request) = make(&route.region, context) else { return Ok(Exchange::Moved) };
             if attempt.kind == OperationKind::Write
@@ -402,7 +412,11 @@ impl Inner {
             return leader.map(|peer| (peer, RequestMode::Replica));
         }
         let turn = attempt.replicas_tried % (others.len() + 1);
-        let order = self.replica_selector.order(&others, self.next_round_robin());
+        let mut order = self.replica_selector.order(&others, self.next_round_robin());
+        // A slow failure lowers a replica's rank, which must not give it the next turn too.
+        if turn > 0 && order.get(turn).is_some_and(|peer| Some(peer.store) == attempt.last_store) {
+            order.swap(turn - 1, turn);
+        }
         let as_leader = leader.map(|peer| (peer, RequestMode::Leader));
         order.get(turn).map(|peer| (*peer, RequestMode::Replica)).or(as_leader)
     }

@@ -181,3 +181,21 @@ fn a_refusal_after_a_lost_attempt_is_undetermined() {
         }
     }
 }
+
+#[test]
+fn a_follower_read_does_not_repeat_the_replica_that_has_just_failed() {
+    let asked = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&asked);
+    let reply = move |store: StoreId, _: usize| -> Reply {
+        log.lock().push(store.0);
+        Err(SendError::TimedOut)
+    };
+    let (time, attempts) = Default::default();
+    let stores = Arc::new(ScriptedStores { origin: Instant::now(), time, attempts, reply });
+    let (io, options) = (Io::Simulated(stores.clone()), ClientOptions::default());
+    let client = Client::new(io, Arc::default(), options, TxnLimits::default());
+    let limit = Duration::from_secs(5);
+    let client = client.with_consistency(ReadFrom::Follower).until(Some(stores.origin + limit));
+    assert!(matches!(block_on(client.get("key")), Err(Error::Timeout { .. })));
+    assert_eq!((asked.lock().clone(), *stores.time.lock()), (vec![2, 3, 1], limit));
+}

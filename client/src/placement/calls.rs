@@ -1,11 +1,13 @@
 //! Calls that stores and administrators make to placement.
 
+use std::time::Instant;
+
 use futures::Stream;
 use quorate_proto::{
     Region, RegionId, StoreId,
     wire::placement::{self as wire, placement_client::PlacementClient as Wire},
 };
-use quorate_wire::placement as internal;
+use quorate_wire::{metadata::MAX_WAIT_MS, placement as internal};
 use tonic::Streaming;
 
 use super::PlacementClient;
@@ -143,8 +145,11 @@ impl PlacementClient {
     /// # Errors
     /// As [`Self::join`].
     pub async fn status(&self) -> Result<wire::StatusResponse> {
-        let call = |channel| async move { admin(channel).status(wire::StatusRequest {}).await };
-        self.core.call("status", self.deadline(), call).await
+        let deadline = self.deadline();
+        let call = |channel| async move {
+            admin(channel).status(status_request(wire::StatusRequest {}, deadline)).await
+        };
+        self.core.call("status", deadline, call).await
     }
 
     /// Splits regions at the given keys, or one region in half. Returns the resulting regions.
@@ -196,4 +201,12 @@ impl PlacementClient {
 
 fn admin(channel: Link) -> Wire<Link> {
     Wire::new(channel).max_decoding_message_size(DECODE_BYTES)
+}
+
+/// Returns a status request that may wait for unresponsive members for half of the time left.
+pub(super) fn status_request<M>(message: M, deadline: Instant) -> tonic::Request<M> {
+    let max_wait = deadline.saturating_duration_since(Instant::now()) / 2;
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert(MAX_WAIT_MS, (max_wait.as_millis() as u64).into());
+    request
 }

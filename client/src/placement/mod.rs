@@ -120,6 +120,8 @@ pub struct PlacementClient {
     core: Arc<LeaderClient>,
     tso: tso::TimestampQueue,
     store_list: Arc<Mutex<relays::StoreList>>,
+    /// See [`Self::until`].
+    end: Option<Instant>,
     _link_task: Arc<leader_link::LinkTask>,
 }
 
@@ -178,7 +180,7 @@ impl PlacementClient {
         core.discover_initially(deadline).await?;
         let tso = tso::TimestampQueue::start(Arc::downgrade(&core));
         let link_task = Arc::new(leader_link::LinkTask::start(&core));
-        Ok(Self { core, tso, store_list: Arc::default(), _link_task: link_task })
+        Ok(Self { core, tso, store_list: Arc::default(), end: None, _link_task: link_task })
     }
 
     /// Returns the dialer that connects to the cluster's processes.
@@ -217,10 +219,21 @@ impl PlacementClient {
 
     /// Allocates `count` consecutive timestamps and returns the first.
     pub(crate) async fn timestamps(&self, count: u8, timeout: Duration) -> Result<Timestamp> {
-        self.tso.next(count, timeout).await
+        let left = self.end.map_or(timeout, |end| end.saturating_duration_since(Instant::now()));
+        self.tso.next(count, timeout.min(left)).await
     }
 
-    fn deadline(&self) -> Instant {
-        Instant::now() + self.core.options().deadline
+    /// Returns a clone whose calls all time out at `end` at the latest. This is not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn until(&self, end: Option<Instant>) -> Self {
+        Self { end, ..self.clone() }
+    }
+
+    /// Returns the deadline of a call that starts now. This is not a stable API.
+    #[doc(hidden)]
+    pub fn deadline(&self) -> Instant {
+        let deadline = Instant::now() + self.core.options().deadline;
+        self.end.map_or(deadline, |end| end.min(deadline))
     }
 }

@@ -5,7 +5,7 @@ use quorate_wire::placement::resilience_client::ResilienceClient;
 use quorate_wire::placement::{ResilienceRequest, ResilienceResponse};
 
 use super::PlacementClient;
-use super::calls::DECODE_BYTES;
+use super::calls::{DECODE_BYTES, status_request};
 use crate::base::error::{Error, Result};
 
 impl PlacementClient {
@@ -23,10 +23,11 @@ impl PlacementClient {
     /// Like [`Self::resilience`], with all fields of the response. This is not a stable API.
     #[doc(hidden)]
     pub async fn full_resilience(&self) -> Result<ResilienceResponse> {
+        let deadline = self.deadline();
         let call = |channel| async move {
             let mut client = ResilienceClient::new(channel).max_decoding_message_size(DECODE_BYTES);
-            client.measure(ResilienceRequest {}).await
+            client.measure(status_request(ResilienceRequest {}, deadline)).await
         };
-        self.core.call("status", self.deadline(), call).await
+        self.core.call("status", deadline, call).await
     }
 }

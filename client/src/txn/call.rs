@@ -97,6 +97,7 @@ impl Inner {
             self.options.deadline,
             self.io.now(),
         )
+        .until(self.end)
     }
 
     /// Sends a request to the region that contains `key`. `make` receives the region's end as a

@@ -188,6 +188,7 @@ impl Client {
     {
         let (io, time_limit) = (&self.inner.io, self.inner.options.deadline.min(MAX_TIMEOUT));
         let (end, mut backoff) = (io.now() + time_limit, RetryDelays::new(io.random()));
+        let end = self.inner.end.map_or(end, |limit| limit.min(end));
         loop {
             let client = self.with_deadline(end.saturating_duration_since(io.now()));
             let Some(result) = io.timeout_at(end + DEADLINE_MARGIN, client.run_once(&body)).await

@@ -1,5 +1,7 @@
 //! `quorate config get|set|reset`: reads and changes settings by contacting each running process.
 
+use std::time::Instant;
+
 use futures::{StreamExt as _, stream};
 use quorate_client::{Error, PlacementClient};
 use quorate_proto::store_state;
@@ -124,17 +126,20 @@ pub async fn config(command: ConfigCommand) -> CliResult {
 /// not block the others.
 async fn change(of: &ConfigArgs, changes: Vec<ConfigChange>) -> CliResult {
     let (client, processes) = of.select().await?;
-    let send = async |to: &SelectedProcess, dry_run| {
+    let send = async |client: &PlacementClient, to: &SelectedProcess, dry_run| {
         let request =
             ChangeConfigRequest { process: Some(to.id), changes: changes.clone(), dry_run };
         client.change_config(&to.address, request).await
     };
-    let dry_runs = call_each(processes, async |to| send(to, true).await).await;
+    // An unreachable process must leave time to change the others.
+    let halfway = Instant::now() + client.deadline().saturating_duration_since(Instant::now()) / 2;
+    let dry_run_client = client.until(of.common.connection.given_timeout().map(|_| halfway));
+    let dry_runs = call_each(processes, async |to| send(&dry_run_client, to, true).await).await;
     check(&dry_runs)?;
     let (accepted, unreachable): (Vec<_>, Vec<_>) =
         dry_runs.into_iter().partition(|(_, response)| response.is_ok());
     let accepted = accepted.into_iter().map(|(process, _)| process).collect();
-    let mut responses = call_each(accepted, async |to| send(to, false).await).await;
+    let mut responses = call_each(accepted, async |to| send(&client, to, false).await).await;
     responses.extend(unreachable);
     of.show(responses)
 }

@@ -44,7 +44,7 @@ pub async fn events(args: &EventsArgs) -> CliResult {
     if args.follow {
         // Print one line per event in every output format.
         let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
-        return follow(&placement, request, show).await;
+        return follow(&placement.until(None), request, show).await;
     }
     let events = fetch_retained(&placement, request).await?;
     let mut table = Table::new(&["at", "severity", "event", "what"]).with_sentences(&["what"]);
@@ -62,10 +62,13 @@ pub(super) async fn fetch_retained(
 ) -> CliResult<Vec<Event>> {
     let mut events = Vec::new();
     let mut stream = placement.events(request).await?;
-    while let Some(event) = stream.message().await.map_err(stream_error)? {
-        events.push(event);
+    loop {
+        let next = tokio::time::timeout_at(placement.deadline().into(), stream.message()).await;
+        match next.map_err(stream_error)?.map_err(stream_error)? {
+            Some(event) => events.push(event),
+            None => return Ok(events),
+        }
     }
-    Ok(events)
 }
 
 fn stream_error(status: impl std::fmt::Display) -> CliFailure {

@@ -20,8 +20,8 @@ use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 
-/// Timeout for deleting a keyspace's raw keys, as a multiple of `--timeout`.
-const DELETE_TIMEOUT_FACTOR: u64 = 30;
+/// Timeout for deleting a keyspace's keys in one region, unless `--timeout` is given.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum number of bytes of a key shown in a message.
 const SHOWN_BYTES: usize = 64;
 
@@ -100,7 +100,7 @@ pub(super) fn find<'a>(all: &'a [KeyspaceEntry], name: &str) -> CliResult<&'a Ke
 }
 
 async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
-    let client = args.common.connection.client().await?;
+    let client = args.common.connection.short_client().await?;
     let mut all = client.placement().keyspaces().await?;
     loop {
         let failure = match try_create(args, &client, &all).await {
@@ -199,7 +199,7 @@ async fn remove(args: &RemoveArgs) -> CliResult<KeyspaceEntry> {
     }
     change(placement, id, name, State::Removing).await?;
     let finish = async {
-        let deadline = Duration::from_secs(connection.timeout * DELETE_TIMEOUT_FACTOR);
+        let deadline = connection.given_timeout().unwrap_or(DELETE_TIMEOUT);
         delete_data(&client.with_deadline(deadline), id).await?;
         change(placement, id, name, State::Removed).await
     };
@@ -212,7 +212,14 @@ async fn remove(args: &RemoveArgs) -> CliResult<KeyspaceEntry> {
 
 async fn delete_data(client: &Client, id: u32) -> CliResult {
     let [raw, transactional] = ranges(id);
-    client.delete_range(raw.start.clone(), raw.end.clone()).await?;
+    // One call per region, so that the deadline does not limit the size of a keyspace.
+    let mut start = raw.start.clone();
+    while start < raw.end {
+        let end = client.locate(start.clone()).await?.region.range.end;
+        let end = if end.is_empty() { raw.end.clone() } else { end.min(raw.end.clone()) };
+        client.delete_range(start, end.clone()).await?;
+        start = end;
+    }
     client.destroy_txn_range(transactional.start.clone(), transactional.end.clone()).await?;
     match first_key(client, &raw, &transactional).await? {
         None => Ok(()),

@@ -28,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A store that has not reported for this long counts as silent; the check does not wait for it.
 const MAX_SILENCE_MS: u64 = 5_000;
 
+/// The time that the other stores get to report, even with a shorter timeout: two intervals.
+const MIN_REPORT_WAIT: Duration = Duration::from_secs(2);
+
 /// Checks whether one process may be stopped now.
 #[derive(Clone, Debug, clap::Args)]
 pub struct MayStopArgs {
@@ -68,7 +71,7 @@ impl fmt::Display for StopSafety {
 pub async fn may_stop(args: &MayStopArgs) -> CliResult {
     let deadline = Instant::now() + Duration::from_secs(args.wait);
     let safety = loop {
-        let safety = match args.common.connection.placement_client().await {
+        let safety = match args.common.connection.job_placement_client().await {
             Ok(placement) => check_stop(&placement, &args.process).await,
             Err(failure) => Err(failure),
         };
@@ -103,7 +106,9 @@ pub async fn may_stop(args: &MayStopArgs) -> CliResult {
 /// No process has that name, or placement does not respond.
 pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliResult<StopSafety> {
     let started_at = Instant::now();
+    let deadline = placement.deadline().max(started_at + MIN_REPORT_WAIT);
     loop {
+        let is_last_poll = Instant::now() >= deadline;
         let waited_ms = started_at.elapsed().as_millis() as u64;
         let report = ClusterReport::fetch(placement).await?;
         if let Some(member) = report.status.members.iter().find(|it| names_member(name, it)) {
@@ -119,11 +124,15 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         if matches!(safety, StopSafety::Unsafe(_)) {
             return Ok(safety);
         }
-        if !report.status.stores.iter().any(lacks_new_heartbeat) {
+        let Some(late) = report.status.stores.iter().find(|it| lacks_new_heartbeat(it)) else {
             return match report.resilience {
                 Some(_) => Ok(safety),
                 None => check_with_older_leader(placement, store).await,
             };
+        };
+        if is_last_poll {
+            let late = health::store_id(late);
+            return Ok(StopSafety::Unsafe(format!("{late} has not reported within the timeout")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -94,7 +94,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
             return output::emit(&table(&members, SystemTime::now()).render(output_args.format()));
         }
         MemberCommand::Watch { group, output_args, connection } => {
-            let placement = connection.placement_client().await?;
+            let placement = connection.job_placement_client().await?;
             let format = output_args.format();
             let request = EventsRequest { follow: true, after: 0, limit: 1 };
             let mut first = true;

@@ -20,7 +20,7 @@ use super::protocol::{self, ChunkPaths, Publication, SharedFiles as _};
 use super::repository::{Repository, RepositoryArgs};
 use super::restore::CHECKPOINT_KEY;
 use super::{
-    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, join_task, marker, report,
+    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, STEP_TIMEOUT, join_task, marker, report,
     require_version, with_resume_hint,
 };
 use crate::cluster::find::ConnectArgs;
@@ -121,7 +121,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
 impl<'a> BackupJob<'a> {
     /// Opens or creates the repository, and checks that the cluster can be backed up.
     pub(super) async fn open(args: &'a BackupSourceArgs, repair: bool) -> CliResult<Self> {
-        let deadline = Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR);
+        let deadline = args.connection.given_timeout().unwrap_or(STEP_TIMEOUT);
         let percent =
             args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
         let key = args.to.key()?;

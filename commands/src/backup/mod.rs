@@ -51,9 +51,9 @@ use crate::output::{self, Format, OutputArgs, Table};
 
 /// Minimum interval between saves of the progress from which an interrupted command resumes.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
-/// Deadline for scanning one page of keys or restoring one chunk, as a multiple of `--timeout`, to
-/// outlast locks and elections.
-const TIMEOUT_FACTOR: u64 = 6;
+/// Deadline for scanning one page of keys or restoring one chunk, unless `--timeout` is given. It
+/// outlasts locks and elections.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent chunk transfers.
 const MAX_TRANSFERS: usize = 4;
 

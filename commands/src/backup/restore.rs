@@ -24,10 +24,11 @@ use super::repository::{Repository, RepositoryArgs};
 use super::restore_point::{self, RestorePoint};
 use super::timeline::ReplayPlan;
 use super::{
-    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, TIMEOUT_FACTOR, plan, report, require_version,
+    ByteThrottle, CHECKPOINT_EVERY, MAX_TRANSFERS, STEP_TIMEOUT, plan, report, require_version,
     with_resume_hint,
 };
 use crate::cluster::find::ConnectArgs;
+use crate::cluster::stall::StallTimer;
 use crate::exit::{CliFailure, CliResult};
 use crate::kv::{self, as_of::AsOf, progress::FileProgress};
 use crate::output::{self, OutputArgs};
@@ -132,8 +133,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let options = ClientOptions { batch_concurrency: 4, ..ClientOptions::default() };
     let client = args.connection.client_with(options).await?;
     require_version(&client, ROLES_AND_RESTORE_SINCE).await?;
-    let client =
-        client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUT_FACTOR));
+    let client = client.with_deadline(args.connection.given_timeout().unwrap_or(STEP_TIMEOUT));
     let saved_checkpoint = client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?;
     let unfinished =
         saved_checkpoint.and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(&value).ok());
@@ -394,6 +394,7 @@ impl RestoreJob<'_> {
         let client = self.client.awaiting_lock_release();
         let (mut progress, mut position) = (FileProgress::new("replay", None), 0);
         let mut changes = 0;
+        let mut timer = StallTimer::new(self.args.connection.given_timeout());
         while let Some((sealed, segment)) = reads.next().await {
             let segment = segment.map_err(with_resume_hint)?.map_err(with_resume_hint)?;
             let batch = ReplayBatch::new(segment, plan, &self.prefix);
@@ -401,7 +402,8 @@ impl RestoreJob<'_> {
             let (keys, bytes) = batch.size();
             let admitted = self.throttle.borrow_mut().admit(bytes);
             admitted.await;
-            batch.write(&client).await.map_err(with_resume_hint)?;
+            let written = timer.attempt(batch.write(&client)).await;
+            written.map_err(with_resume_hint)?.map_err(with_resume_hint)?;
             self.replayed.set(sealed.0);
             changes += keys;
             position += bytes;
@@ -424,32 +426,37 @@ impl RestoreJob<'_> {
     /// Restores a span; returns how many of its keys have expired.
     async fn restore_span(&self, span: &[ChunkEntry]) -> CliResult<usize> {
         let bytes: u64 = span.iter().map(|chunk| chunk.bytes).sum();
+        let timer = &mut StallTimer::new(self.args.connection.given_timeout());
         // Do not ingest over existing data: clients may be using it, and ingestion ignores their
         // locks and snapshots.
         if self.overwrites.get() || bytes < MIN_INGEST_BYTES {
-            return self.write(span).await;
+            return self.write(span, timer).await;
         }
         let mut pauses = INGEST_BACKOFF_MS.into_iter().filter(|_| !self.is_falling_back.get());
         let error = loop {
-            match (self.ingest(span).await?, pauses.next()) {
+            match (self.ingest(span, timer).await?, pauses.next().map(Duration::from_millis)) {
                 (Ok(expired), _) => {
                     self.ingested_bytes.update(|before| before + bytes);
                     self.is_falling_back.set(false);
                     return Ok(expired);
                 }
-                (Err(_), Some(ms)) => tokio::time::sleep(Duration::from_millis(ms)).await,
-                (Err(error), None) => break error,
+                (Err(_), Some(pause)) if timer.can_spare(pause) => timer.pause(pause).await,
+                (Err(error), _) => break error,
             }
         };
         if !self.is_falling_back.replace(true) {
             output::note(&format!("falling back to ordinary writes, which are slower: {error}"));
         }
-        self.write(span).await
+        self.write(span, timer).await
     }
 
     /// Ingests a span as SST files. An outer error ends the restore, an inner one only this
     /// attempt.
-    async fn ingest(&self, span: &[ChunkEntry]) -> CliResult<quorate_client::Result<usize>> {
+    async fn ingest(
+        &self,
+        span: &[ChunkEntry],
+        timer: &mut StallTimer,
+    ) -> CliResult<quorate_client::Result<usize>> {
         let mut ingestion = match span[0].kind {
             DataKind::Raw => Ingestion::raw(&self.client),
             DataKind::Transactional => Ingestion::transactional(&self.client),
@@ -459,19 +466,21 @@ impl RestoreJob<'_> {
         while let Some(mut records) = chunks.try_next().await? {
             expired +=
                 records.extract_if(.., |it| it.expires_ms.is_some_and(|ms| ms <= now_ms)).count();
-            if let Err(error) = ingestion.add(records).await {
+            if let Err(error) = timer.attempt(ingestion.add(records)).await? {
                 return Ok(Err(error));
             }
         }
-        Ok(ingestion.finish().await.map(|()| expired))
+        Ok(timer.attempt(ingestion.finish()).await?.map(|()| expired))
     }
 
-    async fn write(&self, span: &[ChunkEntry]) -> CliResult<usize> {
+    async fn write(&self, span: &[ChunkEntry], timer: &mut StallTimer) -> CliResult<usize> {
         let (mut chunks, mut expired) = (std::pin::pin!(self.read(span)), 0);
         while let Some(records) = chunks.try_next().await? {
             match span[0].kind {
-                DataKind::Raw => expired += self.client.load_raw(records).await?,
-                DataKind::Transactional => self.client.load_transactional(&records).await?,
+                DataKind::Raw => expired += timer.attempt(self.client.load_raw(records)).await??,
+                DataKind::Transactional => {
+                    timer.attempt(self.client.load_transactional(&records)).await??
+                }
             }
         }
         Ok(expired)

@@ -7,7 +7,7 @@
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
 
@@ -22,6 +22,9 @@ pub(crate) const DEFAULT_DATA: &str = "data/dev";
 /// The environment variable that selects a data directory for all commands.
 pub(super) const DATA_VARIABLE: &str = "QUORATE_CLUSTER";
 
+/// The timeout of each operation if `--timeout` is not given.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Flags for connecting to a cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectArgs {
@@ -29,10 +32,10 @@ pub struct ConnectArgs {
     /// started.
     #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub placement: Vec<String>,
-    /// Timeout for one operation including its retries, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10,
-          value_parser = clap::value_parser!(u64).range(1..=3600))]
-    pub timeout: u64,
+    /// Seconds that the command may take, or that a long job may go without progress. Default: 10
+    /// for each request, and more in long jobs.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    timeout: Option<u64>,
     #[command(flatten)]
     tls: TlsArgs,
 }
@@ -66,6 +69,21 @@ impl TargetCluster {
 }
 
 impl ConnectArgs {
+    /// Returns `--timeout`, if it is given.
+    pub(crate) fn given_timeout(&self) -> Option<Duration> {
+        self.timeout.map(Duration::from_secs)
+    }
+
+    /// Returns the timeout of one operation, including its retries.
+    pub fn timeout(&self) -> Duration {
+        self.given_timeout().unwrap_or(DEFAULT_TIMEOUT)
+    }
+
+    /// Returns the time at which a given `--timeout` expires if it starts now.
+    pub(crate) fn end(&self) -> Option<Instant> {
+        self.given_timeout().map(|timeout| Instant::now() + timeout)
+    }
+
     fn target(&self) -> CliResult<TargetCluster> {
         if !self.placement.is_empty() {
             return Ok(TargetCluster::Named(self.placement.clone()));
@@ -84,7 +102,16 @@ impl ConnectArgs {
         }
     }
 
-    /// Connects a key-value client to the cluster.
+    /// Connects a key-value client for a short command. Connecting counts towards `--timeout`.
+    ///
+    /// # Errors
+    /// No cluster is found, or it does not respond.
+    pub(crate) async fn short_client(&self) -> CliResult<Client> {
+        let end = self.end();
+        Ok(self.client().await?.until(end))
+    }
+
+    /// Connects a key-value client for a long job. Each operation gets the whole timeout.
     ///
     /// # Errors
     /// No cluster is found, or it does not respond.
@@ -97,7 +124,7 @@ impl ConnectArgs {
     /// # Errors
     /// No cluster is found, or it does not respond.
     pub(crate) async fn client_with(&self, options: ClientOptions) -> CliResult<Client> {
-        let options = ClientOptions { deadline: Duration::from_secs(self.timeout), ..options };
+        let options = ClientOptions { deadline: self.timeout(), ..options };
         let ClientOptions { deadline, connect_timeout, keepalive, .. } = options;
         let placement = PlacementOptions { deadline, connect_timeout, keepalive };
         Ok(Client::with_placement(
@@ -107,13 +134,22 @@ impl ConnectArgs {
         .await?)
     }
 
-    /// Connects a client to placement only.
+    /// Connects a client to placement only, for a short command. Connecting and all calls share a
+    /// given `--timeout`.
     ///
     /// # Errors
     /// No cluster is found, or it does not respond.
     pub async fn placement_client(&self) -> CliResult<PlacementClient> {
-        let deadline = Duration::from_secs(self.timeout);
-        let options = PlacementOptions { deadline, ..PlacementOptions::default() };
+        let end = self.end();
+        Ok(self.job_placement_client().await?.until(end))
+    }
+
+    /// Connects a client to placement only, for a long job. Each call gets the whole timeout.
+    ///
+    /// # Errors
+    /// No cluster is found, or it does not respond.
+    pub async fn job_placement_client(&self) -> CliResult<PlacementClient> {
+        let options = PlacementOptions { deadline: self.timeout(), ..PlacementOptions::default() };
         self.target()?.connect(self.dialer()?, options).await
     }
 

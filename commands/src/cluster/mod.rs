@@ -22,6 +22,7 @@ pub mod probe;
 mod restart;
 pub mod shutdown;
 pub mod spawn;
+pub(crate) mod stall;
 pub(crate) mod tls;
 mod up;
 

@@ -28,9 +28,12 @@ use super::checkpoint::FileCheckpoint;
 use super::kind::{KeyKind, KindArgs};
 use super::progress::FileProgress;
 use super::{LazyClient, verify};
+use crate::cluster::stall::{MARGIN, StallTimer};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
+/// How long a batch is retried if neither `--retry` nor `--timeout` is given.
+const DEFAULT_RETRY: Duration = Duration::from_secs(60);
 /// Delay before a batch is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -59,10 +62,10 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 16,
           value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Seconds to keep retrying a batch that the cluster does not accept
-    #[arg(long, value_name = "SECONDS", default_value_t = 60,
-          value_parser = clap::value_parser!(u64).range(0..=86_400))]
-    retry: u64,
+    /// Seconds to keep retrying a batch that the cluster does not accept [default: a given
+    /// --timeout, or 60]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(0..=86_400))]
+    retry: Option<u64>,
     #[command(flatten)]
     output_args: output::OutputArgs,
 }
@@ -85,11 +88,12 @@ pub struct ImportOptions {
 /// # Errors
 /// The file cannot be read, a batch is not accepted in time, or verification finds a difference.
 pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult {
+    let timeout = cluster.connection.given_timeout();
     let options = ImportOptions {
         file: args.file.clone(),
         strict: args.strict,
         concurrency: args.concurrency,
-        retry_timeout: Duration::from_secs(args.retry),
+        retry_timeout: args.retry.map(Duration::from_secs).or(timeout).unwrap_or(DEFAULT_RETRY),
     };
     let (source, size) = open(&args.file)?;
     if size.is_none() && (args.verify || args.resume) {
@@ -125,7 +129,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     }
     let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
     let events = read_batches(source, &args.file, args.dialect);
-    let bad_lines = load(client, kind, events, &options, in_flight, &mut progress).await?;
+    let bad_lines = load(client, kind, events, &options, timeout, in_flight, &mut progress).await?;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
@@ -180,6 +184,7 @@ pub async fn load_counted(
         KeyKind::Raw,
         events,
         options,
+        None,
         InFlight::default(),
         &mut FileProgress::with_counter(counter),
     )
@@ -212,6 +217,7 @@ async fn load(
     kind: KeyKind,
     mut events: mpsc::Receiver<ImportEvent>,
     options: &ImportOptions,
+    timeout: Option<Duration>,
     mut in_flight: InFlight,
     progress: &mut FileProgress,
 ) -> CliResult<u64> {
@@ -240,7 +246,16 @@ async fn load(
                     finish_batch(done, &mut in_flight, progress)?;
                 }
                 let id = in_flight.add(&pairs, position);
-                writing.push(write(client.clone(), kind, pairs, position, id, retry_timeout));
+                let timer = StallTimer::new(timeout.map(|timeout| timeout.max(retry_timeout)));
+                writing.push(write(
+                    client.clone(),
+                    kind,
+                    pairs,
+                    position,
+                    id,
+                    retry_timeout,
+                    timer,
+                ));
             }
             ImportEvent::Bad(number, why) => {
                 bad_lines += 1;
@@ -319,14 +334,15 @@ async fn write(
     position: u64,
     id: u64,
     retry_timeout: Duration,
+    mut timer: StallTimer,
 ) -> CliResult<WrittenBatch> {
     let records = pairs.len() as u64;
     let deadline = Instant::now() + retry_timeout;
     loop {
-        match write_once(&client, kind, pairs.clone()).await {
+        match timer.attempt(write_once(&client, kind, pairs.clone())).await? {
             Ok(()) => return Ok(WrittenBatch { id, records, position }),
-            Err(error) if should_retry(&error) && Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_DELAY).await;
+            Err(error) if should_retry(&error) && Instant::now() + MARGIN < deadline => {
+                timer.pause(RETRY_DELAY).await;
             }
             Err(error) => return Err(error.into()),
         }

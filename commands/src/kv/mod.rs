@@ -180,6 +180,25 @@ enum Kv {
 }
 
 impl Kv {
+    /// Returns true if `--timeout` limits the whole command, and not each of its steps.
+    fn is_short(&self) -> bool {
+        match self {
+            Self::Put { .. }
+            | Self::Get { .. }
+            | Self::Delete { .. }
+            | Self::Cas { .. }
+            | Self::Incr { .. }
+            | Self::Ttl { .. } => true,
+            Self::Operation { key, .. } => key.is_some(),
+            Self::DeleteRange(_)
+            | Self::Scan(_)
+            | Self::Checksum(_)
+            | Self::Watch(_)
+            | Self::Import(_)
+            | Self::Export(_) => false,
+        }
+    }
+
     fn reads_stdin(&self) -> bool {
         let stdin = Path::new("-");
         matches!(self, Self::Import(args) if args.file == stdin)
@@ -240,12 +259,18 @@ impl KvArgs {
 /// once.
 struct LazyClient {
     connection: ConnectArgs,
+    /// See [`Kv::is_short`].
+    is_short: bool,
     client: OnceCell<Client>,
 }
 
 impl LazyClient {
     async fn client(&self) -> CliResult<&Client> {
-        self.client.get_or_try_init(|| self.connection.client()).await
+        let connect = || async {
+            let end = self.connection.end().filter(|_| self.is_short);
+            self.connection.client().await.map(|client| client.until(end))
+        };
+        self.client.get_or_try_init(connect).await
     }
 }
 
@@ -254,7 +279,8 @@ impl LazyClient {
 /// # Errors
 /// The input is invalid, the operation fails, or the key does not exist.
 pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
-    let lazy_client = LazyClient { connection, client: OnceCell::new() };
+    let is_short = matches!(&mode, KvMode::One(command) if command.is_short());
+    let lazy_client = LazyClient { connection, is_short, client: OnceCell::new() };
     match mode {
         KvMode::One(command) => execute(*command, &lazy_client).await,
         KvMode::Shell { keep_going } => shell::shell(&lazy_client, keep_going).await,

@@ -68,8 +68,11 @@ impl placement_server::Placement for PlacementService {
         Ok(response)
     }
 
-    async fn status(&self, _: Request<wire::StatusRequest>) -> GrpcResult<wire::StatusResponse> {
-        Ok(Response::new(status::status(&self.0).await?))
+    async fn status(
+        &self,
+        request: Request<wire::StatusRequest>,
+    ) -> GrpcResult<wire::StatusResponse> {
+        Ok(Response::new(status::status(&self.0, request.metadata()).await?))
     }
 
     async fn split_region(

@@ -11,9 +11,11 @@ use quorate_server::build_info;
 use quorate_wire::access::{TransportRequest, TransportStatus, access_client::AccessClient};
 use quorate_wire::health::health_client::HealthClient;
 use quorate_wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
+use quorate_wire::metadata::{MAX_WAIT_MS, number};
 use quorate_wire::placement as wire;
 use quorate_wire::placement::resilience_client::ResilienceClient;
 use quorate_wire::placement::resilience_server::Resilience;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::GrpcResult;
@@ -22,15 +24,18 @@ use crate::core::cluster::stores::StoreState;
 use crate::core::driver::requests::resilience::MeasureResilience;
 use crate::core::health::links;
 
-/// Timeout for probing another member.
+/// Timeout for probing another member, unless the caller has less time.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a status request.
 ///
 /// # Errors
 /// Fails if this member is not the leader.
-pub(crate) async fn status(context: &ServiceContext) -> Result<wire::StatusResponse, Status> {
-    Ok(measure(context).await?.status.unwrap_or_default())
+pub(crate) async fn status(
+    context: &ServiceContext,
+    metadata: &MetadataMap,
+) -> Result<wire::StatusResponse, Status> {
+    Ok(measure(context, metadata).await?.status.unwrap_or_default())
 }
 
 /// Tracks which members' heartbeats this member misses.
@@ -49,9 +54,9 @@ pub(crate) struct ResilienceService(pub(crate) Arc<ServiceContext>);
 impl Resilience for ResilienceService {
     async fn measure(
         &self,
-        _: Request<wire::ResilienceRequest>,
+        request: Request<wire::ResilienceRequest>,
     ) -> GrpcResult<wire::ResilienceResponse> {
-        measure(&self.0).await.map(Response::new)
+        measure(&self.0, request.metadata()).await.map(Response::new)
     }
 
     async fn links(&self, _: Request<wire::LinksRequest>) -> GrpcResult<wire::LinksResponse> {
@@ -63,10 +68,14 @@ impl Resilience for ResilienceService {
     }
 }
 
-async fn measure(context: &ServiceContext) -> Result<wire::ResilienceResponse, Status> {
+async fn measure(
+    context: &ServiceContext,
+    metadata: &MetadataMap,
+) -> Result<wire::ResilienceResponse, Status> {
     let mut response = context.execute(MeasureResilience::default()).await?;
     if let Some(status) = &mut response.status {
-        let (builds, views) = probe_members(context, status).await;
+        let max_wait = number(metadata, MAX_WAIT_MS).map_or(RPC_TIMEOUT, Duration::from_millis);
+        let (builds, views) = probe_members(context, status, max_wait.min(RPC_TIMEOUT)).await;
         response.builds.extend(builds);
         response.broken_links.extend(links::of_members(status, &views));
         status.conditions.extend(links::condition(&response.broken_links));
@@ -99,6 +108,7 @@ struct MemberProbe {
 async fn probe_members(
     context: &ServiceContext,
     status: &mut wire::StatusResponse,
+    timeout: Duration,
 ) -> (Vec<wire::ProcessBuild>, BTreeMap<u64, wire::LinksResponse>) {
     let members = status.members.iter_mut().map(|member| async move {
         let MemberProbe { is_healthy, transport, build, links } = match member.leader {
@@ -109,8 +119,7 @@ async fn probe_members(
                 links: Some(own_links(context)),
             },
             false => {
-                let result =
-                    tokio::time::timeout(RPC_TIMEOUT, probe(context, &member.address)).await;
+                let result = tokio::time::timeout(timeout, probe(context, &member.address)).await;
                 result.ok().flatten().unwrap_or_default()
             }
         };

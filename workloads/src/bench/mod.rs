@@ -283,7 +283,7 @@ async fn measure(
         let reads = (0..).zip(&mut clients).map(|(first, client)| client.load_own_keys(own(first)));
         try_join_all(reads).await.map_err(CliFailure::error)?;
     }
-    let timeout = Duration::from_secs(args.connection.timeout);
+    let timeout = args.connection.timeout();
     let (warm_up, unmonitored) = (StopCondition::Elapsed(warm_up), MonitoredProcesses::default());
     load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &unmonitored).await?;
     watcher_set.wait_for_deliveries(timeout).await?;
@@ -323,7 +323,7 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], generator: &KeyGener
     match args.target {
         System::Etcd | System::EtcdTransactions => {}
         System::Quorate | System::Transactions | System::Snapshots => {
-            let placement = args.connection.placement_client().await?;
+            let placement = args.connection.job_placement_client().await?;
             if let Some(regions) = args.regions {
                 prepare::split(&placement, args.target, generator.space(), regions).await?;
             }

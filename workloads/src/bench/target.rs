@@ -116,7 +116,7 @@ impl BenchTarget {
             System::Etcd | System::EtcdTransactions => {
                 for _ in 0..connections {
                     for endpoint in endpoints {
-                        let client = etcd(endpoint, connection.timeout).await?;
+                        let client = etcd(endpoint, connection.timeout().as_secs()).await?;
                         sets.push(match system {
                             System::EtcdTransactions => Self::EtcdTransactions(client),
                             _ => Self::Etcd(client),

@@ -116,8 +116,8 @@ impl From<RecoveryRefusal> for CliFailure {
 }
 
 async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
-    let placement = connect(&admin.connection).await?;
-    let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
+    let placement = connect(&admin.connection).await?.until(None);
+    let deadline = Instant::now() + admin.connection.timeout();
     loop {
         let mut placement_view = placement.prepare_recovery(lost, 0).await?;
         let stores = SurveyedStores::survey_all(&placement_view, &admin.connection).await?;
@@ -159,7 +159,7 @@ fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
 }
 
 async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
-    let placement = connect(&admin.connection).await?;
+    let placement = connect(&admin.connection).await?.until(None);
     let (cluster_id, found) = (plan.cluster_id, placement.cluster_id());
     if cluster_id != found {
         let message = format!("the plan is for cluster {cluster_id}, and this is cluster {found}");
@@ -195,7 +195,7 @@ async fn recover_ranges(
         placement.announce_recovery(&ranges_to_announce).await?;
     }
 
-    let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
+    let deadline = Instant::now() + admin.connection.timeout();
     for region in plan.ranges.iter().flat_map(|range| &range.region) {
         let version = region.region_epoch.unwrap_or_default().version;
         while placement.get_region(region.start_key.clone()).await?.region.epoch.version < version {

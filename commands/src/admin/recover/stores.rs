@@ -1,8 +1,7 @@
-//! Surveys the stores: asks each directly for the state of its replicas. Each store must either
+//! Surveys the stores: asks each for the state of its replicas. Each store must either
 //! respond or be declared lost.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use quorate_client::placement::{PlacementOptions, RecoveryLink};
@@ -18,6 +17,8 @@ use crate::exit::{CliFailure, CliResult};
 pub(super) struct SurveyedStores {
     pub(super) surveys: Vec<StoreSurvey>,
     links: BTreeMap<StoreId, RecoveryLink>,
+    /// The addresses of the stores that can relay calls: those that responded or should do so.
+    relays: BTreeSet<String>,
     /// The addresses contacted, each with its error if it failed.
     pub(super) contacted: BTreeMap<String, Option<String>>,
     /// The expected cluster id. If 0, it is taken from the first store that responds.
@@ -30,7 +31,8 @@ impl SurveyedStores {
         known: &PrepareResponse,
         connection: &ConnectArgs,
     ) -> CliResult<Self> {
-        let mut stores = Self { cluster_id: known.cluster_id, ..Self::default() };
+        let relays = known.survivors.iter().map(|store| store.address.clone()).collect();
+        let mut stores = Self { cluster_id: known.cluster_id, relays, ..Self::default() };
         // Include the lost stores: one that is cut off from placement may still be serving.
         let all = known.survivors.iter().chain(&known.lost);
         stores.survey_addresses(all.map(|store| store.address.clone()).collect(), connection).await;
@@ -46,12 +48,18 @@ impl SurveyedStores {
         addresses: Vec<String>,
         connection: &ConnectArgs,
     ) {
+        let relays = &match self.relays.is_empty() {
+            true => addresses.clone(),
+            false => self.relays.iter().cloned().collect(),
+        };
         let responses = addresses.iter().map(|address| async move {
             let link = connection.recovery_link(address).map_err(|failure| failure.message)?;
+            let link = link.with_relays(relays.clone());
             link.survey().await.map(|survey| (link, survey))
         });
         for (response, address) in join_all(responses).await.into_iter().zip(addresses) {
             let recorded = response.and_then(|(link, survey)| self.record(link, survey));
+            self.relays.extend(recorded.is_ok().then(|| address.clone()));
             self.contacted.insert(address, recorded.err());
         }
     }
@@ -115,7 +123,7 @@ impl SurveyedStores {
 impl ConnectArgs {
     /// Returns a recovery client for the process at `address`.
     pub(super) fn recovery_link(&self, address: &str) -> CliResult<RecoveryLink> {
-        let deadline = Duration::from_secs(self.timeout);
+        let deadline = self.timeout();
         Ok(RecoveryLink::new(
             &self.dialer()?,
             address,

@@ -1,9 +1,10 @@
 //! `quorate region check`: compares the checksums of replicas at one log index.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use quorate_client::PlacementClient;
 use quorate_consensus::consistency::{CheckHistory, ConsistencyVerdict, differing_parts, judge};
 use quorate_placement::core::driver::applied::GROUP as PLACEMENT_GROUP;
@@ -13,6 +14,8 @@ use quorate_proto::{RegionId, StoreId};
 use serde_json::{Value, json};
 
 use super::AdminArgs;
+use crate::cluster::find::ConnectArgs;
+use crate::cluster::stall::MARGIN;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 
@@ -26,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub struct RegionCheckArgs {
     /// A region (17 or r17), `placement` for placement's own state, or `all` for everything
     ///
-    /// --timeout limits the wait for a check to start. A started check may take up to 10 minutes.
+    /// A check may take up to 10 minutes. --timeout limits the wait for the next result.
     #[arg(value_name = "REGION", required_unless_present = "key", value_parser = scope)]
     scope: Option<CheckScope>,
     /// Check the region that holds this key
@@ -80,10 +83,7 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
         }
         None => vec![super::find(&placement, None, key.as_deref()).await?.region.id],
     };
-    let timeout = Duration::from_secs(common.connection.timeout);
-    let checks = groups.iter().map(|group| check_group(&placement, *group, timeout));
-    let outcomes: Vec<CheckOutcome> =
-        futures::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).try_collect().await?;
+    let outcomes = check_groups(&placement, &groups, &common.connection).await?;
 
     let columns =
         ["region", "verdict", "index", "entries", "bytes", "checked", "divergent", "note"];
@@ -128,9 +128,41 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
             Err(CliFailure::new(Code::Degraded, message))
         }
         _ => Err(CliFailure::unavailable(format!(
-            "{unavailable} of {total} checks could not run; see `quorate status`"
+            "{unavailable} of {total} checks could not run or did not finish; see `quorate status`"
         ))),
     }
+}
+
+/// Checks all groups. Gives up if a given `--timeout` passes without a report.
+async fn check_groups(
+    placement: &PlacementClient,
+    groups: &[RegionId],
+    connection: &ConnectArgs,
+) -> CliResult<Vec<CheckOutcome>> {
+    let mut end = connection.given_timeout().map(|_| placement.deadline());
+    let (placement, timeout) = (&placement.until(None), connection.timeout());
+    let checks = groups
+        .iter()
+        .copied()
+        .map(|group| async move { (group, check_group(placement, group, timeout).await) });
+    let mut checks = futures::stream::iter(checks).buffer_unordered(MAX_CONCURRENT_CHECKS);
+    let mut outcomes = BTreeMap::new();
+    loop {
+        let left = end.map_or(Duration::MAX, |end| (end + MARGIN).duration_since(Instant::now()));
+        let Ok(Some((group, outcome))) = tokio::time::timeout(left, checks.next()).await else {
+            break;
+        };
+        if let Ok(CheckOutcome::Report(_)) = outcome {
+            end = connection.end();
+        }
+        outcomes.insert(group, outcome?);
+    }
+    let late = || {
+        CheckOutcome::Unavailable(format!(
+            "no result within {timeout:?}; a started check may still finish"
+        ))
+    };
+    Ok(groups.iter().map(|group| outcomes.remove(group).unwrap_or_else(late)).collect())
 }
 
 /// Requests a check from the group's leader. Retries for up to `timeout` if it cannot start.
@@ -173,7 +205,7 @@ async fn check_group(
             tonic::Code::FailedPrecondition
             | tonic::Code::PermissionDenied
             | tonic::Code::Unauthenticated => return Err(CliFailure::error(status.message())),
-            _ if started.elapsed() >= timeout => {
+            _ if started.elapsed() + RETRY_DELAY >= timeout => {
                 return Ok(CheckOutcome::Unavailable(status.message().to_owned()));
             }
             _ => tokio::time::sleep(RETRY_DELAY).await,

@@ -40,7 +40,7 @@ pub struct MergeArgs {
 /// Placement does not respond or rejects the request, or the merge fails.
 pub(super) async fn merge(args: MergeArgs) -> CliResult {
     let MergeArgs { source, into, no_wait, cancel, common } = args;
-    let seconds = common.connection.timeout;
+    let seconds = common.connection.timeout().as_secs();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds);
     let placement = common.connection.placement_client().await?;
     if cancel {
@@ -52,6 +52,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
         return operator::report_accepted(id, &format!("merging {source} into {target}"), format);
     }
     output::note(&format!("merging {source} into {target} (operator {id})"));
+    let placement = placement.until(None);
     let unknown = |failure: CliFailure| failure.after("the merge has started and may complete");
     let followed = tokio::time::timeout_at(deadline, follow(&placement, id, source)).await;
     let late = format!("it did not end within --timeout {seconds}; see `quorate operator list`");

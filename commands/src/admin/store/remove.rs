@@ -72,7 +72,7 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
     if args.output_args.format() == Format::Json {
         output::emit(&format!("{}\n", json!({ "replicas": replicas })))?;
     }
-    if args.watch { watch(&placement, *store, replicas).await } else { Ok(()) }
+    if args.watch { watch(&placement, *store, replicas, &args.connection).await } else { Ok(()) }
 }
 
 /// Runs `store replace`.
@@ -95,7 +95,11 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
         let report = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
         output::emit(&format!("{report}\n"))?;
     }
-    if args.watch { watch(&placement, args.store, replicas).await } else { Ok(()) }
+    if args.watch {
+        watch(&placement, args.store, replicas, &args.connection).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Describes where the old store's replicas will be rebuilt. `not_to_it` counts those that cannot

@@ -10,7 +10,8 @@ use quorate_proto::store_state;
 use quorate_proto::wire::placement::OperatorStatus;
 
 use super::progress::{RemovalProgress, RemovalSample, longest_wait};
-use crate::exit::{CliFailure, CliResult};
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::screen::Screen;
 
 /// Interval for polling placement.
@@ -26,7 +27,17 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Placement stops responding, or the removal is cancelled.
-pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u64) -> CliResult {
+pub(super) async fn watch(
+    placement: &PlacementClient,
+    store: StoreId,
+    total: u64,
+    connection: &ConnectArgs,
+) -> CliResult {
+    let placement = &placement.until(None);
+    // A call that fails has already been retried for the whole timeout.
+    let has_timed_out = |failure: &CliFailure| {
+        connection.given_timeout().is_some() && failure.code == Code::Unavailable
+    };
     let mut screen = Screen::new();
     let mut watcher = RemovalWatcher::new(store, total);
     let mut failures = 0;
@@ -42,7 +53,7 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
                 failures = 0;
                 screen.set_rows(rows);
             }
-            Err(failure) if failures >= MAX_FAILED_POLLS => {
+            Err(failure) if failures >= MAX_FAILED_POLLS || has_timed_out(&failure) => {
                 return Err(match failure.cause.is_some() {
                     true => failure.after(&format!("the removal of {store} continues")),
                     false => failure,

@@ -52,7 +52,7 @@ pub struct TopArgs {
 /// # Errors
 /// The first sample fails, or the terminal is closed.
 pub async fn top(args: &TopArgs) -> CliResult {
-    let mut sampler = TopSampler::new(args.common.connection.placement_client().await?);
+    let mut sampler = TopSampler::new(args.common.connection.job_placement_client().await?);
     let format = args.common.output_args.format();
     if args.once || format != Format::Table || !terminal::is_interactive() {
         let mut view = TopView::new(sampler.sample(usize::MAX).await?, args.sort);

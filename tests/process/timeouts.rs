@@ -1,0 +1,83 @@
+//! Commands keep to a given `--timeout`, and a retry does not wait for the attempt before it.
+
+use std::time::Duration;
+
+use quorate_client::bulk::{BulkRecord, Ingestion};
+use quorate_tests::process::{Cluster, ClusterShape, until};
+
+use crate::{retried, run_cli};
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Repeats a command until it prints `message`: on a busy machine, it may time out at an earlier
+/// step. Returns its exit code.
+#[track_caller]
+fn run_until(cluster: &Cluster, line: &str, message: &str) -> i32 {
+    until(line, TIMEOUT, || {
+        let output = run_cli(cluster, line);
+        let has_message = output.stdout.contains(message) || output.stderr.contains(message);
+        if has_message { Ok(output.code) } else { Err(format!("{output:?}")) }
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_jobs_give_up_on_a_hung_store_after_the_given_timeout() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    run_cli(&cluster, "keyspace create shop --timeout 60").with_code(0);
+    std::fs::write(cluster.home().join("pairs.tsv"), "a\t1\n").unwrap();
+    cluster.stores[0].pause();
+    let run = |line| run_until(&cluster, &format!("{line} --timeout 1"), "within 1s");
+    assert_eq!(run("backup create repo"), 3);
+    assert_eq!(run("keyspace remove shop --yes"), 2);
+    assert_ne!(run("kv import pairs.tsv --txn"), 0);
+    cluster.stores[0].resume();
+    run_cli(&cluster, "keyspace remove shop --yes --timeout 60").with_code(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hung_member_does_not_use_up_a_short_timeout() {
+    let cluster = Cluster::start(ClusterShape { placements: 3, ..ClusterShape::small() }).await;
+    cluster.placements[2].pause();
+    run_until(&cluster, "status -o table --timeout 1", "DEGRADED");
+    assert_eq!(run_until(&cluster, "may-stop placement/1 -o json --timeout 1", "may_stop"), 2);
+    // The leader waits for the hung member's checksum.
+    assert_eq!(run_until(&cluster, "region check placement --timeout 1", "within 1s"), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_upload_replaces_the_one_that_the_store_still_has_open() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    let records = |number: u64, bytes| {
+        let (key, value) = (format!("k{number:09}").into(), vec![7; bytes].into());
+        vec![BulkRecord { key, value, expires_ms: None }]
+    };
+    let mut first = retried("an upload starts", TIMEOUT, || async {
+        let mut first = Ingestion::raw(&client);
+        for number in 0..8 {
+            first.add(records(number, 1)).await?;
+        }
+        quorate_client::Result::<_>::Ok(first)
+    })
+    .await;
+    // The first upload never stalls, so the store has no other reason to end it.
+    let keep_open = async {
+        let mut number = 8;
+        while first.add(records(number, 1)).await.is_ok() {
+            number += 1;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        std::future::pending::<()>().await;
+    };
+    let repeat = retried("the upload is repeated", TIMEOUT, || async {
+        let mut second = Ingestion::raw(&client);
+        second.add(records(0, 2)).await?;
+        second.finish().await
+    });
+    tokio::select! {
+        () = keep_open => {}
+        () = repeat => {}
+    }
+    let pairs = retried("a scan", TIMEOUT, || client.scan("k", "l", 9)).await;
+    assert_eq!(pairs.iter().map(|(_, value)| value.len()).collect::<Vec<_>>(), [2]);
+}
