@@ -6,7 +6,6 @@
 //! - 3: unavailable; the cluster does not respond.
 //! - 4: mismatch in `kv cas`.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 /// The exit code of a command that ends early or fails.
@@ -88,13 +87,11 @@ impl CliFailure {
 /// The result type of every command.
 pub type CliResult<T = ()> = Result<T, CliFailure>;
 
-/// Flushes stdout and ends the process without running exit handlers.
+/// Ends the process without running exit handlers. Does not flush stdout, which may be blocked.
 ///
 /// Those would destroy RocksDB's static objects while other threads still use or close a database,
 /// which crashes the process. Waiting for these threads could take as long as a disk hangs.
 pub fn exit_process(code: ExitCode) -> ! {
-    // Commands report their own write errors.
-    let _ = std::io::stdout().flush();
     // `ExitCode` has no accessor for its number.
     let number = (0..=u8::MAX).find(|number| ExitCode::from(*number) == code).unwrap_or(1);
     // SAFETY: the call accesses no memory and does not return.

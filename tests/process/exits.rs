@@ -1,6 +1,11 @@
-//! A server's exit code does not depend on what its background threads are doing.
+//! A process exits cleanly whatever its background threads are doing.
 
-use quorate_tests::process::{Cluster, ClusterShape, preload};
+use std::io::Read as _;
+use std::process::Command;
+
+use quorate_tests::process::{
+    BackgroundCommand, Cluster, ClusterShape, isolated, preload, program, until,
+};
 
 use crate::conditions::TIMEOUT;
 
@@ -28,4 +33,22 @@ async fn servers_exit_without_running_static_destructors() {
         server.start();
         server.assert_exits_with_error(TIMEOUT, &["cannot be used"]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_exits_while_its_output_is_blocked() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let started = cluster.quorate(&["kv", "watch", "key", "--limit", "0"]).with_code(0).stderr;
+    let revision = started.split_whitespace().last().unwrap();
+    // More than a pipe holds.
+    cluster.client().await.put("key", vec![b'v'; 200_000]).await.unwrap();
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    let mut command = isolated(Command::new(program()), cluster.home());
+    command.args(["kv", "watch", "key", "--revision", revision]);
+    command.args(["--placement", &cluster.placements[0].address]).stdout(writer);
+    let mut watch = BackgroundCommand::start(command);
+    reader.read_exact(&mut [0]).unwrap();
+    assert_eq!(unsafe { libc::kill(watch.id().cast_signed(), libc::SIGTERM) }, 0);
+    let status = until("the watch exits", TIMEOUT, || watch.exit_status());
+    assert!(status.success(), "{status}");
 }
