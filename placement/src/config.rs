@@ -9,189 +9,99 @@ use std::path::PathBuf;
 use quorate_engine::RocksOptions;
 use quorate_proto::{NodeId, Role};
 use quorate_server::listen;
-use quorate_server::ranges::{DAY_MS, SettingRange, TEBIBYTE_MIB, UNLIMITED};
-use quorate_server::security::{TLS_HELP, TlsConfig};
-use quorate_server::setting_ranges;
-use serde::{Deserialize, Serialize};
+use quorate_server::security::TlsConfig;
+use quorate_wire::settings;
+use quorate_wire::settings::ranges::{DAY_MS, TEBIBYTE_MIB, UNLIMITED};
 
 use crate::core::replicated::command::PlacementMember;
 
-/// Configuration of a placement member. Unknown keys are rejected.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct PlacementConfig {
-    /// This member's id in the placement group. At least 1.
-    pub id: u64,
-    /// Display name. If empty, `placement-ID`.
-    pub name: String,
-    /// `HOST:PORT` to listen on for clients, stores and the other members. Port 0 picks a free
-    /// port, for a single-member group.
-    pub listen: String,
-    /// `HOST:PORT` of `/health`, `/ready` and `/metrics`. Disabled if empty.
-    pub status_address: String,
-    /// TLS certificates and client authentication.
-    pub tls: TlsConfig,
-    /// The data directory. Created if missing.
-    pub data: PathBuf,
-    /// The initial placement group, as `ID=HOST:PORT`: 1, 3 or 5 members including this one. All
-    /// members must use the same list. If empty, the list from the first start is used, or else
-    /// this member forms a group alone.
-    pub members: Vec<String>,
-    /// `HOST:PORT` of members of a running group to join. The data directory must be empty, and the
-    /// group assigns the id. Not used after the member has joined.
-    pub join: Vec<String>,
-    /// `HOST:PORT` at which others reach this member. If empty, taken from `members` or `listen`.
-    pub advertise: String,
-    /// Number of stores that a new cluster waits for before it bootstraps. If 0, a new cluster
-    /// waits for 3 and an existing one keeps its value. An existing cluster rejects a different
-    /// nonzero value.
-    pub initial_stores: u32,
-    /// Voters per region in a new cluster: 1, 3 or 5.
-    pub replicas: u32,
-    /// Graceful shutdown timeout, in seconds.
-    pub shutdown_secs: u64,
-    /// Request timeout, in milliseconds. A proposal that times out is reported as undetermined.
-    pub request_timeout_ms: u64,
-    /// Interval in milliseconds at which changed routes are persisted for the next leader.
-    pub save_interval_ms: u64,
+settings! {
+    /// Configuration of a placement member. Unknown keys are rejected.
+    #[derive(Eq)]
+    pub struct PlacementConfig {
+        /// id of this member in the placement group
+        id: u64 = 1, in 1..=UNLIMITED;
+        /// display name (empty: placement-ID)
+        name: String = String::new();
+        /// HOST:PORT to listen on for clients, stores and the other members
+        // Port 0 picks a free port, for a single-member group.
+        listen: String = "127.0.0.1:2379".to_owned();
+        /// HOST:PORT of the console, /health, /ready and /metrics (empty: none)
+        status_address: String = "127.0.0.1:2380".to_owned();
+        /// TLS certificates and client authentication.
+        tls: TlsConfig;
+        /// data directory, created if missing
+        data: PathBuf = PathBuf::from("data/placement");
+        /// initial group: 1, 3 or 5 entries ID=HOST:PORT (empty: this member alone)
+        // All members must use the same list. If it is empty, that of the first start is used.
+        members: Vec<String> = Vec::new();
+        /// HOST:PORT of members of a running group to join; needs an empty data directory
+        // The group assigns the id. Not used after the member has joined.
+        join: Vec<String> = Vec::new();
+        /// HOST:PORT at which others reach this member (empty: taken from members or listen)
+        advertise: String = String::new();
+        /// stores needed to bootstrap (if 0, a new cluster needs 3; an existing one keeps its
+        /// value)
+        // An existing cluster rejects a different nonzero value.
+        initial_stores: u32 = 0;
+        /// voters per region in a new cluster: 1, 3 or 5
+        replicas: u32 = 3;
+        /// graceful shutdown timeout in seconds
+        shutdown_secs: u64 = 10, in 1..=3_600;
+        /// milliseconds after which a pending request times out
+        // A proposal that times out is reported as undetermined.
+        request_timeout_ms: u64 = 5_000, in 100..=DAY_MS;
+        /// milliseconds between saves of changed region metadata for the next placement leader
+        save_interval_ms: u64 = 2_000, in 1..=DAY_MS;
+        /// Connection and stream limits.
+        limits: PlacementLimitsConfig;
+        /// The storage engine.
+        engine: PlacementEngineConfig;
+        /// The Raft group.
+        raft: RaftConfig;
+    }
+}
+
+settings! {
     /// Connection and stream limits.
-    pub limits: PlacementLimitsConfig,
-    /// The storage engine.
-    pub engine: PlacementEngineConfig,
-    /// The Raft group.
-    pub raft: RaftConfig,
-}
-
-/// Connection and stream limits.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct PlacementLimitsConfig {
-    /// Maximum number of connections to the listen address. Further ones are closed immediately.
-    pub connections: usize,
-    /// Maximum number of concurrent streams per connection. Further ones wait.
-    pub streams_per_connection: u32,
-}
-
-/// Configuration of the storage engine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct PlacementEngineConfig {
-    /// Size of the block cache (data, index and filter blocks), in MiB.
-    pub block_cache_mib: u64,
-    /// Size of the memtables, in MiB.
-    pub memtable_mib: u64,
-    /// WAL size in MiB at which memtables are flushed. Bounds the recovery time.
-    pub wal_mib: u64,
-}
-
-/// Configuration of placement's Raft group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RaftConfig {
-    /// Raft tick interval in milliseconds. The election timeout is at least 6 ticks.
-    pub tick_ms: u64,
-}
-
-impl Default for PlacementConfig {
-    fn default() -> Self {
-        Self {
-            id: 1,
-            name: String::new(),
-            listen: "127.0.0.1:2379".to_owned(),
-            status_address: "127.0.0.1:2380".to_owned(),
-            tls: TlsConfig::default(),
-            data: PathBuf::from("data/placement"),
-            members: Vec::new(),
-            join: Vec::new(),
-            advertise: String::new(),
-            initial_stores: 0,
-            replicas: 3,
-            shutdown_secs: 10,
-            request_timeout_ms: 5_000,
-            save_interval_ms: 2_000,
-            limits: PlacementLimitsConfig::default(),
-            engine: PlacementEngineConfig::default(),
-            raft: RaftConfig::default(),
-        }
+    #[derive(Eq)]
+    pub struct PlacementLimitsConfig in limits {
+        /// maximum number of connections to the listen address
+        // Further ones are closed immediately.
+        connections: usize = 4_096, in 1..=UNLIMITED;
+        /// maximum number of concurrent streams per connection
+        streams_per_connection: u32 = 1_024, in 1..=u32::MAX as u64;
     }
 }
 
-impl Default for PlacementLimitsConfig {
-    fn default() -> Self {
-        Self { connections: 4_096, streams_per_connection: 1_024 }
+settings! {
+    /// Configuration of the storage engine. The defaults are small: placement keeps only a few
+    /// kilobytes per store and region.
+    #[derive(Eq)]
+    pub struct PlacementEngineConfig in engine {
+        /// block cache size in MiB (data, index and filter blocks)
+        block_cache_mib: u64 = 16, in 1..=TEBIBYTE_MIB;
+        /// memtable size in MiB
+        memtable_mib: u64 = 8, in 1..=TEBIBYTE_MIB;
+        /// write-ahead log size in MiB at which memtables are flushed
+        // This bounds the recovery time.
+        wal_mib: u64 = 16, in 0..=TEBIBYTE_MIB;
     }
 }
 
-impl Default for PlacementEngineConfig {
-    /// The defaults are small: placement keeps only a few kilobytes per store and region.
-    fn default() -> Self {
-        Self { block_cache_mib: 16, memtable_mib: 8, wal_mib: 16 }
+settings! {
+    /// Configuration of placement's Raft group.
+    #[derive(Eq)]
+    pub struct RaftConfig in raft {
+        /// Raft tick interval in milliseconds
+        // The election timeout is six ticks. It must cover the vote promise: the 600 ms after a
+        // leader's message during which a peer grants no vote.
+        tick_ms: u64 = 100, in 100..=10_000;
     }
 }
-
-impl Default for RaftConfig {
-    fn default() -> Self {
-        Self { tick_ms: 100 }
-    }
-}
-
-/// The description of each key, with its unit.
-pub const HELP: &[(&str, &str)] = &[
-    ("id", "id of this member in the placement group"),
-    ("name", "display name (empty: placement-ID)"),
-    ("listen", "HOST:PORT to listen on for clients, stores and the other members"),
-    ("status_address", "HOST:PORT of the console, /health, /ready and /metrics (empty: none)"),
-    TLS_HELP[0],
-    TLS_HELP[1],
-    TLS_HELP[2],
-    TLS_HELP[3],
-    TLS_HELP[4],
-    TLS_HELP[5],
-    ("data", "data directory, created if missing"),
-    ("members", "initial group: 1, 3 or 5 entries ID=HOST:PORT (empty: this member alone)"),
-    ("join", "HOST:PORT of members of a running group to join; needs an empty data directory"),
-    (
-        "advertise",
-        "HOST:PORT at which others reach this member (empty: taken from members or listen)",
-    ),
-    (
-        "initial_stores",
-        "stores needed to bootstrap (if 0, a new cluster needs 3; an existing one keeps its value)",
-    ),
-    ("replicas", "voters per region in a new cluster: 1, 3 or 5"),
-    ("shutdown_secs", "graceful shutdown timeout in seconds"),
-    ("request_timeout_ms", "milliseconds after which a pending request times out"),
-    (
-        "save_interval_ms",
-        "milliseconds between saves of changed region metadata for the next placement leader",
-    ),
-    ("limits.connections", "maximum number of connections to the listen address"),
-    ("limits.streams_per_connection", "maximum number of concurrent streams per connection"),
-    ("engine.block_cache_mib", "block cache size in MiB (data, index and filter blocks)"),
-    ("engine.memtable_mib", "memtable size in MiB"),
-    ("engine.wal_mib", "write-ahead log size in MiB at which memtables are flushed"),
-    ("raft.tick_ms", "Raft tick interval in milliseconds"),
-];
 
 /// The settings that can be changed while a member runs.
 pub const DYNAMIC: &[&str] = &["engine.block_cache_mib"];
-
-/// The valid range of every numeric setting except `initial_stores` and `replicas`, which
-/// [`PlacementConfig::check`] validates separately.
-pub const RANGES: &[SettingRange<PlacementConfig>] = setting_ranges! {
-    id: 1, UNLIMITED;
-    shutdown_secs: 1, 3_600;
-    request_timeout_ms: 100, DAY_MS;
-    save_interval_ms: 1, DAY_MS;
-    limits.connections: 1, UNLIMITED;
-    limits.streams_per_connection: 1, u32::MAX as u64;
-    engine.block_cache_mib: 1, TEBIBYTE_MIB;
-    engine.memtable_mib: 1, TEBIBYTE_MIB;
-    engine.wal_mib: 0, TEBIBYTE_MIB;
-    // The election timeout is six ticks. It must cover the vote promise: the 600 ms after a
-    // leader's message during which a peer grants no vote.
-    raft.tick_ms: 100, 10_000;
-};
 
 /// Maximum number of SST files that the engine keeps open.
 pub(crate) const OPEN_FILES: u32 = 128;

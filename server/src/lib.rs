@@ -15,10 +15,10 @@ pub mod inbound;
 pub mod listen;
 pub mod machine;
 pub mod metrics;
-pub mod ranges;
 pub mod security;
 pub mod status;
 mod usage;
 
 pub use events::EventSink;
+pub use quorate_wire::settings::ranges;
 pub use usage::{processor_time, resident_bytes};

@@ -6,9 +6,6 @@
 //! [`StoreConfig::default`] suits a small, shared machine. The program starts from
 //! [`StoreConfig::for_memory`] instead.
 
-mod dynamic;
-mod help;
-mod ranges;
 mod sizing;
 
 use std::path::PathBuf;
@@ -21,13 +18,11 @@ use quorate_engine::RocksOptions;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_server::listen;
 use quorate_server::security::TlsConfig;
-use serde::{Deserialize, Serialize};
+use quorate_wire::settings;
+use quorate_wire::settings::ranges::{DAY_MS, MAX_THREADS, TEBIBYTE_MIB, UNLIMITED};
 
 use crate::core::SplitOptions;
 
-pub use dynamic::DYNAMIC;
-pub use help::HELP;
-pub use ranges::RANGES;
 pub use sizing::{DERIVED, MIN_MEMORY_MIB};
 
 /// The default of `log.slow_request_ms`. Like the other log settings, it is not a field of
@@ -38,176 +33,136 @@ pub const DEFAULT_SLOW_REQUEST_MS: u64 = 500;
 /// most that clients accept by default.
 pub(crate) const MIN_RESPONSE_BYTES: u64 = MAX_FRAME_BYTES as u64;
 
-/// Settings of a store node. Unknown keys are rejected.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct StoreConfig {
-    /// `HOST:PORT` to listen on for clients and other stores. Port 0: any free port.
-    pub listen: String,
-    /// `HOST:PORT` advertised to clients and other stores; empty: the listen address.
-    pub advertise: String,
-    /// `HOST:PORT` that serves `/health`, `/ready` and `/metrics`; empty: disabled.
-    pub status_address: String,
-    /// `HOST:PORT` of the placement members; one reachable member is enough.
-    pub placement: Vec<String>,
-    /// TLS certificates and client authentication requirements.
-    pub tls: TlsConfig,
-    /// The data directory; created if it is missing.
-    pub data: PathBuf,
-    /// Location labels of this store, as `KEY=VALUE`.
-    pub labels: Vec<String>,
-    /// Number of network threads. 0: a quarter of the cores, at least 1.
-    pub network_threads: usize,
-    /// Number of Raft worker threads. 0: a quarter of the cores, at least 1.
-    pub raft_workers: usize,
-    /// Queue limit of each Raft worker in MiB, for commands and for peer messages separately. Above
-    /// it, writes are rejected as busy and other stores must resend their log entries.
-    pub raft_mailbox_mib: u64,
-    /// Timeout of a graceful shutdown, in seconds.
-    pub shutdown_secs: u64,
-    /// Milliseconds between reports to placement.
-    pub report_interval_ms: u64,
+settings! {
+    /// Settings of a store node. Unknown keys are rejected.
+    pub struct StoreConfig {
+        /// HOST:PORT to listen on for clients and other stores
+        // Port 0 picks a free port.
+        listen: String = "127.0.0.1:20160".to_owned();
+        /// HOST:PORT advertised to clients and other stores (empty: same as listen)
+        advertise: String = String::new();
+        /// HOST:PORT that serves /health, /ready and /metrics (empty: disabled)
+        status_address: String = "127.0.0.1:20180".to_owned();
+        /// HOST:PORT of the placement members
+        // One reachable member is enough.
+        placement: Vec<String> = vec!["127.0.0.1:2379".to_owned()];
+        /// TLS certificates and client authentication requirements.
+        tls: TlsConfig;
+        /// data directory, created if it is missing
+        data: PathBuf = PathBuf::from("data/store");
+        /// location labels of this store, as KEY=VALUE
+        labels: Vec<String> = Vec::new();
+        /// number of network threads (0: based on the number of cores)
+        network_threads: usize = 0, in 0..=MAX_THREADS;
+        /// number of Raft workers (0: based on the number of cores)
+        raft_workers: usize = 0, in 0..=MAX_THREADS;
+        /// queue limit of each Raft worker in MiB, for commands and for messages; above it, writes
+        /// are rejected as busy
+        raft_mailbox_mib: u64 = (MAILBOX_BYTES >> 20) as u64, in 1..=TEBIBYTE_MIB;
+        /// timeout of a graceful shutdown, in seconds
+        shutdown_secs: u64 = 30, in 1..=3_600;
+        /// milliseconds between reports to placement; keep it below 2000, or placement misses load
+        /// and considers the store silent
+        report_interval_ms: u64 = 1_000, in 10..=60_000;
+        /// Region split settings.
+        split: SplitConfig;
+        /// Limits on client requests.
+        limits: StoreLimitsConfig;
+        /// Storage engine settings.
+        engine: StoreEngineConfig;
+        /// Raft settings. Must be equal on all stores of a cluster.
+        raft: RaftOptions;
+        /// Snapshot transfer settings.
+        snapshot: SnapshotOptions;
+    }
+}
+
+settings! {
     /// Region split settings.
-    pub split: SplitConfig,
+    pub struct SplitConfig in split {
+        /// size in bytes above which a region is split
+        // Smaller regions multiply until their Raft groups exhaust the memory.
+        region_bytes: u64 = 96 << 20, in (4 << 10)..=UNLIMITED;
+        /// number of keys above which a region is split
+        region_keys: u64 = 960_000, in 10..=UNLIMITED;
+        /// milliseconds between checks for regions to split
+        check_interval_ms: u64 = 2_000, in 10..=DAY_MS;
+        /// maximum number of concurrent splits
+        concurrent: usize = 4, in 1..=UNLIMITED;
+    }
+}
+
+settings! {
     /// Limits on client requests.
-    pub limits: StoreLimitsConfig,
+    pub struct StoreLimitsConfig in limits {
+        /// maximum number of connections to the listen address
+        // Further ones are closed immediately.
+        connections: usize = 4_096, in 1..=UNLIMITED;
+        /// maximum number of concurrent streams per connection
+        streams_per_connection: u32 = 1_024, in 1..=u32::MAX as u64;
+        /// maximum number of in-flight requests per batched stream
+        // At the limit, reading from it pauses.
+        requests_per_stream: usize = 4_096, in 1..=UNLIMITED;
+        /// maximum number of in-flight requests from all clients
+        // At the limit, reading from streams pauses.
+        requests: usize = 65_536, in 1..=UNLIMITED;
+        /// maximum bytes of in-flight writes
+        // At the limit, reading from streams pauses.
+        write_bytes: u64 = 256 << 20, in (64 << 10)..=UNLIMITED;
+        /// maximum bytes of large responses that clients have not read yet
+        // At the limit, further large reads wait, and are eventually rejected as busy.
+        answer_bytes: u64 = 256 << 20, in MIN_RESPONSE_BYTES..=UNLIMITED;
+        /// timeout of a client request, in milliseconds
+        // A write that times out is reported as undetermined.
+        request_timeout_ms: u64 = 10_000, in 100..=DAY_MS;
+        /// maximum staleness in milliseconds of a stale read that sets no bound itself
+        stale_read_ms: u64 = 10_000, in 0..=UNLIMITED;
+        /// maximum number of key-value pairs that a scan may request and still run on the network
+        /// thread
+        inline_scan_pairs: u32 = 256, in 0..=u32::MAX as u64;
+        /// maximum number of concurrent scans outside the network thread
+        concurrent_scans: usize = 4, in 1..=MAX_THREADS;
+        /// maximum number of concurrent point reads from disk outside the network thread
+        concurrent_disk_reads: usize = 8, in 1..=MAX_THREADS;
+    }
+}
+
+settings! {
     /// Storage engine settings.
-    pub engine: StoreEngineConfig,
-    /// Raft settings. Must be equal on all stores of a cluster.
-    pub raft: RaftOptions,
-    /// Snapshot transfer settings.
-    pub snapshot: SnapshotOptions,
-}
-
-/// Region split settings.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct SplitConfig {
-    /// A region larger than this many bytes is split.
-    pub region_bytes: u64,
-    /// A region with more keys than this is split.
-    pub region_keys: u64,
-    /// Milliseconds between checks for regions to split.
-    pub check_interval_ms: u64,
-    /// Maximum number of concurrent splits on this store.
-    pub concurrent: usize,
-}
-
-/// Limits on client requests.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct StoreLimitsConfig {
-    /// Maximum number of connections to the listen address; further ones are closed immediately.
-    pub connections: usize,
-    /// Maximum number of concurrent streams per connection.
-    pub streams_per_connection: u32,
-    /// Maximum number of in-flight requests per batched stream. At the limit, reading from it
-    /// pauses.
-    pub requests_per_stream: usize,
-    /// Maximum number of in-flight requests on this store. At the limit, reading from streams
-    /// pauses.
-    pub requests: usize,
-    /// Maximum bytes of in-flight writes. At the limit, reading from streams pauses.
-    pub write_bytes: u64,
-    /// Maximum bytes of large responses that clients have not read yet. At the limit, further large
-    /// reads wait, and are eventually rejected as busy.
-    pub answer_bytes: u64,
-    /// Request timeout in milliseconds. A write that times out is reported as undetermined.
-    pub request_timeout_ms: u64,
-    /// Maximum staleness in milliseconds of a stale read that sets no bound itself.
-    pub stale_read_ms: u64,
-    /// A scan for more pairs than this runs outside the network thread.
-    pub inline_scan_pairs: u32,
-    /// Maximum number of concurrent scans outside the network thread.
-    pub concurrent_scans: usize,
-    /// Maximum number of concurrent point reads from disk outside the network thread.
-    pub concurrent_disk_reads: usize,
-}
-
-/// Storage engine settings.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct StoreEngineConfig {
-    /// MiB of uncompressed blocks, indexes and filters kept in memory.
-    pub block_cache_mib: u64,
-    /// MiB of memtables, all column families together.
-    pub memtable_mib: u64,
-    /// MiB of write-ahead log at which memtables are flushed; bounds recovery time.
-    pub wal_mib: u64,
-    /// Number of flush and compaction threads.
-    pub background_jobs: u32,
-    /// Maximum number of open SST and blob files.
-    pub open_files: u32,
-    /// Disk space to keep free, in MiB, capped at a quarter of the disk. Below it, writes are
-    /// rejected.
-    pub reserve_mib: u64,
-}
-
-impl Default for StoreConfig {
-    fn default() -> Self {
-        Self {
-            listen: "127.0.0.1:20160".to_owned(),
-            advertise: String::new(),
-            status_address: "127.0.0.1:20180".to_owned(),
-            placement: vec!["127.0.0.1:2379".to_owned()],
-            tls: TlsConfig::default(),
-            data: PathBuf::from("data/store"),
-            labels: Vec::new(),
-            network_threads: 0,
-            raft_workers: 0,
-            raft_mailbox_mib: (MAILBOX_BYTES >> 20) as u64,
-            shutdown_secs: 30,
-            report_interval_ms: 1_000,
-            split: SplitConfig::default(),
-            limits: StoreLimitsConfig::default(),
-            engine: StoreEngineConfig::default(),
-            raft: RaftOptions::default(),
-            snapshot: SnapshotOptions::default(),
-        }
+    pub struct StoreEngineConfig in engine {
+        /// block cache size in MiB; the row cache for small values takes up to 50% in addition
+        block_cache_mib: u64 = 64, in 1..=TEBIBYTE_MIB;
+        /// total memtable size in MiB
+        memtable_mib: u64 = 48, in 1..=TEBIBYTE_MIB;
+        /// MiB of write-ahead log at which memtables are flushed
+        // This bounds the recovery time.
+        wal_mib: u64 = 64, in 0..=TEBIBYTE_MIB;
+        /// number of flush and compaction threads
+        background_jobs: u32 = 2, in 0..=MAX_THREADS;
+        /// maximum number of open SST and blob files
+        open_files: u32 = 2_048, in 0..=u32::MAX as u64;
+        /// disk space to keep free in MiB, capped at a quarter of the disk; with less free space,
+        /// writes that store a value are rejected
+        reserve_mib: u64 = 1_024, in 0..=TEBIBYTE_MIB;
     }
 }
 
-impl Default for SplitConfig {
-    fn default() -> Self {
-        Self {
-            region_bytes: 96 << 20,
-            region_keys: 960_000,
-            check_interval_ms: 2_000,
-            concurrent: 4,
-        }
-    }
-}
-
-impl Default for StoreLimitsConfig {
-    fn default() -> Self {
-        Self {
-            connections: 4_096,
-            streams_per_connection: 1_024,
-            requests_per_stream: 4_096,
-            requests: 65_536,
-            write_bytes: 256 << 20,
-            answer_bytes: 256 << 20,
-            request_timeout_ms: 10_000,
-            stale_read_ms: 10_000,
-            inline_scan_pairs: 256,
-            concurrent_scans: 4,
-            concurrent_disk_reads: 8,
-        }
-    }
-}
-
-impl Default for StoreEngineConfig {
-    fn default() -> Self {
-        Self {
-            block_cache_mib: 64,
-            memtable_mib: 48,
-            wal_mib: 64,
-            background_jobs: 2,
-            open_files: 2_048,
-            reserve_mib: 1_024,
-        }
-    }
-}
+/// The settings that can be changed while a store runs. `shell::admin::settings` applies them.
+pub const DYNAMIC: &[&str] = &[
+    "engine.block_cache_mib",
+    "limits.inline_scan_pairs",
+    "limits.request_timeout_ms",
+    "limits.requests_per_stream",
+    "limits.stale_read_ms",
+    "snapshot.receive_mib_per_sec",
+    "snapshot.receiving",
+    "snapshot.send_mib_per_sec",
+    "snapshot.sending",
+    "split.check_interval_ms",
+    "split.concurrent",
+    "split.region_bytes",
+    "split.region_keys",
+];
 
 impl StoreConfig {
     /// Returns the number of network threads: the setting, or a default based on the number of

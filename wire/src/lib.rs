@@ -11,6 +11,7 @@ pub mod footprint;
 pub mod legacy;
 pub mod metadata;
 pub mod route;
+pub mod settings;
 
 use prost::Message;
 pub use quorate_proto::wire::metapb;

@@ -3,78 +3,64 @@
 use std::time::Duration;
 
 use quorate_proto::limits::MAX_FRAME_BYTES;
-use serde::{Deserialize, Serialize};
+use quorate_wire::settings;
+use quorate_wire::settings::ranges::{HOUR_MS, UNLIMITED};
 
-/// Raft settings. They should be the same on all nodes of a cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RaftOptions {
-    /// Length of a tick, in milliseconds. Elections and heartbeats count in ticks.
-    pub tick_ms: u64,
-    /// Ticks between heartbeats of a group that is not quiescent (hibernated).
-    pub heartbeat_ticks: usize,
-    /// Ticks without a leader after which the first voter campaigns.
-    pub election_ticks: usize,
-    /// Ticks between the campaigns of one voter and the next, so that they do not split the vote.
-    pub election_stagger_ticks: usize,
-    /// Leader lease duration, counted from the sending of a message that a quorum acknowledged.
-    pub lease_ms: u64,
-    /// How long a peer grants no votes after contact with its leader, and after a restart. At least
-    /// 1.5 times the lease, to tolerate clock drift.
-    pub vote_promise_ms: u64,
-    /// Idle ticks after which a group becomes quiescent; 0 disables quiescence.
-    pub sleep_after_ticks: u32,
-    /// Milliseconds without a liveness heartbeat after which a node counts as unreachable. The
-    /// quiescent groups that it led then elect new leaders.
-    pub node_silence_ms: u64,
-    /// Maximum number of quiescent groups woken in one tick.
-    pub wakes_per_tick: usize,
-    /// Maximum size of an append message, in bytes. Capped at 8 MiB.
-    pub max_append_bytes: u64,
-    /// Maximum number of append messages in flight to one follower.
-    pub max_inflight: usize,
-    /// Maximum bytes of uncommitted entries per group.
-    pub max_uncommitted_bytes: u64,
-    /// Maximum number of pending writes per group, and likewise of pending ReadIndex reads.
-    pub max_pending: usize,
-    /// Maximum bytes of small commands that are batched into one log entry. Capped at 8 MiB.
-    pub entry_bytes: usize,
-    /// Truncate the log once this many entries are applied and replicated to all members.
-    pub truncate_entries: u64,
-    /// Log size in bytes above which truncation does not wait for `truncate_entries` entries.
-    pub truncate_bytes: u64,
-    /// For a member that lags, keep up to this many entries (then it gets a snapshot).
-    pub max_log_entries: u64,
-    /// For a member that lags, keep up to this many bytes of log.
-    pub max_log_bytes: u64,
-    /// Time after which a request without an outcome fails.
-    pub request_timeout_ms: u64,
-}
+/// Maximum of a setting in ticks. With the longest tick, an election timeout still fits into `u64`
+/// nanoseconds.
+const MAX_TICKS: u64 = 100_000;
 
-impl Default for RaftOptions {
-    fn default() -> Self {
-        Self {
-            tick_ms: 100,
-            heartbeat_ticks: 1,
-            election_ticks: 6,
-            election_stagger_ticks: 2,
-            lease_ms: 400,
-            vote_promise_ms: 600,
-            sleep_after_ticks: 20,
-            node_silence_ms: 600,
-            wakes_per_tick: 1_000,
-            max_append_bytes: 512 * 1024,
-            max_inflight: 64,
-            max_uncommitted_bytes: 64 * 1024 * 1024,
-            max_pending: 16_384,
-            entry_bytes: 256 * 1024,
-            // Entries that are truncated before their memtable is flushed never reach an SST file.
-            truncate_entries: 64,
-            truncate_bytes: 4 * 1024 * 1024,
-            max_log_entries: 16_384,
-            max_log_bytes: 64 * 1024 * 1024,
-            request_timeout_ms: 5_000,
-        }
+settings! {
+    /// Raft settings. They should be the same on all nodes of a cluster.
+    #[derive(Eq)]
+    pub struct RaftOptions in raft {
+        /// length of a Raft tick, in milliseconds
+        tick_ms: u64 = 100, in 1..=10_000;
+        /// ticks between heartbeats of a group that is not quiescent
+        heartbeat_ticks: usize = 1, in 1..=MAX_TICKS;
+        /// ticks without a leader after which the first voter campaigns
+        election_ticks: usize = 6, in 2..=MAX_TICKS;
+        /// ticks between the election timeouts of successive voters
+        // Election timeouts are not random: without a stagger, votes can split forever.
+        election_stagger_ticks: usize = 2, in 1..=MAX_TICKS;
+        /// duration of the leader lease, in milliseconds
+        // It counts from the sending of a message that a quorum acknowledged.
+        lease_ms: u64 = 400, in 0..=HOUR_MS;
+        /// milliseconds after a leader's message during which a peer grants no vote
+        // The promise also holds after a restart.
+        vote_promise_ms: u64 = 600, in 0..=HOUR_MS;
+        /// idle ticks after which a group becomes quiescent (0: never)
+        sleep_after_ticks: u32 = 20, in 0..=u32::MAX as u64;
+        /// milliseconds of silence after which a store is considered unreachable
+        // The quiescent groups that it led then elect new leaders.
+        node_silence_ms: u64 = 600, in 100..=HOUR_MS;
+        /// maximum number of quiescent groups woken per tick
+        wakes_per_tick: usize = 1_000, in 1..=UNLIMITED;
+        /// maximum size of an append message, in bytes
+        // Capped at 8 MiB.
+        max_append_bytes: u64 = 512 * 1024, in (1 << 10)..=UNLIMITED;
+        /// maximum number of in-flight append messages per follower
+        // raft-rs allocates a buffer of this many entries for each follower.
+        max_inflight: usize = 64, in 1..=65_536;
+        /// maximum bytes of uncommitted proposals per group
+        max_uncommitted_bytes: u64 = 64 * 1024 * 1024, in (1 << 10)..=UNLIMITED;
+        /// maximum number of pending requests per group
+        // Writes and ReadIndex reads count separately.
+        max_pending: usize = 16_384, in 1..=UNLIMITED;
+        /// maximum bytes of small commands batched into one log entry
+        // Capped at 8 MiB.
+        entry_bytes: usize = 256 * 1024, in 0..=UNLIMITED;
+        /// entries replicated to all members that trigger log truncation
+        // Entries that are truncated before their memtable is flushed never reach an SST file.
+        truncate_entries: u64 = 64, in 1..=UNLIMITED;
+        /// bytes replicated to all members that trigger log truncation
+        truncate_bytes: u64 = 4 * 1024 * 1024, in 0..=UNLIMITED;
+        /// maximum number of log entries retained for a lagging member
+        max_log_entries: u64 = 16_384, in 1..=UNLIMITED;
+        /// maximum bytes of log retained for a lagging member
+        max_log_bytes: u64 = 64 * 1024 * 1024, in (1 << 10)..=UNLIMITED;
+        /// timeout of a request in Raft, in milliseconds
+        request_timeout_ms: u64 = 5_000, in 100..=HOUR_MS;
     }
 }
 

@@ -2,40 +2,31 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use quorate_wire::settings;
+use quorate_wire::settings::ranges::{MAX_THREADS, TEBIBYTE_MIB};
 
-/// Concurrency and rate limits of snapshot transfers. The defaults suit a small machine under load.
-/// The main cost is disk IO: writes of received snapshot files compete with fsyncs of the Raft
-/// log (`scripts/snapshot-impact.sh` measures it).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct SnapshotOptions {
-    /// Maximum number of snapshots sent concurrently. Others are queued.
-    pub sending: usize,
-    /// Maximum number of snapshots received concurrently. Other senders must retry.
-    pub receiving: usize,
-    /// Total rate limit of outgoing transfers in MiB per second; 0 means no limit.
-    pub send_mib_per_sec: u64,
-    /// Total rate limit of incoming transfers in MiB per second; 0 means no limit.
-    pub receive_mib_per_sec: u64,
-    /// Seconds within which an interrupted transfer must resume before its data is removed.
-    pub resume_secs: u64,
-    /// MiB after which the receiver makes its data durable. This bounds the data resent after a
-    /// crash, and is the size of each SST file, which should be small (see
-    /// `engine/src/rocks/options.rs`).
-    pub checkpoint_mib: u64,
-}
-
-impl Default for SnapshotOptions {
-    fn default() -> Self {
-        Self {
-            sending: 2,
-            receiving: 2,
-            send_mib_per_sec: 32,
-            receive_mib_per_sec: 32,
-            resume_secs: 60,
-            checkpoint_mib: 8,
-        }
+settings! {
+    /// Concurrency and rate limits of snapshot transfers. The defaults suit a small machine under
+    /// load. The main cost is disk IO: writes of received snapshot files compete with fsyncs of the
+    /// Raft log (`scripts/snapshot-impact.sh` measures it).
+    #[derive(Eq)]
+    pub struct SnapshotOptions in snapshot {
+        /// maximum number of concurrent outgoing snapshots
+        // Others are queued.
+        sending: usize = 2, in 1..=MAX_THREADS;
+        /// maximum number of concurrent incoming snapshots
+        // Other senders must retry.
+        receiving: usize = 2, in 1..=MAX_THREADS;
+        /// total rate limit of outgoing snapshots in MiB/s (0: no limit)
+        send_mib_per_sec: u64 = 32, in 0..=TEBIBYTE_MIB;
+        /// total rate limit of incoming snapshots in MiB/s (0: no limit)
+        receive_mib_per_sec: u64 = 32, in 0..=TEBIBYTE_MIB;
+        /// seconds until an interrupted transfer is abandoned and its data removed
+        resume_secs: u64 = 60, in 1..=7 * 86_400;
+        /// MiB between fsyncs of an incoming snapshot, from which a transfer can resume
+        // This is also the size of each SST file, which should be small (see
+        // `engine/src/rocks/options.rs`).
+        checkpoint_mib: u64 = 8, in 1..=TEBIBYTE_MIB;
     }
 }
 

@@ -1,32 +1,27 @@
 //! The `tls` settings of a store or a placement member.
 
 use quorate_proto::tls::{NODE_NAME, TlsFiles};
+use quorate_wire::settings;
 use serde::{Deserialize, Serialize};
 
-/// The description of each setting.
-pub const TLS_HELP: [(&str, &str); 6] = [
-    ("tls.ca", "PEM file of the trusted certificate authorities (empty: no TLS)"),
-    ("tls.cert", "PEM file of this node's certificate; reloaded when it changes"),
-    ("tls.key", "PEM file of this node's private key"),
-    (
-        "tls.mode",
-        "require (TLS only), prefer (accept both, dial TLS) or allow (accept both, dial plaintext)",
-    ),
-    ("tls.client_auth", "require, or optional: a client without a certificate counts as anonymous"),
-    ("tls.node_names", "certificate names that identify a cluster node"),
-];
-
-/// The TLS settings. [`TLS_HELP`] describes each field.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[allow(missing_docs, reason = "described in TLS_HELP")]
-pub struct TlsConfig {
-    pub ca: String,
-    pub cert: String,
-    pub key: String,
-    pub mode: TlsMode,
-    pub client_auth: ClientAuth,
-    pub node_names: Vec<String>,
+settings! {
+    /// The TLS settings.
+    #[derive(Eq)]
+    pub struct TlsConfig in tls {
+        /// PEM file of the trusted certificate authorities (empty: no TLS)
+        ca: String = String::new();
+        /// PEM file of this node's certificate; reloaded when it changes
+        cert: String = String::new();
+        /// PEM file of this node's private key
+        key: String = String::new();
+        /// require (TLS only), prefer (accept both, dial TLS) or allow (accept both, dial
+        /// plaintext)
+        mode: TlsMode = TlsMode::Require;
+        /// require, or optional: a client without a certificate counts as anonymous
+        client_auth: ClientAuth = ClientAuth::Require;
+        /// certificate names that identify a cluster node
+        node_names: Vec<String> = vec![NODE_NAME.to_owned()];
+    }
 }
 
 /// The stages of a rolling switch to TLS. Processes in adjacent stages interoperate.
@@ -59,19 +54,6 @@ pub enum ClientAuth {
     Require,
     /// A certificate is optional, but is verified if presented.
     Optional,
-}
-
-impl Default for TlsConfig {
-    fn default() -> Self {
-        Self {
-            ca: String::new(),
-            cert: String::new(),
-            key: String::new(),
-            mode: TlsMode::Require,
-            client_auth: ClientAuth::Require,
-            node_names: vec![NODE_NAME.to_owned()],
-        }
-    }
 }
 
 impl TlsConfig {

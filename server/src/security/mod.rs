@@ -15,7 +15,7 @@ use quorate_proto::access::{ANONYMOUS, AccessRules, Permissions, Principal};
 use quorate_proto::tls::{CertificateInfo, Certificates, Dialer};
 use quorate_wire::access::TransportStatus;
 
-pub use config::{ClientAuth, TLS_HELP, TlsConfig, TlsMode};
+pub use config::{ClientAuth, TlsConfig, TlsMode};
 pub(crate) use layer::require;
 pub use layer::{Authorized, authorize_page};
 

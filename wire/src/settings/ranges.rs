@@ -3,6 +3,8 @@
 //! A minimum excludes values at which the process makes no progress, such as a size or a time
 //! written in the wrong unit. A maximum keeps arithmetic and allocations from overflowing.
 
+use std::ops::RangeInclusive;
+
 /// The maximum for a setting that needs no upper bound, because it is used only in comparisons.
 pub const UNLIMITED: u64 = u64::MAX;
 /// Maximum number of threads of one kind.
@@ -28,6 +30,11 @@ pub struct SettingRange<C> {
 }
 
 impl<C> SettingRange<C> {
+    /// Describes the setting `key`, which `get` reads.
+    pub const fn new(key: &'static str, range: RangeInclusive<u64>, get: fn(&C) -> u64) -> Self {
+        Self { key, min: *range.start(), max: *range.end(), get }
+    }
+
     /// Checks this setting of `config`.
     ///
     /// # Errors
@@ -42,15 +49,11 @@ impl<C> SettingRange<C> {
     }
 }
 
-/// Builds a slice of [`SettingRange`] from lines of `section.field: min, max;`.
-#[macro_export]
-macro_rules! setting_ranges {
-    ($($first:ident $(. $rest:ident)*: $min:expr, $max:expr;)*) => {
-        &[$($crate::ranges::SettingRange {
-            key: concat!(stringify!($first) $(, ".", stringify!($rest))*),
-            min: $min,
-            max: $max,
-            get: |config| config.$first $(.$rest)* as u64,
-        }),*]
-    };
+// Deriving these would require `C: Copy`.
+impl<C> Copy for SettingRange<C> {}
+
+impl<C> Clone for SettingRange<C> {
+    fn clone(&self) -> Self {
+        *self
+    }
 }
