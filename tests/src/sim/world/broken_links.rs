@@ -15,8 +15,8 @@ use crate::sim::transactor::{FIRST_TXN_CLIENT, TxnClientDriver};
 
 /// The documented limit of the outage that a broken link causes.
 const OUTAGE_LIMIT: u64 = 5_000 * MS;
-/// The limit if a store is lost. It is below the timeout of a merge.
-const LOST_STORE_LIMIT: u64 = 3_000 * MS;
+/// How long a merge may keep a region frozen after the loss of a store.
+const FROZEN_LIMIT: u64 = 2_000 * MS;
 /// The time for a whole change, which may have several steps that each wait for a new leader.
 const CHANGE_LIMIT: u64 = 15_000 * MS;
 /// How long the fault lasts at least. An outage may begin a second after the fault does.
@@ -57,8 +57,10 @@ impl World {
         }
         far.iter().for_each(|far| self.break_link(near, *far, fault.loss));
         let end = self.cx.now() + MIN_DURATION;
-        // A merge needs every replica, so it may only be able to roll back.
-        if !fault.is_lost_store() {
+        if fault.is_lost_store() {
+            self.watch_probes(self.cx.now() + FROZEN_LIMIT, &waiting)?;
+            self.check_none_frozen();
+        } else {
             self.pursue(&goal, &waiting)?;
         }
         self.watch_probes(end, &waiting)?;
@@ -176,16 +178,13 @@ impl World {
 
     /// Runs until the time `end`, and fails if a probe waits too long.
     fn watch_probes(&mut self, end: u64, waiting: &Waiting) -> Option<()> {
-        let is_lost_store =
-            self.cx.settings.link_fault.as_ref().is_some_and(LinkFault::is_lost_store);
-        let limit = if is_lost_store { LOST_STORE_LIMIT } else { OUTAGE_LIMIT };
         while self.cx.now() < end && self.cx.checks.violation.is_none() {
             let next = self.cx.now() + POLL_INTERVAL;
             self.wait(RETRY_INTERVAL, |it| it.cx.now() >= next);
             for (probe, since) in waiting.borrow().iter() {
                 let outage = self.cx.now().saturating_sub(*since);
                 self.longest_failover = outage.max(self.longest_failover);
-                if outage > limit {
+                if outage > OUTAGE_LIMIT {
                     self.cx
                         .checks
                         .fail(|| format!("no progress: {probe:?} since {} ms", since / MS));
@@ -193,6 +192,16 @@ impl World {
             }
         }
         self.cx.checks.violation.is_none().then_some(())
+    }
+
+    /// Checks that every merge has been committed or rolled back.
+    fn check_none_frozen(&mut self) {
+        let regions: Vec<RegionId> = self.cx.checks.regions().map(|region| region.id).collect();
+        for id in regions {
+            if self.local_at_leader(id).is_some_and(|(_, local)| local.merging().is_some()) {
+                self.cx.checks.fail(|| format!("{id} is still frozen for a merge"));
+            }
+        }
     }
 
     /// Checks that the ends of a broken link lead no region, even on request.
