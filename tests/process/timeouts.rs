@@ -9,14 +9,18 @@ use crate::{retried, run_cli};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Repeats a command until it prints `message`: on a busy machine, it may time out at an earlier
-/// step. Returns its exit code.
+/// Repeats a command until it prints `message` and exits with one of `codes`. On a busy machine, it
+/// may time out at an earlier step.
 #[track_caller]
-fn run_until(cluster: &Cluster, line: &str, message: &str) -> i32 {
+fn run_until(cluster: &Cluster, line: &str, message: &str, codes: &[i32]) {
     until(line, TIMEOUT, || {
         let output = run_cli(cluster, line);
         let has_message = output.stdout.contains(message) || output.stderr.contains(message);
-        if has_message { Ok(output.code) } else { Err(format!("{output:?}")) }
+        if has_message && codes.contains(&output.code) {
+            Ok(())
+        } else {
+            Err(format!("{output:?}"))
+        }
     })
 }
 
@@ -26,10 +30,12 @@ async fn long_jobs_give_up_on_a_hung_store_after_the_given_timeout() {
     run_cli(&cluster, "keyspace create shop --timeout 60").with_code(0);
     std::fs::write(cluster.home().join("pairs.tsv"), "a\t1\n").unwrap();
     cluster.stores[0].pause();
-    let run = |line| run_until(&cluster, &format!("{line} --timeout 1"), "within 1s");
-    assert_eq!(run("backup create repo"), 3);
-    assert_eq!(run("keyspace remove shop --yes"), 2);
-    assert_ne!(run("kv import pairs.tsv --txn"), 0);
+    let run = |line: &str, codes: &[i32]| {
+        run_until(&cluster, &format!("{line} --timeout 1"), "within 1s", codes)
+    };
+    run("backup create repo", &[3]);
+    run("keyspace remove shop --yes", &[2]);
+    run("kv import pairs.tsv --txn", &[1, 3]);
     cluster.stores[0].resume();
     run_cli(&cluster, "keyspace remove shop --yes --timeout 60").with_code(0);
 }
@@ -38,10 +44,10 @@ async fn long_jobs_give_up_on_a_hung_store_after_the_given_timeout() {
 async fn a_hung_member_does_not_use_up_a_short_timeout() {
     let cluster = Cluster::start(ClusterShape { placements: 3, ..ClusterShape::small() }).await;
     cluster.placements[2].pause();
-    run_until(&cluster, "status -o table --timeout 1", "DEGRADED");
-    assert_eq!(run_until(&cluster, "may-stop placement/1 -o json --timeout 1", "may_stop"), 2);
+    run_until(&cluster, "status -o table --timeout 1", "DEGRADED", &[2]);
+    run_until(&cluster, "may-stop placement/1 -o json --timeout 1", "may_stop", &[2]);
     // The leader waits for the hung member's checksum.
-    assert_eq!(run_until(&cluster, "region check placement --timeout 1", "within 1s"), 3);
+    run_until(&cluster, "region check placement --timeout 1", "within 1s", &[3]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -88,7 +88,7 @@ fn bytes(mutation: &Mutation) -> usize {
 
 impl CommitDriver {
     /// Commits the transaction and returns its commit timestamp.
-    pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
+    pub(super) fn run(mut self) -> BoxFuture<'static, TxnResult<Tso>> {
         Box::pin(async move {
             // Without heartbeats, the locks would expire after a few seconds.
             let commit_result = match select(pin!(self.run_steps()), pin!(self.keep_alive())).await
@@ -97,6 +97,10 @@ impl CommitDriver {
                 Either::Right(_) => unreachable!("the heartbeat loop never returns"),
             };
             if commit_result.may_hold_locks {
+                if self.client.inner.end.is_some() {
+                    // The locks must be released even if the caller's time is up.
+                    self.client = self.client.until(None);
+                }
                 let client = self.client.clone();
                 let (done, released) = oneshot::channel::<()>();
                 let release = self.release(commit_result.result.as_ref().ok().copied());
