@@ -30,12 +30,9 @@ async fn long_jobs_give_up_on_a_hung_store_after_the_given_timeout() {
     run_cli(&cluster, "keyspace create shop --timeout 60").with_code(0);
     std::fs::write(cluster.home().join("pairs.tsv"), "a\t1\n").unwrap();
     cluster.stores[0].pause();
-    let run = |line: &str, codes: &[i32]| {
-        run_until(&cluster, &format!("{line} --timeout 1"), "within 1s", codes)
-    };
-    run("backup create repo", &[3]);
-    run("keyspace remove shop --yes", &[2]);
-    run("kv import pairs.tsv --txn", &[1, 3]);
+    run_until(&cluster, "backup create repo --timeout 1", "not done within 1s", &[3]);
+    run_until(&cluster, "keyspace remove shop --yes --timeout 1", "not done within 1s", &[2]);
+    run_until(&cluster, "kv import pairs.tsv --txn --timeout 1", "within 1s", &[1, 3]);
     cluster.stores[0].resume();
     run_cli(&cluster, "keyspace remove shop --yes --timeout 60").with_code(0);
 }
