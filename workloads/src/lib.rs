@@ -15,7 +15,7 @@ pub enum WorkloadCommand {
     #[command(subcommand)]
     Demo(demo::Demo),
     /// Measure the throughput and latency of this cluster or etcd
-    Bench(bench::BenchArgs),
+    Bench(Box<bench::BenchArgs>),
 }
 
 impl WorkloadCommand {
@@ -23,7 +23,7 @@ impl WorkloadCommand {
     pub fn run(self) -> CliResult {
         match self {
             Self::Demo(demo) => block_on(demo::demo(demo)),
-            Self::Bench(args) => block_on(bench::bench(args)),
+            Self::Bench(args) => block_on(bench::bench(*args)),
         }
     }
 }
