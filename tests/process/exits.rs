@@ -44,7 +44,7 @@ async fn a_watch_exits_while_its_output_is_blocked() {
     cluster.client().await.put("key", vec![b'v'; 200_000]).await.unwrap();
     let (mut reader, writer) = std::io::pipe().unwrap();
     let mut command = isolated(Command::new(program()), cluster.home());
-    command.args(["kv", "watch", "key", "--revision", revision]);
+    command.args(["kv", "watch", "--revision", revision]);
     command.args(["--placement", &cluster.placements[0].address]).stdout(writer);
     let mut watch = BackgroundCommand::start(command);
     reader.read_exact(&mut [0]).unwrap();

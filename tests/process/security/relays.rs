@@ -6,7 +6,8 @@ use std::os::fd::FromRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryFutureExt as _};
+use quorate_client::bulk::{BulkRecord, Ingestion};
 use quorate_client::change_feed::{FeedEvent, FeedOptions};
 use quorate_client::placement::RecoveryLink;
 use quorate_client::{Transaction, prefix};
@@ -76,6 +77,34 @@ fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> bool {
     })
 }
 
+/// The store still has the cut upload open when its repetition arrives through a relay.
+async fn check_cut_upload_is_repeated(admin: Client, links: &[Arc<ClientLink>]) {
+    let value = bytes::Bytes::from(vec![7; 200_000]);
+    let start = async || {
+        let record = |n| BulkRecord {
+            key: format!("bulk/{n}").into(),
+            value: value.clone(),
+            expires_ms: None,
+        };
+        let mut upload = Ingestion::raw(&admin);
+        upload.add((0..8).map(record).collect()).await.map(|()| upload)
+    };
+    let store = admin.locate("bulk/0").await.unwrap().address;
+    let link = links.iter().find(|link| link.address == store).unwrap();
+    let upload = eventually("an upload uses the direct path", TIMEOUT, || async {
+        let upload = start().await.map_err(|error| error.to_string())?;
+        (link.direct_bytes.load(SeqCst) > value.len()).then_some(upload).ok_or(String::new())
+    })
+    .await;
+    link.is_cut.store(true, SeqCst);
+    tokio::time::timeout(TIMEOUT, upload.finish()).await.unwrap().unwrap_err();
+    // This timeout is shorter than the store's own timeout for a stalled upload.
+    let repeat = || start().and_then(Ingestion::finish).map_err(|error| error.to_string());
+    eventually("the upload is repeated", crate::RECOVERY_TIMEOUT, repeat).await;
+    assert_eq!(admin.get("bulk/7").await, Ok(Some(value)));
+    link.is_cut.store(false, SeqCst);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_uses_relays_with_its_own_role_and_returns_to_the_direct_path() {
     let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
@@ -112,6 +141,7 @@ async fn a_client_uses_relays_with_its_own_role_and_returns_to_the_direct_path()
     }
     let shop = connect(dialer(certs, "shop"), &members).await;
     shop.put("shop/1", "direct").await.unwrap();
+    check_cut_upload_is_repeated(connect(dialer(certs, "admin"), &members).await, &links).await;
     let mut feed = shop.change_feed(prefix("shop/"), FeedOptions::default()).await.unwrap();
 
     let route = shop.locate("shop/1").await.unwrap();
