@@ -16,7 +16,7 @@ use crate::{help, manual, process};
 #[derive(Debug, clap::Subcommand)]
 enum TopCommand {
     #[command(flatten)]
-    Client(ClientCommand),
+    Client(Box<ClientCommand>),
     #[command(flatten)]
     Workload(WorkloadCommand),
     /// Print a shell completion script
