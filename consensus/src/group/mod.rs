@@ -159,7 +159,7 @@ pub(crate) struct RaftGroup<T> {
     /// The last term that this peer led, and the earliest time in it for a transfer to a
     /// better-connected voter.
     next_handover: (u64, Instant),
-    /// Whether some member's node was down when the group became quiescent.
+    /// Whether some member's node was down when the group became quiescent, or at a later tick.
     quiesced_with_member_down: bool,
     pending_install: Option<Box<PendingInstall>>,
     /// A snapshot that raft-rs has accepted and whose installation has not begun.

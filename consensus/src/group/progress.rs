@@ -40,6 +40,9 @@ impl<T> RaftGroup<T> {
     /// Updates the published state. Called once per tick and after a membership change.
     pub(crate) fn publish_progress(&mut self, context: &GroupContext<'_>) {
         if self.is_leader() {
+            // If a member is published as silent now, its node's return must wake the group.
+            self.quiesced_with_member_down |= self.quiescence.is_quiescent()
+                && self.other_members().any(|member| context.nodes.is_down(member.node));
             self.record_matches(context);
             let is_established = self.raw_node.raft.apply_to_current_term();
             // A new leader does not know its members' progress yet, so it waits until it has
@@ -188,6 +191,10 @@ impl<T> RaftGroup<T> {
     fn silent_since(&self, member: &GroupMember, context: &GroupContext<'_>) -> Option<Instant> {
         if context.nodes.is_down(member.node) {
             return context.nodes.last_heartbeat(member.node);
+        }
+        // Members of a quiescent group send nothing, and no later tick would correct the result.
+        if self.quiescence.is_quiescent() {
+            return None;
         }
         let since = self.inactive_since.get(&member.peer.0).copied();
         since.filter(|since| context.now.since(*since) >= MEMBER_TIMEOUT)

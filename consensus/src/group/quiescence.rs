@@ -272,7 +272,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Returns true if the group became quiescent while a member's node was down.
+    /// Returns true if the quiescent group has seen that a member's node is down.
     pub(crate) fn quiesced_with_member_down(&self) -> bool {
         self.quiesced_with_member_down
     }

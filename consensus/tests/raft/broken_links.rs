@@ -97,3 +97,17 @@ fn a_deposed_leader_that_is_cut_off_soon_fails_its_pending_writes() {
         assert!(output.iter().any(|line| line.contains("#1 refused")), "{links}: {output:?}");
     }
 }
+
+/// The link heals at each point of the leader's way into quiescence.
+#[test]
+fn a_quiescent_leader_stops_reporting_a_member_that_is_back() {
+    for ticks in 0..30 {
+        let mut runner = started("1,2,3");
+        runner.play(&format!("renew 2 r1; cut 3->1 3->2; tick {ticks}"));
+        runner.play("heal; tick on 3; tick on 2; tick 50");
+        // A refused transfer makes the group publish its state again without waking it.
+        runner.play("transfer 2 r1 to 9; tick 3");
+        assert!(view(&runner, 2).is_quiescent(), "{ticks}");
+        assert_eq!(view(&runner, 2).replication(), None, "{ticks}");
+    }
+}
