@@ -328,3 +328,27 @@ async fn a_slow_consumer_falls_behind_the_retention(cluster: &Cluster, client: &
     assert_eq!(grpc_watch(cluster, feed.position()).await.err(), Some(Code::OutOfRange));
     sh(cluster, "$Q kv watch --txn --after 1h").assert_fails(1, &["gc.retention_ms"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_without_placement_tells_a_feed_to_look_for_other_leaders() {
+    use quorate_proto::wire::change_feed::feed_source_client::FeedSourceClient;
+    use quorate_proto::wire::change_feed::{ReadRequest, read_response::Result as ReadResult};
+
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    cluster.placements[0].kill();
+    // The store cannot check this timestamp, as when a new placement leader's clock is ahead.
+    let mut request = ReadRequest {
+        to_ts: u64::MAX / 4,
+        regions: vec![Default::default()],
+        ..Default::default()
+    };
+    request.regions[0].id = 7;
+    let address = format!("http://{}", cluster.stores[0].address);
+    let source = FeedSourceClient::connect(address).await.unwrap();
+    let response = eventually("the store responds", RECOVERY_TIMEOUT, || async {
+        source.clone().read(request.clone()).await.map_err(|status| status.to_string())
+    })
+    .await;
+    let result = response.into_inner().result;
+    assert!(matches!(&result, Some(ReadResult::Retry(it)) if it.region_ids == [7]), "{result:?}");
+}

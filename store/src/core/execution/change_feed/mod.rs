@@ -22,7 +22,7 @@ use quorate_proto::{KeyRange, RegionId, StoreId};
 use quorate_wire::change_feed::Position;
 
 pub use self::read::FeedRead;
-pub(crate) use self::read::retry;
+pub(crate) use self::read::{reroute, retry};
 use super::txn_scheduler::{MaintenanceTask, TxnTask};
 use crate::core::state::directory::{LocalRegion, RegionDirectory};
 use crate::core::state::feed_cache::CachedFeed;

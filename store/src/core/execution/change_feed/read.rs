@@ -63,6 +63,13 @@ pub(crate) fn retry(reason: &str) -> ReadResult {
     ReadResult::Retry(Retry { reason: reason.to_owned(), region_ids: Vec::new() })
 }
 
+/// Like [`retry`], and marks all routes as stale. A store that is cut off from placement loses its
+/// leaders, so the feed must not keep asking it.
+pub(crate) fn reroute(request: &ReadRequest, reason: &str) -> ReadResult {
+    let region_ids = request.regions.iter().map(|region| region.id).collect();
+    ReadResult::Retry(Retry { reason: reason.to_owned(), region_ids })
+}
+
 impl FeedRead {
     /// Returns the tasks to run before [`ChangeFeeds::execute`]. Call [`Self::on_task_succeeded`]
     /// for each one that succeeds.
@@ -186,7 +193,12 @@ impl ChangeFeeds {
     fn check(&self, request: &ReadRequest, from: &Position) -> Result<(), ReadResult> {
         let invalid = |reason: String| Err(ReadResult::Invalid(reason));
         match self.directory.version() {
-            0 => return Err(retry("this store has not received the cluster version yet")),
+            0 => {
+                return Err(reroute(
+                    request,
+                    "this store has not received the cluster version yet",
+                ));
+            }
             CHANGE_FEED_SINCE.. => {}
             _ => {
                 return invalid(format!(

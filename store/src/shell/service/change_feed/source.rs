@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::authorize;
-use crate::core::execution::change_feed::{FeedRead, retry};
+use crate::core::execution::change_feed::{FeedRead, reroute, retry};
 use crate::core::execution::txn_scheduler::TxnTask;
 use crate::shell::in_flight::budget::{ResponseQuota, share_name};
 use crate::shell::in_flight::response_accounting::hold_reservation;
@@ -77,7 +77,7 @@ impl FeedSourceService {
                 Some(_) => {
                     return ReadResult::Invalid(format!("timestamp {to_ts} is in the future"));
                 }
-                None => return retry("could not get a timestamp from placement"),
+                None => return reroute(&request, "could not get a timestamp from placement"),
             }
         }
         let caller = quota.outbox().and_then(|outbox| share_name(outbox.caller()));
