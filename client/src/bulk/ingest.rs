@@ -158,8 +158,8 @@ impl RegionUpload {
     async fn send(&mut self, part: Part) -> Result<()> {
         let sent = async {
             tokio::select! {
-                            Ok(()) = self.parts.send(part) => Ok(()),
-                            ended = &mut self.call => ended.and(Err(no_response())),
+                Ok(()) = self.parts.send(part) => Ok(()),
+                ended = &mut self.call => ended.and(Err(no_response())),
             }
         };
         timeout(STEP_TIMEOUT, sent).await.map_err(|_| no_response())?
