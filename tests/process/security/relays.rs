@@ -77,7 +77,7 @@ fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> bool {
     })
 }
 
-/// The store still has the cut upload open when its repetition arrives through a relay.
+/// An upload fails when its link is cut, and its repetition succeeds through a relay.
 async fn check_cut_upload_is_repeated(admin: Client, links: &[Arc<ClientLink>]) {
     let value = bytes::Bytes::from(vec![7; 200_000]);
     let start = async || {
@@ -98,7 +98,6 @@ async fn check_cut_upload_is_repeated(admin: Client, links: &[Arc<ClientLink>]) 
     .await;
     link.is_cut.store(true, SeqCst);
     tokio::time::timeout(TIMEOUT, upload.finish()).await.unwrap().unwrap_err();
-    // This timeout is shorter than the store's own timeout for a stalled upload.
     let repeat = || start().and_then(Ingestion::finish).map_err(|error| error.to_string());
     eventually("the upload is repeated", crate::RECOVERY_TIMEOUT, repeat).await;
     assert_eq!(admin.get("bulk/7").await, Ok(Some(value)));
