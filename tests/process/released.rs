@@ -79,7 +79,7 @@ fn version_12_cluster_keeps_its_data_through_the_upgrade() {
     // A feed that starts before the upgrade resumes after it.
     let watch_stderr = up.run(&["kv", "watch", "--txn", "--limit", "0"]).with_code(0).stderr;
     let position = &watch_stderr[watch_stderr.rfind("--").unwrap()..];
-    stdout_of("settings set cluster_version=13");
+    stdout_of("settings set cluster_version=14");
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     check();
