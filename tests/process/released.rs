@@ -63,11 +63,20 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
     stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
-/// This archive also has a transactional key, a value in a blob file, and a journal that has been
-/// through a split and a merge.
+#[test]
+fn version_13_cluster_keeps_its_data_through_the_upgrade() {
+    check_upgrade_with_feed("321d519");
+}
+
 #[test]
 fn version_12_cluster_keeps_its_data_through_the_upgrade() {
-    let up = open("617739b");
+    check_upgrade_with_feed("617739b");
+}
+
+/// The archive also has a transactional key, a value in a blob file, and a journal that has been
+/// through a split and a merge.
+fn check_upgrade_with_feed(commit: &str) {
+    let up = open(commit);
     let stdout_of = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout;
     let check = || {
         assert_eq!(stdout_of("kv get --txn account"), "before\n");
