@@ -14,6 +14,7 @@ pub mod backup;
 pub mod cert;
 mod clock;
 pub mod cluster;
+mod cutoff;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod dispatch;
 mod duration;

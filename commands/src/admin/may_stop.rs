@@ -20,6 +20,7 @@ use super::health;
 use super::id::{self, MemberId};
 use super::recover::with_recovery_hint;
 use super::report::ClusterReport;
+use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -71,8 +72,10 @@ impl fmt::Display for StopSafety {
 pub async fn may_stop(args: &MayStopArgs) -> CliResult {
     let deadline = Instant::now() + Duration::from_secs(args.wait);
     let safety = loop {
+        let timeout = args.common.connection.given_timeout();
+        let cutoff = Cutoff::after(timeout.map(|timeout| timeout.max(MIN_REPORT_WAIT)));
         let safety = match args.common.connection.job_placement_client().await {
-            Ok(placement) => check_stop(&placement, &args.process).await,
+            Ok(placement) => cutoff.run(check_stop(&placement, &args.process)).await,
             Err(failure) => Err(failure),
         };
         let may_improve = match &safety {

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::as_of::AsOf;
 use super::watch::{BURST_BYTES, text_line};
+use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 use crate::terminal;
@@ -47,12 +48,13 @@ pub(super) async fn follow(
     args: FeedArgs,
     limit: u64,
     format: Format,
+    cutoff: Cutoff,
 ) -> CliResult {
     let mut options = FeedOptions::default().previous_values(args.previous);
     if let Some(after) = args.after {
-        options = options.after(after.resolve(client.placement().timestamp().await?)?);
+        options = options.after(after.resolve(cutoff.run(client.placement().timestamp()).await?)?);
     }
-    let feed = client.change_feed(range, options).await?;
+    let feed = cutoff.run(client.change_feed(range, options)).await?;
     let exit_signal = terminal::exit_signal()?;
     let mut printer = FeedPrinter { printed: feed.position(), feed, args, format };
     output::note(&format!("watching commits after {}", AsOf::Timestamp(printer.printed)));

@@ -12,6 +12,7 @@ use super::change_feed::{self, FeedArgs};
 use super::kind::{KeyKind, KindArgs};
 use super::range::{self, RangeArgs};
 use super::{LazyClient, parse_bytes};
+use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 use crate::terminal;
@@ -61,14 +62,15 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         }
         _ => args.range.non_empty_range()?,
     };
-    let client = cluster.client().await?;
+    let cutoff = Cutoff::after(cluster.connection.given_timeout());
+    let client = cutoff.run(cluster.client()).await?;
     let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.output_args.format());
     if args.kind.kind() == KeyKind::Transactional {
-        return change_feed::follow(client, range, args.feed, limit, format).await;
+        return change_feed::follow(client, range, args.feed, limit, format, cutoff).await;
     }
     let watch = match &args.revision {
         Some(revision) => client.resume_watch(revision),
-        None => client.watch(range).await?,
+        None => cutoff.run(client.watch(range)).await?,
     };
     let exit_signal = terminal::exit_signal()?;
     let mut printer =
