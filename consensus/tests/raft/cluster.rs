@@ -8,11 +8,12 @@ use quorate_consensus::multi_raft::{
 };
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{Lane, Worker, WorkerMsg};
+use quorate_consensus::worker::{DiskJob, Lane, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;
 use quorate_proto::{NodeId, RegionId};
 use quorate_wire::peer::{Beat, Envelope, SnapshotMeta};
 
+use crate::allocations::Allocations;
 use crate::host::{Host, framed, members, parse_members};
 use crate::show::describe;
 
@@ -33,8 +34,21 @@ pub(crate) struct Snapshot {
     message: Option<Box<Envelope>>,
 }
 
+/// Counts of what all nodes have done.
+#[derive(Default)]
+pub(crate) struct Work {
+    pub(crate) messages: usize,
+    /// Operations in log writes. Each is a memtable insert.
+    pub(crate) log_records: usize,
+    /// Apply tasks. Each makes the state machine write an applied index.
+    pub(crate) applies: usize,
+    /// The allocations during turns, which excludes the engine and the state machine.
+    pub(crate) allocations: Allocations,
+}
+
 #[derive(Default)]
 pub(crate) struct Cluster {
+    pub(crate) work: Work,
     pub(crate) options: RaftOptions,
     pub(crate) now: Instant,
     /// Placement's clock, or 0 if unknown.
@@ -263,10 +277,12 @@ impl Cluster {
             return false;
         }
         let mut msgs = std::mem::take(&mut host.msgs);
-        worker.begin_turn(&mut msgs, host);
-        while worker.peek_step().is_some() {
-            worker.step(host).unwrap();
-        }
+        self.work.allocations.measure(|| {
+            worker.begin_turn(&mut msgs, host);
+            while worker.peek_step().is_some() {
+                worker.step(host).unwrap();
+            }
+        });
         self.run_jobs(node);
         true
     }
@@ -275,6 +291,11 @@ impl Cluster {
         let host = self.hosts.get_mut(&node).unwrap();
         let worker = self.workers.get_mut(&node).unwrap();
         while let Some(job) = worker.take_job(self.now) {
+            if let DiskJob::Write(persist, _) = &job {
+                self.work.log_records += persist.batch.len();
+            } else if let DiskJob::Apply(tasks) = &job {
+                self.work.applies += tasks.len();
+            }
             host.run_or_pause(worker, job);
         }
         self.collect_output(node);
@@ -294,6 +315,7 @@ impl Cluster {
     fn collect_output(&mut self, node: u64) {
         let host = self.host(node);
         let (done, is_old_version) = (std::mem::take(&mut host.turn_output), host.is_old_version);
+        self.work.messages += done.sent.len();
         for OutgoingMessage { to, plane, mut envelope } in done.sent {
             if is_old_version {
                 envelope.applied = 0;

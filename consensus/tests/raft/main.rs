@@ -4,9 +4,11 @@
 //! rewrites the expected output in the scripts; review the diff before you commit it.
 #![allow(clippy::unwrap_used)]
 
+mod allocations;
 mod broken_links;
 mod chaos;
 mod cluster;
+mod costs;
 mod damaged_log;
 mod environment;
 mod garbage;
