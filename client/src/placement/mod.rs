@@ -214,7 +214,13 @@ impl PlacementClient {
     /// # Errors
     /// [`Error::Timeout`] if placement does not allocate one within the deadline.
     pub async fn timestamp(&self) -> Result<Timestamp> {
-        self.timestamps(1, self.core.options().deadline).await
+        self.consecutive_timestamps(1).await
+    }
+
+    /// Like [`Self::timestamp`], but returns the first of `count`. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn consecutive_timestamps(&self, count: u8) -> Result<Timestamp> {
+        self.timestamps(count, self.core.options().deadline).await
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.

@@ -5,6 +5,7 @@
 mod agent;
 mod agent_orders;
 mod apply;
+mod blind_commits;
 mod change_feed;
 mod cluster_cache;
 mod codec;

@@ -82,7 +82,7 @@ impl Store {
         read.execute(&self.reads, &permit, ReadMode::Blocking).map(drop)
     }
 
-    fn get(&self, key: &'static str, version: u64) -> Result<(), ReadError> {
+    pub(super) fn get(&self, key: &'static str, version: u64) -> Result<(), ReadError> {
         let request = GetRequest {
             context: Some(self.context()),
             key: key.into(),

@@ -59,18 +59,33 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     /// In any schedule, latches are exclusive, every request eventually acquires its latches, and
-    /// requests that share a key acquire it in order of arrival.
+    /// requests that share a key acquire it in order of arrival, also if holders take over waiters.
     #[test]
     fn latches_are_exclusive_fifo_and_deadlock_free(
         wanted in prop::collection::vec((prop::collection::btree_set(0_u8..6, 0..4), any::<bool>()), 1..40),
         release_order in prop::collection::vec(any::<prop::sample::Index>(), 200),
+        merged_bits in prop_oneof![Just(0), any::<u64>()],
     ) {
         let mut latches = Latches::default();
         let mut active: Vec<(Ticket, BTreeSet<u8>)> = Vec::new();
         let mut waiting: Vec<(Ticket, BTreeSet<u8>)> = Vec::new();
         let mut served = 0;
         let (total, mut wanted) = (wanted.len(), wanted.into_iter());
+        let mut merges = (0..64).cycle().map(|bit| (merged_bits >> bit) & 1 == 1);
         for index in release_order {
+            if !active.is_empty() && merges.next() == Some(true) {
+                let (holder, held) = index.get_mut(&mut active);
+                latches.merge_waiters(*holder, |ticket| {
+                    let at = waiting.iter().position(|(other, _)| *other == ticket).unwrap();
+                    assert!(waiting[..at].iter().all(|(_, it)| it.is_disjoint(&waiting[at].1)));
+                    let accepts = merges.next() == Some(true);
+                    if accepts {
+                        held.extend(waiting.remove(at).1);
+                        served += 1;
+                    }
+                    accepts
+                });
+            }
             if let Some((set, is_range)) = wanted.next() {
                 let span = set.first().zip(set.last()).map(|(first, last)| (*first, *last));
                 let (set, (ticket, acquired)) = match (is_range, span) {

@@ -26,7 +26,7 @@ pub enum RequestOutput {
 }
 
 /// The reason why a request failed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum RequestFailure {
     /// The request had no effect. The client may retry, here or elsewhere.
     Region(RegionError),

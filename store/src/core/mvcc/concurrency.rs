@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::RwLock;
 use quorate_proto::{RegionId, Term, Tso};
 
-use crate::core::mvcc::{MemoryLockId, MemoryLocks, PendingPrewrite, ReadTimestamps};
+use crate::core::mvcc::{MemoryLockId, MemoryLocks, PendingCommit, ReadTimestamps};
 
 /// The term and region version under which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl ConcurrencyManager {
         &self,
         region: RegionId,
         leadership: Leadership,
-        prewrite: &PendingPrewrite,
+        prewrite: &impl PendingCommit,
     ) -> Option<(MemoryLockId, Option<Tso>)> {
         let mut added = None;
         self.change(region, leadership, |locks| {

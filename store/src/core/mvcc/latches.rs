@@ -91,6 +91,43 @@ impl Latches {
         ready
     }
 
+    /// Merges into `holder` each request for keys that waits only for it and that `accept` selects,
+    /// oldest first. `holder` takes over its latches and its waiters, which may be merged in turn.
+    ///
+    /// # Panics
+    /// Panics if `holder` does not hold its latches.
+    pub fn merge_waiters(&mut self, holder: Ticket, mut accept: impl FnMut(Ticket) -> bool) {
+        let holding = self.request(holder);
+        assert!(holding.waits_for == 0, "only a holder may take over latches");
+        let mut waiters: BTreeSet<Ticket> = holding.successors.drain(..).collect();
+        // A request's successors are younger than it, so none of them has been visited yet.
+        while let Some(ticket) = waiters.pop_first() {
+            let waiter = self.request(ticket);
+            if waiter.waits_for > 1 || waiter.range.is_some() || !accept(ticket) {
+                self.request(holder).successors.push(ticket);
+                continue;
+            }
+            let merged = self.requests.remove(&ticket).expect("latch waiter is not in the queue");
+            for next in merged.successors {
+                if !waiters.insert(next) {
+                    self.request(next).waits_for -= 1;
+                }
+            }
+            for key in &merged.keys {
+                if let Some(last) = self.last.get_mut(key).filter(|last| **last == ticket) {
+                    *last = holder;
+                }
+            }
+            self.request(holder).keys.extend(merged.keys);
+        }
+    }
+
+    /// Returns the requests that would hold their latches if `holder` released its own.
+    pub fn next_in_line(&self, holder: Ticket) -> impl Iterator<Item = Ticket> {
+        let waiters = self.requests.get(&holder).into_iter().flat_map(|it| &it.successors);
+        waiters.copied().filter(|ticket| self.requests[ticket].waits_for == 1)
+    }
+
     /// Returns the keys and the range, if any, that a request has queued for.
     pub fn scope(&self, ticket: Ticket) -> (&[Key], Option<&KeyRange>) {
         let request = self.requests.get(&ticket);
@@ -105,6 +142,10 @@ impl Latches {
     /// Returns true if no request holds or waits for latches.
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty()
+    }
+
+    fn request(&mut self, ticket: Ticket) -> &mut LatchRequest {
+        self.requests.get_mut(&ticket).expect("latch ticket is not in the queue")
     }
 
     fn ranges(&self) -> impl Iterator<Item = (Ticket, &KeyRange)> {

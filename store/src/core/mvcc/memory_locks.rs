@@ -13,8 +13,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_proto::{KeyRange, Tso};
 
 use super::key::Key;
-use super::prewrite::PendingPrewrite;
 use super::read::ReadAt;
+
+/// An evaluated write that needs memory locks and then a commit timestamp.
+pub trait PendingCommit {
+    /// Returns the keys whose values change.
+    fn keys(&self) -> impl Iterator<Item = &Key>;
+    /// Returns the user keys whose reads a proposed commit timestamp must exceed.
+    fn user_keys(&self) -> impl Iterator<Item = &[u8]>;
+    /// Returns a timestamp below the commit timestamp.
+    fn commits_after(&self) -> Tso;
+    /// Returns the commit timestamp that the client proposes, if the keys' records allow it.
+    fn proposed_commit_ts(&self) -> Option<Tso>;
+}
 
 /// Identifies one prewrite's memory locks. Ids increase in the order in which locks are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,13 +49,13 @@ pub struct MemoryLocks {
 #[derive(Debug)]
 struct LockedKeys {
     keys: BTreeSet<Key>,
-    /// A lower bound of the commit timestamp: `start_ts + 1` until the real one is known.
+    /// A lower bound of the commit timestamp, until the real one is known.
     commit_ts: Tso,
 }
 
 impl MemoryLocks {
     /// Adds memory locks on a prewrite's keys. Fetch its timestamp only afterwards.
-    pub fn add(&mut self, prewrite: &PendingPrewrite) -> MemoryLockId {
+    pub fn add(&mut self, prewrite: &impl PendingCommit) -> MemoryLockId {
         let id = MemoryLockId(self.next);
         self.next += 1;
         // A client may name a key twice.
@@ -53,7 +64,7 @@ impl MemoryLocks {
             let before = self.keys.insert(key.clone(), id);
             assert!(before.is_none(), "a key has two memory locks despite its latch");
         }
-        let commit_ts = prewrite.start_ts().next();
+        let commit_ts = prewrite.commits_after().next();
         self.by_id.insert(id, LockedKeys { keys, commit_ts });
         id
     }

@@ -9,6 +9,7 @@
 //!
 //! * [`get`], [`batch_get`], [`scan`]: reads at a timestamp ([`ReadAt`]).
 //! * [`prewrite`], [`commit`], [`batch_rollback`]: two-phase commit, by the transaction's client.
+//! * [`plan_blind_commits`]: batches of one-phase commits that depend on no snapshot.
 //! * [`pessimistic_lock`], [`pessimistic_rollback`], [`heart_beat`]: locks of a running
 //!   transaction.
 //! * [`check_txn_status`], [`check_secondary_locks`], [`cleanup`], [`scan_locks`],
@@ -32,6 +33,7 @@
 //! * Rollback records are not in the write column family, so commits cannot hide or overwrite them.
 //! * No function here waits for a lock; the transaction scheduler does that.
 
+mod blind;
 mod changes;
 mod commit;
 mod concurrency;
@@ -55,6 +57,10 @@ mod status;
 mod view;
 pub mod wire;
 
+pub use self::blind::{
+    BlindCommit, BlindOutcome, BlindPlan, BlindWrite, ValueUpdate, WriteCondition,
+    plan_blind_commits,
+};
 pub use self::changes::TxnEffect;
 pub(super) use self::changes::commit_one_phase;
 pub use self::commit::{
@@ -68,7 +74,7 @@ pub use self::gc::{GcCursor, GcLimits, collect};
 pub use self::key::{Key, encoded_range, key_of};
 pub use self::latches::{Latches, Ticket};
 pub use self::locks::{LockPage, collect_locks, scan_locks, visit_locks};
-pub use self::memory_locks::{MemoryLockId, MemoryLocks};
+pub use self::memory_locks::{MemoryLockId, MemoryLocks, PendingCommit};
 pub use self::pessimistic::{LockedKey, PessimisticLock, ReturnMode, pessimistic_lock};
 pub use self::prewrite::{
     AssertionLevel, CommitMode, Mutation, MutationKind, PendingPrewrite, PessimisticAction,

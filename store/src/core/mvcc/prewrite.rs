@@ -5,7 +5,7 @@
 //! fetch a fresh one from placement **after** adding the keys to [`MemoryLocks`]: a later read
 //! finds those locks, and an earlier read correctly reads the old value. A new leader therefore
 //! needs no read history. A client can save that round trip by proposing its own timestamp
-//! ([`PendingPrewrite::proposed_commit_ts`]), which is used if it is above all reads of the keys.
+//! ([`PendingCommit::proposed_commit_ts`]), which is used if it is above all reads of the keys.
 //!
 //! All keys are checked before anything is decided, so that the whole request uses a commit mode
 //! that is possible for each of its keys.
@@ -19,13 +19,14 @@ use quorate_proto::Tso;
 use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};
 use super::failure::{Assertion, LockInfo, MvccError, TxnFailure};
 use super::key::Key;
+use super::memory_locks::PendingCommit;
 use super::prewrite_check::{KeyCheckResult, PlannedLock, check};
 use super::record::{Lock, LockKind};
 use super::view::MvccReader;
 
 /// Maximum bytes of conflicting locks that a prewrite reports. The client resolves those and
 /// retries, and then learns of the others.
-const REPORTED_LOCK_BYTES: usize = 1 << 20;
+pub(super) const REPORTED_LOCK_BYTES: usize = 1 << 20;
 
 /// The operation of a mutation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -271,22 +272,21 @@ impl PendingPrewrite {
         let planned_locks = keys.into_iter().map(delete).collect();
         Self { request, planned_locks, prior_min_commit_ts: Tso::ZERO }
     }
+}
 
-    /// Returns the transaction's start timestamp.
-    pub fn start_ts(&self) -> Tso {
+impl PendingCommit for PendingPrewrite {
+    fn commits_after(&self) -> Tso {
         self.request.start_ts
     }
 
-    /// Returns the keys that need memory locks before the timestamp is fetched.
-    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+    fn keys(&self) -> impl Iterator<Item = &Key> {
         self.planned_locks
             .iter()
             .filter(|planned| planned.kind != LockKind::Lock)
             .map(|planned| &planned.key)
     }
 
-    /// Returns the user keys of the request.
-    pub(in crate::core) fn user_keys(&self) -> impl Iterator<Item = &[u8]> {
+    fn user_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.request.mutations.iter().map(|mutation| &mutation.key[..])
     }
 
@@ -295,13 +295,15 @@ impl PendingPrewrite {
     /// check has shown that no commit of its keys is later than `start_ts`. The value from the Go
     /// client, which is recognized by its `max_commit_ts`, is ignored: placement may not have
     /// allocated that timestamp yet.
-    pub(in crate::core) fn proposed_commit_ts(&self) -> Option<Tso> {
+    fn proposed_commit_ts(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
         let is_unbounded_1pc = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
         (is_unbounded_1pc && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
             .then_some(*min_commit_ts)
     }
+}
 
+impl PendingPrewrite {
     /// Returns the lowest commit timestamp that the request and its locks allow.
     fn min_commit_ts(&self) -> Tso {
         let request = &self.request;

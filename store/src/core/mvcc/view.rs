@@ -83,7 +83,7 @@ impl MvccReader<'_> {
     }
 
     /// Visits a key's write records up to a timestamp, newest first.
-    fn visit_writes(
+    pub(super) fn visit_writes(
         &self,
         key: &Key,
         up_to: Tso,

@@ -18,11 +18,11 @@ use super::unsupported::unsupported_command;
 use super::{ClientRequest, ReadRequest, RequestKind, keyspace, route};
 use crate::core::execution::read::TxnRead;
 use crate::core::execution::result::RequestFailure;
-use crate::core::execution::txn_scheduler::{LockSelection, TxnCommand, TxnTask};
+use crate::core::execution::txn_scheduler::{BlindBatch, LockSelection, TxnCommand, TxnTask};
 use crate::core::format::command::CommandError;
 use crate::core::mvcc::wire::{
-    check_txn_keys, parse_check_txn_status, parse_enum, parse_lock_ttl, parse_outcomes,
-    parse_pessimistic_lock, parse_prewrite, read_at, region_context,
+    check_txn_keys, parse_blind_commit, parse_check_txn_status, parse_enum, parse_lock_ttl,
+    parse_outcomes, parse_pessimistic_lock, parse_prewrite, read_at, region_context,
 };
 use crate::core::mvcc::{Key, MvccError, encoded_range};
 
@@ -53,8 +53,11 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
         RequestCmd::Prewrite(req) => {
             // Clone the context, because `parse_prewrite` reads its retry flag.
             let context = req.context.clone();
-
-            (RequestKind::Prewrite, write(context, parse_prewrite(*req).map(TxnCommand::Prewrite)))
+            let prewrite = match req.blind || req.atomic.is_some() {
+                true => parse_blind_commit(*req).map(BlindBatch::new).map(TxnCommand::Blind),
+                false => parse_prewrite(*req).map(TxnCommand::Prewrite),
+            };
+            (RequestKind::Prewrite, write(context, prewrite))
         }
         RequestCmd::Commit(req) => {
             let req = *req;

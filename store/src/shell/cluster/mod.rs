@@ -149,13 +149,13 @@ impl PlacementHandle {
         }
     }
 
-    async fn timestamp(&self) -> Option<Tso> {
+    async fn timestamps(&self, count: u8) -> Option<Tso> {
         // The future that connects is large; box it so that commits do not have to copy it.
         let client = match self.client.get() {
             Some(client) => client,
             None => Box::pin(self.client()).await,
         };
-        let timestamp = client.timestamp().await;
+        let timestamp = client.consecutive_timestamps(count).await;
         let timestamp =
             timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
         Some(Tso(timestamp.ok()?.as_u64()))
@@ -183,11 +183,11 @@ impl PlacementHandle {
 }
 
 impl ClusterServices for PlacementHandle {
-    fn fetch_timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
-        Box::pin(async {
+    fn fetch_timestamps(&self, count: u8) -> BoxFuture<'_, Option<Tso>> {
+        Box::pin(async move {
             tokio::select! {
                 biased;
-                timestamp = self.timestamp() => timestamp,
+                timestamp = self.timestamps(count) => timestamp,
                 () = self.await_timestamp_deadline() => None,
             }
         })

@@ -71,6 +71,8 @@ quorate_server::metrics! {
             "Time that the disk took for one fsync of the disk probe.";
         replication: LatencyHistogram = "quorate_raft_replication_seconds",
             "Time from proposing an entry until the leader starts to apply it, including fsyncs.";
+        batched_commits: Counter = "quorate_store_batched_commits_total",
+            "One-phase commits that joined the batch of another commit to the same key.";
         latch_wait: LatencyHistogram = "quorate_store_latch_wait_seconds",
             "Time that a transactional command waited for latches, if it had to wait.";
         lock_wait: LatencyHistogram = "quorate_store_lock_wait_seconds",

@@ -116,7 +116,8 @@ impl RequestHandler {
                     }
                 },
                 TxnStep::FetchTimestamp => {
-                    let timestamp = self.cluster.fetch_timestamp().await;
+                    let count = transaction.timestamp_count();
+                    let timestamp = self.cluster.fetch_timestamps(count).await;
                     let received = clock::now();
                     self.metrics.timestamp_wait.record(received.since(now));
                     let time_ms = self.time.at(received);
@@ -139,6 +140,9 @@ impl RequestHandler {
                 TxnStep::Respond(result) => {
                     if let Err(RequestFailure::Engine(error)) = &result {
                         self.fatal.report_engine_error(error);
+                    }
+                    if transaction.has_joined_batch() {
+                        self.metrics.batched_commits.add(1);
                     }
                     return result;
                 }

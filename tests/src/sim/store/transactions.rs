@@ -247,7 +247,7 @@ impl StoreRole {
             }
             TxnStep::FetchTimestamp => {
                 self.ask_placement(
-                    PdRequest::Timestamps(1),
+                    PdRequest::Timestamps(task.transaction.timestamp_count()),
                     RequestPurpose::Timestamp(number),
                     host,
                 );
@@ -269,6 +269,13 @@ impl StoreRole {
                 return host.cx.checks.fail(|| "ContinueBlocking in blocking mode".to_owned());
             }
             TxnStep::Respond(response) => {
+                if task.transaction.has_joined_batch() {
+                    host.cx.count_client_event(if response.is_ok() {
+                        "batched commits"
+                    } else {
+                        "commits in failed batches"
+                    });
+                }
                 if let Ok(RequestOutput::Wire(response)) = &response
                     && let Err(message) =
                         host.cx.checks.txn_guarantees.check_response(task.expected, response)

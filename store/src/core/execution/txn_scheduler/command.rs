@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_engine::{EngineError, Reader, WriteBatch};
@@ -13,6 +14,7 @@ use quorate_wire::kvrpcpb::{
 };
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
+use super::batch::BlindBatch;
 use super::key_deletion::KeyDeletion;
 use super::maintenance::{self, RunningMaintenance};
 use super::scheduler::LatchScope;
@@ -22,8 +24,9 @@ use crate::core::mvcc::wire::{
     scan_lock_response,
 };
 use crate::core::mvcc::{
-    self, CheckTxnStatus, Key, LockInfo, MutationKind, MvccError, MvccReader, PendingPrewrite,
-    PessimisticLock, Prewrite, PrewriteStep, ReadTimestamps, TxnEffect, TxnFailure, WaitFor,
+    self, BlindPlan, CheckTxnStatus, Key, LockInfo, MutationKind, MvccError, MvccReader,
+    PendingPrewrite, PessimisticLock, Prewrite, PrewriteStep, ReadTimestamps, TxnEffect,
+    TxnFailure, WaitFor,
 };
 
 /// Maximum number of locks in one page of a command that releases all locks of a range.
@@ -33,6 +36,8 @@ const LOCK_PAGE_SIZE: usize = 256;
 #[derive(Clone, Debug)]
 pub(in crate::core) enum TxnCommand {
     Prewrite(Prewrite),
+    /// One-phase commits that depend on no snapshot.
+    Blind(BlindBatch),
     Commit {
         start_ts: Tso,
         keys: Vec<Bytes>,
@@ -142,6 +147,8 @@ pub(super) enum Evaluation {
     CloseHistoryGaps,
     /// A 1PC or async-commit prewrite needs a timestamp.
     NeedsTimestamp(PendingPrewrite),
+    /// A batch of blind commits needs a timestamp for each.
+    NeedsTimestamps(BlindPlan),
     /// Another transaction holds a lock that the command needs.
     Locked(WaitFor),
     /// These locks must be resolved through their primaries first.
@@ -172,6 +179,9 @@ impl TxnCommand {
         if let TxnCommand::Prewrite(req) = self {
             return req.mutations.iter().map(mutation_bytes).sum();
         }
+        if let TxnCommand::Blind(batch) = self {
+            return batch.own().bytes();
+        }
         self.keys().iter().map(|key| key.encoded().len()).sum()
     }
 
@@ -180,6 +190,7 @@ impl TxnCommand {
         let all = |keys: &[Bytes]| keys.iter().map(|key| Key::new(key)).collect();
         match self {
             TxnCommand::Prewrite(req) => req.mutations.iter().map(|it| Key::new(&it.key)).collect(),
+            TxnCommand::Blind(batch) => batch.writes().map(|it| it.key.clone()).collect(),
             TxnCommand::Commit { keys, .. }
             | TxnCommand::BatchRollback { keys, .. }
             | TxnCommand::CheckSecondaries { keys, .. } => all(keys),
@@ -206,6 +217,11 @@ impl TxnCommand {
             req.mutations.iter().for_each(|mutation| reads.record_key(&mutation.key, at));
         } else if let TxnCommand::Lock(req) = self {
             req.keys.iter().for_each(|(key, _)| reads.record_key(key, req.for_update_ts));
+        } else if let TxnCommand::Blind(batch) = self {
+            for commit in &batch.commits {
+                let compared = commit.writes.iter().filter(|write| write.condition.is_some());
+                compared.for_each(|write| reads.record_key(&write.user_key, commit.start_ts));
+            }
         }
     }
 
@@ -226,6 +242,10 @@ impl TxnCommand {
                 let is_empty = !range.end.is_empty() && range.start >= range.end;
                 let latched = if latches_region { region } else { &*range };
                 return Ok((!is_empty).then(|| LatchScope::Range(latched.clone())));
+            }
+            TxnCommand::Blind(batch) => {
+                let commit = Arc::clone(batch.own());
+                return Ok((!named.is_empty()).then_some(LatchScope::Joinable(named, commit)));
             }
             TxnCommand::DeleteKeys(it) => return Ok(Some(LatchScope::Range(it.rest.clone()))),
             TxnCommand::Maintenance(task) => return Ok(Some(task.scope(region))),
@@ -301,6 +321,14 @@ impl TxnCommand {
                     to_evaluation(Err(failure), prewrite_response, ResponseCmd::Prewrite)
                 }
             },
+            TxnCommand::Blind(batch) => {
+                let plan = mvcc::plan_blind_commits(view, &batch.commits)?;
+                if plan.commit_count() > 0 {
+                    return Ok(Evaluation::NeedsTimestamps(plan));
+                }
+                let (writes, response) = batch.finish_at(plan, &[]);
+                Ok(Evaluation::Done(writes, response))
+            }
             TxnCommand::Commit { start_ts, keys, commit_ts } => to_evaluation(
                 mvcc::commit(view, *start_ts, keys, *commit_ts),
                 commit_response,
@@ -407,7 +435,7 @@ impl TxnCommand {
     /// Returns the success response for a command with nothing left to do.
     pub(super) fn empty_response(&self) -> ResponseCmd {
         match self {
-            TxnCommand::Prewrite(_) => ResponseCmd::Prewrite(Box::default()),
+            TxnCommand::Prewrite(_) | TxnCommand::Blind(_) => ResponseCmd::Prewrite(Box::default()),
             TxnCommand::Commit { .. } => ResponseCmd::Commit(Box::default()),
             TxnCommand::BatchRollback { .. } => ResponseCmd::BatchRollback(Box::default()),
             TxnCommand::Cleanup { .. } => ResponseCmd::Cleanup(Box::<CleanupResponse>::default()),

@@ -16,11 +16,14 @@
 //! latches (see `scheduler.rs`). So leadership need not be confirmed before proposing: a command
 //! that enters the log in a later term is rejected at apply time.
 //!
+//! Blind commits that queue on a latch run as one request (see `batch.rs`).
+//!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
 //! second. If a wait lasts 50 ms, it is reported to placement's leader, which collects such waits
 //! from all stores and detects deadlocks.
 
 mod abandoned;
+mod batch;
 mod command;
 mod key_deletion;
 mod maintenance;
@@ -36,6 +39,7 @@ use quorate_engine::Engine;
 use quorate_proto::{KeyRange, RegionId, Tso};
 use quorate_wire::kvrpcpb::LockInfo;
 
+pub(in crate::core) use self::batch::BlindBatch;
 pub(in crate::core) use self::command::{LockSelection, TxnCommand};
 pub(in crate::core) use self::maintenance::found_locks;
 pub use self::maintenance::{LOCK_BATCH, MaintenanceTask};
@@ -65,8 +69,8 @@ pub enum TxnStep {
     /// Like `Wait`, but with a deadline. If a [`WaitFor`] edge is given, meanwhile ask placement
     /// whether it is part of a wait-for cycle, and if so call [`TxnTask::fail_with_deadlock`].
     WaitUntil(Instant, Option<WaitFor>),
-    /// Get a timestamp from placement and call [`TxnTask::on_timestamp`]. The timestamp request
-    /// must be sent after this step was returned.
+    /// Get [`TxnTask::timestamp_count`] consecutive timestamps from placement, and pass the first to
+    /// [`TxnTask::on_timestamp`]. The request must be sent after this step was returned.
     FetchTimestamp,
     /// Renew the lease of the given region, if any, read the clock and call
     /// [`TxnTask::on_lease_checked`].

@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use quorate_proto::{KeyRange, RegionId, Tso};
 
+use crate::core::execution::result::RequestResult;
 use crate::core::mvcc::{
-    ConcurrencyManager, Key, Latches, Leadership, MemoryLockId, PendingPrewrite, Ticket,
+    BlindCommit, ConcurrencyManager, Key, Latches, Leadership, MemoryLockId, PendingCommit, Ticket,
 };
 
 /// Number of tables at which idle ones are discarded.
@@ -27,10 +28,12 @@ const MAX_TABLES: usize = 1_024;
 pub(super) enum LatchScope {
     Keys(Vec<Key>),
     Range(KeyRange),
+    /// The keys of a commit that may join the batch of their latches' holder.
+    Joinable(Vec<Key>, Arc<BlindCommit>),
 }
 
 /// Identifies a request's entry in a latch table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LatchHandle {
     region: RegionId,
     table: u64,
@@ -55,12 +58,14 @@ pub(super) enum AcquireResult {
 }
 
 /// Whether a queued request holds its latches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum LatchStatus {
     Held,
     Waiting,
     /// The table was discarded or grants no more latches, so the request must start over.
     TableClosed,
+    /// The request joined a batch, which has ended with this result for it.
+    Completed(RequestResult),
 }
 
 /// The latch tables of a store. `W` wakes a waiting request.
@@ -69,6 +74,11 @@ pub(super) struct TxnScheduler<W> {
     /// The last number given to a table or a lock waiter.
     last_number: u64,
     tables: BTreeMap<RegionId, LatchTable<W>>,
+    /// The requests that have joined a running batch. They outlive their table, because only the
+    /// batch knows whether their writes were proposed.
+    joined: BTreeMap<LatchHandle, W>,
+    /// The results of joined requests, until those collect them.
+    results: BTreeMap<LatchHandle, RequestResult>,
     concurrency: Arc<ConcurrencyManager>,
 }
 
@@ -80,6 +90,8 @@ struct LatchTable<W> {
     latches: Latches,
     /// The requests that wait for their latches.
     latch_waiters: BTreeMap<Ticket, W>,
+    /// The commits of those that may join a batch.
+    joinable: BTreeMap<Ticket, Arc<BlindCommit>>,
     /// The requests that hold their latches.
     holders: BTreeSet<Ticket>,
     /// A proposal's outcome is unknown, so no more latches are granted.
@@ -121,7 +133,8 @@ impl<W> LatchTable<W> {
 
 impl<W: Clone> TxnScheduler<W> {
     pub(super) fn new(concurrency: Arc<ConcurrencyManager>) -> Self {
-        Self { last_number: 0, tables: BTreeMap::new(), concurrency }
+        let (tables, joined, results) = Default::default();
+        Self { last_number: 0, tables, joined, results, concurrency }
     }
 
     /// Requests the latches of `scope`. Keeps `waker` if the request must wait. The caller must
@@ -152,6 +165,11 @@ impl<W: Clone> TxnScheduler<W> {
         let (ticket, is_acquired) = match scope {
             LatchScope::Keys(keys) => table.latches.acquire(keys),
             LatchScope::Range(range) => table.latches.acquire_range(range),
+            LatchScope::Joinable(keys, commit) => {
+                let (ticket, is_acquired) = table.latches.acquire(keys);
+                table.joinable.extend((!is_acquired).then_some((ticket, commit)));
+                (ticket, is_acquired)
+            }
         };
         let handle = LatchHandle { region, table: table.number, ticket };
         if is_acquired {
@@ -186,6 +204,7 @@ impl<W: Clone> TxnScheduler<W> {
             leadership,
             latches,
             latch_waiters: BTreeMap::new(),
+            joinable: BTreeMap::new(),
             holders: BTreeSet::from([ticket]),
             poisoned: false,
             watchers: Vec::new(),
@@ -229,11 +248,67 @@ impl<W: Clone> TxnScheduler<W> {
     }
 
     pub(super) fn status(&mut self, handle: LatchHandle) -> LatchStatus {
+        if let Some(result) = self.results.remove(&handle) {
+            return LatchStatus::Completed(result);
+        }
+        if self.joined.contains_key(&handle) {
+            return LatchStatus::Waiting;
+        }
         match self.table(handle) {
             Some(table) if table.holders.contains(&handle.ticket) => LatchStatus::Held,
             Some(table) if table.latch_waiters.contains_key(&handle.ticket) => LatchStatus::Waiting,
             Some(_) | None => LatchStatus::TableClosed,
         }
+    }
+
+    /// Offers `accept` the commits that wait only for `holder`. Those that it accepts pass their
+    /// latches to `holder`, and wait for [`Self::complete_joined`].
+    pub(super) fn join_waiters(
+        &mut self,
+        holder: LatchHandle,
+        mut accept: impl FnMut(LatchHandle, &Arc<BlindCommit>) -> bool,
+    ) {
+        let Some(table) = self.holder_table(holder).filter(|it| !it.poisoned) else { return };
+        let mut joined = Vec::new();
+        table.latches.merge_waiters(holder.ticket, |ticket| {
+            let waiter = LatchHandle { ticket, ..holder };
+            let joins = table.joinable.get(&ticket).is_some_and(|commit| accept(waiter, commit));
+            if joins {
+                table.joinable.remove(&ticket);
+                let waker = table.latch_waiters.remove(&ticket);
+                joined.push((waiter, waker.expect("a queued request has a waker")));
+            }
+            joins
+        });
+        self.joined.extend(joined);
+    }
+
+    /// Wakes a request that has joined a batch, with its result.
+    pub(super) fn complete_joined(
+        &mut self,
+        waiter: LatchHandle,
+        result: RequestResult,
+        to_wake: &mut Vec<W>,
+    ) {
+        to_wake.push(self.joined.remove(&waiter).expect("the request has not joined a batch"));
+        self.results.insert(waiter, result);
+    }
+
+    /// Moves `holder` to the end of its keys' queues if a request that cannot join it is next in
+    /// line. Returns its new handle in that case.
+    pub(super) fn yield_latches(
+        &mut self,
+        holder: LatchHandle,
+        waker: &W,
+        to_wake: &mut Vec<W>,
+    ) -> Option<LatchHandle> {
+        let table = self.holder_table(holder).filter(|it| !it.poisoned)?;
+        table.latches.next_in_line(holder.ticket).find(|it| !table.joinable.contains_key(it))?;
+        let keys = table.latches.scope(holder.ticket).0.to_vec();
+        let (ticket, _) = table.latches.acquire(keys);
+        table.latch_waiters.insert(ticket, waker.clone());
+        self.release(holder, false, to_wake);
+        Some(LatchHandle { ticket, ..holder })
     }
 
     /// Releases the latches. If `changed` is set, also wakes the requests that wait for a change.
@@ -252,6 +327,7 @@ impl<W: Clone> TxnScheduler<W> {
         }
         for ticket in table.latches.release(handle.ticket) {
             let waker = table.latch_waiters.remove(&ticket);
+            table.joinable.remove(&ticket);
             table.holders.insert(ticket);
             to_wake.push(waker.expect("a queued request has a waker"));
         }
@@ -307,7 +383,7 @@ impl<W: Clone> TxnScheduler<W> {
     pub(super) fn add_memory_lock(
         &mut self,
         handle: LatchHandle,
-        prewrite: &PendingPrewrite,
+        prewrite: &impl PendingCommit,
     ) -> Option<(MemoryLockId, Option<Tso>)> {
         let leadership = self.holder_table(handle)?.leadership;
         self.concurrency.add_memory_lock(handle.region, leadership, prewrite)

@@ -4,9 +4,11 @@
 //! otherwise some clients crash or see an empty range. Engine errors never get here: they become
 //! region errors earlier.
 
+mod blind;
 mod requests;
 mod responses;
 
+pub use self::blind::{blind_commit_response, parse_blind_commit};
 pub use self::requests::{
     check_txn_keys, clip_to_region, parse_check_txn_status, parse_enum, parse_lock_ttl,
     parse_outcomes, parse_pessimistic_lock, parse_prewrite, parse_scan, read_at, region_context,

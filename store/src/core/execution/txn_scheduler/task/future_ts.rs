@@ -29,6 +29,7 @@ impl TxnTask {
             TxnCommand::Prewrite(req) => {
                 req.start_ts.max(req.min_commit_ts).max(req.for_update_ts.unwrap_or_default())
             }
+            TxnCommand::Blind(it) => it.own().proposed_commit_ts.unwrap_or(it.own().start_ts),
             TxnCommand::Lock(req) => req.start_ts.max(req.min_commit_ts).max(req.for_update_ts),
             TxnCommand::Commit { commit_ts, .. } => *commit_ts,
             TxnCommand::Resolve(outcomes, _) => {

@@ -1,6 +1,7 @@
 //! The state machine of a transactional request: it acquires latches, evaluates its command, and
 //! then replicates the writes or, if there are none, confirms the lease.
 
+mod blind;
 mod future_ts;
 
 use std::time::Duration;
@@ -14,6 +15,7 @@ use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparabl
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
+use self::blind::LockedBatch;
 use super::abandoned::abandoned_primary;
 use super::command::{Evaluation, TxnCommand, prewrite_result};
 use super::key_deletion::KeyDeletion;
@@ -27,7 +29,7 @@ use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::wire::scan_lock_response;
 use crate::core::mvcc::{
     Key, Leadership, MemoryLockId, MutationKind, MvccReader, PendingPrewrite, PrewriteOutcome,
-    WaitFor,
+    ValueUpdate, WaitFor,
 };
 use crate::core::state::directory::AdmittedRegion;
 
@@ -69,6 +71,8 @@ enum TxnPhase {
     Opening(LatchHandle),
     /// An async commit or 1PC prewrite waits for a timestamp to derive its commit timestamp from.
     AwaitingTimestamp(TxnAdmission, LatchHandle, MemoryLockId, PendingPrewrite),
+    /// A batch of blind commits waits for its commit timestamps.
+    AwaitingTimestamps(LockedBatch),
     /// The request waits for a timestamp to record as the end time of the region's `HistoryGap`s
     /// (key ranges changed outside MVCC).
     ClosingGaps(TxnAdmission, LatchHandle),
@@ -78,6 +82,8 @@ enum TxnPhase {
     Confirming(TxnAdmission, LatchHandle, Lease, ResponseCmd),
     /// The response is ready, provided that the command is applied.
     Proposed(LatchHandle, Option<MemoryLockId>, ResponseCmd),
+    /// The request has finished as part of another request's batch.
+    Joined,
     /// The request is finished, or between two phases.
     Finished,
 }
@@ -174,7 +180,7 @@ impl TxnTask {
 
     /// Returns true for a prewrite.
     pub fn is_prewrite(&self) -> bool {
-        matches!(self.cmd, TxnCommand::Prewrite(_))
+        matches!(self.cmd, TxnCommand::Prewrite(_) | TxnCommand::Blind(_))
     }
 
     /// Returns true for a range deletion, which may leave a history gap.
@@ -184,6 +190,9 @@ impl TxnTask {
 
     /// Returns true for a prewrite that stores a value.
     pub fn stores_values(&self) -> bool {
+        if let TxnCommand::Blind(batch) = &self.cmd {
+            return batch.writes().any(|write| write.update != ValueUpdate::Set(None));
+        }
         let TxnCommand::Prewrite(prewrite) = &self.cmd else { return false };
         prewrite.mutations.iter().any(|mutation| match mutation.kind {
             MutationKind::Put(_) | MutationKind::Insert(_) => true,
@@ -233,7 +242,13 @@ impl TxnTask {
                         self.phase = TxnPhase::Latching(admission, handle);
                         Err(TxnStep::Wait)
                     }
+                    LatchStatus::Completed(result) => {
+                        self.phase = TxnPhase::Joined;
+                        Err(TxnStep::Respond(result))
+                    }
                     LatchStatus::TableClosed => {
+                        let stale = RequestFailure::from(RegionError::StaleCommand);
+                        self.complete_joined(&mut runtime.scheduler.lock(), Some(&stale), to_wake);
                         self.acquire_latches(runtime, reader, clock.1, waker, to_wake)
                     }
                 }
@@ -325,6 +340,13 @@ impl TxnTask {
         (admission, handle): (TxnAdmission, LatchHandle),
         (waker, to_wake): (&W, &mut Vec<W>),
     ) -> TxnStep {
+        if let TxnCommand::Blind(batch) = &mut self.cmd
+            && let Some(queued) =
+                batch.gather(&mut runtime.scheduler.lock(), handle, waker, to_wake)
+        {
+            self.phase = TxnPhase::Latching(admission, queued);
+            return TxnStep::Wait;
+        }
         let (now, time_ms) = clock;
         let lease = admission.admitted.local.view().lease(now);
         let safe_point = admission.admitted.local.safe_point();
@@ -366,6 +388,9 @@ impl TxnTask {
                     Some(_) => self.on_timestamp(runtime, client_commit_ts, time_ms, to_wake),
                     None => TxnStep::FetchTimestamp,
                 };
+            }
+            Ok(Evaluation::NeedsTimestamps(plan)) => {
+                return self.lock_batch(runtime, (admission, handle), plan, time_ms, to_wake);
             }
             Ok(Evaluation::CloseHistoryGaps) => {
                 self.phase = TxnPhase::ClosingGaps(admission, handle);
@@ -466,7 +491,9 @@ impl TxnTask {
         to_wake: &mut Vec<W>,
     ) -> TxnStep {
         self.phase = TxnPhase::Finished;
-        runtime.scheduler.lock().release(handle, false, to_wake);
+        let mut scheduler = runtime.scheduler.lock();
+        scheduler.release(handle, false, to_wake);
+        self.complete_joined(&mut scheduler, Some(&failure), to_wake);
         TxnStep::Respond(Err(failure))
     }
 
@@ -505,7 +532,10 @@ impl TxnTask {
                 if !admission.is_still_valid() || !admitted.local.view().still_holds(lease, now) {
                     return self.confirm(admission, handle, None, response, time_ms);
                 }
-                runtime.scheduler.lock().release(handle, false, to_wake);
+                let mut scheduler = runtime.scheduler.lock();
+                scheduler.release(handle, false, to_wake);
+                self.complete_joined(&mut scheduler, None, to_wake);
+                drop(scheduler);
                 self.respond(response)
             }
             phase => panic!("unexpected lease check in phase {phase:?}"),
@@ -528,6 +558,10 @@ impl TxnTask {
             return self.compare_with_fresh(timestamp);
         }
         let no_timestamp = RegionError::Busy("could not get a timestamp from placement");
+        if let TxnPhase::AwaitingTimestamps(batch) = phase {
+            let first = timestamp.ok_or(no_timestamp);
+            return self.on_batch_timestamps(runtime, batch, first, time_ms, to_wake);
+        }
         if let TxnPhase::StartingDeletion(range) = phase {
             let Some(start_ts) = timestamp else {
                 return TxnStep::Respond(Err(no_timestamp.into()));
@@ -562,7 +596,20 @@ impl TxnTask {
             true => prewrite_result(effect),
             false => (effect.writes, self.cmd.empty_response()),
         };
-        match admission.command(time_ms, &writes) {
+        let command = admission.command(time_ms, &writes);
+        self.propose_locked(runtime, (handle, memory_lock), command, response, to_wake)
+    }
+
+    /// Proposes a command whose keys have memory locks, unless it is too large.
+    fn propose_locked<W: Clone>(
+        &mut self,
+        runtime: &TxnRuntime<W>,
+        (handle, memory_lock): (LatchHandle, MemoryLockId),
+        command: Result<Bytes, CommandError>,
+        response: ResponseCmd,
+        to_wake: &mut Vec<W>,
+    ) -> TxnStep {
+        match command {
             Ok(command) => {
                 self.phase = TxnPhase::Proposed(handle, Some(memory_lock), response);
                 TxnStep::Propose(self.region(), command)
@@ -593,6 +640,7 @@ impl TxnTask {
                 phase => panic!("unexpected proposal result in phase {phase:?}"),
             };
         let mut scheduler = runtime.scheduler.lock();
+        self.complete_joined(&mut scheduler, result.as_ref().err(), to_wake);
         match (result, response) {
             (Ok(()), None) => {
                 scheduler.on_opened(handle, to_wake);

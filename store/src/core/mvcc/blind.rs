@@ -1,0 +1,380 @@
+//! Blind commits: one-phase commits of transactions that have read no snapshot.
+//!
+//! Such a transaction does not depend on its start timestamp, so a newer commit is no conflict. It
+//! takes effect entirely at its commit timestamp, and any comparison or addition uses the key's
+//! newest value. The start timestamp only identifies it: a retry finds the commit record of an
+//! earlier attempt, and a rollback record rejects it.
+//!
+//! A batch is evaluated in order, each commit against the writes of its predecessors. The results
+//! and the writes equal those of committing one at a time. See
+//! `docs/adr/0095-blind-commits-are-batched.md`.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_engine::{EngineError, WriteBatch};
+use quorate_proto::Tso;
+
+use super::changes::{TxnEffect, commit_one_phase};
+use super::failure::{ConflictReason, LockInfo, MvccError, TxnFailure};
+use super::key::Key;
+use super::memory_locks::PendingCommit;
+use super::prewrite::REPORTED_LOCK_BYTES;
+use super::read::FoundValue;
+use super::record::{Lock, LockKind};
+use super::view::MvccReader;
+
+/// A request for a blind commit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlindCommit {
+    /// The start timestamp, which identifies the transaction.
+    pub start_ts: Tso,
+    /// The commit timestamp that the client has allocated and proposes.
+    pub proposed_commit_ts: Option<Tso>,
+    /// The writes. A condition or an addition is always the only write.
+    pub writes: Vec<BlindWrite>,
+}
+
+/// One key of a [`BlindCommit`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlindWrite {
+    /// The user key.
+    pub user_key: Bytes,
+    /// The same key, encoded.
+    pub key: Key,
+    /// The condition under which the transaction commits.
+    pub condition: Option<WriteCondition>,
+    /// The change.
+    pub update: ValueUpdate,
+}
+
+/// A comparison with a key's newest value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WriteCondition {
+    /// The key has this value, or none.
+    Value(Option<Bytes>),
+    /// The key has a value that was committed at this timestamp.
+    CommittedAt(Tso),
+}
+
+/// A change of a key's value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ValueUpdate {
+    /// Set the value, or delete the key.
+    Set(Option<Bytes>),
+    /// Add to a decimal integer. A key without a value counts as 0.
+    Add(i64),
+}
+
+/// The outcome of a blind commit. Only a committed one writes anything.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BlindOutcome {
+    /// The transaction is committed at this timestamp, with the sum of its addition, if any.
+    Committed(Tso, Option<i64>),
+    /// The condition is false for this value.
+    Mismatch(Option<FoundValue>),
+    /// Other transactions hold these locks.
+    Locked(Vec<LockInfo>),
+    /// The transaction cannot commit.
+    Failed(MvccError),
+}
+
+/// An evaluated batch that still needs its commit timestamps.
+#[derive(Debug, Default)]
+pub struct BlindPlan {
+    /// The outcome of each request.
+    outcomes: Vec<PlannedOutcome>,
+    /// The requests that write, each with the sum of its addition.
+    commits: Vec<(Arc<BlindCommit>, Option<i64>)>,
+    /// The highest of their start timestamps and of the earlier commit timestamps of their keys.
+    after: Tso,
+}
+
+/// A [`BlindOutcome`] that may refer to a planned commit by its index.
+#[derive(Debug)]
+enum PlannedOutcome {
+    Known(BlindOutcome),
+    Committed(usize),
+    Mismatch(Bytes, usize),
+}
+
+/// The records of a key, which a batch reads once, and its last planned write.
+struct KeyState {
+    lock: Option<Lock>,
+    newest_commit_ts: Tso,
+    /// The commit timestamps of earlier attempts of the batch's transactions, by start timestamp.
+    earlier_attempts: BTreeMap<Tso, Tso>,
+    /// The new value, and the index of its commit.
+    planned: Option<(Option<Bytes>, usize)>,
+}
+
+struct Planner<'a> {
+    view: &'a MvccReader<'a>,
+    /// The start timestamps of the batch, sorted.
+    starts: Vec<Tso>,
+    keys: BTreeMap<&'a Key, KeyState>,
+    plan: BlindPlan,
+}
+
+/// Evaluates a batch. The caller must hold the latches of all its keys until the result is applied
+/// or abandoned.
+///
+/// # Errors
+/// The engine failed.
+pub fn plan_blind_commits(
+    view: &MvccReader<'_>,
+    batch: &[Arc<BlindCommit>],
+) -> Result<BlindPlan, EngineError> {
+    let mut starts: Vec<Tso> = batch.iter().map(|commit| commit.start_ts).collect();
+    starts.sort_unstable();
+    let mut planner = Planner { view, starts, keys: BTreeMap::new(), plan: BlindPlan::default() };
+    for commit in batch {
+        commit.writes.iter().try_for_each(|write| planner.load(&write.key))?;
+        let outcome = match planner.evaluate(commit) {
+            Ok(outcome) => outcome,
+            Err(TxnFailure::Txn(error)) => PlannedOutcome::Known(BlindOutcome::Failed(error)),
+            Err(TxnFailure::Engine(error)) => return Err(error),
+        };
+        planner.plan.outcomes.push(outcome);
+    }
+    Ok(planner.plan)
+}
+
+impl<'a> Planner<'a> {
+    fn load(&mut self, key: &'a Key) -> Result<(), EngineError> {
+        let Entry::Vacant(entry) = self.keys.entry(key) else { return Ok(()) };
+        let state = entry.insert(KeyState {
+            lock: self.view.lock(key)?,
+            newest_commit_ts: Tso::ZERO,
+            earlier_attempts: BTreeMap::new(),
+            planned: None,
+        });
+        self.view.visit_writes(key, Tso::MAX, &mut |commit_ts, record| {
+            state.newest_commit_ts = state.newest_commit_ts.max(commit_ts);
+            if commit_ts <= self.starts[0] {
+                return ControlFlow::Break(());
+            }
+            if self.starts.binary_search(&record.start_ts).is_ok() {
+                state.earlier_attempts.insert(record.start_ts, commit_ts);
+            }
+            ControlFlow::Continue(())
+        })
+    }
+
+    fn evaluate(&mut self, commit: &Arc<BlindCommit>) -> Result<PlannedOutcome, TxnFailure> {
+        if let Some(outcome) = self.earlier_attempt(commit)? {
+            return Ok(outcome);
+        }
+        self.view.check_start(commit.start_ts)?;
+        let locks = self.conflicting_locks(commit)?;
+        if !locks.is_empty() {
+            return Ok(PlannedOutcome::Known(BlindOutcome::Locked(locks)));
+        }
+        let mut sum = None;
+        for write in &commit.writes {
+            if let Some(mismatch) = self.mismatch(write)? {
+                return Ok(mismatch);
+            }
+            if let ValueUpdate::Add(by) = write.update {
+                let before = match &self.keys[&write.key].planned {
+                    Some((value, _)) => value.clone(),
+                    None => self.stored(&write.key, Tso::MAX)?.map(|found| found.value),
+                };
+                let overflow = MvccError::Invalid("the sum does not fit into 64 bits");
+                sum = Some(parse_number(before)?.checked_add(by).ok_or(overflow)?);
+            }
+        }
+        let index = self.plan.commits.len();
+        for write in &commit.writes {
+            let state = self.keys.get_mut(&write.key).expect("the key was loaded");
+            state.planned = Some((write.update.new_value(sum), index));
+            self.plan.after = self.plan.after.max(state.newest_commit_ts).max(commit.start_ts);
+        }
+        self.plan.commits.push((Arc::clone(commit), sum));
+        Ok(PlannedOutcome::Committed(index))
+    }
+
+    /// Returns the outcome of an attempt that has committed before this batch or within it.
+    fn earlier_attempt(&self, commit: &BlindCommit) -> Result<Option<PlannedOutcome>, TxnFailure> {
+        // Compare the keys too: a client must not learn or decide the outcome for others' keys.
+        let is_shared = |write: &BlindWrite| commit.writes.iter().any(|it| it.key == write.key);
+        let is_same = |other: &BlindCommit| {
+            other.start_ts == commit.start_ts && other.writes.iter().any(is_shared)
+        };
+        if let Some(index) = self.plan.commits.iter().position(|(other, _)| is_same(other)) {
+            return Ok(Some(PlannedOutcome::Committed(index)));
+        }
+        for BlindWrite { key, update, .. } in &commit.writes {
+            let Some(&at) = self.keys[key].earlier_attempts.get(&commit.start_ts) else { continue };
+            let sum = match update {
+                ValueUpdate::Set(_) => None,
+                ValueUpdate::Add(_) => {
+                    Some(parse_number(self.stored(key, at)?.map(|it| it.value))?)
+                }
+            };
+            return Ok(Some(PlannedOutcome::Known(BlindOutcome::Committed(at, sum))));
+        }
+        Ok(None)
+    }
+
+    /// Returns the locks of other transactions. Fails if this one was rolled back, or has continued
+    /// with 2PC after a split.
+    fn conflicting_locks(&self, commit: &BlindCommit) -> Result<Vec<LockInfo>, TxnFailure> {
+        let (start_ts, mut locks, mut bytes) = (commit.start_ts, Vec::new(), 0);
+        for BlindWrite { user_key, key, .. } in &commit.writes {
+            let conflict = |reason| MvccError::WriteConflict {
+                start_ts,
+                conflict_start_ts: start_ts,
+                conflict_commit_ts: start_ts,
+                key: user_key.clone(),
+                primary: commit.writes[0].user_key.clone(),
+                reason,
+            };
+            if self.view.is_rolled_back(key, start_ts)? {
+                return Err(conflict(ConflictReason::SelfRolledBack).into());
+            }
+            match &self.keys[key].lock {
+                Some(lock) if lock.start_ts == start_ts => {
+                    return Err(conflict(ConflictReason::Optimistic).into());
+                }
+                Some(lock) if bytes < REPORTED_LOCK_BYTES => {
+                    let lock = LockInfo { key: user_key.clone(), lock: Box::new(lock.clone()) };
+                    bytes += lock.wire_bytes();
+                    locks.push(lock);
+                }
+                Some(_) | None => {}
+            }
+        }
+        Ok(locks)
+    }
+
+    /// Returns the outcome of a write whose condition is false.
+    fn mismatch(&self, write: &BlindWrite) -> Result<Option<PlannedOutcome>, EngineError> {
+        let Some(condition) = &write.condition else { return Ok(None) };
+        let found = match &self.keys[&write.key].planned {
+            Some((Some(value), index)) => {
+                // No client has seen this value's commit timestamp, so only the value can match.
+                let holds = matches!(condition, WriteCondition::Value(Some(it)) if it == value);
+                return Ok((!holds).then(|| PlannedOutcome::Mismatch(value.clone(), *index)));
+            }
+            Some((None, _)) => None,
+            None => self.stored(&write.key, Tso::MAX)?,
+        };
+        let holds = match condition {
+            WriteCondition::Value(value) => value.as_ref() == found.as_ref().map(|it| &it.value),
+            WriteCondition::CommittedAt(at) => found.as_ref().is_some_and(|it| it.commit_ts == *at),
+        };
+        Ok((!holds).then_some(PlannedOutcome::Known(BlindOutcome::Mismatch(found))))
+    }
+
+    fn stored(&self, key: &Key, at: Tso) -> Result<Option<FoundValue>, EngineError> {
+        let Some(version) = self.view.version(key, at)? else { return Ok(None) };
+        Ok(Some(FoundValue { commit_ts: version.commit_ts, value: self.view.value(key, version)? }))
+    }
+}
+
+impl BlindPlan {
+    /// Returns the number of commit timestamps that the batch needs.
+    pub fn commit_count(&self) -> usize {
+        self.commits.len()
+    }
+
+    /// Returns true if the first commit can have this timestamp.
+    pub fn can_start_at(&self, commit_ts: Tso) -> bool {
+        commit_ts > self.after
+    }
+
+    /// Returns the commit timestamps that the clients have proposed.
+    pub(in crate::core) fn proposed_timestamps(&self) -> impl Iterator<Item = Tso> {
+        self.commits.iter().filter_map(|(commit, _)| commit.proposed_commit_ts)
+    }
+
+    /// Returns the writes of the batch and the outcome of each request. `timestamps` must be above
+    /// all reads that missed the batch's memory locks.
+    ///
+    /// # Panics
+    /// Panics unless there is one timestamp for each commit, and they increase from one that
+    /// [`Self::can_start_at`] accepts.
+    pub fn finish_at(self, timestamps: &[Tso]) -> TxnEffect<Vec<BlindOutcome>> {
+        assert_eq!(timestamps.len(), self.commits.len(), "each commit needs a timestamp");
+        let (mut writes, mut previous) = (WriteBatch::with_capacity(timestamps.len()), self.after);
+        for ((commit, sum), &commit_ts) in self.commits.iter().zip(timestamps) {
+            assert!(commit_ts > previous, "commit timestamps must increase");
+            previous = commit_ts;
+            for BlindWrite { key, update, .. } in &commit.writes {
+                let value = update.new_value(*sum);
+                let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
+                commit_one_phase(&mut writes, key, (commit.start_ts, commit_ts), kind, value);
+            }
+        }
+        let finish = |outcome| match outcome {
+            PlannedOutcome::Known(outcome) => outcome,
+            PlannedOutcome::Committed(index) => {
+                BlindOutcome::Committed(timestamps[index], self.commits[index].1)
+            }
+            PlannedOutcome::Mismatch(value, index) => {
+                BlindOutcome::Mismatch(Some(FoundValue { value, commit_ts: timestamps[index] }))
+            }
+        };
+        TxnEffect { writes, output: self.outcomes.into_iter().map(finish).collect() }
+    }
+
+    fn writes(&self) -> impl Iterator<Item = &BlindWrite> {
+        self.commits.iter().flat_map(|(commit, _)| &commit.writes)
+    }
+}
+
+impl PendingCommit for BlindPlan {
+    fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.writes().map(|write| &write.key)
+    }
+
+    fn user_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.writes().map(|write| &write.user_key[..])
+    }
+
+    fn commits_after(&self) -> Tso {
+        self.after
+    }
+
+    /// Returns the first proposal if every commit has one and they are in order.
+    fn proposed_commit_ts(&self) -> Option<Tso> {
+        self.commits.iter().try_fold(self.after, |previous, (commit, _)| {
+            commit.proposed_commit_ts.filter(|at| *at > previous)
+        })?;
+        self.proposed_timestamps().next()
+    }
+}
+
+impl BlindCommit {
+    /// Returns an upper bound of the bytes that the commit takes in memory and in a log entry.
+    pub fn bytes(&self) -> usize {
+        /// Covers a sum, the timestamps and the encoding of two records.
+        const FIXED: usize = 96;
+        let write_bytes = |BlindWrite { key, condition, update, .. }: &BlindWrite| {
+            let value = if let ValueUpdate::Set(Some(it)) = update { it.len() } else { 0 };
+            let expected =
+                if let Some(WriteCondition::Value(Some(it))) = condition { it.len() } else { 0 };
+            FIXED + 2 * key.encoded().len() + value + expected
+        };
+        self.writes.iter().map(write_bytes).sum()
+    }
+}
+
+impl ValueUpdate {
+    fn new_value(&self, sum: Option<i64>) -> Option<Bytes> {
+        match self {
+            Self::Set(value) => value.clone(),
+            Self::Add(_) => sum.map(|sum| sum.to_string().into()),
+        }
+    }
+}
+
+fn parse_number(value: Option<Bytes>) -> Result<i64, MvccError> {
+    let Some(value) = value else { return Ok(0) };
+    let number = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
+    number.ok_or(MvccError::Invalid("the value is not a decimal integer of 64 bits"))
+}
