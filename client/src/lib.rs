@@ -81,7 +81,8 @@ pub use raw::single::{Swap, Ttl};
 pub use raw_kv::fake::{Fake, FakeWatch};
 pub use raw_kv::{RawKv, WatchStream};
 pub use txn::{
-    KeyVersion, ResolvedTransaction, Snapshot, Transaction, TxnError, TxnLock, TxnResult,
+    AtomicOutcome, AtomicWrite, KeyVersion, ResolvedTransaction, Snapshot, Transaction, TxnError,
+    TxnLock, TxnResult,
 };
 pub use watch::{Revision, WatchEvent, Watcher};
 

@@ -44,6 +44,8 @@ pub(super) struct CommitDriver {
     /// A prefetched timestamp to propose as the 1PC commit timestamp, instead of fetching a new
     /// one.
     pub(super) proposed_commit_ts: Option<Tso>,
+    /// True if the writes depend on no snapshot, so that 1PC needs no conflict check.
+    pub(super) is_blind: bool,
 }
 
 /// The result of a commit, and whether locks remain to be resolved.
@@ -199,7 +201,8 @@ impl CommitDriver {
                 let make = |mutations: &[Mutation], context| {
                     let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant);
                     let request = commit.prewrite(mutations, &self.mutations);
-                    PrewriteRequest { lock_ttl, ..request }.command(context)
+                    let blind = self.is_blind && request.try_one_pc;
+                    PrewriteRequest { lock_ttl, blind, ..request }.command(context)
                 };
                 let spec = BatchSpec { key, bytes, max_items, make_request: make };
                 inner.run_parts(&attempt, std::mem::take(&mut to_prewrite), &spec).await

@@ -12,12 +12,22 @@
 //!
 //! Transactions deliberately read only from leaders.
 
-use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::Poll,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::Tso;
+use quorate_wire::kvrpcpb::Op;
 
+mod atomic;
 pub(crate) mod bulk;
 mod call;
 mod commit;
@@ -35,6 +45,7 @@ mod writes;
 
 pub(crate) use self::lock::TxnOutcome;
 pub use self::{
+    atomic::{AtomicOutcome, AtomicWrite},
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},
     maintenance::ResolvedTransaction,
@@ -92,6 +103,8 @@ struct TxnShared {
     client: Client,
     txn_start: Mutex<TxnStart>,
     resolved_locks: ResolvedLocks,
+    /// True if the application has seen the start timestamp, so that its writes may depend on it.
+    is_start_observed: AtomicBool,
     /// Serializes pessimistic lock requests.
     lock_requests: AsyncMutex<()>,
     /// The buffered writes and pessimistic locks, or `None` after the transaction has ended.
@@ -121,6 +134,7 @@ impl Client {
             client: self.clone(),
             txn_start: Mutex::new(TxnStart { start, instant: at, is_fixed: false }),
             resolved_locks: ResolvedLocks::default(),
+            is_start_observed: AtomicBool::new(false),
             lock_requests: AsyncMutex::default(),
             open: Mutex::new(Some(PendingTxn::default())),
         };
@@ -133,7 +147,8 @@ impl Client {
     /// `body` should therefore have no side effects outside its transaction. The commit takes
     /// effect at some point during this call: if `body` never suspends, as when it only writes, the
     /// commit timestamp may be one that was reserved before `body` ran, which saves a round trip to
-    /// placement.
+    /// placement. If it only puts and deletes keys of one region, and does not call
+    /// [`Transaction::start`], the leader orders it after concurrent commits without a conflict.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -212,7 +227,8 @@ impl Client {
         F: Future<Output = TxnResult<T>>,
     {
         let transaction = self.begin().await?;
-        let reserved = Tso(transaction.start().as_u64() + u64::from(RESERVED_TIMESTAMPS));
+        let start = transaction.shared.txn_start.lock().start;
+        let reserved = Tso(start.0 + u64::from(RESERVED_TIMESTAMPS));
         let mut body = pin!(body(transaction.clone()));
         // A body that suspends may be waiting for another transaction and must commit after it, so
         // it cannot use the reserved timestamp, which may be below that transaction's commit
@@ -234,6 +250,7 @@ impl Transaction {
     /// example in `quorate txn locks`. [`Transaction::get_for_update`] may advance it until the
     /// first read.
     pub fn start(&self) -> Timestamp {
+        self.shared.is_start_observed.store(true, Ordering::Relaxed);
         Timestamp::from_u64(self.shared.txn_start.lock().start.0)
     }
 
@@ -358,6 +375,12 @@ impl Transaction {
         let (client, txn_start) = (self.shared.client.clone(), *self.shared.txn_start.lock());
         let PessimisticLocks { primary, keys: held, .. } = pending.locks;
         let primary = primary.unwrap_or(first);
+        // Only `Client::transaction` has an offer, and it would answer a conflict with a retry.
+        let is_blind = offer.is_some()
+            && !txn_start.is_fixed
+            && held.is_empty()
+            && !self.shared.is_start_observed.load(Ordering::Relaxed)
+            && mutations.iter().all(|it| matches!(it.op(), Op::Put | Op::Del));
         let at = CommitDriver {
             client,
             txn_start,
@@ -365,6 +388,7 @@ impl Transaction {
             locked_keys: held,
             mutations,
             proposed_commit_ts: offer,
+            is_blind,
         }
         .run()
         .await?;

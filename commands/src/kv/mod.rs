@@ -119,7 +119,8 @@ enum Kv {
     /// Compare and swap: write only if the current value matches; exit code 4 on a mismatch
     #[command(
         group = clap::ArgGroup::new("condition").required(true),
-        after_help = "On a mismatch nothing is written, and stdout has the value that was found."
+        after_help = "On a mismatch nothing is written, and stdout has the value that was found.",
+        mut_arg("txn", |arg| arg.conflicts_with_all(["ttl", "operation"]))
     )]
     Cas {
         /// UTF-8, with \xNN for other bytes
@@ -134,9 +135,12 @@ enum Kv {
         #[command(flatten)]
         value: ValueArgs,
         #[command(flatten)]
+        keys: KindArgs,
+        #[command(flatten)]
         options: WriteArgs,
     },
     /// Add to a decimal number and print the sum; a key without a value counts as 0
+    #[command(mut_arg("txn", |arg| arg.conflicts_with("operation")))]
     Incr {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
@@ -144,6 +148,8 @@ enum Kv {
         /// Amount to add; may be negative
         #[arg(allow_negative_numbers = true, default_value_t = 1)]
         by: i64,
+        #[command(flatten)]
+        keys: KindArgs,
         #[command(flatten)]
         options: WriteArgs,
     },
@@ -305,11 +311,22 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
             KeyKind::Transactional => write::commit(lazy_client, &key, None, &options).await,
         },
         Kv::DeleteRange(args) => delete_range::delete_range(args, lazy_client).await,
-        Kv::Cas { key, expect, absent: _, value, options } => {
+        Kv::Cas { key, expect, absent: _, value, keys, options } => {
             let expected = expect.map(|text| parse_bytes(&text, "expected value")).transpose()?;
-            write::cas(lazy_client, &key, expected, value.bytes()?, value.ttl, &options).await
+            write::cas(
+                lazy_client,
+                &key,
+                keys.kind(),
+                expected,
+                value.bytes()?,
+                value.ttl,
+                &options,
+            )
+            .await
         }
-        Kv::Incr { key, by, options } => write::incr(lazy_client, &key, by, &options).await,
+        Kv::Incr { key, by, keys, options } => {
+            write::incr(lazy_client, &key, keys.kind(), by, &options).await
+        }
         Kv::Ttl { key, options } => ttl(lazy_client, &key, &options).await,
         Kv::Operation { id, key, output_args } => {
             let key = key.map(|text| parse_bytes(&text, "key")).transpose()?;

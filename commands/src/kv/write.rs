@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{OperationStatus, Swap, Transaction};
+use quorate_client::{AtomicOutcome, AtomicWrite, OperationStatus, Swap, Transaction};
 use quorate_proto::key;
 use serde_json::json;
 
@@ -81,8 +81,38 @@ pub(super) async fn commit(
     Ok(())
 }
 
-pub(super) async fn incr(cluster: &LazyClient, key: &str, by: i64, args: &WriteArgs) -> CliResult {
-    let sum = send!(cluster, args, increment(key, by));
+/// Commits the atomic write that `make` builds for the parsed key.
+async fn write_atomic(
+    cluster: &LazyClient,
+    key: &str,
+    args: &WriteArgs,
+    make: impl FnOnce(Bytes) -> AtomicWrite,
+) -> CliResult<AtomicOutcome> {
+    let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
+    let outcome = client.write_atomic_within_deadline(make(key)).await?;
+    timer.report();
+    Ok(outcome)
+}
+
+pub(super) async fn incr(
+    cluster: &LazyClient,
+    key: &str,
+    kind: KeyKind,
+    by: i64,
+    args: &WriteArgs,
+) -> CliResult {
+    let sum = match kind {
+        KeyKind::Raw => send!(cluster, args, increment(key, by)),
+        KeyKind::Transactional => {
+            let add = |key| AtomicWrite::increment(key, by);
+            let AtomicOutcome::Committed { sum: Some(sum), .. } =
+                write_atomic(cluster, key, args, add).await?
+            else {
+                return Err(CliFailure::error(format!("the store returned no sum for {key}")));
+            };
+            sum
+        }
+    };
     let key = key::display(&parse_bytes(key, "key")?);
     emit_result(args.common.output_args.format(), sum, &json!({"key": key, "value": sum}))
 }
@@ -91,6 +121,7 @@ pub(super) async fn incr(cluster: &LazyClient, key: &str, by: i64, args: &WriteA
 pub(super) async fn cas(
     cluster: &LazyClient,
     key: &str,
+    kind: KeyKind,
     expected: Option<Bytes>,
     value: Bytes,
     ttl: Option<Duration>,
@@ -98,9 +129,21 @@ pub(super) async fn cas(
 ) -> CliResult {
     let mismatch_reason =
         if expected.is_some() { "has another value" } else { "has a value already" };
-    let swap = match ttl {
-        Some(ttl) => send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl)),
-        None => send!(cluster, args, compare_and_swap(key, expected, value)),
+    let swap = match (kind, ttl) {
+        (KeyKind::Raw, Some(ttl)) => {
+            send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl))
+        }
+        (KeyKind::Raw, None) => send!(cluster, args, compare_and_swap(key, expected, value)),
+        (KeyKind::Transactional, _) => {
+            let put = |key| match expected {
+                Some(expected) => AtomicWrite::put(key, value).if_value(expected),
+                None => AtomicWrite::put(key, value).if_absent(),
+            };
+            match write_atomic(cluster, key, args, put).await? {
+                AtomicOutcome::Committed { .. } => Swap::Swapped,
+                AtomicOutcome::Mismatch { found, .. } => Swap::Found(found.map(|(value, _)| value)),
+            }
+        }
     };
     let (key, format) = (key::display(&parse_bytes(key, "key")?), args.common.output_args.format());
     let found = match swap {

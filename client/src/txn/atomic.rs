@@ -1,0 +1,231 @@
+//! Atomic writes: comparisons and additions that the leader evaluates on one transactional key.
+//!
+//! An atomic write is a one-phase commit. Stores recognize a repeated request by its start
+//! timestamp. If a response was lost and the last one reports no commit, the lost request may still
+//! arrive, so the client rolls the transaction back before it reports that nothing was written.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_proto::Tso;
+use quorate_wire::kvrpcpb::{
+    self, AtomicMismatch, KeyError, PrewriteRequest,
+    atomic_write::{Condition, Update},
+};
+
+use super::{
+    DEADLINE_MARGIN, RESERVED_TIMESTAMPS,
+    error::{TxnError, TxnResult, from_key_error},
+    lock::TxnOutcome,
+    resolve::LockResolver,
+};
+use crate::{
+    base::{
+        error::Error,
+        limits::{check_key, check_pair},
+    },
+    dispatch::{client::Client, execute::RetryState},
+    placement::Timestamp,
+};
+
+const OPERATION: &str = "write_atomic";
+
+/// A change of one transactional key for [`Client::write_atomic`]. It has at most one condition:
+/// the one that was set last.
+#[derive(Clone, Debug, PartialEq)]
+#[must_use]
+pub struct AtomicWrite {
+    key: Bytes,
+    update: Update,
+    condition: Condition,
+}
+
+/// The result of [`Client::write_atomic`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AtomicOutcome {
+    /// The write is committed.
+    #[non_exhaustive]
+    Committed {
+        /// The commit timestamp.
+        at: Timestamp,
+        /// The key's new value after an [`AtomicWrite::increment`].
+        sum: Option<i64>,
+    },
+    /// The condition was false, and nothing was written.
+    #[non_exhaustive]
+    Mismatch {
+        /// The key's value and its commit timestamp, or `None` if the key was absent.
+        found: Option<(Bytes, Timestamp)>,
+    },
+}
+
+impl AtomicWrite {
+    /// Sets `key` to `value`.
+    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self::new(key.into(), Update::Put(value.into()))
+    }
+
+    /// Deletes `key`.
+    pub fn delete(key: impl Into<Bytes>) -> Self {
+        Self::new(key.into(), Update::Delete(true))
+    }
+
+    /// Adds `by` to the decimal integer stored at `key`. An absent key counts as 0.
+    pub fn increment(key: impl Into<Bytes>, by: i64) -> Self {
+        Self::new(key.into(), Update::Add(by))
+    }
+
+    /// Writes only if the key has the value `expected`.
+    pub fn if_value(self, expected: impl Into<Bytes>) -> Self {
+        Self { condition: Condition::Value(expected.into()), ..self }
+    }
+
+    /// Writes only if the key has no value.
+    pub fn if_absent(self) -> Self {
+        Self { condition: Condition::Absent(true), ..self }
+    }
+
+    /// Writes only if the key's current value was committed at `at`. Unlike [`Self::if_value`], this
+    /// detects a value that was changed and then changed back.
+    pub fn if_committed_at(self, at: Timestamp) -> Self {
+        Self { condition: Condition::CommitTs(at.as_u64()), ..self }
+    }
+
+    fn new(key: Bytes, update: Update) -> Self {
+        Self { key, update, condition: Condition::Always(true) }
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        if let Update::Put(value) = &self.update {
+            check_pair(&self.key, value)?;
+        }
+        if let Condition::Value(expected) = &self.condition {
+            check_pair(&self.key, expected)?;
+        }
+        check_key(&self.key)
+    }
+}
+
+impl Client {
+    /// Commits `write` as a strictly serializable transaction of its own, exactly once even if
+    /// responses are lost. The region's leader evaluates it against the key's newest value, so
+    /// concurrent atomic writes never conflict, and share their Raft round trips.
+    ///
+    /// ```no_run
+    /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
+    /// use quorate_client::{AtomicOutcome, AtomicWrite};
+    ///
+    /// client.write_atomic(AtomicWrite::increment("visits", 1)).await?;
+    /// let claim = AtomicWrite::put("owner", "Ada").if_absent();
+    /// if let AtomicOutcome::Mismatch { found, .. } = client.write_atomic(claim).await? {
+    ///     println!("already owned: {found:?}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`TxnError::Blocked`] if another transaction holds the key's lock until the deadline.
+    /// [`Error::Refused`] if an increment's value or sum is not an `i64`, or if the leader runs a
+    /// release before 0.1.3. Nothing is written unless the error is [`TxnError::Undetermined`].
+    pub async fn write_atomic(&self, write: AtomicWrite) -> TxnResult<AtomicOutcome> {
+        write.check()?;
+        self.run_atomic(write).await
+    }
+
+    /// Like [`Self::write_atomic`], but reports a write as undetermined if it is still running after
+    /// about one operation deadline. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn write_atomic_within_deadline(
+        &self,
+        write: AtomicWrite,
+    ) -> TxnResult<AtomicOutcome> {
+        let end = self.inner.txn_retry_state(OPERATION).deadline + DEADLINE_MARGIN;
+        self.inner.io.timeout_at(end, self.write_atomic(write)).await.unwrap_or_else(|| {
+            let cause = "no result within the deadline".to_owned();
+            Err(Error::Undetermined { operation: OPERATION, cause }.into())
+        })
+    }
+
+    fn run_atomic(&self, write: AtomicWrite) -> BoxFuture<'_, TxnResult<AtomicOutcome>> {
+        Box::pin(async move {
+            let (io, deadline) = (&self.inner.io, self.inner.options.deadline);
+            let start = io.timestamps(1 + RESERVED_TIMESTAMPS, deadline).await?;
+            let mut attempt = self.inner.txn_retry_state(OPERATION);
+            let result = self.send_atomic(&mut attempt, start, &write).await;
+            if !attempt.maybe_applied || matches!(result, Ok(AtomicOutcome::Committed { .. })) {
+                return result;
+            }
+            match (Box::pin(self.settle_atomic(start, &write)).await, result) {
+                (Ok(Some(committed)), _) => Ok(committed),
+                (Ok(None), Err(TxnError::Failed(Error::Undetermined { cause, .. }))) => {
+                    Err(TxnError::RolledBack { reason: cause })
+                }
+                (Ok(None), result) => result,
+                (Err(error), _) => {
+                    let (start, cause) = (Timestamp::from_u64(start.0), error.to_string());
+                    Err(TxnError::Undetermined { start, cause })
+                }
+            }
+        })
+    }
+
+    /// Sends the write until no lock blocks it.
+    async fn send_atomic(
+        &self,
+        attempt: &mut RetryState,
+        start: Tso,
+        AtomicWrite { key, update, condition }: &AtomicWrite,
+    ) -> TxnResult<AtomicOutcome> {
+        let (update, condition) = (Some(update.clone()), Some(condition.clone()));
+        let request = PrewriteRequest {
+            primary_lock: key.clone(),
+            start_version: start.0,
+            min_commit_ts: start.0 + u64::from(RESERVED_TIMESTAMPS),
+            try_one_pc: true,
+            atomic: Some(kvrpcpb::AtomicWrite { update, condition }),
+            ..PrewriteRequest::default()
+        };
+        let response = loop {
+            let mut response = self.inner.call_one(attempt, key, request.clone()).await?;
+            match response.errors.pop() {
+                None => break response,
+                Some(KeyError { locked: Some(lock), .. }) => {
+                    self.resolve_locks(attempt, vec![lock], LockResolver::Writer).await?;
+                }
+                Some(error) => return Err(from_key_error(OPERATION, error)),
+            }
+        };
+        match (response.mismatch, response.one_pc_commit_ts) {
+            (Some(AtomicMismatch { value, commit_ts }), _) => {
+                let found = (commit_ts > 0).then(|| (value, Timestamp::from_u64(commit_ts)));
+                Ok(AtomicOutcome::Mismatch { found })
+            }
+            // An older store sees a prewrite without mutations, and writes nothing.
+            (None, 0) => {
+                let reason = "the store does not support atomic writes: upgrade the cluster".into();
+                Err(Error::Refused { operation: OPERATION, reason }.into())
+            }
+            (None, at) => {
+                Ok(AtomicOutcome::Committed { at: Timestamp::from_u64(at), sum: response.sum })
+            }
+        }
+    }
+
+    /// Returns the write's outcome if it has committed, and otherwise ensures that it never will.
+    async fn settle_atomic(
+        &self,
+        start: Tso,
+        write: &AtomicWrite,
+    ) -> TxnResult<Option<AtomicOutcome>> {
+        // The transaction takes no lock, so it is never reported as alive.
+        let TxnOutcome::Committed(at) = self.determine_outcome(start, &write.key).await? else {
+            return Ok(None);
+        };
+        let (at, mut sum) = (Timestamp::from_u64(at.0), None);
+        if let Update::Add(_) = write.update {
+            let value = self.snapshot(at).get(write.key.clone()).await?;
+            sum = value.and_then(|value| str::from_utf8(&value).ok()?.parse().ok());
+        }
+        Ok(Some(AtomicOutcome::Committed { at, sum }))
+    }
+}
