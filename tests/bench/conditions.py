@@ -180,6 +180,24 @@ def hot_range(environment: Environment, *, seconds: float = 60) -> list[Figure]:
     ]
 
 
+def hot_keys(environment: Environment, *, delay_ms: float = 2, seconds: float = 6) -> list[Figure]:
+    """Transactions of one put go to skewed keys, and to one key. They should share Raft round trips."""
+    load = {"target": "transactions", "workload": "put", "clients": 64, "seconds": seconds}
+    with _start(environment, slow_disks=True) as cluster:
+        cluster.prepare(target="transactions", keys=FEW_KEYS, regions=30, load=True, balanced=True)
+        for store in cluster.stores:
+            store.delay_syncs(delay_ms)
+        uniform = cluster.bench("uniform keys", keys=FEW_KEYS, **load)
+        zipfian = cluster.bench("zipfian keys", keys=FEW_KEYS, distribution="zipfian", **load)
+        hot = cluster.bench("one key", keys=1, **load)
+    return [
+        Figure("throughput of zipfian against uniform keys", zipfian.per_second / uniform.per_second, at_least=0.8),
+        Figure("throughput of one key against uniform keys", hot.per_second / uniform.per_second, at_least=0.5),
+        Figure("worst p99 against uniform keys", max(zipfian.p99_ms, hot.p99_ms) / uniform.p99_ms, at_most=3),
+        Figure("errors", uniform.errors + zipfian.errors + hot.errors, at_most=0),
+    ]
+
+
 def many_regions(environment: Environment, *, regions: int = 2000, seconds: float = 8) -> list[Figure]:
     """The same keys are in 10 regions and then in many. An operation should cost about the same."""
     loads: dict[str, dict[str, object]] = {
@@ -212,6 +230,7 @@ CONDITIONS: dict[str, Callable[..., list[Figure]]] = {
     "big-data": big_data,
     "memory": memory,
     "hot-range": hot_range,
+    "hot-keys": hot_keys,
     "many-regions": many_regions,
 }
 

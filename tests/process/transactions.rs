@@ -5,6 +5,7 @@ mod change_feed;
 mod checked;
 mod crashed_clients;
 mod edge_cases;
+mod hot_keys;
 mod missing_primary;
 
 use bytes::Bytes;

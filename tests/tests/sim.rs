@@ -164,6 +164,23 @@ fn change_feeds_deliver_every_commit_once_and_in_order() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn batched_commits_to_hot_keys_are_isolated_and_applied_once() {
+    let outcomes = sweep_seeds(20, |seed| Case::from_seed(seed).with_hot_keys());
+    let count = outcomes.len() as u64;
+    for (event, min) in [
+        ("batched commits", count),
+        ("commits in failed batches", 1),
+        ("atomic additions", count),
+        ("atomic comparisons", count),
+    ] {
+        let seen: u64 = outcomes.iter().filter_map(|it| it.client_events.get(event)).sum();
+        println!("{event}: {seen} in {count} seeds");
+        assert!(count < 20 || seen >= min, "the seeds covered too few {event}");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn damaged_replicas_are_rebuilt() {
     let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_damage()));
     let count = outcomes.len() as u64;

@@ -86,6 +86,14 @@ impl Case {
         self
     }
 
+    /// Adds writers of hot keys, and a change feed. Returns `None` unless the case has transactions.
+    pub fn with_hot_keys(self) -> Option<Self> {
+        let mut case = self.with_change_feed()?;
+        case.settings.hot_keys = true;
+        case.settings.txn_clients += 1;
+        Some(case)
+    }
+
     /// Adds a consumer of the change feed. Returns `None` unless the case has transactions.
     pub fn with_change_feed(mut self) -> Option<Self> {
         self.settings.change_feed = true;

@@ -126,6 +126,8 @@ pub(crate) struct SimSettings {
     pub(crate) load_splits: bool,
     /// Whether a client follows the change feed.
     pub(crate) change_feed: bool,
+    /// Whether the last transactional client sends concurrent blind commits to a few keys.
+    pub(crate) hot_keys: bool,
     /// Whether disks become slow at the end: first all, then one.
     pub(crate) slow_disks: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
@@ -390,6 +392,7 @@ impl SimSettings {
             consistency: false,
             slow_disks: false,
             change_feed: false,
+            hot_keys: false,
             load_splits: false,
             raise_at: match txn_clients + single_writers == 0 {
                 true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,

@@ -4,6 +4,7 @@
 
 mod change_feed;
 mod go;
+mod hot_keys;
 pub(crate) mod probes;
 mod sdk;
 mod single_writer;
@@ -55,7 +56,9 @@ impl TxnClientDriver {
         );
         let sim = host.sim.clone();
         let driver = Self { host, is_busy: Rc::default() };
-        if runs_sdk_transactions {
+        if settings.hot_keys && number == settings.txn_clients {
+            driver.start(hot_keys::run(sim));
+        } else if runs_sdk_transactions {
             driver.start(sdk::run(number, settings.accounts, sim));
         } else if number <= settings.txn_clients {
             driver.start(GoClient::new(settings.accounts, sim).run());
