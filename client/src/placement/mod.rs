@@ -32,6 +32,7 @@ mod history;
 mod keyspaces;
 mod leader;
 mod leader_link;
+mod nodes;
 mod recovery;
 mod regions;
 mod relays;

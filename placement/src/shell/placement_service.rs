@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_proto::NodeId;
 use quorate_proto::access::{AccessRole, Requirement};
 use quorate_server::listen::Caller;
-use quorate_wire::placement::{self as wire, placement_server};
+use quorate_wire::placement::{self as wire, nodes_server, placement_server};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -16,8 +16,15 @@ use super::{heartbeat, status};
 use crate::core::driver::requests::group::TransferPlacementLeader;
 use crate::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 
-/// Implements the `Placement` gRPC service.
+/// Implements the `Placement` and `Nodes` gRPC services.
 pub(crate) struct PlacementService(pub(crate) Arc<ServiceContext>);
+
+#[tonic::async_trait]
+impl nodes_server::Nodes for PlacementService {
+    async fn report(&self, request: Request<wire::NodeReport>) -> GrpcResult<wire::NodeOrders> {
+        self.0.handle(request).await
+    }
+}
 
 #[tonic::async_trait]
 impl placement_server::Placement for PlacementService {

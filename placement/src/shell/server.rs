@@ -19,6 +19,7 @@ use quorate_wire::placement::disk_latency_server::DiskLatencyServer;
 use quorate_wire::placement::founding_server::FoundingServer;
 use quorate_wire::placement::gc_holds_server::GcHoldsServer;
 use quorate_wire::placement::keyspaces_server::KeyspacesServer;
+use quorate_wire::placement::nodes_server::NodesServer;
 use quorate_wire::placement::placement_server::PlacementServer;
 use quorate_wire::placement::resilience_server::ResilienceServer;
 use quorate_wire::placement::routes_server::RoutesServer;
@@ -69,6 +70,7 @@ pub(crate) fn routes(
         .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(context))))
         .add_service(GcHoldsServer::new(GcHoldService(Arc::clone(context))))
         .add_service(placement)
+        .add_service(NodesServer::new(placement_service::PlacementService(Arc::clone(context))))
         .add_service(admin)
         .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(context))))
         .add_service(DiskLatencyServer::new(conditions::ConditionsService(Arc::clone(context))))

@@ -91,6 +91,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.peer.Peer", "Stream" | "Snapshot") => Node,
         ("quorate.placement.Founding", "Compare") => Node,
         ("quorate.placement.Conditions", "Report") => Node,
+        ("quorate.placement.Nodes", "Report") => Node,
         ("quorate.placement.DiskLatency", "Report") => Node,
         ("quorate.placement.Performance", "Sample") => Node,
         ("quorate.placement.Witness", "Observe") => Node,

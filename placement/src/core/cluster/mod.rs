@@ -3,7 +3,7 @@
 //! * Regions: the region [`tree`], each region's [`load`] and [`recent_load`], and the [`heat`] map
 //!   of keys.
 //! * Stores: their records and liveness ([`stores`]), [`labels`], heartbeats ([`report`]), the
-//!   history of their [`performance`] and the list of [`slow_stores`].
+//!   history of their [`performance`], and the lists of [`slow_stores`] and of [`nodes`].
 //! * The scheduling [`policy`] and its placement [`rule`]s.
 //! * [`keyspaces`], GC [`safe_points`] and the log of [`events`].
 
@@ -12,6 +12,7 @@ pub mod heat;
 pub mod keyspaces;
 pub mod labels;
 pub mod load;
+pub mod nodes;
 pub mod performance;
 pub mod policy;
 pub mod recent_load;

@@ -221,6 +221,8 @@ impl From<RemoveRefusal> for PlacementRefusal {
             RemoveRefusal::Left(_)
             | RemoveRefusal::NotLeaving(_)
             | RemoveRefusal::TooFewStores { .. }
+            | RemoveRefusal::TooFewNodes { .. }
+            | RemoveRefusal::LastNode(_)
             | RemoveRefusal::NoEligibleStore { .. }
             | RemoveRefusal::NeededAsTarget { .. }
             | RemoveRefusal::NoMajority { .. }

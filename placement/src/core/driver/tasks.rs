@@ -83,6 +83,8 @@ pub(super) enum LeaderProposal {
     Plans,
     /// Marks a store as active after its first report.
     Active(StoreId),
+    /// Offers a node a seat in the placement group, or withdraws the offer.
+    Seat,
     /// Raises the safe points.
     SafePoints,
     /// Records this member's new address.
@@ -267,6 +269,7 @@ impl LeaderContext<'_> {
                 | LeaderProposal::Plans
                 // The store's next report triggers a retry.
                 | LeaderProposal::Active(_)
+                | LeaderProposal::Seat
                 | LeaderProposal::SafePoints
                 | LeaderProposal::OwnAddress,
                 _,
@@ -379,12 +382,15 @@ fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
     GROUP_CHECK_INTERVAL
 }
 
-/// Advances the placement group's membership change.
+/// Assigns seats to nodes, and advances the placement group's membership change.
 fn change_group(ctx: &mut LeaderContext<'_>) -> Duration {
     let (raft_progress, now) = (ctx.raft_progress(), ctx.at.now);
     *ctx.stalled = ctx.stall_detector.update(&raft_progress, now);
     if let Some(what) = ctx.leader_transfer.take() {
         ctx.leader.on_placement_step_refused(&what, "the target did not take over", now);
+    }
+    if let Some(command) = ctx.leader.plan_seats(ctx.state, &raft_progress, now) {
+        ctx.propose(LeaderProposal::Seat, &command);
     }
     match ctx.leader.advance_placement_group(ctx.state, &raft_progress, now) {
         None => {}

@@ -11,12 +11,13 @@ use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
 use super::Leader;
 use crate::core::changes::lifecycle::{
     self, ConfChange, ConfStep, Group, MemberChange, MemberIntent, MemberRecord, MemberState,
-    ReplicaRole,
+    RULE_LEARNERS_SINCE, ReplicaRole,
 };
 use crate::core::changes::operators::{
     Operator, OperatorCandidate, OperatorGoal, OperatorOutcome, OperatorStep, Order,
 };
 use crate::core::cluster::events::{PendingEvent, Severity};
+use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::command::PLANS_SINCE;
 use crate::core::replicated::state::ClusterState;
@@ -85,6 +86,7 @@ impl Leader {
             }
             return;
         }
+        self.follow_learner_rules(state, &info, &mut records, now_ms);
         let step_result = lifecycle::step(&group, &records, &limits, now_ms);
         self.emit_lifecycle_events(step_result.events);
         self.lifecycles.put(region, step_result.records);
@@ -158,13 +160,37 @@ impl Leader {
                 Some(MemberIntent::Leave { .. }) => MemberIntent::Leave { replaced_by: None },
                 Some(MemberIntent::Vote { .. }) | None => MemberIntent::Vote { replacing: None },
             };
-            records.push(MemberRecord::for_existing(
-                group,
-                &learner,
-                intent,
-                MemberState::Syncing,
-                now_ms,
-            ));
+            records.push(MemberRecord {
+                is_for_rule: neighbour_record.is_some_and(|record| record.is_for_rule),
+                ..MemberRecord::for_existing(group, &learner, intent, MemberState::Syncing, now_ms)
+            });
+        }
+    }
+
+    /// Puts the permanent learners on standby whose placement rule is gone.
+    fn follow_learner_rules(
+        &mut self,
+        state: &ClusterState,
+        info: &RegionStatus,
+        records: &mut [MemberRecord],
+        now_ms: u64,
+    ) {
+        let version = state.cluster().map_or(0, |cluster| cluster.version);
+        if version < RULE_LEARNERS_SINCE || !info.leader_reported {
+            return;
+        }
+        for record in records {
+            let Some(store) = state.stores().get(&record.node.into()) else { continue };
+            let mut rules = self.policy.rules.at(&info.region.range.start).iter();
+            let is_wanted =
+                rules.any(|it| it.role == RuleRole::Learners && it.allows(&store.labels));
+            // A running move waits for its new learner to become permanent.
+            let may_change = is_wanted || self.operators.of(info.region.id).is_none();
+            if may_change && record.follow_rules(is_wanted, now_ms) {
+                let (region, why) = (info.region.id, &record.reason);
+                let text = format!("{region} {} is now a standby learner: {why}", store.id);
+                self.emit(Severity::Info, "member-standby", text, region, now_ms);
+            }
         }
     }
 

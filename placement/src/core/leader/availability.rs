@@ -13,6 +13,8 @@ use quorate_proto::{Peer, RegionId, Role, StoreId};
 use quorate_wire::placement::{BrokenLink, Condition};
 
 use super::Leader;
+use crate::core::cluster::nodes::MIN_REDUNDANT_NODES;
+use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::rule::unmet::unmet_rules;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
@@ -339,6 +341,14 @@ impl Leader {
         });
         let labels = remaining_stores.map(|store| (store.id, store.labels.clone())).collect();
         let unmet = unmet_rules(&self.policy.rules, &labels).into_iter();
+        // One or two nodes are a valid cluster under the default rule.
+        let is_small = self.is_small(state);
+        let unmet = unmet.filter(|(rule, _)| {
+            let is_default = rule.role == RuleRole::Voters
+                && rule.count as usize == MIN_REDUNDANT_NODES
+                && rule.conditions.is_empty();
+            !(is_small && is_default)
+        });
         let condition = |(rule, missing)| Condition {
             kind: RULE_UNSATISFIABLE.to_owned(),
             text: format!(

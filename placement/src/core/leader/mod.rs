@@ -23,6 +23,8 @@
 //! | Administrative requests for regions and replicas | `requests.rs` |
 //! | Membership changes of a region | `advance.rs` |
 //! | Membership changes of the placement group | `placement_membership.rs` |
+//! | Reports, status and removal of nodes | `nodes.rs` |
+//! | Which nodes run a placement member | `seats.rs` |
 //! | Splits by load | `load_splits.rs` |
 //! | Region merges | `merge.rs` |
 //! | Adding, removing and replacing stores | `store.rs` |
@@ -54,6 +56,7 @@ pub mod ids;
 pub mod lifecycle_records;
 mod load_splits;
 mod merge;
+mod nodes;
 pub mod oracle;
 mod patrol;
 mod placement_membership;
@@ -61,6 +64,7 @@ pub mod plan_batcher;
 mod raft_progress;
 mod reports;
 mod requests;
+mod seats;
 mod slow_stores;
 mod store;
 mod summary;
@@ -76,6 +80,7 @@ use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 use self::deadlocks::DeadlockDetector;
 use self::history::DecisionHistory;
 use self::lifecycle_records::Lifecycles;
+use self::nodes::NodeContact;
 use self::oracle::CEILING_AHEAD_MS;
 use self::plan_batcher::PlanBatcher;
 use crate::core::changes::limit::{LimitRates, StoreLimits};
@@ -121,6 +126,7 @@ pub struct Leader {
     started: (Instant, u64),
     tree: RegionTree,
     stores: StoreContacts,
+    node_contacts: BTreeMap<StoreId, NodeContact>,
     responsiveness: FailureDetector,
     slow_stores: SlowStoreDetector,
     operators: OperatorController,
@@ -184,6 +190,7 @@ impl Leader {
             started: (now, now_ms),
             tree: state.saved_regions().clone(),
             stores: StoreContacts::new(now),
+            node_contacts: BTreeMap::new(),
             responsiveness: FailureDetector::new(now),
             slow_stores: SlowStoreDetector::new(state.slow_stores().clone()),
             operators: OperatorController::new(

@@ -1,5 +1,5 @@
 //! Validates requests to add, remove and replace stores, and decides when a removal is complete:
-//! the store has no replicas and can receive none.
+//! the store has no replicas and can receive none, and its node has no placement member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,6 +42,15 @@ pub enum RemoveRefusal {
          take the one on {store}; add a store first, or lower `replicas`"
     )]
     TooFewStores { store: StoreId, region: RegionId, voters: usize },
+    #[error(
+        "{store} cannot leave: only {remaining} of the {needed} nodes that placement needs would \
+         remain, so the cluster would survive fewer failures; add a node first, or accept that \
+         with `quorate settings set replicas={}`",
+        (.remaining - 1) | 1
+    )]
+    TooFewNodes { store: StoreId, remaining: usize, needed: usize },
+    #[error("{0} cannot leave: no other node could run placement; add a node first")]
+    LastNode(StoreId),
     #[error(
         "{store} cannot leave: no other store can host its voter of {region} under the placement \
          rules `{rules}`: {why}; add a store that matches the rules, or change them"
@@ -167,6 +176,7 @@ impl Leader {
         }
         self.check_majorities(state, id, dead, now)?;
         self.approved_removals.retain(|_, at| now.since(*at) < REMOVAL_APPROVAL_TTL);
+        self.check_node_removal(state, id, dead, now)?;
         let (mut others, mut departing) = (BTreeSet::new(), BTreeSet::new());
         for other in state.stores().values().filter(|other| other.id != id) {
             let store_state = match self.approved_removals.contains_key(&other.id) {
@@ -351,7 +361,9 @@ impl Leader {
             if self.remaining_replica(state, store.id, now).is_some() {
                 // Require a fresh report: earlier ones predate the removal of the last replica.
                 self.stores.mark_outdated(store.id, now);
-            } else if self.why_not_known_empty(store, now).is_none() {
+            } else if self.why_not_known_empty(store, now).is_none()
+                && state.seat_of(store.id).is_none()
+            {
                 commands.push(Command::ChangeStore {
                     store: store.id,
                     persisted_state: PersistedStoreState::Left,
@@ -372,6 +384,7 @@ impl Leader {
         match store.persisted_state {
             PersistedStoreState::Leaving { .. } => self
                 .remaining_replica(state, store.id, now)
+                .or_else(|| self.remaining_seat(state, store.id))
                 .or_else(|| self.why_not_known_empty(store, now)),
             PersistedStoreState::Joining
             | PersistedStoreState::Active

@@ -3,9 +3,9 @@
 //! Each item that changes independently has its own record, so that a command writes little. The
 //! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `slow_stores`,
 //! `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`,
-//! `lifecycle/REGION`, `keyspace/ID`, `receipt/NUMBER` and `event/NUMBER`, with big-endian ids. A
-//! Raft snapshot of the group carries the whole column family. Like a command, each record carries
-//! the cluster version that introduced its format.
+//! `lifecycle/REGION`, `keyspace/ID`, `node/STORE`, `receipt/NUMBER` and `event/NUMBER`, with
+//! big-endian ids. A Raft snapshot of the group carries the whole column family. Like a command,
+//! each record carries the cluster version that introduced its format.
 
 use std::ops::ControlFlow;
 
@@ -28,6 +28,7 @@ use super::state::{ClusterCounters, ClusterInfo};
 use crate::core::changes::lifecycle::MemberRecord;
 use crate::core::changes::operators::{EndedOperator, Operator};
 use crate::core::cluster::events::ClusterEvent;
+use crate::core::cluster::nodes::{NODES_SINCE, NodeInfo};
 use crate::core::cluster::safe_points::ServiceSafePoints;
 use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::StoreInfo;
@@ -45,6 +46,7 @@ pub(crate) enum StoredRecord {
     /// A process that asked to join the placement group, or a former member.
     Candidate(MemberCandidate),
     Store(StoreInfo),
+    Node(NodeInfo),
     Region(SavedRegion),
     /// The last known state of a region that no longer exists. An older release reads it as a stale
     /// route and drops it.
@@ -72,6 +74,7 @@ impl StoredRecord {
             StoredRecord::Member(member) => member_key(member.id),
             StoredRecord::Candidate(candidate) => candidate_key(candidate.id),
             StoredRecord::Store(store) => store_key(store.id),
+            StoredRecord::Node(node) => numbered(b"node/", node.store.0),
             StoredRecord::Region(saved) | StoredRecord::FormerRegion(saved) => {
                 region_key(saved.region.id)
             }
@@ -112,6 +115,7 @@ impl StoredRecord {
             },
             StoredRecord::Candidate(_) => MEMBERS_SINCE,
             StoredRecord::History(_) => HISTORY_SINCE,
+            StoredRecord::Node(_) => NODES_SINCE,
             StoredRecord::Store(store) => {
                 v5_encoding::store_state_min_version(store.persisted_state)
             }
@@ -149,6 +153,7 @@ impl StoredRecord {
             StoredRecord::History(history) => Kind::History(history.clone()),
             StoredRecord::Candidate(candidate) => Kind::Candidate(candidate.into()),
             StoredRecord::Store(store) => Kind::Store(store_to_wire(store)),
+            StoredRecord::Node(node) => Kind::Node(node.into()),
             StoredRecord::Region(saved) => Kind::Region(saved.into()),
             StoredRecord::FormerRegion(saved) => {
                 Kind::Region(wire::SavedRegion { gone: true, ..saved.into() })
@@ -203,6 +208,7 @@ impl StoredRecord {
             Kind::Member(wire) => StoredRecord::Member(wire.try_into()?),
             Kind::Candidate(wire) => StoredRecord::Candidate(wire.into()),
             Kind::Store(wire) => StoredRecord::Store(store_from_wire(wire)?),
+            Kind::Node(wire) => StoredRecord::Node(wire.into()),
             Kind::Region(wire) => {
                 let is_gone = wire.gone;
                 let saved = wire.try_into()?;

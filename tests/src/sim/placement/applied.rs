@@ -81,6 +81,8 @@ impl MemberRole {
                 Command::Initialize { .. }
                 | Command::JoinStore(_)
                 | Command::ActivateStore(_)
+                | Command::RegisterNode(_)
+                | Command::OfferSeat(_)
                 | Command::Bootstrap
                 | Command::AllocateIds { .. }
                 | Command::ExtendTime { .. }

@@ -95,7 +95,7 @@ impl World {
         let Some(leader) = self.placement_leader_state() else { return false };
         self.cx.checks.regions().any(|region| {
             let rules = self.rules_of(region);
-            // Placement never promotes a learner that a rule has asked for.
+            // Placement never promotes a learner while a rule or a user wants it as one.
             let mut stores = self.voter_stores(rules);
             for record in leader.lifecycles().of(region.id) {
                 stores.retain(|it| {

@@ -15,6 +15,7 @@
 //!                            │                             └─ timeout → StandbyLearner
 //!                            └─ promotion timeout → StandbyLearner
 //! StandbyLearner → Promoting   when a partner is ready, a voter is lost, or an administrator asks
+//! KeepAsLearner → StandbyLearner   when the placement rule that wanted it is gone
 //! any learner, unreachable for too long → Zombie → Removed
 //! ```
 //!
@@ -66,6 +67,9 @@ pub use limits::{LifecycleLimits, MAX_LAG};
 pub use promotion::Promotion;
 pub use safety::{UnsafeChange, check_joint_change};
 pub use step::step;
+
+/// The cluster version that introduced [`MemberRecord::is_for_rule`].
+pub const RULE_LEARNERS_SINCE: u32 = 14;
 
 /// The purpose of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -232,6 +236,8 @@ pub struct MemberRecord {
     pub was_ready_ms: Option<(u64, u64)>,
     /// Whether an administrator has paused it: it is neither promoted nor timed out.
     pub held: bool,
+    /// Whether it is a permanent learner only for as long as a placement rule wants one there.
+    pub is_for_rule: bool,
     /// Why it is in this state, or what blocks it.
     pub reason: String,
     /// The id of the operator that is changing it; 0 if there is none or it has ended.
@@ -279,6 +285,7 @@ impl MemberRecord {
             stale: false,
             was_ready_ms: None,
             held: false,
+            is_for_rule: false,
             reason: String::new(),
             operator: 0,
             first_conf_ver: 0,
@@ -292,6 +299,23 @@ impl MemberRecord {
             MemberIntent::Learn => ReplicaRole::PermanentLearner,
             MemberIntent::Vote { .. } | MemberIntent::Leave { .. } => ReplicaRole::Standard,
         }
+    }
+
+    /// Ties a permanent learner to the placement rules if they want a learner on its store. Once
+    /// they no longer do, it becomes a standby learner; otherwise its store could never hold a voter
+    /// of the region. Returns whether that happened.
+    pub fn follow_rules(&mut self, is_wanted: bool, now_ms: u64) -> bool {
+        if self.intent != MemberIntent::Learn {
+            return false;
+        }
+        self.is_for_rule |= is_wanted;
+        let is_released =
+            self.is_for_rule && !is_wanted && self.state == MemberState::KeepAsLearner;
+        if is_released {
+            (self.intent, self.is_for_rule) = (MemberIntent::Vote { replacing: None }, false);
+            self.enter(MemberState::StandbyLearner, "no rule wants a learner there", now_ms);
+        }
+        is_released
     }
 
     /// Returns whether a change is pending; false for a member in a steady state.
@@ -332,6 +356,7 @@ impl MemberRecord {
                 former_intent,
                 stale,
                 held,
+                is_for_rule,
                 operator,
                 first_conf_ver: seen,
             } = *record;
@@ -340,7 +365,7 @@ impl MemberRecord {
                 peer,
                 intent,
                 state,
-                (since_ms, joined_ms, former_intent, stale, held, operator, seen),
+                (since_ms, joined_ms, former_intent, stale, held, is_for_rule, operator, seen),
             )
         };
         durable(self) == durable(other)

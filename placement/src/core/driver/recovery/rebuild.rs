@@ -205,6 +205,7 @@ fn valid_records(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> 
             record,
             R::Member(_)
                 | R::Candidate(_)
+                | R::Node(_)
                 | R::Operator(_)
                 | R::EndedOperator(..)
                 | R::History(_)

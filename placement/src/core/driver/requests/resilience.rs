@@ -39,6 +39,7 @@ impl LeaderRequest for MeasureResilience {
         }
         Ok(RequestStep::Response(wire::ResilienceResponse {
             builds,
+            nodes: ctx.leader.node_statuses(ctx.state),
             status: Some(status),
             broken_links: health.broken_links,
             disconnected_regions: health.disconnected_regions,

@@ -13,6 +13,7 @@ use super::{
     MemberJoinRequest, PLANS_SINCE, PlacementMember, RECEIPTS_SINCE, SAFE_POINTS_SINCE,
     StoreJoinRequest, member, plan, v5_encoding,
 };
+use crate::core::cluster::nodes::NODES_SINCE;
 use crate::core::cluster::report::leader_from_wire;
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::replicated::settings;
@@ -36,6 +37,7 @@ impl Command {
             Command::ChangeRoles(_) => quorate_proto::limits::ROLES_AND_RESTORE_SINCE,
             Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             Command::BeginEra(_) => quorate_proto::history::HISTORY_SINCE,
+            Command::RegisterNode(_) | Command::OfferSeat(_) => NODES_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
             Command::PauseScheduler(_) | Command::ApplyOnce(..) => RECEIPTS_SINCE,
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
@@ -62,6 +64,8 @@ impl Command {
             Command::ChangeRoles(change) => Kind::ChangeRoles(change.clone()),
             Command::ChangeKeyspace(change) => Kind::ChangeKeyspace(change.clone()),
             Command::BeginEra(era) => Kind::BeginEra(*era),
+            Command::RegisterNode(node) => Kind::RegisterNode(node.clone()),
+            Command::OfferSeat(offer) => Kind::OfferSeat(*offer),
             Command::Bootstrap => Kind::Bootstrap(wire::Bootstrap {}),
             Command::AllocateIds { count } => {
                 Kind::AllocateIds(wire::AllocateIds { count: *count })
@@ -146,6 +150,8 @@ impl Command {
             }
             Kind::JoinStore(wire) => Command::JoinStore(wire.into()),
             Kind::ActivateStore(wire) => Command::ActivateStore(StoreId(wire.store_id)),
+            Kind::RegisterNode(node) => Command::RegisterNode(node),
+            Kind::OfferSeat(offer) => Command::OfferSeat(offer),
             Kind::Bootstrap(wire::Bootstrap {}) => Command::Bootstrap,
             Kind::AllocateIds(wire::AllocateIds { count }) => {
                 if count == 0 || count > MAX_IDS {

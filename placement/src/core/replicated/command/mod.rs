@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
 use quorate_wire::access::RoleChange;
 use quorate_wire::placement::KeyspaceChange;
-use quorate_wire::placement_state::{BeginEra, ChangeReceipt, PauseScheduler};
+use quorate_wire::placement_state::{
+    BeginEra, ChangeReceipt, OfferSeat, PauseScheduler, RegisterNode,
+};
 use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};
@@ -93,6 +95,10 @@ pub enum Command {
     JoinStore(StoreJoinRequest),
     /// Marks a joined store as active after its first heartbeat.
     ActivateStore(StoreId),
+    /// Records that a store is a node, or updates its record.
+    RegisterNode(RegisterNode),
+    /// Asks a node to start a placement member, or withdraws that request.
+    OfferSeat(OfferSeat),
     /// Creates the first regions if enough stores have joined.
     Bootstrap,
     /// Reserves a range of ids.

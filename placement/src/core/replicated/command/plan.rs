@@ -268,6 +268,7 @@ fn record_to_wire(record: &MemberRecord) -> wire::Lifecycle {
             let (intent, node_id) = intent_to_wire(former);
             wire::FormerAim { aim: intent.into(), node_id }
         }),
+        is_for_rule: record.is_for_rule,
         was_ready_ms: record.was_ready_ms.map_or(0, |(since_ms, _)| since_ms),
         lapsed_ms: record.was_ready_ms.map_or(0, |(_, until_ms)| until_ms),
     }
@@ -319,6 +320,7 @@ fn record_from_wire(wire: wire::Lifecycle) -> Result<MemberRecord, BadCommand> {
         joined_ms: wire.joined_ms,
         former_intent: former,
         stale: wire.stale,
+        is_for_rule: wire.is_for_rule,
         was_ready_ms: (wire.lapsed_ms != 0).then_some((wire.was_ready_ms, wire.lapsed_ms)),
         held: wire.held,
         reason: wire.reason,

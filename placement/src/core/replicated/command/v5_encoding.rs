@@ -7,7 +7,7 @@ use quorate_proto::limits::SLOW_STORES_SINCE;
 use quorate_wire::placement_state as wire;
 
 use super::{BadCommand, OUTCOMES_SINCE, PLANS_SINCE, Plan};
-use crate::core::changes::lifecycle::MemberRecord;
+use crate::core::changes::lifecycle::{MemberRecord, RULE_LEARNERS_SINCE};
 use crate::core::changes::operators::{EndedOperator, Operator, OperatorOutcome};
 use crate::core::cluster::stores::PersistedStoreState;
 
@@ -27,6 +27,9 @@ impl Plan {
 /// Returns the minimum cluster version that can represent the records of a Raft group's joining and
 /// leaving members.
 pub(crate) fn lifecycle_min_version(records: &[MemberRecord]) -> u32 {
+    if records.iter().any(|record| record.is_for_rule) {
+        return RULE_LEARNERS_SINCE;
+    }
     match records.iter().any(|record| record.was_ready_ms.is_some()) {
         true => OUTCOMES_SINCE,
         false => PLANS_SINCE,

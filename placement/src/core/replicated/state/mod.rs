@@ -25,6 +25,7 @@ use crate::core::changes::lifecycle::MemberRecord;
 use crate::core::changes::operators::Operator;
 use crate::core::cluster::events::EventLog;
 use crate::core::cluster::keyspaces::KeyspaceRegistry;
+use crate::core::cluster::nodes::NodeInfo;
 use crate::core::cluster::safe_points::ServiceSafePoints;
 use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
@@ -35,6 +36,7 @@ mod history;
 mod join;
 mod keyspaces;
 mod members;
+mod nodes;
 mod plans;
 pub mod receipts;
 mod roles;
@@ -73,6 +75,7 @@ pub struct ClusterState {
     members: BTreeMap<NodeId, PlacementMember>,
     candidates: BTreeMap<NodeId, MemberCandidate>,
     stores: BTreeMap<StoreId, Arc<StoreInfo>>,
+    nodes: BTreeMap<StoreId, NodeInfo>,
     counters: ClusterCounters,
     history: TimestampHistory,
     initial_regions: Option<Vec<Region>>,
@@ -112,6 +115,9 @@ impl ClusterState {
             }
             StoredRecord::Store(store) => {
                 state.stores.insert(store.id, Arc::new(store));
+            }
+            StoredRecord::Node(node) => {
+                state.nodes.insert(node.store, node);
             }
             StoredRecord::Region(saved) => {
                 let _ = state.saved_regions.insert(RegionStatus::from_saved(saved));
@@ -162,6 +168,8 @@ impl ClusterState {
                 self.activate(store, &mut batch);
                 CommandOutcome::Done
             }
+            Command::RegisterNode(node) => self.register_node(node, &mut batch),
+            Command::OfferSeat(offer) => self.offer_seat(offer, &mut batch),
             Command::Bootstrap => CommandOutcome::Bootstrapped(self.bootstrap(&mut batch)),
             Command::AllocateIds { count } => {
                 let first = self.take_ids(count, &mut batch);
@@ -196,7 +204,10 @@ impl ClusterState {
                 self.apply_once(receipt, command.map(|command| *command), &mut batch)
             }
             Command::JoinMember(request) => match self.join_group(request, &mut batch) {
-                Ok(id) => CommandOutcome::MemberJoined(id),
+                Ok(id) => {
+                    self.accept_seat(id, &mut batch);
+                    CommandOutcome::MemberJoined(id)
+                }
                 Err(refusal) => CommandOutcome::MemberRefused(refusal),
             },
             Command::ChangeMembers { version, members } => {

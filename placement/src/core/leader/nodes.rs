@@ -1,0 +1,165 @@
+//! Nodes' reports, their status, and the conditions for removing a node.
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{NodeId, StoreId};
+use quorate_wire::placement::{NodeReport, NodeStatus};
+use quorate_wire::placement_state::RegisterNode;
+
+use super::{Leader, MAX_VOTERS, RaftProgress, RemoveRefusal};
+use crate::core::cluster::events::{PendingEvent, Severity};
+use crate::core::cluster::nodes::{MIN_REDUNDANT_NODES, NodeInfo, Seat};
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::replicated::command::Command;
+use crate::core::replicated::state::ClusterState;
+
+/// What this leader has observed of a node.
+#[derive(Debug, Default)]
+pub(super) struct NodeContact {
+    /// When the node last reported.
+    pub(super) at: Instant,
+    /// Whether it then had a member's data directory.
+    pub(super) has_member: bool,
+    /// When the timeout of its open offer started.
+    pub(super) offered_at: Option<Instant>,
+    /// How often it has failed to fill a seat.
+    pub(super) failures: u32,
+}
+
+/// Returns the number of voters with which placement survives as many failures as the regions.
+pub(super) fn min_voters(state: &ClusterState) -> usize {
+    state.cluster().map_or(1, |cluster| cluster.replicas as usize).min(MAX_VOTERS)
+}
+
+impl Leader {
+    /// Records the report of a node whose store has joined. Returns a command if the node's
+    /// replicated record must change.
+    pub fn handle_node_report(
+        &mut self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        report: &NodeReport,
+        now: Instant,
+    ) -> Option<Command> {
+        if !state.supports_nodes() {
+            return None;
+        }
+        let (store, address) = (StoreId(report.store_id), report.address.clone());
+        let known = state.nodes().get(&store);
+        if known.is_none() && !self.node_contacts.contains_key(&store) {
+            let text = format!("{store} is a node at {address}");
+            let event = PendingEvent::new(Severity::Info, "node-joined", text, self.time_ms(now));
+            self.batcher.emit(event.with_node(store));
+        }
+        let contact = self.node_contacts.entry(store).or_default();
+        (contact.at, contact.has_member) = (now, report.has_member);
+        let lacks_member = report.has_member
+            && state.seat_of(store).is_none()
+            && known.is_none_or(|node| !state.has_pending_member(node));
+        let member = match lacks_member {
+            true => self.unclaimed_member(state, raft_progress, &address, now),
+            false => None,
+        };
+        if member.is_none() && known.is_some_and(|node| node.address == address) {
+            return None;
+        }
+        let member_id = member.map_or(0, |member| member.0);
+        Some(Command::RegisterNode(RegisterNode { store_id: store.0, address, member_id }))
+    }
+
+    /// Returns the running member at an address, unless it belongs to a node that still has its
+    /// store. This finds the members that did not join on an offer, such as the founder's.
+    fn unclaimed_member(
+        &self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        address: &str,
+        now: Instant,
+    ) -> Option<NodeId> {
+        let at_address = state.members().values().filter(|member| member.address == address);
+        at_address.map(|member| member.id).rfind(|id| {
+            let owner = state.node_of(*id).and_then(|node| state.stores().get(&node.store));
+            let progress = raft_progress.others.iter().find(|other| other.member == *id);
+            owner.is_none_or(|store| self.stores.is_lost(store, now))
+                && progress.is_none_or(|it| it.silent_ms == 0 && it.matched.0 > 0)
+        })
+    }
+
+    /// Lists the nodes that are part of the cluster.
+    pub fn node_statuses(&self, state: &ClusterState) -> Vec<NodeStatus> {
+        let is_listed = |node: &&NodeInfo| {
+            state.stores().get(&node.store).is_some_and(|store| !self.is_retired(state, store))
+        };
+        let status = |node: &NodeInfo| {
+            let member = state.seat_of(node.store);
+            let seat = match member {
+                Some(member) => member.role.into(),
+                None if node.is_offered_seat || state.has_pending_member(node) => Seat::Joining,
+                None => Seat::None,
+            };
+            NodeStatus {
+                store_id: node.store.0,
+                address: node.address.clone(),
+                member_id: member.map_or(0, |member| member.id.0),
+                seat: seat.name().to_owned(),
+            }
+        };
+        state.nodes().values().filter(is_listed).map(status).collect()
+    }
+
+    /// Returns whether a store was removed, or has lost its data and been replaced everywhere.
+    fn is_retired(&self, state: &ClusterState, store: &StoreInfo) -> bool {
+        store.persisted_state == PersistedStoreState::Left
+            || (self.stores.data_loss(store).is_some()
+                && self.tree.hosted_by(store.id).next().is_none()
+                && state.seat_of(store.id).is_none())
+    }
+
+    /// Returns whether the cluster consists of one or two nodes. It then lacks replicas by choice.
+    pub(super) fn is_small(&self, state: &ClusterState) -> bool {
+        let stores = state.stores().values().filter(|store| !self.is_retired(state, store));
+        !state.nodes().is_empty() && stores.count() < MIN_REDUNDANT_NODES
+    }
+
+    /// Returns whether a store is neither lost nor being removed.
+    pub(super) fn is_staying(&self, store: &StoreInfo, now: Instant) -> bool {
+        !matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
+            && !self.stores.is_lost(store, now)
+    }
+
+    /// Checks that placement can keep enough voters without the node of `store`, if it is a node.
+    pub(super) fn check_node_removal(
+        &self,
+        state: &ClusterState,
+        store: StoreId,
+        dead: bool,
+        now: Instant,
+    ) -> Result<(), RemoveRefusal> {
+        let stays = |id: &StoreId| {
+            !self.approved_removals.contains_key(id)
+                && state.stores().get(id).is_some_and(|store| self.is_staying(store, now))
+        };
+        let could_vote = !dead && state.nodes().contains_key(&store) && stays(&store);
+        if !could_vote && state.seat_of(store).is_none_or(|member| !member.votes()) {
+            return Ok(());
+        }
+        let separate = state.members().keys().filter(|id| state.node_of(**id).is_none());
+        let nodes = state.nodes().keys().filter(|id| **id != store && stays(id));
+        let remaining = separate.count() + nodes.count();
+        let voters = state.members().values().filter(|it| it.to_raft_member().is_incoming());
+        let needed = voters.count().min(min_voters(state));
+        match remaining {
+            0 => Err(RemoveRefusal::LastNode(store)),
+            _ if remaining < needed => Err(RemoveRefusal::TooFewNodes { store, remaining, needed }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Describes the seat that a leaving node has yet to hand over.
+    pub(super) fn remaining_seat(&self, state: &ClusterState, store: StoreId) -> Option<String> {
+        let member = &state.seat_of(store)?.name;
+        Some(match self.placement_wait_reason() {
+            "" => format!("its member {member} has not handed over its placement seat yet"),
+            why => format!("its member {member} is handing over its placement seat: {why}"),
+        })
+    }
+}

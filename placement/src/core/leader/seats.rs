@@ -1,0 +1,217 @@
+//! Builds the input of the [seat planner](crate::core::scheduling::seats), and carries out its
+//! decisions: an offer becomes a command, and every other change goes to the member lifecycle.
+
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::{NodeId, StoreId};
+use quorate_wire::placement_state::OfferSeat;
+
+use super::nodes::min_voters;
+use super::{Leader, PLACEMENT_GROUP, RaftProgress};
+use crate::core::changes::lifecycle::{
+    self, Group, MemberChange, MemberIntent, MemberRecord, MemberState,
+};
+use crate::core::cluster::events::{PendingEvent, Severity};
+use crate::core::cluster::labels::LocationInterner;
+use crate::core::cluster::nodes::NodeInfo;
+use crate::core::cluster::stores::{PersistedStoreState, StoreState};
+use crate::core::replicated::command::Command;
+use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::seats::{
+    Departure, SeatChange, SeatHolder, SeatHost, SeatStage, SeatView,
+};
+
+/// The time that nodes get to report to a new leader before it decides anything.
+const REPORT_GRACE: Duration = Duration::from_secs(3);
+
+impl Leader {
+    /// Makes the next change to the nodes' seats, and explains it in an event. Returns a command if
+    /// the change needs one; do not call this again while that command is in flight.
+    pub fn plan_seats(
+        &mut self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        now: Instant,
+    ) -> Option<Command> {
+        if state.nodes().is_empty() {
+            return None;
+        }
+        let group = self.placement_group(state, raft_progress);
+        let is_awaited = |store: &StoreId| {
+            !self.node_contacts.contains_key(store) || self.stores.last(*store).is_none()
+        };
+        let is_early = now.since(self.started.0) < REPORT_GRACE;
+        if group.is_joint() || (is_early && state.nodes().keys().any(is_awaited)) {
+            return None;
+        }
+        self.count_seat_failures(state, now);
+        let (change, why) = self.seat_view(state, &group, now).plan()?;
+        let (limits, now_ms) = (state.settings().limits(), self.time_ms(now));
+        let offer = |store: StoreId, is_offered| {
+            Some(Command::OfferSeat(OfferSeat { store_id: store.0, is_offered }))
+        };
+        let (command, member_change) = match change {
+            SeatChange::Offer(store) => (offer(store, true), None),
+            SeatChange::Withdraw(store) => (offer(store, false), None),
+            SeatChange::Move { from, to } => (None, Some(MemberChange::Move { from, to })),
+            SeatChange::Release(from) => (None, Some(MemberChange::Remove { from })),
+            SeatChange::Shrink(pair) => (None, Some(MemberChange::Demote { nodes: pair.into() })),
+        };
+        if let Some(change) = member_change {
+            let records = self.lifecycles.of(PLACEMENT_GROUP);
+            // A refusal means that too few voters are alive now. The change is planned again.
+            let records = lifecycle::begin(&group, records, &change, true, 0, &limits, now_ms);
+            self.lifecycles.put(PLACEMENT_GROUP, records.ok()?);
+        }
+        let (kind, what) = describe(state, change);
+        self.batcher.emit(PendingEvent::new(
+            Severity::Info,
+            kind,
+            format!("{what}: {why}"),
+            now_ms,
+        ));
+        command
+    }
+
+    /// Counts a failure for each `lifecycle.join_ms` in which a node leaves its offer unanswered,
+    /// and at least one if its learner has stalled.
+    fn count_seat_failures(&mut self, state: &ClusterState, now: Instant) {
+        let timeout = Duration::from_millis(state.settings().limits().join_ms);
+        let records = self.lifecycles.of(PLACEMENT_GROUP);
+        for node in state.nodes().values() {
+            let Some(contact) = self.node_contacts.get_mut(&node.store) else { continue };
+            if !node.is_offered_seat {
+                contact.offered_at = None;
+            } else if now.since(*contact.offered_at.get_or_insert(now)) >= timeout {
+                contact.offered_at = None;
+                contact.failures += 1;
+            }
+            if records.iter().any(|record| record.stale && node.members.contains(&record.node)) {
+                contact.failures = contact.failures.max(1);
+            }
+        }
+    }
+
+    fn seat_view(&self, state: &ClusterState, group: &Group, now: Instant) -> SeatView {
+        let mut locations = LocationInterner::new(&self.policy.levels);
+        let mut locate = |node: &NodeInfo| {
+            let store = state.stores().get(&node.store);
+            store.map(|store| locations.locate(&store.labels)).unwrap_or_default()
+        };
+        let mut holders = Vec::new();
+        let pending = state.pending_candidates().map(|candidate| candidate.id);
+        for member in state.members().keys().copied().chain(pending) {
+            let record = self.lifecycles.of(PLACEMENT_GROUP).iter().find(|it| it.node == member);
+            let Some(stage) = stage(group, member, record) else { continue };
+            let is_demoted = record.is_some_and(|record| record.intent == MemberIntent::Learn);
+            let departure = self.departure(state, group, member, now);
+            let node = state.node_of(member);
+            holders.push(SeatHolder {
+                member,
+                is_on_node: node.is_some(),
+                location: node.map(&mut locate).unwrap_or_default(),
+                stage,
+                is_alive: group.member_on(member).is_some_and(|member| member.alive),
+                departure: departure.or(is_demoted.then_some(Departure::Demoted)),
+            });
+        }
+        let contact_timeout = Duration::from_millis(state.settings().limits().contact_ms);
+        let mut hosts = Vec::new();
+        for node in state.nodes().values() {
+            let Some(store) = state.stores().get(&node.store) else { continue };
+            let contact = self.node_contacts.get(&node.store);
+            // A node that has lost only its member's data can take its own seat over.
+            let is_seated = state.seat_of(node.store).is_some_and(|seat| {
+                contact.is_none_or(|contact| contact.has_member)
+                    || group.member_on(seat.id).is_some_and(|member| member.alive)
+            });
+            let is_free = !is_seated && !state.has_pending_member(node);
+            if node.is_offered_seat || (is_free && self.is_staying(store, now)) {
+                hosts.push(SeatHost {
+                    store: node.store,
+                    location: locate(node),
+                    is_available: self.stores.state(store, now) == StoreState::Up
+                        && self.stores.last(node.store).is_some_and(|it| !it.stats.disk_full)
+                        && contact.is_some_and(|it| now.since(it.at) < contact_timeout),
+                    is_offered: node.is_offered_seat,
+                    failures: contact.map_or(0, |contact| contact.failures),
+                });
+            }
+        }
+        SeatView { holders, hosts, min_voters: min_voters(state) }
+    }
+
+    /// Returns whether a member is lost or its node is being removed. A member that responds is
+    /// never lost, whatever has happened to its store.
+    fn departure(
+        &self,
+        state: &ClusterState,
+        group: &Group,
+        member: NodeId,
+        now: Instant,
+    ) -> Option<Departure> {
+        let node = state.node_of(member);
+        let store = node.and_then(|node| state.stores().get(&node.store));
+        match store.map(|store| store.persisted_state) {
+            Some(PersistedStoreState::Leaving { .. } | PersistedStoreState::Left) => {
+                return Some(Departure::Removal);
+            }
+            Some(PersistedStoreState::Joining | PersistedStoreState::Active) | None => {}
+        }
+        let silent = group.member_on(member).filter(|member| !member.alive)?;
+        let has_lost_data = node.is_some_and(|node| {
+            node.is_offered_seat
+                || node.members.last() != Some(&member)
+                || self.node_contacts.get(&node.store).is_some_and(|it| !it.has_member)
+        });
+        let is_lost = has_lost_data
+            || store.is_some_and(|store| self.stores.is_lost(store, now))
+            || silent.silent_ms >= state.settings().number("store.down_ms");
+        is_lost.then_some(Departure::Lost)
+    }
+}
+
+/// Returns a member's stage, or `None` if it is already on its way out.
+fn stage(group: &Group, member: NodeId, record: Option<&MemberRecord>) -> Option<SeatStage> {
+    let is_voter = group.votes(member);
+    let Some(record) = record else {
+        return Some(if is_voter { SeatStage::Voter } else { SeatStage::Waiting });
+    };
+    let is_joining = matches!(record.state, MemberState::Joining { .. });
+    let is_stalled = record.stale || record.state == MemberState::Zombie;
+    match record.intent {
+        MemberIntent::Leave { .. } => None,
+        MemberIntent::Learn => (!is_voter).then_some(SeatStage::Stalled),
+        MemberIntent::Vote { .. } if is_voter => Some(SeatStage::Voter),
+        MemberIntent::Vote { replacing: Some(_) } => Some(SeatStage::Replacing),
+        MemberIntent::Vote { .. } if is_joining || record.held => Some(SeatStage::Waiting),
+        MemberIntent::Vote { .. } if is_stalled => Some(SeatStage::Stalled),
+        MemberIntent::Vote { .. } => Some(SeatStage::Spare),
+    }
+}
+
+/// Returns the kind and the text of a change's event.
+fn describe(state: &ClusterState, change: SeatChange) -> (&'static str, String) {
+    let name = |member: NodeId| {
+        let node = state.node_of(member).map(|node| format!(" on {}", node.store));
+        lifecycle::name(PLACEMENT_GROUP, member) + node.as_deref().unwrap_or_default()
+    };
+    match change {
+        SeatChange::Offer(store) => {
+            ("seat-offered", format!("{store} is offered a placement seat"))
+        }
+        SeatChange::Withdraw(store) => {
+            ("seat-withdrawn", format!("{store} is no longer offered a placement seat"))
+        }
+        SeatChange::Move { from, to } => {
+            ("seat-moving", format!("{} takes over from {}", name(to), name(from)))
+        }
+        SeatChange::Release(member) => {
+            ("seat-released", format!("{} gives up its seat", name(member)))
+        }
+        SeatChange::Shrink([one, other]) => {
+            ("seat-released", format!("{} and {} give up their votes", name(one), name(other)))
+        }
+    }
+}
