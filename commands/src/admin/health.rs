@@ -14,6 +14,7 @@ use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
 
 use super::report::ClusterReport;
+use super::survival;
 use crate::exit::Code;
 use crate::output;
 
@@ -65,6 +66,10 @@ pub(crate) struct Health {
     pub(crate) tolerated_store_failures: u64,
     /// Number of placement members that can fail while placement keeps its quorum.
     pub(crate) tolerated_member_failures: u64,
+    /// Number of nodes that can fail, each with its store and its member. `None` without nodes.
+    pub(crate) tolerated_node_failures: Option<u64>,
+    /// The steps that would let a cluster of nodes survive more failures.
+    pub(crate) advice: Vec<String>,
     /// Number of `problems` that may last indefinitely and put no data at risk: unsatisfiable
     /// placement rules and slow stores.
     tolerable_problems: usize,
@@ -99,10 +104,11 @@ impl fmt::Display for Health {
         for problem in &self.problems {
             write!(f, " · {problem}")?;
         }
-        match self.tolerated_store_failures {
-            0 => f.write_str(" · survives no store failure")?,
-            1 => f.write_str(" · survives 1 store failure")?,
-            n => write!(f, " · survives {n} store failures")?,
+        let unit = if self.tolerated_node_failures.is_some() { "node" } else { "store" };
+        match self.tolerated_node_failures.unwrap_or(self.tolerated_store_failures) {
+            0 => write!(f, " · survives no {unit} failure")?,
+            1 => write!(f, " · survives 1 {unit} failure")?,
+            n => write!(f, " · survives {n} {unit} failures")?,
         }
         write!(
             f,
@@ -162,7 +168,7 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
         };
         problems.push(format!("{} {}", condition.process, condition.text));
     }
-    if status.under_replicated > 0 && minor.is_empty() {
+    if status.under_replicated > 0 && minor.is_empty() && !survival::is_small(report) {
         minor.push("replicas are missing".to_owned());
     }
     let leader = status.members.iter().find(|it| it.leader).map_or("", |it| &it.name);
@@ -186,17 +192,22 @@ pub(crate) fn evaluate(report: &ClusterReport) -> Health {
     severe.extend(minor);
     let voters = status.members.iter().filter(|member| !member.learner);
     let connected = connected_members(report, None);
+    let stores = match &report.resilience {
+        Some(measured) => measured.tolerated_store_failures.into(),
+        // A placement leader of an older release does not report this: claim fault tolerance
+        // only if healthy.
+        None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
+        None => 0,
+    };
+    let members = connected.saturating_sub(voters.count() / 2 + 1) as u64;
+    let nodes = survival::node_failures(report, stores, members);
     Health {
         level,
         problems: severe,
-        tolerated_store_failures: match &report.resilience {
-            Some(measured) => measured.tolerated_store_failures.into(),
-            // A placement leader of an older release does not report this: claim fault tolerance
-            // only if healthy.
-            None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
-            None => 0,
-        },
-        tolerated_member_failures: connected.saturating_sub(voters.count() / 2 + 1) as u64,
+        tolerated_store_failures: stores,
+        tolerated_member_failures: members,
+        tolerated_node_failures: nodes,
+        advice: nodes.map(|survived| survival::advice(report, survived)).unwrap_or_default(),
         tolerable_problems,
         regions: status.regions,
         under_replicated: status.under_replicated,

@@ -1,13 +1,14 @@
-//! `quorate may-stop`: whether a store or a placement member can be stopped without an outage.
+//! `quorate may-stop`: whether a node, a store or a placement member can stop without an outage.
 //!
 //! A process may stop if every Raft group in which it votes keeps a majority of live, caught-up
 //! voters without it, all connected to each other. The check takes no lock, so check and stop only
-//! one process at a time.
+//! one process at a time. A node is one process, so naming its store or its member checks both.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Error, PlacementClient};
+use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_placement::core::health::links;
 use quorate_proto::store_state;
@@ -35,7 +36,7 @@ const MIN_REPORT_WAIT: Duration = Duration::from_secs(2);
 /// Checks whether one process may be stopped now.
 #[derive(Clone, Debug, clap::Args)]
 pub struct MayStopArgs {
-    /// A store (s2), a placement member (placement/2 or its name), or the HOST:PORT of either
+    /// A node (node/HOST), a store (s2), a placement member (placement/2 or its name), or HOST:PORT
     process: String,
     /// Seconds to wait for stopping to become safe
     #[arg(long, value_name = "SECONDS", default_value_t = 0,
@@ -114,16 +115,21 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         let is_last_poll = Instant::now() >= deadline;
         let waited_ms = started_at.elapsed().as_millis() as u64;
         let report = ClusterReport::fetch(placement).await?;
-        if let Some(member) = report.status.members.iter().find(|it| names_member(name, it)) {
-            return Ok(member_safety(&report, member));
-        }
-        let store = find_store(&report, name)?;
+        let member = report.status.members.iter().find(|it| names_member(name, it));
+        let node = report.find_node(name).or_else(|| {
+            report.nodes().iter().find(|node| member.is_some_and(|it| it.id == node.member_id))
+        });
+        let store = match (node, member) {
+            (Some(node), _) => StoreId(node.store_id),
+            (None, Some(member)) => return Ok(member_safety(&report, member)),
+            (None, None) => find_store(&report, name)?,
+        };
         let lacks_new_heartbeat = |entry: &StoreStatus| {
             health::is_serving(entry)
                 && health::store_id(entry) != store
                 && (waited_ms..MAX_SILENCE_MS).contains(&entry.silent_ms)
         };
-        let safety = store_safety(&report, store);
+        let safety = process_safety(&report, store);
         if matches!(safety, StopSafety::Unsafe(_)) {
             return Ok(safety);
         }
@@ -153,10 +159,27 @@ fn find_store(report: &ClusterReport, name: &str) -> CliResult<StoreId> {
     });
     found.map(|store| StoreId(store.id)).ok_or_else(|| {
         CliFailure::error(format!(
-            "there is no store or placement member {name:?}: write s2, placement/2 or HOST:PORT, as \
-             `quorate status` shows them"
+            "there is no store or placement member {name:?}: write node/HOST, s2, placement/2 or \
+             HOST:PORT, as `quorate status` shows them"
         ))
     })
+}
+
+/// Decides for a store together with the placement member that runs in its process, if any.
+pub(super) fn process_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
+    use StopSafety::{OnlyVoter, Safe, Unsafe};
+    let node = report.nodes().iter().find(|node| node.store_id == store.0);
+    let Some(member) = node.and_then(|node| report.node_member(node)) else {
+        return store_safety(report, store);
+    };
+    if !member.learner && report.count_seats(Seat::Changing) > 0 {
+        return Unsafe("placement is changing its voters".to_owned());
+    }
+    match (store_safety(report, store), member_safety(report, member)) {
+        (Unsafe(reason), _) | (_, Unsafe(reason)) => Unsafe(reason),
+        (OnlyVoter(reason), _) | (_, OnlyVoter(reason)) => OnlyVoter(reason),
+        (Safe(store), Safe(member)) => Safe(format!("{store}; {member}")),
+    }
 }
 
 fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {

@@ -20,6 +20,7 @@ mod scheduler;
 mod settings;
 mod status;
 mod store;
+mod survival;
 mod top;
 mod transport;
 

@@ -1,13 +1,15 @@
 //! Fetches placement's health report, from a leader of this release or an older one.
 
 use quorate_client::{Error, PlacementClient};
+use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::responsiveness::SILENT_AFTER;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
-use quorate_proto::store_state;
-use quorate_proto::wire::placement::StatusResponse;
-use quorate_wire::placement::{BrokenLink, ResilienceResponse};
+use quorate_proto::wire::placement::{MemberStatus, StatusResponse};
+use quorate_proto::{StoreId, store_state};
+use quorate_wire::placement::{BrokenLink, NodeStatus, ResilienceResponse};
 
+use super::id;
 use crate::output;
 
 /// A snapshot of the cluster's status and fault tolerance.
@@ -57,6 +59,41 @@ impl ClusterReport {
             }
         }
         Self { status, resilience }
+    }
+
+    /// Returns the nodes, oldest first.
+    pub(crate) fn nodes(&self) -> &[NodeStatus] {
+        self.resilience.as_ref().map_or(&[], |it| &it.nodes)
+    }
+
+    /// Finds a node by its store (`s2`), its address, or its host if that has only one node. The
+    /// name may start with `node/`. An address names the newest node that has it.
+    pub(crate) fn find_node(&self, name: &str) -> Option<&NodeStatus> {
+        let name = name.strip_prefix("node/").unwrap_or(name);
+        let mut named = self.nodes().iter().filter(|node| {
+            node.address == name
+                || node.address.rsplit_once(':').is_some_and(|(host, _)| host == name)
+                || id::store_id(name) == Ok(StoreId(node.store_id))
+        });
+        let newest = named.next_back()?;
+        named.all(|node| node.address == newest.address).then_some(newest)
+    }
+
+    /// Returns the state of a node's store.
+    pub(crate) fn node_state(&self, node: &NodeStatus) -> &str {
+        let mut stores = self.status.stores.iter();
+        let entry = stores.find(|it| it.store.as_ref().is_some_and(|it| it.id == node.store_id));
+        entry.map_or("", |entry| &entry.state)
+    }
+
+    /// Returns a node's placement member.
+    pub(crate) fn node_member(&self, node: &NodeStatus) -> Option<&MemberStatus> {
+        self.status.members.iter().find(|member| member.id == node.member_id)
+    }
+
+    /// Counts the nodes with this kind of seat.
+    pub(crate) fn count_seats(&self, seat: Seat) -> usize {
+        self.nodes().iter().filter(|node| node.seat == seat.name()).count()
     }
 
     /// Returns the broken links between running processes.

@@ -1,4 +1,4 @@
-//! `quorate status`: a health summary, followed by the placement members and stores.
+//! `quorate status`: a health summary, followed by the nodes, placement members and stores.
 
 use quorate_placement::core::health::clocks::TOLERANCE_MS;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
@@ -58,6 +58,12 @@ fn render(
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     match format {
         Format::Table => {
+            let advice: String =
+                health.advice.iter().map(|line| output::fold_to_terminal(line) + "\n").collect();
+            let nodes = match report.nodes() {
+                [] => String::new(),
+                _ => nodes(report).render(format) + "\n",
+            };
             let health = output::fold_to_terminal(&health.to_string());
             let gc_line = gc_line
                 .map(|message| output::fold_to_terminal(&message) + "\n")
@@ -67,7 +73,9 @@ fn render(
             let [members, stores] =
                 [members, stores].map(|it| with_builds(it, builds).render(format));
             let lead = lead.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
-            format!("{health}\n{lead}{tls}{gc_line}\n{members}\n{stores}\n{program}\n")
+            format!(
+                "{health}\n{advice}{lead}{tls}{gc_line}\n{nodes}{members}\n{stores}\n{program}\n"
+            )
         }
         Format::Plain => {
             let gc_line =
@@ -81,8 +89,11 @@ fn render(
             };
             let builds: String = builds.iter().map(line).collect();
             let lead = lead.map(|it| format!("clock\t{it}\n")).unwrap_or_default();
+            let nodes = nodes(report).render_labelled("node");
+            let advice: String = health.advice.iter().map(|it| format!("advice\t{it}\n")).collect();
             format!(
-                "health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}{lead}"
+                "health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}\
+                 {lead}{nodes}{advice}"
             )
         }
         Format::Json => format!("{}\n", to_json(report, health, clock)),
@@ -102,6 +113,9 @@ pub(super) fn to_json(report: &ClusterReport, health: &Health, clock: Option<Clo
         "troubles": health.problems,
         "survives_store_failures": health.tolerated_store_failures,
         "survives_placement_failures": health.tolerated_member_failures,
+        "survives_node_failures": health.tolerated_node_failures,
+        "advice": health.advice,
+        "nodes": nodes(report).to_json(),
         "regions": status.regions,
         "tls": transport::statuses_to_json(&status.transports),
         "replicas": status.replicas,
@@ -173,6 +187,21 @@ fn gc_json(collection: &CollectionStatus) -> Value {
         "held_by": text,
         "held_until_ms": until_ms,
     })
+}
+
+/// Returns the table of nodes.
+pub(super) fn nodes(report: &ClusterReport) -> Table {
+    let mut table = Table::new(&["node", "store", "state", "placement", "seat"]);
+    for node in report.nodes() {
+        table.push(vec![
+            json!(node.address),
+            json!(format!("s{}", node.store_id)),
+            json!(report.node_state(node)),
+            json!(report.node_member(node).map(|member| &member.name)),
+            json!(node.seat),
+        ]);
+    }
+    table
 }
 
 fn members(members: &[MemberStatus]) -> Table {
