@@ -217,6 +217,14 @@ fn failover_takes_less_than_the_documented_limit() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn nodes_grow_and_shrink_under_faults() {
+    for outcome in sweep_seeds(12, |seed| Some(Case::nodes(seed))) {
+        assert_eq!((outcome.removals, outcome.lost_processes), (1, 2));
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn no_broken_link_stops_an_operation() {
     let outcomes = sweep_seeds(Case::link_faults(), |seed| Some(Case::broken_link(seed)));
     let count = outcomes.len();

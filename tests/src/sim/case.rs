@@ -173,6 +173,27 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Creates a case in which one node grows to five and shrinks to three, with faults at each step.
+    pub fn nodes(seed: u64) -> Self {
+        let (drawn, case) = (SimSettings::draw(seed), Self::failover(seed));
+        let settings = SimSettings {
+            nodes: true,
+            failover: false,
+            stores: 1,
+            members: 1,
+            replicas: 3,
+            down_ms: 7_000,
+            fault_phase: drawn.fault_phase / 2,
+            think_time: (20 * MS, 200 * MS),
+            zones: drawn.zones,
+            loss: drawn.loss,
+            duplicate: drawn.duplicate,
+            reorder: drawn.reorder,
+            ..case.settings
+        };
+        Self { settings, ..case }
+    }
+
     /// Returns the number of consecutive seeds in which [`Case::broken_link`] covers every fault.
     pub fn link_faults() -> u64 {
         LinkFault::all().len() as u64

@@ -219,6 +219,8 @@ pub(crate) enum PdRequest {
     RemoveStore(wire::RemoveStoreRequest),
     /// Joins placement, or checks that the process is still a member.
     JoinMember(MemberJoinRequest),
+    /// Reports a node, and fetches its orders into the given cell.
+    ReportNode(wire::NodeReport, Arc<OnceLock<wire::NodeOrders>>),
     /// Replaces a placement member.
     ReplaceMember {
         member: NodeId,

@@ -136,6 +136,8 @@ pub(crate) struct SimSettings {
     pub(crate) zones: u64,
     /// Whether each store is killed at the end, to measure its failover.
     pub(crate) failover: bool,
+    /// Whether the stores are nodes, which are added and removed in place of the fault phase.
+    pub(crate) nodes: bool,
     /// A lasting fault that replaces the fault phase.
     pub(crate) link_fault: Option<LinkFault>,
 }
@@ -400,6 +402,7 @@ impl SimSettings {
             },
             zones: pick(&mut rng_for("zones"), &[0, 3, 3, 4]),
             failover: false,
+            nodes: false,
             link_fault: None,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             api_v2: rng_for("API V2").random_bool(0.15),

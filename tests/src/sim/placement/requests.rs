@@ -156,6 +156,10 @@ impl PendingCall {
                 change_call(wire::ChangeSettingsRequest { settings: vec![setting] }, now)
             }
             PdRequest::DiskLatency(report) => ack_only_call(report, now),
+            PdRequest::ReportNode(report, response) => mapped_call(report, now, move |orders| {
+                response.get_or_init(|| orders);
+                PdReply::Done
+            }),
             PdRequest::Replica(request) => change_call(request, now),
             PdRequest::RemoveStore(request) => change_call(request, now),
             PdRequest::JoinMember(joining) => {

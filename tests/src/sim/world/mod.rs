@@ -14,6 +14,7 @@ mod leases;
 mod merger;
 mod mover;
 mod nemesis;
+mod nodes;
 mod outcome;
 mod packets;
 mod phases;

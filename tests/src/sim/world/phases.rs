@@ -32,6 +32,9 @@ impl World {
             }
             return;
         }
+        if self.cx.settings.nodes {
+            return self.grow_and_shrink_nodes();
+        }
         self.cx.net.faulty = true;
         self.cx.schedule_after(0, SimEvent::Nemesis);
         self.cx.schedule_after(0, SimEvent::Move);
