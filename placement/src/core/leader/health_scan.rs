@@ -94,6 +94,14 @@ impl Leader {
         Some(self.finish_scan(std::mem::take(scan), &stores, state, now))
     }
 
+    /// Returns the number of regions that a store is known to lead. Its last report is only an
+    /// upper bound: the store may have failed since, or others may have reported those regions.
+    pub fn leader_count(&self, store: StoreId, now: Instant) -> u32 {
+        let contact = self.stores.last(store).filter(|_| !self.is_silent(store, now));
+        let routed = self.tree.store(store).map_or(0, |it| it.led_regions.len());
+        contact.map_or(0, |it| it.stats.leaders).min(u32::try_from(routed).unwrap_or(u32::MAX))
+    }
+
     fn finish_scan(
         &self,
         scan: HealthScan,

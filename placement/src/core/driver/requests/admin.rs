@@ -35,7 +35,10 @@ impl LeaderContext<'_> {
         let stores = state.stores().values().map(|store| wire::StoreStatus {
             store: Some(convert::store(store)),
             state: leader.stores().state(store, now).name().to_owned(),
-            last: leader.stores().last(store.id).map(|contact| last_report(store.id, contact)),
+            last: leader
+                .stores()
+                .last(store.id)
+                .map(|contact| last_report(store.id, contact, leader.leader_count(store.id, now))),
             silent_ms: millis(leader.stores().silence(store.id, now)),
             not_left_because: leader.removal_blocker(state, store, now).unwrap_or_default(),
         });
@@ -80,7 +83,7 @@ impl LeaderContext<'_> {
     }
 }
 
-fn last_report(store: StoreId, contact: &StoreContact) -> wire::StoreReport {
+fn last_report(store: StoreId, contact: &StoreContact, leader_count: u32) -> wire::StoreReport {
     wire::StoreReport {
         store_id: store.0,
         incarnation: contact.incarnation,
@@ -88,7 +91,7 @@ fn last_report(store: StoreId, contact: &StoreContact) -> wire::StoreReport {
         available_bytes: contact.stats.available_bytes,
         used_bytes: contact.stats.used_bytes,
         region_count: contact.stats.regions,
-        leader_count: contact.stats.leaders,
+        leader_count,
         operations: contact.stats.operations,
         stopping: contact.stats.stopping,
         ..wire::StoreReport::default()
