@@ -35,6 +35,8 @@ use crate::listen::Caller;
 pub const TIKV_FORWARDED_HOST: &str = "tikv-forwarded-host";
 /// The metadata key that names the client of a relayed call, as an [`OriginalCaller`] in JSON.
 const FORWARDED_FOR: &str = "quorate-forwarded-for";
+/// The metadata key with that client's `IP:PORT`.
+const FORWARDED_FROM: &str = "quorate-forwarded-from";
 /// Bytes of responses that a relay buffers for one call and for one connection.
 const CALL_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
@@ -110,14 +112,24 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        // A caller that reaches this process at another address than the advertised one cannot know
+        // whether it is the relay or the target.
+        let names_target = request.headers().contains_key(FORWARD_TO);
         Either::Right(match self.policy.upstream(&mut request) {
             Ok(None) => {
                 let padding = request.headers_mut().remove(PADDING);
                 let response = self.local.call(request);
-                let Some(padding) = padding else { return Either::Left(response) };
+                if padding.is_none() && !names_target {
+                    return Either::Left(response);
+                }
                 Box::pin(async move {
                     let mut response = response.await?;
-                    response.headers_mut().insert(PADDING, padding);
+                    if let Some(padding) = padding {
+                        response.headers_mut().insert(PADDING, padding);
+                    }
+                    if names_target {
+                        response.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
+                    }
                     Ok(response)
                 })
             }
@@ -170,7 +182,11 @@ impl Upstreams {
 
 impl Upstream {
     async fn relay(&self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
-        let origin = forwarded_for_header(Caller::of(request.extensions())?.principal())?;
+        let caller = Caller::of(request.extensions())?;
+        let origin = forwarded_for_header(caller.principal())?;
+        if let Ok(address) = HeaderValue::try_from(caller.client_address().to_string()) {
+            request.headers_mut().insert(FORWARDED_FROM, address);
+        }
         request.extensions_mut().clear();
         request.headers_mut().insert(FORWARDED_FOR, origin);
         request.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
@@ -211,7 +227,9 @@ pub(crate) fn restore_caller(request: &mut Request<Body>) -> Result<(), Status> 
     if headers.contains_key(FORWARD_TO) || headers.contains_key(TIKV_FORWARDED_HOST) {
         return Err(Status::invalid_argument("cannot forward a call twice"));
     }
-    let caller = original_caller(Caller::of(request.extensions())?, &origin)?;
+    let address = headers.remove(FORWARDED_FROM).and_then(|it| it.to_str().ok()?.parse().ok());
+    let mut caller = original_caller(Caller::of(request.extensions())?, &origin)?;
+    caller.origin_address = address;
     request.extensions_mut().insert(caller);
     Ok(())
 }

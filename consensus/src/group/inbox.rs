@@ -138,8 +138,13 @@ impl<T> RaftGroup<T> {
         self.limit_to_durable(&mut message);
         let Some(message) = self.defer_transfer(message, context.now) else { return };
         let sender = (message.from, message.term);
+        let committed = self.raw_node.raft.raft_log.committed;
         if let Err(error) = self.step_raft(message) {
             tracing::debug!(group = %self.id, %error, "raft rejected a message");
+        }
+        if kind == MessageType::MsgAppendResponse {
+            let entries = committed + 1..=self.raw_node.raft.raft_log.committed;
+            self.quorum_acks.record(sender.0, entries, self.raw_node.store().applied_index());
         }
         if is_from_leader(kind) && sender == (self.raw_node.raft.leader_id, self.raw_node.raft.term)
         {

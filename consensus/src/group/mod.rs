@@ -26,8 +26,8 @@
 //! | Log truncation | `truncate.rs` |
 //!
 //! The other files do not depend on [`RaftGroup`]: its components (`proposals.rs`, `reads.rs`,
-//! `lease.rs`, `log.rs`), the wire and disk formats (`message.rs`, `records.rs`), and direct reads
-//! of a persisted log (`durable_log.rs`).
+//! `lease.rs`, `log.rs`, `quorum_acks.rs`), the wire and disk formats (`message.rs`,
+//! `records.rs`), and direct reads of a persisted log (`durable_log.rs`).
 //!
 //! Deliberately absent: automatic leaving of joint configurations, raft-rs's own lease reads, and
 //! any clock (see `docs/ARCHITECTURE.md`).
@@ -48,6 +48,7 @@ mod pending_io;
 mod progress;
 mod proposals;
 mod quiescence;
+mod quorum_acks;
 mod reads;
 mod ready;
 mod rebuild;
@@ -84,6 +85,7 @@ pub(crate) use message::{MERGED, WAKE};
 use pending_io::PendingIo;
 use proposals::Proposals;
 use quiescence::Quiescence;
+use quorum_acks::QuorumAcks;
 use reads::ReadQueue;
 pub(crate) use ready::RENEW_DIVISOR;
 use rebuild::Rebuilds;
@@ -189,6 +191,7 @@ pub(crate) struct RaftGroup<T> {
     /// Leader only: the match index of each member that lacks entries, and for how many ticks it
     /// has not changed.
     match_stall_ticks: BTreeMap<u64, (u64, u64)>,
+    quorum_acks: QuorumAcks,
     /// When the group was opened.
     opened_at: Instant,
     /// Whether the view reports the leader as unresponsive.
@@ -282,6 +285,7 @@ impl<T> RaftGroup<T> {
             inactive_since: BTreeMap::new(),
             peer_applied: BTreeMap::new(),
             match_stall_ticks: BTreeMap::new(),
+            quorum_acks: QuorumAcks::default(),
             opened_at: context.now,
             last_probe: context.now,
             is_unresponsive: false,
@@ -335,6 +339,11 @@ impl<T> RaftGroup<T> {
     pub(crate) fn node_of(&self, peer: u64) -> Option<NodeId> {
         let member = self.members.iter().find(|member| member.peer.0 == peer);
         member.map(|member| member.node).or_else(|| self.unknown_senders.get(&peer).copied())
+    }
+
+    /// Returns the node of the follower that completed the quorum of an unapplied entry.
+    pub(crate) fn awaited_follower(&self, index: LogIndex) -> Option<NodeId> {
+        self.node_of(self.quorum_acks.peer_of(index.0)?)
     }
 
     /// Returns the last index that is known to be persisted locally.

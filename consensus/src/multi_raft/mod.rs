@@ -347,6 +347,12 @@ impl<T> MultiRaft<T> {
         (self.groups.len(), self.awake.len())
     }
 
+    /// Returns the node whose acknowledgement committed an entry that is not applied yet. Returns
+    /// `None` if this peer is a follower, or if its own log write was the last.
+    pub fn awaited_follower(&self, group: RegionId, index: LogIndex) -> Option<NodeId> {
+        self.groups.get(&group)?.awaited_follower(index)
+    }
+
     /// Returns the log position and tokens of each entry that was proposed here and whose outcome
     /// is pending, in no particular order. The simulator checks replies against it.
     pub fn appended_proposals(&self) -> impl Iterator<Item = (RegionId, LogIndex, Term, &[T])> {

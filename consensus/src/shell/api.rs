@@ -16,7 +16,15 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     /// Reports that a worker has taken the token's command from its mailbox.
     fn before_propose(&self, _token: &mut T, _now: Instant) {}
     /// Reports that the entry with these tokens is committed and about to be applied.
-    fn before_apply(&self, _tokens: &mut [T], _syncs: &RecentSyncs, _now: Instant) {}
+    /// `follower` is the node whose acknowledgement committed it, unless the local disk was last.
+    fn before_apply(
+        &self,
+        _tokens: &mut [T],
+        _follower: Option<NodeId>,
+        _syncs: &RecentSyncs,
+        _now: Instant,
+    ) {
+    }
     /// Reports a change of a group's leader or term.
     fn leader_changed(&self, change: LeaderChange);
     /// Reports an applied membership change, or another change that the state machine flagged.

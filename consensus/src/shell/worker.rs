@@ -145,7 +145,7 @@ pub(super) fn run<M: StateMachine>(
             continue;
         }
         if !has_taken_over && let Some(mut job) = running.worker.take_job(now) {
-            node.report_applying(&mut job, &running.recent_syncs, now);
+            node.report_applying(&mut job, &running, now);
             let kind = match &job {
                 DiskJob::Write(persist, _) if persist.sync => JobKind::SyncedWrite,
                 DiskJob::Write(..) => JobKind::UnsyncedWrite,
@@ -205,10 +205,19 @@ impl<M: StateMachine> WorkerContext<M> {
         }
     }
 
-    fn report_applying(&self, job: &mut DiskJob<M::Token>, syncs: &RecentSyncs, now: Instant) {
+    fn report_applying(
+        &self,
+        job: &mut DiskJob<M::Token>,
+        running: &RunningWorker<M::Token>,
+        now: Instant,
+    ) {
         let DiskJob::Apply(tasks) = job else { return };
-        for entry in tasks.iter_mut().flat_map(|task| &mut task.entries) {
-            self.callbacks.before_apply(&mut entry.tokens, syncs, now);
+        let (raft, syncs) = (running.worker.multi_raft(), &running.recent_syncs);
+        for task in tasks {
+            for entry in task.entries.iter_mut().filter(|entry| !entry.tokens.is_empty()) {
+                let follower = raft.awaited_follower(task.group, entry.index);
+                self.callbacks.before_apply(&mut entry.tokens, follower, syncs, now);
+            }
         }
     }
 }

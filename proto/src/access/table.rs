@@ -93,7 +93,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.placement.Conditions", "Report") => Node,
         ("quorate.placement.Nodes", "Report") => Node,
         ("quorate.placement.DiskLatency", "Report") => Node,
-        ("quorate.placement.Performance", "Sample") => Node,
+        ("quorate.placement.Performance", "Sample" | "SlowRequests") => Node,
         ("quorate.placement.Witness", "Observe") => Node,
         ("quorate.placement.Clock", "ReadWall") => Node,
         ("quorate.placement.Clock", "Get") => Authenticated,
@@ -158,6 +158,11 @@ pub fn page_requirement(path: &str) -> Option<Requirement> {
         "/ready" => Some(Requirement::Connected),
         "/pd/api/v1/regions" => Some(Requirement::AnyRole),
         "/health" | "/metrics" | "/" | "/console" => Some(Requirement::Monitor),
+        "/pd/api/v1/health" | "/pd/api/v1/members" | "/pd/api/v1/leader" | "/pd/api/v1/stores" => {
+            Some(Requirement::Monitor)
+        }
+        // The response is empty.
+        "/status" => Some(Requirement::Connected),
         path => path.starts_with("/console/").then_some(Requirement::Monitor),
     }
 }

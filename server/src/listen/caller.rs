@@ -1,7 +1,7 @@
 //! The identity and per-connection state of an RPC's caller.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
@@ -39,11 +39,13 @@ pub struct Caller {
     pub flags: Arc<AtomicU32>,
     /// The client on whose behalf another node has forwarded the request.
     origin: Option<Arc<Principal>>,
+    /// The address of that client, if the relay has named it.
+    pub(crate) origin_address: Option<SocketAddr>,
 }
 
 #[derive(Debug)]
 struct CallerState {
-    address: IpAddr,
+    address: SocketAddr,
     principal: OnceLock<Principal>,
     security: Arc<Security>,
     class: Mutex<ConnectionClass>,
@@ -57,7 +59,7 @@ struct CallerState {
 
 impl Caller {
     pub(super) fn new(
-        address: IpAddr,
+        address: SocketAddr,
         counts: Arc<ConnectionCounts>,
         security: Arc<Security>,
     ) -> Self {
@@ -74,7 +76,7 @@ impl Caller {
             is_disconnected,
             task,
         });
-        Self { shared, flags: Arc::default(), origin: None }
+        Self { shared, flags: Arc::default(), origin: None, origin_address: None }
     }
 
     /// Returns the caller of a request.
@@ -146,7 +148,14 @@ impl Caller {
     }
 
     pub(crate) fn address(&self) -> IpAddr {
-        self.shared.address
+        self.shared.address.ip()
+    }
+
+    /// Returns the address of the client, also if it calls through a relay. This is for diagnosis
+    /// only: without TLS, anyone can claim to be a relay.
+    pub fn client_address(&self) -> SocketAddr {
+        let address = self.origin_address.unwrap_or(self.shared.address);
+        SocketAddr::new(address.ip().to_canonical(), address.port())
     }
 
     /// Marks the connection as another node's, so that it no longer counts as a client.

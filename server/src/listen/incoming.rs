@@ -126,7 +126,7 @@ impl Incoming {
             true => (ExpectedInput::PeerHandshake, PEER_HANDSHAKE_TIMEOUT),
             false => (ExpectedInput::Bytes(PREFACE_BYTES), PREFACE_TIMEOUT),
         };
-        let caller = Caller::new(from.ip(), Arc::clone(&self.counts), Arc::clone(&self.security));
+        let caller = Caller::new(from, Arc::clone(&self.counts), Arc::clone(&self.security));
         let tls = self.security.certificates().map(|certificates| certificates.current());
         let tls = tls.and_then(|tls| if is_grpc { tls.grpc.clone() } else { tls.pages.clone() });
         let transport = Transport::new(stream, tls, &caller);

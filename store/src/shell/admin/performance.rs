@@ -1,4 +1,4 @@
-//! The gRPC service from which placement members sample this store for the console's charts.
+//! The gRPC service from which placement members sample this store for the console.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Instant;
 use quorate_server::{processor_time, resident_bytes};
 use quorate_wire::placement::performance_server::{Performance, PerformanceServer};
 use quorate_wire::placement::{
-    LatencyBucket, PerformanceRequest, PerformanceSample, RequestTotals,
+    LatencyBucket, PerformanceRequest, PerformanceSample, RequestTotals, SlowRequestList,
 };
 use tonic::{Request, Response, Status};
 
@@ -43,6 +43,13 @@ impl PerformanceService {
         })
     }
 
+    fn check_identity(&self, request: &Request<PerformanceRequest>) -> Result<(), Status> {
+        if *request.get_ref() != self.identity {
+            return Err(Status::not_found("another store has this address"));
+        }
+        Ok(())
+    }
+
     fn totals(&self, kinds: impl Iterator<Item = RequestKind>) -> RequestTotals {
         let (mut succeeded, mut buckets) = (0, BTreeMap::new());
         for kind in kinds {
@@ -63,9 +70,7 @@ impl Performance for PerformanceService {
         &self,
         request: Request<PerformanceRequest>,
     ) -> Result<Response<PerformanceSample>, Status> {
-        if *request.get_ref() != self.identity {
-            return Err(Status::not_found("another store has this address"));
-        }
+        self.check_identity(&request)?;
         let kinds = || RequestKind::ALL.into_iter().filter(|kind| !OMITTED.contains(kind));
         let count = |outcome| kinds().map(|kind| self.metrics.requests.get(kind, outcome)).sum();
         let (replicas, leaders, _) = status_pages::count_regions(self.handler.directory());
@@ -84,5 +89,13 @@ impl Performance for PerformanceService {
             leaders,
             requests_in_flight: self.handler.budget().requests() as u64,
         }))
+    }
+
+    async fn slow_requests(
+        &self,
+        request: Request<PerformanceRequest>,
+    ) -> Result<Response<SlowRequestList>, Status> {
+        self.check_identity(&request)?;
+        Ok(Response::new(SlowRequestList { requests: self.handler.slow_log.recent() }))
     }
 }

@@ -4,9 +4,11 @@
 //! no allocation or synchronization. A request is in exactly one stage at a time, and the stages
 //! therefore add up to its latency.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::{NodeId, StoreId};
 
 /// What a request is doing or waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +44,25 @@ pub(crate) enum Stage {
     Unknown,
 }
 
+impl Stage {
+    /// All stages, with the names that the slow-request log uses.
+    pub(crate) const NAMED: [(Self, &str); Self::Unknown as usize + 1] = [
+        (Self::Execute, "execute"),
+        (Self::Admission, "admission"),
+        (Self::Queue, "queue"),
+        (Self::Latch, "latch"),
+        (Self::Lock, "lock"),
+        (Self::Timestamp, "timestamp"),
+        (Self::Fsync, "fsync"),
+        (Self::Quorum, "quorum"),
+        (Self::Apply, "apply"),
+        (Self::ReadIndex, "read_index"),
+        (Self::DiskRead, "disk_read"),
+        (Self::Resume, "resume"),
+        (Self::Unknown, "unknown"),
+    ];
+}
+
 /// The time that a request has spent in each stage.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeline {
@@ -49,15 +70,16 @@ pub(crate) struct Timeline {
     since: Instant,
     /// Indexed by [`Stage`]. Saturates after 71 minutes.
     micros: [u32; Stage::Unknown as usize + 1],
+    follower: Option<NonZeroU64>,
 }
 
 // Every pending request carries a timeline through the Raft worker's queues.
-const _: () = assert!(size_of::<Timeline>() <= 64);
+const _: () = assert!(size_of::<Timeline>() <= 72);
 
 impl Timeline {
     /// Starts a timeline in [`Stage::Execute`].
     pub(crate) fn new(now: Instant) -> Self {
-        Self { stage: Stage::Execute, since: now, micros: Default::default() }
+        Self { stage: Stage::Execute, since: now, micros: Default::default(), follower: None }
     }
 
     /// Returns the substitute for the timeline of a request that has timed out.
@@ -76,6 +98,16 @@ impl Timeline {
     /// Counts the current stage, from its start, as `stage`. This needs no clock reading.
     pub(crate) fn relabel(&mut self, stage: Stage) {
         self.stage = stage;
+    }
+
+    /// Records the follower whose acknowledgement has committed the request's log entry.
+    pub(crate) fn set_follower(&mut self, follower: Option<NodeId>) {
+        self.follower = follower.and_then(|node| NonZeroU64::new(node.0));
+    }
+
+    /// Returns the follower that the request's last log entry waited for.
+    pub(crate) fn follower(&self) -> Option<StoreId> {
+        self.follower.map(|id| StoreId(id.get()))
     }
 
     /// Returns when the current stage began.

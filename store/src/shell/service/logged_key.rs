@@ -23,13 +23,26 @@ impl LoggedKey {
         Self { bytes, length: u8::try_from(key.len()).unwrap_or(u8::MAX) }
     }
 
-    /// Returns the key in the CLI's notation, or `None` if the request has no key. Spaces are
-    /// escaped too, because they separate the fields of a log line.
-    pub(super) fn text(&self) -> Option<String> {
-        let length = usize::from(self.length);
-        let text = key::display(&self.bytes[..length.min(MAX_BYTES)]).replace(' ', "\\x20");
-        (length > 0).then(|| if length > MAX_BYTES { text + "..." } else { text })
+    /// Returns the bytes that were kept.
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.bytes[..usize::from(self.length).min(MAX_BYTES)]
     }
+
+    pub(super) fn is_truncated(&self) -> bool {
+        usize::from(self.length) > MAX_BYTES
+    }
+
+    /// Returns the key as a log field, or `None` if the request has no key.
+    pub(super) fn text(&self) -> Option<String> {
+        let text = log_field(self.prefix());
+        (self.length > 0).then(|| if self.is_truncated() { text + "..." } else { text })
+    }
+}
+
+/// Formats bytes in the CLI's notation for keys. Spaces are escaped too, because they separate the
+/// fields of a log line.
+pub(super) fn log_field(bytes: &[u8]) -> String {
+    key::display(bytes).replace(' ', "\\x20")
 }
 
 fn first_key(cmd: &RequestCmd) -> Option<&[u8]> {

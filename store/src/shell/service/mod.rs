@@ -283,14 +283,15 @@ impl RequestHandler {
             has_reservation = matches!(outcome, WaitOutcome::Completed(_));
             progress = self.resume(kind, region, outcome, &mut timeline);
         };
-        if permissions.is_some_and(|permissions| permissions.revocations() != revocations) {
+        if permissions.as_mut().is_some_and(|it| it.revocations() != revocations) {
             result = after_revocation(kind, result);
         }
         if !has_reservation {
             self.budget.charge(&mut result, quota);
         }
         let summary = RequestSummary { kind, region: last_region, key, arrival: start };
-        self.record_completion(&summary, &result, &timeline, at);
+        let caller = permissions.as_ref().map(|it| &it.caller);
+        self.record_completion(&summary, caller, &result, &timeline, at);
         if let Some(response) = streamed.filter(|_| result.is_ok()) {
             response.send(None);
             // The client gets the streamed response instead of this placeholder. The placeholder is

@@ -2,19 +2,26 @@
 //!
 //! The `tracing` span of a request is created only once the request is known to be slow
 //! (`docs/adr/0072-slow-request-log.md`). Values are never logged. A dedicated thread writes the
-//! lines, so that a hung log disk or a full pipe does not block the network threads.
+//! lines, so that a hung log disk or a full pipe does not block the network threads. The last
+//! lines are also kept in memory, for the console.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
-use quorate_proto::RegionId;
+use quorate_proto::access::Principal;
 use quorate_proto::rate_limit::{Rate, TokenBucket};
+use quorate_proto::tls::NODE_NAME;
+use quorate_proto::{RegionId, StoreId};
+use quorate_server::listen::Caller;
+use quorate_wire::placement::{SlowRequest, StageTime};
 
 use super::RequestHandler;
-use super::logged_key::LoggedKey;
+use super::logged_key::{LoggedKey, log_field};
 use crate::core::execution::result::RequestResult;
 use crate::core::request::RequestKind;
 use crate::shell::in_flight::response_accounting;
@@ -27,6 +34,10 @@ const TARGET: &str = "slow_request";
 const LINE_RATE: Rate = Rate { per_second: 2.0, burst: 20.0 };
 /// Maximum number of lines that wait for the logging thread. It exceeds the burst of [`LINE_RATE`].
 const MAX_QUEUED_LINES: usize = 32;
+/// Number of lines that are kept for the console.
+const RECENT_LINES: usize = 50;
+/// Longer certificate names are truncated.
+const MAX_NAME_BYTES: usize = 128;
 
 /// Describes a request in metrics and logs.
 #[derive(Debug, Clone, Copy)]
@@ -44,6 +55,7 @@ pub(crate) struct SlowLog {
     limiter: Mutex<LineLimiter>,
     /// The queue of the logging thread, once that has started.
     queue: Mutex<Option<SyncSender<Line>>>,
+    recent: Mutex<VecDeque<Line>>,
 }
 
 impl RequestHandler {
@@ -52,6 +64,7 @@ impl RequestHandler {
     pub(super) fn record_completion(
         &self,
         request: &RequestSummary,
+        caller: Option<&Caller>,
         result: &RequestResult,
         timeline: &Timeline,
         at: Option<Instant>,
@@ -61,8 +74,28 @@ impl RequestHandler {
         let end = at.unwrap_or(timeline.since());
         if self.slow_log.is_slow(request.kind, end.0.saturating_sub(request.arrival.0)) {
             self.metrics.slow_requests.add(1);
-            self.slow_log.enqueue(request, outcome, *timeline, end);
+            self.slow_log.enqueue(end, || Line {
+                client: caller.map(client_name),
+                followers: self.awaited_followers(request.region, outcome, timeline),
+                ..Line::new(*request, outcome, *timeline, end)
+            });
         }
+    }
+
+    /// Returns the follower whose acknowledgement committed a write. If the write's outcome is
+    /// unknown because its region has lost its quorum, returns the unreachable voters.
+    fn awaited_followers(
+        &self,
+        region: RegionId,
+        outcome: RequestOutcome,
+        timeline: &Timeline,
+    ) -> Vec<StoreId> {
+        if matches!(outcome, RequestOutcome::Undetermined)
+            && let Some(lost) = self.directory.get(region).and_then(|it| it.view().lost_quorum())
+        {
+            return lost.unreachable.iter().map(|node| StoreId(node.0)).collect();
+        }
+        timeline.follower().into_iter().collect()
     }
 }
 
@@ -72,6 +105,7 @@ impl SlowLog {
             threshold_ns: AtomicU64::new(u64::MAX),
             limiter: Mutex::new(LineLimiter::NEW),
             queue: Mutex::default(),
+            recent: Mutex::default(),
         }
     }
 
@@ -91,6 +125,11 @@ impl SlowLog {
         self.threshold_ns.store(nanos, Ordering::Relaxed);
     }
 
+    /// Returns the last logged requests, oldest first.
+    pub(crate) fn recent(&self) -> Vec<SlowRequest> {
+        self.recent.lock().iter().map(Line::to_wire).collect()
+    }
+
     fn is_slow(&self, kind: RequestKind, nanos: u64) -> bool {
         // A watch is a long poll, so its latency says nothing about the store.
         nanos >= self.threshold_ns.load(Ordering::Relaxed) && kind != RequestKind::Watch
@@ -98,16 +137,15 @@ impl SlowLog {
 
     /// Passes a line to the logging thread without waiting, or counts it as suppressed.
     #[cold]
-    fn enqueue(
-        &self,
-        request: &RequestSummary,
-        outcome: RequestOutcome,
-        timeline: Timeline,
-        end: Instant,
-    ) {
+    fn enqueue(&self, now: Instant, line: impl FnOnce() -> Line) {
         let mut limiter = self.limiter.lock();
-        let Some(suppressed) = limiter.admit(end) else { return };
-        let line = Line { request: *request, outcome, timeline, end, suppressed };
+        let Some(suppressed) = limiter.admit(now) else { return };
+        let line = Line { suppressed, ..line() };
+        let mut recent = self.recent.lock();
+        if recent.len() == RECENT_LINES {
+            recent.pop_front();
+        }
+        recent.push_back(line.clone());
         if self.queue.lock().as_ref().is_none_or(|queue| queue.try_send(line).is_err()) {
             // Count the dropped line, and the suppressed lines that it would have reported.
             limiter.suppressed += suppressed + 1;
@@ -116,18 +154,52 @@ impl SlowLog {
 }
 
 /// The contents of one log line.
+#[derive(Clone)]
 struct Line {
     request: RequestSummary,
     outcome: RequestOutcome,
     timeline: Timeline,
     end: Instant,
+    wall_ms: u64,
+    client: Option<String>,
+    followers: Vec<StoreId>,
     suppressed: u64,
 }
 
 impl Line {
-    fn write(self) {
-        let Self { request, outcome, mut timeline, end, suppressed } = self;
+    fn new(
+        request: RequestSummary,
+        outcome: RequestOutcome,
+        mut timeline: Timeline,
+        end: Instant,
+    ) -> Self {
         timeline.enter(Stage::Execute, end);
+        let (wall_ms, client, followers) = (clock::wall_ms(), None, Vec::new());
+        Self { request, outcome, timeline, end, wall_ms, client, followers, suppressed: 0 }
+    }
+
+    fn to_wire(&self) -> SlowRequest {
+        let stages = Stage::NAMED.into_iter().filter_map(|(stage, name)| {
+            let us = self.timeline.spent(stage)?.as_micros() as u64;
+            Some(StageTime { stage: name.to_owned(), us })
+        });
+        SlowRequest {
+            at_ms: self.wall_ms,
+            kind: self.request.kind.name().to_owned(),
+            region_id: self.request.region.0,
+            key: self.request.key.prefix().to_vec().into(),
+            key_is_truncated: self.request.key.is_truncated(),
+            outcome: self.outcome.name().to_owned(),
+            client: self.client.clone().unwrap_or_default(),
+            follower_store_ids: self.followers.iter().map(|store| store.0).collect(),
+            total_us: self.end.since(self.request.arrival).as_micros() as u64,
+            stages: stages.collect(),
+        }
+    }
+
+    fn write(self) {
+        let Self { request, outcome, timeline, end, client, followers, suppressed, .. } = self;
+        let followers: Vec<String> = followers.iter().map(ToString::to_string).collect();
         let millis = |duration: Duration| duration.as_micros() as f64 / 1e3;
         let spent = |stage| timeline.spent(stage).map(millis);
         let span = tracing::warn_span!(
@@ -137,6 +209,7 @@ impl Line {
             region = (request.region != RegionId(0)).then_some(display(request.region)),
             key = request.key.text().map(display),
             outcome = %outcome.name(),
+            client = client.map(display),
         );
         let _entered = span.enter();
         tracing::warn!(
@@ -155,10 +228,24 @@ impl Line {
             disk_read_ms = spent(Stage::DiskRead),
             resume_ms = spent(Stage::Resume),
             unknown_ms = spent(Stage::Unknown),
+            follower = (!followers.is_empty()).then(|| display(followers.join(","))),
             suppressed = (suppressed > 0).then_some(suppressed),
             "slow request"
         );
     }
+}
+
+/// Returns `NAME@IP:PORT` with the name in the caller's certificate, or `IP:PORT` without one.
+fn client_name(caller: &Caller) -> String {
+    let address = caller.client_address();
+    let name = match caller.principal() {
+        Principal::Client(names) => names.first().map_or("", String::as_str),
+        Principal::Node => NODE_NAME,
+        Principal::Plain | Principal::LacksTls | Principal::LacksCertificate => {
+            return address.to_string();
+        }
+    };
+    format!("{}@{address}", log_field(&name.as_bytes()[..name.len().min(MAX_NAME_BYTES)]))
 }
 
 struct LineLimiter {
@@ -194,10 +281,28 @@ mod tests {
         let request = RequestSummary { kind: RequestKind::Get, region: RegionId(1), key, arrival };
         for (requests, suppressed) in [(4, 0), (1, 3), (1, 0)] {
             for _ in 0..requests {
-                log.enqueue(&request, RequestOutcome::Ok, Timeline::new(arrival), arrival);
+                log.enqueue(arrival, || {
+                    Line::new(request, RequestOutcome::Ok, Timeline::new(arrival), arrival)
+                });
             }
             assert_eq!(lines.try_recv().map(|line| line.suppressed), Ok(suppressed));
         }
+    }
+
+    #[test]
+    fn the_newest_lines_are_kept_even_if_they_cannot_be_written() {
+        let log = SlowLog::disabled();
+        let (key, arrival) = (LoggedKey::of(&RequestCmd::Get(Box::default())), Instant(0));
+        for second in 1..=60 {
+            let (region, end) = (RegionId(second), Instant::from_millis(second * 1_000));
+            let request = RequestSummary { kind: RequestKind::Get, region, key, arrival };
+            log.enqueue(end, || {
+                Line::new(request, RequestOutcome::Ok, Timeline::new(arrival), end)
+            });
+        }
+        let recent = log.recent();
+        assert!(recent.iter().map(|it| it.region_id).eq(11..=60));
+        assert_eq!(recent[0].stages, [StageTime { stage: "execute".into(), us: 11_000_000 }]);
     }
 
     #[test]

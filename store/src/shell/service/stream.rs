@@ -194,7 +194,8 @@ impl BatchStream {
                 {
                     result = after_revocation(waiting.summary.kind, result);
                 }
-                self.handler.record_completion(&waiting.summary, &result, timeline, at);
+                let caller = self.permissions.as_ref().map(|it| &it.caller);
+                self.handler.record_completion(&waiting.summary, caller, &result, timeline, at);
                 let mut response = to_wire(waiting.summary.kind, result);
                 if waiting.is_raw_v2 {
                     route::round_raw_error(&mut response);
@@ -223,7 +224,14 @@ impl BatchStream {
                         out,
                     );
                 }
-                self.handler.record_completion(&waiting.summary, &result, timeline, Some(now));
+                let caller = self.permissions.as_ref().map(|it| &it.caller);
+                self.handler.record_completion(
+                    &waiting.summary,
+                    caller,
+                    &result,
+                    timeline,
+                    Some(now),
+                );
                 response.send(Some(waiting.request_id));
             }
             RequestProgress::Pending(region, op) => {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_consensus::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::shell::{RaftCallbacks, RecentSyncs};
 use quorate_consensus::time::Instant;
-use quorate_proto::RegionId;
+use quorate_proto::{NodeId, RegionId};
 use quorate_wire::peer::Envelope;
 use tokio::sync::{Notify, mpsc};
 
@@ -71,12 +71,19 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
         token.timeline.enter(Stage::Unknown, now);
     }
 
-    fn before_apply(&self, tokens: &mut [RequestToken], syncs: &RecentSyncs, now: Instant) {
+    fn before_apply(
+        &self,
+        tokens: &mut [RequestToken],
+        follower: Option<NodeId>,
+        syncs: &RecentSyncs,
+        now: Instant,
+    ) {
         // An entry batches several commands. Its proposal time is that of the last one.
         let Some(proposed) = tokens.last().map(|token| token.timeline.since()) else { return };
         self.metrics.replication.record(now.since(proposed));
         let durable = syncs.durable_at(proposed).unwrap_or(proposed);
         for token in tokens {
+            token.timeline.set_follower(follower);
             token.timeline.relabel(Stage::Fsync);
             token.timeline.enter(Stage::Quorum, durable);
             token.timeline.enter(Stage::Apply, now);
@@ -140,6 +147,7 @@ mod tests {
             if is_applied {
                 callbacks.before_apply(
                     std::slice::from_mut(&mut token),
+                    None,
                     &RecentSyncs::default(),
                     end,
                 );
