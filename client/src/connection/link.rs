@@ -21,7 +21,11 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{BoxFuture, FusedFuture as _},
+    stream::FuturesUnordered,
+};
 use quorate_proto::{
     forwarding::{FORWARD_TO, FORWARDED, PADDING},
     tls::{Dialer, LinkActivity},
@@ -64,6 +68,16 @@ pub struct Connector {
     pub(crate) keepalive: Duration,
     /// Whether to stop waiting for relays once the direct path has failed.
     pub(crate) fails_fast: bool,
+    pub(crate) gateways: Gateways,
+}
+
+/// The relays of last resort, for a caller outside the cluster's network (ADR 93).
+#[derive(Clone, Default)]
+pub(crate) struct Gateways {
+    /// Addresses at which this caller reaches placement, such as a forwarded port.
+    pub(crate) addresses: Vec<String>,
+    /// The head start of the other paths.
+    pub(crate) delay: Duration,
 }
 
 /// A connection for gRPC clients. Its clones share it.
@@ -100,7 +114,13 @@ impl LinkState {
 impl Connector {
     /// Creates a connector whose connections must open, and respond to pings, within `timeout`.
     pub fn new(dialer: Dialer, timeout: Duration) -> Self {
-        Self { dialer, connect_timeout: timeout, keepalive: timeout, fails_fast: false }
+        Self {
+            dialer,
+            connect_timeout: timeout,
+            keepalive: timeout,
+            fails_fast: false,
+            gateways: Gateways::default(),
+        }
     }
 
     /// Connects to the server at `target`. `servers` lists the possible relays, and is polled only
@@ -114,7 +134,7 @@ impl Connector {
         servers: BoxFuture<'a, Vec<String>>,
     ) -> BoxFuture<'a, Result<Link, String>> {
         Box::pin(async move {
-            let link = self.race(target, servers).await?;
+            let link = self.race_gateways(target, servers).await?;
             if let Some(relay) = link.relay() {
                 info!(server = target, relay, "connected through a relay");
             }
@@ -123,10 +143,44 @@ impl Connector {
         })
     }
 
+    /// Runs [`Self::race`], and also tries the gateways if it fails or the direct handshake is late.
+    async fn race_gateways(
+        &self,
+        target: &str,
+        servers: BoxFuture<'_, Vec<String>>,
+    ) -> Result<Link, String> {
+        let Gateways { addresses, delay } = &self.gateways;
+        let (started_at, has_dialed) = (Instant::now(), AtomicBool::new(false));
+        let mut gateway = self.open_relayed(target, addresses.clone()).boxed().fuse();
+        let after_delay = async {
+            sleep(*delay).await;
+            // A server that accepts connections may just be busy.
+            if has_dialed.load(Relaxed) { None } else { (&mut gateway).await }
+        };
+        let why = tokio::select! {
+            biased;
+            raced = self.race(target, servers, &has_dialed) => match raced {
+                Ok(link) => return Ok(link),
+                Err(why) => why,
+            },
+            Some(link) = after_delay => return Ok(link),
+        };
+        if gateway.is_terminated() {
+            return Err(why);
+        }
+        if self.fails_fast {
+            let deadline = started_at + self.connect_timeout;
+            return timeout_at(deadline, gateway).await.ok().flatten().ok_or(why);
+        }
+        gateway.await.ok_or(why)
+    }
+
+    /// Tries the direct path and the relays. Sets `has_dialed` if the direct handshake succeeds.
     async fn race(
         &self,
         target: &str,
         servers: BoxFuture<'_, Vec<String>>,
+        has_dialed: &AtomicBool,
     ) -> Result<Link, String> {
         let deadline = Instant::now() + HEAD_START + self.connect_timeout;
         let servers = servers.shared();
@@ -149,6 +203,7 @@ impl Connector {
         // no further connections while this probe runs.
         let why = match dialed {
             Ok(link) => {
+                has_dialed.store(true, Relaxed);
                 let mut probe = link.clone().probe(PADDING_BYTES).boxed();
                 match timeout(self.connect_timeout, &mut probe).await {
                     Ok(Ok(link)) => return Ok(link),

@@ -55,7 +55,7 @@ pub(super) struct LeaderClient {
     /// Requests another such attempt.
     pub(super) link_wanted: Notify,
     /// The addresses that the client was configured with.
-    configured_endpoints: Vec<String>,
+    pub(super) configured_endpoints: Vec<String>,
     /// The most recently reported member addresses.
     pub(super) members: Mutex<Vec<String>>,
     pub(super) cluster_id: AtomicU64,

@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{MEMBER_REFRESH_INTERVAL, discovery::GET_MEMBERS_TIMEOUT, leader::LeaderClient};
 use crate::connection::{
-    link::{Connector, Link, LinkState},
+    link::{Connector, Gateways, Link, LinkState},
     path::{HEAD_START, PathHealth, TICK},
 };
 
@@ -45,9 +45,16 @@ pub(super) fn until_retired<S: Stream>(
 }
 
 impl LeaderClient {
+    /// Returns the connector for members. Its gateways are the configured addresses that no member
+    /// advertises. A sole address is one in any case, because not all members are tried as relays.
     pub(super) fn connector(&self) -> Connector {
+        let (members, mut addresses) = (self.members(), self.configured_endpoints.clone());
+        if addresses.len() > 1 {
+            addresses.retain(|address| !members.contains(address));
+        }
+        let gateways = Gateways { addresses, delay: HEAD_START };
         let connector = Connector::new(self.dialer.clone(), self.options().connect_timeout);
-        Connector { keepalive: self.options().keepalive, ..connector }
+        Connector { keepalive: self.options().keepalive, gateways, ..connector }
     }
 
     /// Returns the link to the cached leader, or the error of the next attempt to open one.

@@ -6,7 +6,11 @@ use futures::future::BoxFuture;
 use quorate_proto::wire::metapb::StoreState;
 
 use super::PlacementClient;
-use crate::connection::{grpc::strip_scheme, link::Link};
+use crate::connection::{
+    grpc::strip_scheme,
+    link::{Connector, Gateways, Link},
+    path::HEAD_START,
+};
 
 /// How long the list of stores is cached. An older list is used while placement is unavailable.
 const STORE_LIST_TTL: Duration = Duration::from_secs(5);
@@ -15,11 +19,36 @@ const STORE_LIST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The minimum timeout of a connection that is attempted only once.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The addresses of all stores.
+/// The addresses of all stores, and how this client reaches them.
 #[derive(Default)]
 pub(super) struct StoreList {
     addresses: Vec<String>,
     fetched_at: Option<Instant>,
+    reach: StoreReach,
+}
+
+/// The best kind of path on which this client has reached any store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum StoreReach {
+    #[default]
+    Unknown,
+    /// Only through placement.
+    Gateway,
+    /// Directly, or through another store.
+    Network,
+}
+
+impl StoreReach {
+    /// Returns how long a connection to a store waits before it tries the gateway. Returns `None`
+    /// for a client in the stores' network, so that a failed store causes no load on placement.
+    fn gateway_delay(self, reaches_members: bool) -> Option<Duration> {
+        match self {
+            Self::Network => None,
+            // The other stores, which are tried after one head start, are the better relays.
+            Self::Unknown if reaches_members => Some(2 * HEAD_START),
+            Self::Unknown | Self::Gateway => Some(Duration::ZERO),
+        }
+    }
 }
 
 impl PlacementClient {
@@ -32,18 +61,42 @@ impl PlacementClient {
     pub async fn link_to(&self, address: &str) -> Result<Link, String> {
         let (mut connector, address) = (self.core.connector(), strip_scheme(address));
         connector.connect_timeout = connector.connect_timeout.max(MIN_CONNECT_TIMEOUT);
-        let connecting = connector.connect(address, self.relays_for(address));
+        let connecting = self.open_link(connector, address);
         let connected = tokio::time::timeout_at(self.deadline().into(), connecting).await;
         connected.map_err(|_| "no response in time".to_owned())?
     }
 
-    /// Returns the placement members if `address` belongs to one, and otherwise the stores.
-    pub(crate) fn relays_for<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Vec<String>> {
+    /// Connects to a member or a store, with the relays of its kind. A store's gateway is the
+    /// address at which this client reaches placement's leader.
+    pub(crate) async fn open_link(
+        &self,
+        connector: Connector,
+        address: &str,
+    ) -> Result<Link, String> {
+        let members = self.known_members();
+        if members.iter().any(|member| member == address) {
+            return connector.connect(address, Box::pin(std::future::ready(members))).await;
+        }
+        let connector =
+            Connector { gateways: self.store_gateway(&members).unwrap_or_default(), ..connector };
+        let link = connector.connect(address, self.store_addresses()).await?;
+        let is_gateway =
+            connector.gateways.addresses.iter().any(|it| link.relay() == Some(it.as_str()));
+        let reach = if is_gateway { StoreReach::Gateway } else { StoreReach::Network };
+        let mut list = self.store_list.lock();
+        list.reach = list.reach.max(reach);
+        Ok(link)
+    }
+
+    fn store_gateway(&self, members: &[String]) -> Option<Gateways> {
+        let leader = self.core.link.borrow().clone().ok()?;
+        let address = leader.relay().unwrap_or(leader.target()).to_owned();
+        let delay = self.store_list.lock().reach.gateway_delay(members.contains(&address))?;
+        Some(Gateways { addresses: vec![address], delay })
+    }
+
+    fn store_addresses(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
-            let members = self.known_members();
-            if members.iter().any(|member| member == address) {
-                return members;
-            }
             let fetched_at = self.store_list.lock().fetched_at;
             if fetched_at.is_none_or(|at| at.elapsed() >= STORE_LIST_TTL)
                 && let Ok(Ok(mut stores)) =
@@ -51,7 +104,8 @@ impl PlacementClient {
             {
                 stores.retain(|store| store.state() != StoreState::Tombstone);
                 let addresses = stores.iter().map(|it| strip_scheme(&it.address).into()).collect();
-                *self.store_list.lock() = StoreList { addresses, fetched_at: Some(Instant::now()) };
+                let mut list = self.store_list.lock();
+                (list.addresses, list.fetched_at) = (addresses, Some(Instant::now()));
             }
             self.store_list.lock().addresses.clone()
         })

@@ -134,7 +134,7 @@ impl StoreDirectory {
         }
     }
 
-    /// Opens a connection to `store`, if necessary through another store.
+    /// Opens a connection to `store`, if necessary through a relay.
     pub(crate) async fn dial(&self, store: StoreId) -> Result<Link, String> {
         self.connect(store, false).await
     }
@@ -149,8 +149,9 @@ impl StoreDirectory {
         let address = self.address(store).await?;
         let ClientOptions { connect_timeout, keepalive, .. } = self.options;
         let dialer = self.placement.dialer().clone();
-        let connector = Connector { dialer, connect_timeout, keepalive, fails_fast };
-        let connected = connector.connect(&address, self.placement.relays_for(&address)).await;
+        let connector =
+            Connector { keepalive, fails_fast, ..Connector::new(dialer, connect_timeout) };
+        let connected = self.placement.open_link(connector, &address).await;
         connected.map_err(|why| format!("{store} at {address}: {why}"))
     }
 

@@ -38,6 +38,9 @@ pub struct ConnectArgs {
     timeout: Option<u64>,
     #[command(flatten)]
     tls: TlsArgs,
+    /// The host that the certificate at --placement must name, if that is a forwarded port.
+    #[arg(long, env = "QUORATE_TLS_SERVER_NAME", value_name = "HOST")]
+    tls_server_name: Option<String>,
 }
 
 /// The cluster that a command connects to.
@@ -96,10 +99,19 @@ impl ConnectArgs {
     /// # Errors
     /// A certificate cannot be used.
     pub fn dialer(&self) -> CliResult<Dialer> {
-        match self.target() {
-            Ok(TargetCluster::Local(_, cluster)) => self.tls.dialer(cluster.certificate_dir()),
-            Ok(TargetCluster::Named(_)) | Err(_) => self.tls.dialer(None),
+        let dialer = match self.target() {
+            Ok(TargetCluster::Local(_, cluster)) => self.tls.dialer(cluster.certificate_dir())?,
+            Ok(TargetCluster::Named(_)) | Err(_) => self.tls.dialer(None)?,
+        };
+        let Some(name) = &self.tls_server_name else { return Ok(dialer) };
+        if dialer.certificates().is_none() || self.placement.is_empty() {
+            return Err(CliFailure::error("--tls-server-name needs --placement and --tls-ca"));
         }
+        let named = self.placement.iter().try_fold(dialer, |dialer, url| {
+            let address = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
+            dialer.with_server_name(address.trim().trim_end_matches('/'), name)
+        });
+        named.map_err(|error| CliFailure::error(format!("--tls-server-name: {error}")))
     }
 
     /// Connects a key-value client for a short command. Connecting counts towards `--timeout`.
@@ -173,6 +185,13 @@ impl From<quorate_client::Error> for CliFailure {
             }
             Error::Undetermined { operation: Error::ADMIN_CHANGE, .. } => {
                 Self::new(crate::exit::Code::Degraded, error.to_string())
+            }
+            Error::Refused { operation: "connect", reason }
+                if reason.contains("is not valid for the host") =>
+            {
+                Self::error(format!(
+                    "{error}; if this is a forwarded port, pass one of them as --tls-server-name"
+                ))
             }
             Error::Undetermined { .. }
             | Error::InvalidArgument(_)

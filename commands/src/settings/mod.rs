@@ -35,8 +35,14 @@ use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
 
 /// Environment variables that are not settings, but are read by the program, build or scripts.
-const OTHER_VARIABLES: [&str; 5] =
-    ["QUORATE_CONFIG", "QUORATE_CLUSTER", "QUORATE_RECORDS", "QUORATE_COMMIT", "QUORATE_ROCKSDB"];
+const OTHER_VARIABLES: [&str; 6] = [
+    "QUORATE_CONFIG",
+    "QUORATE_CLUSTER",
+    "QUORATE_RECORDS",
+    "QUORATE_COMMIT",
+    "QUORATE_ROCKSDB",
+    "QUORATE_TLS_SERVER_NAME",
+];
 
 /// A set of settings with defaults.
 pub trait Settings: Default + Serialize + DeserializeOwned + 'static {

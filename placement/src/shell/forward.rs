@@ -1,8 +1,8 @@
-//! Decides which calls a member [relays](quorate_server::forward) to another member.
+//! Decides which calls a member [relays](quorate_server::forward) to another member or a store.
 //!
-//! Quorate's own callers name the target, which must be a member, and may send any call. TiKV's
-//! clients request forwarding if they cannot reach the leader, or to spread their connections.
-//! Their target is the leader as this member knows it.
+//! Quorate's own callers name the target, which must belong to this cluster, and may send any call.
+//! TiKV's clients request forwarding if they cannot reach the leader, or to spread their
+//! connections. Their target is the leader as this member knows it.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use tonic::codegen::http::Request;
 
 use super::context::ServiceContext;
 use super::server::shutdown_signal;
+use crate::core::cluster::stores::PersistedStoreState;
 
 /// Metadata with the URL of the member that the client believes to be the leader.
 const FORWARDED_HOST: &str = "pd-forwarded-host";
@@ -31,8 +32,10 @@ const FOLLOWER_HANDLE: &str = "pd-allow-follower-handle";
 const MAX_UPSTREAMS: usize = 256;
 /// The slot of a client's connection to whichever member leads. No member has this id.
 const LEADER_SLOT: u64 = 0;
+/// Distinguishes the slot of a store from that of a member with the same id.
+const STORE_SLOT: u64 = 1 << 63;
 
-/// Relays calls to the other members.
+/// Relays calls to the other members and to stores.
 pub(super) struct MemberForwarding {
     service_context: Arc<ServiceContext>,
     upstreams: Upstreams,
@@ -101,14 +104,19 @@ impl MemberForwarding {
             .with_driver(|driver, state, _| driver.forwarding_target(requested_leader, state))
     }
 
-    /// Returns the id of the member at `address`, if calls may be relayed to it.
-    fn member_at(&self, address: &str) -> Result<u64, Status> {
+    /// Returns the slot of the member or store at `address`, if calls may be relayed to it.
+    fn slot_of(&self, address: &str) -> Result<u64, Status> {
         let state = self.service_context.state.read();
         require_version(state.cluster().map_or(0, |cluster| cluster.version), FORWARD_TO_SINCE)?;
         let member = self.service_context.local.members(&state).find(|it| it.address == address);
-        member.map(|member| member.id.0).ok_or_else(|| {
+        let store = || {
+            let mut stores = state.stores().values().filter(|it| it.address == address);
+            let store = stores.find(|it| it.persisted_state != PersistedStoreState::Left)?;
+            Some(STORE_SLOT | store.id.0)
+        };
+        member.map(|member| member.id.0).or_else(store).ok_or_else(|| {
             Status::failed_precondition(format!(
-                "cannot forward: {address:?} is not the address of a placement member"
+                "cannot forward: {address:?} is not the address of a placement member or a store"
             ))
         })
     }
@@ -118,7 +126,7 @@ impl ForwardingPolicy for MemberForwarding {
     fn upstream(&self, request: &mut Request<Body>) -> Result<Option<Arc<Upstream>>, Status> {
         let named = take_target(request, FORWARD_TO, &self.service_context.local.me.address);
         let (slot, address, mode) = if let Some(address) = named {
-            (self.member_at(&address)?, address, Mode::Relay)
+            (self.slot_of(&address)?, address, Mode::Relay)
         } else if let Some(mode) = mode(request.uri().path())
             && let Some(leader) = self.target(request)
         {

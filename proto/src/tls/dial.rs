@@ -1,11 +1,13 @@
 //! Outgoing connections, with or without TLS, for the SDK, the servers and the CLI.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -32,11 +34,15 @@ const MIN_USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Opens connections, in plaintext by default. A dialer with certificates never falls back to
 /// plaintext.
 #[derive(Clone, Debug, Default)]
-pub struct Dialer(Option<Arc<Certificates>>);
+pub struct Dialer {
+    certificates: Option<Arc<Certificates>>,
+    /// The host for which the certificate at an address must be valid, if not the address's own.
+    server_names: Arc<BTreeMap<String, ServerName<'static>>>,
+}
 
 impl From<Arc<Certificates>> for Dialer {
     fn from(certificates: Arc<Certificates>) -> Self {
-        Self(Some(certificates))
+        Self { certificates: Some(certificates), server_names: Arc::default() }
     }
 }
 
@@ -49,9 +55,20 @@ impl Dialer {
         Certificates::open(files, Vec::new()).map(Self::from)
     }
 
+    /// Requires the certificate at `address` (`HOST:PORT`) to be valid for `name` instead of
+    /// `HOST`, as is needed for a forwarded port. Other addresses are not affected.
+    ///
+    /// # Errors
+    /// Fails if `name` is neither a host name nor an IP address.
+    pub fn with_server_name(mut self, address: &str, name: &str) -> io::Result<Self> {
+        let name = server_name(&format!("{name}:0"))?;
+        Arc::make_mut(&mut self.server_names).insert(address.to_owned(), name);
+        Ok(self)
+    }
+
     /// Returns the certificates, or `None` for a plaintext dialer.
     pub fn certificates(&self) -> Option<&Certificates> {
-        self.0.as_deref()
+        self.certificates.as_deref()
     }
 
     /// Connects to `HOST:PORT` for short-lived use. The caller must apply a timeout.
@@ -125,14 +142,14 @@ impl Dialer {
     fn opener(&self, endpoint: &Endpoint) -> (Endpoint, StreamOpener) {
         let timeout = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);
         let endpoint = endpoint.clone().connect_timeout(timeout.saturating_add(RESOLVE_TIMEOUT));
-        (endpoint, StreamOpener { certificates: self.0.clone(), timeout, user_timeout: None })
+        (endpoint, StreamOpener { dialer: self.clone(), timeout, user_timeout: None })
     }
 }
 
 /// Opens the byte stream under a channel.
 #[derive(Clone)]
 struct StreamOpener {
-    certificates: Option<Arc<Certificates>>,
+    dialer: Dialer,
     /// Timeout of the TCP and TLS handshakes together.
     timeout: Duration,
     user_timeout: Option<Duration>,
@@ -146,14 +163,21 @@ impl StreamOpener {
     async fn open(self, uri: Uri) -> Result<Box<dyn DialedStream>, DialError> {
         let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
         let addresses = SYSTEM_RESOLVER.resolve(host, port).await?;
-        let Self { certificates, timeout, user_timeout } = self;
+        let Self { dialer: Dialer { certificates, server_names }, timeout, user_timeout } = self;
         let opening = async {
             let stream = tcp::connect(&addresses, timeout).await?;
             if let Some(Err(error)) = user_timeout.map(|it| tcp::set_user_timeout(&stream, it)) {
                 tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
             }
             let stream: Box<dyn DialedStream> = match certificates {
-                Some(certificates) => Box::new(handshake(certificates, &uri, stream).await?),
+                Some(certificates) => {
+                    let address = uri.authority().map_or("", |authority| authority.as_str());
+                    let name = server_names
+                        .get(address)
+                        .cloned()
+                        .map_or_else(|| server_name(address), Ok)?;
+                    Box::new(handshake(certificates, name, stream).await?)
+                }
                 None => Box::new(stream),
             };
             Ok::<_, DialError>(stream)
@@ -183,10 +207,9 @@ type DialError = Box<dyn Error + Send + Sync>;
 
 async fn handshake(
     certificates: Arc<Certificates>,
-    uri: &Uri,
+    name: ServerName<'static>,
     stream: TcpStream,
 ) -> Result<TlsStream<BufReader<TcpStream>>, DialError> {
-    let address = uri.authority().map_or("", |authority| authority.as_str());
     // Nodes (stores and placement members) reload their files periodically. Clients reload before
     // each handshake.
     let is_node = !certificates.node_names().is_empty();
@@ -200,8 +223,7 @@ async fn handshake(
     }
     let connector = TlsConnector::from(Arc::clone(&certificates.current().client));
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-    let stream =
-        connector.connect(server_name(address)?, stream).await.map_err(explain_handshake_error)?;
+    let stream = connector.connect(name, stream).await.map_err(explain_handshake_error)?;
     if is_node {
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let presented = presented.and_then(|der| CertificateInfo::parse(der));
