@@ -165,7 +165,7 @@ impl StreamJob<'_> {
         };
         let now = self.now().await?;
         self.metrics.lock().set_lag(self.last.get().until_ts, now, Instant::now());
-        self.renew_hold(capture.feed_position(), now).await?;
+        self.renew_hold(now).await?;
         self.backups.encryption.check().await?;
         self.repository.put(&self.owner_path(), self.run_id.clone()).await?;
         if head.is_none() {
@@ -274,7 +274,7 @@ impl StreamJob<'_> {
         self.last.set(name);
         self.metrics.lock().written_bytes += file.len() as u64;
         self.metrics.lock().set_lag(name.until_ts, sealed, sealed_at);
-        if let Err(failure) = self.renew_hold(Tso(segment.feed_position), sealed).await {
+        if let Err(failure) = self.renew_hold(sealed).await {
             if is_denied(&failure) {
                 return Err(failure.into());
             }
@@ -342,11 +342,11 @@ impl StreamJob<'_> {
         Ok(logs.timelines.remove(&self.client.cluster_id()).unwrap_or_default())
     }
 
-    /// Sets the service GC safe point to the feed's position, but at most `--gc-hold` before `now`.
-    /// The changes up to that position must already be in the repository.
-    async fn renew_hold(&self, feed_position: Tso, now: Tso) -> CliResult {
+    /// Sets the service GC safe point to the end of the stored log, but at most `--gc-hold` before
+    /// `now`. The console derives the stream's lag from it.
+    async fn renew_hold(&self, now: Tso) -> CliResult {
         let oldest_ms = now.physical_ms().saturating_sub(self.args.gc_hold.as_millis() as u64);
-        self.hold_gc(feed_position.max(Tso::of_ms(oldest_ms)), self.args.gc_hold).await
+        self.hold_gc(self.last.get().until_ts.max(Tso::of_ms(oldest_ms)), self.args.gc_hold).await
     }
 
     async fn hold_gc(&self, at: Tso, ttl: Duration) -> CliResult {

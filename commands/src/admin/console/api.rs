@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::locks::{SCAN_TIMEOUT, ScannedLocks};
+use super::slow_requests;
 use super::source::ConsoleSource;
 use crate::admin::{events, id, region};
 use crate::output;
@@ -39,6 +40,7 @@ pub(super) fn routes(source: Arc<ConsoleSource>) -> Router {
         .route("/events", get(events_after))
         .route("/charts", get(charts))
         .route("/locks", get(locks))
+        .route("/slow", get(slow))
         .route("/heat", get(heat))
         .route("/regions", get(regions))
         .route("/regions/{region}", get(explanation))
@@ -104,13 +106,25 @@ async fn json_off_thread<T: Serialize>(
 }
 
 #[derive(Deserialize)]
-struct ChartsQuery {
+struct StoreQuery {
     store: Option<String>,
 }
 
-async fn charts(State(source): Source, Query(query): Query<ChartsQuery>) -> ApiResult<Response> {
+async fn charts(State(source): Source, Query(query): Query<StoreQuery>) -> ApiResult<Response> {
     let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
     json_off_thread(move || source.sampler.charts(store)).await
+}
+
+async fn slow(
+    State(source): Source,
+    ConnectInfo(caller): ConnectInfo<Caller>,
+    Query(query): Query<StoreQuery>,
+) -> ApiResult<Response> {
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    json_off_thread(move || {
+        slow_requests::to_json(&source.sampler.slow_requests.lock(), store, &caller.permissions())
+    })
+    .await
 }
 
 #[derive(Default, Deserialize)]

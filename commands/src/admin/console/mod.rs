@@ -6,8 +6,10 @@
 //! The files in `assets/` are served as they are, with no build step and no external resources.
 
 mod api;
+mod backups;
 mod locks;
 mod sampler;
+mod slow_requests;
 mod source;
 
 use axum::Router;
@@ -23,7 +25,7 @@ use self::source::ConsoleSource;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The static files, as (path under `/console/`, media type, content).
-const ASSETS: [(&str, &str, &str); 14] = [
+const ASSETS: [(&str, &str, &str); 16] = [
     ("", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
@@ -35,6 +37,8 @@ const ASSETS: [(&str, &str, &str); 14] = [
     ("metrics.js", SCRIPT, include_str!("assets/metrics.js")),
     ("store-pages.js", SCRIPT, include_str!("assets/store-pages.js")),
     ("locks.js", SCRIPT, include_str!("assets/locks.js")),
+    ("nodes.js", SCRIPT, include_str!("assets/nodes.js")),
+    ("slow.js", SCRIPT, include_str!("assets/slow.js")),
     ("heat.js", SCRIPT, include_str!("assets/heat.js")),
     ("regions.js", SCRIPT, include_str!("assets/regions.js")),
     ("activity.js", SCRIPT, include_str!("assets/activity.js")),

@@ -1,4 +1,4 @@
-//! Samples the stores' counters for the charts, whether or not a browser is open.
+//! Samples the stores' counters and slow requests, whether or not a browser is open.
 //!
 //! Samples come from the stores and not from placement, so they continue while it has no leader.
 
@@ -13,11 +13,13 @@ use quorate_client::connection::link::{Connector, Link};
 use quorate_placement::core::cluster::performance::{
     INTERVAL_MS, PerformanceHistory, PerformancePoint, SampleRound,
 };
-use quorate_proto::wire::placement::performance_client::PerformanceClient;
 use quorate_proto::wire::placement::{PerformanceRequest, PerformanceSample, StatusResponse};
 use quorate_proto::{StoreId, store_state};
+use quorate_wire::placement::performance_client::PerformanceClient;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
+
+use super::slow_requests::SlowRequestsByStore;
 
 /// Timeout for one sample, including the connection. Shorter than the sampling interval, so that a
 /// hung store does not delay the next samples.
@@ -31,6 +33,7 @@ pub(super) struct StoreSampler {
     /// The address and identity of each store.
     targets: Mutex<Vec<(String, PerformanceRequest)>>,
     history: Mutex<PerformanceHistory>,
+    pub(super) slow_requests: Mutex<SlowRequestsByStore>,
 }
 
 /// The data of one page of charts. Times count from `origin_ms`, which is a Unix time.
@@ -49,9 +52,10 @@ pub(super) struct ChartData {
 impl StoreSampler {
     /// Creates the sampler, which runs in the background until it is dropped.
     pub(super) fn start(dialer: Dialer) -> Arc<Self> {
-        let (targets, history) = Default::default();
+        let (targets, history, slow_requests) = Default::default();
         let connector = Connector::new(dialer, TIMEOUT);
-        let sampler = Arc::new(Self { connector, started: Instant::now(), targets, history });
+        let sampler =
+            Arc::new(Self { connector, started: Instant::now(), targets, history, slow_requests });
         tokio::spawn(keep_sampling(Arc::downgrade(&sampler)));
         sampler
     }
@@ -109,6 +113,7 @@ impl StoreSampler {
             channels.extend(channel.map(|channel| (address, channel)));
             round.insert(store, sample);
         }
+        self.slow_requests.lock().retain(|store, _| round.contains_key(store));
         self.history.lock().push(at_ms, round);
     }
 
@@ -126,7 +131,13 @@ impl StoreSampler {
                 self.connector.connect(address, Box::pin(std::future::ready(stores))).await?
             }
         };
-        let response = PerformanceClient::new(channel.clone()).sample(request).await;
+        let mut client = PerformanceClient::new(channel.clone());
+        let mut second = client.clone();
+        let (response, slow) = tokio::join!(client.sample(request), second.slow_requests(request));
+        // An older store lacks this RPC.
+        if let Ok(slow) = slow {
+            self.slow_requests.lock().insert(StoreId(request.store_id), slow.into_inner().requests);
+        }
         Ok((channel, response.map_err(|status| status.to_string())?.into_inner()))
     }
 }

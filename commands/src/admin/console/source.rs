@@ -10,6 +10,7 @@ use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_proto::wire::placement::{EventsRequest, StatusResponse};
 use serde_json::{Value, json};
 
+use super::backups::BackupStreams;
 use super::sampler::StoreSampler;
 use crate::admin::report::ClusterReport;
 use crate::admin::{events, health, operator, scheduler, status};
@@ -34,6 +35,7 @@ pub(super) struct ConsoleSource {
     client: OnceLock<PlacementClient>,
     /// Held during a fetch, so that all browsers share one request.
     overview: tokio::sync::Mutex<CachedOverview>,
+    backups: Mutex<BackupStreams>,
     pub(super) heat: Mutex<HeatHistory>,
     pub(super) sampler: Arc<StoreSampler>,
     /// Held during a scan for transaction locks, so that only one runs at a time.
@@ -53,9 +55,10 @@ struct CachedOverview {
 impl ConsoleSource {
     /// Creates the source, which samples in the background until it is dropped.
     pub(super) fn start(member: &PlacementMember, dialer: Dialer) -> Arc<Self> {
-        let (client, overview, heat, lock_scan) = Default::default();
+        let (client, overview, backups, heat, lock_scan) = Default::default();
         let (member, sampler) = (member.clone(), StoreSampler::start(dialer.clone()));
-        let source = Arc::new(Self { member, dialer, client, overview, heat, sampler, lock_scan });
+        let source =
+            Arc::new(Self { member, dialer, client, overview, backups, heat, sampler, lock_scan });
         tokio::spawn(keep_sampling(Arc::downgrade(&source)));
         source
     }
@@ -105,18 +108,23 @@ impl ConsoleSource {
 
     async fn cluster(&self) -> CliResult<Value> {
         let client = self.client().await?;
-        let (report, clock, schedulers, operators) = tokio::try_join!(
+        let (report, clock, schedulers, operators, holds) = tokio::try_join!(
             ClusterReport::fetch(client),
             async { Ok(ClockLead::measure(client).await) },
             client.schedulers(),
-            client.operators(0, true)
+            client.operators(0, true),
+            // An older leader lacks this RPC.
+            async { Ok(client.gc_holds().await.ok()) }
         )?;
         self.sampler.set_stores(&report.status);
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
         let newest = events::fetch_retained(client, newest).await?;
+        let backups = holds.zip(report.status.collection.as_ref());
+        let backups = backups.map(|(holds, gc)| self.backups.lock().update(holds, gc.now_ms));
         Ok(json!({
             "status": status::to_json(&report, &health::evaluate(&report), clock),
             "store_details": store_details(&report.status),
+            "backups": backups,
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::to_json).collect::<Value>(),
             "events": newest.iter().map(events::to_json).collect::<Value>(),

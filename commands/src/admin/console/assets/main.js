@@ -5,17 +5,30 @@ import { h, patch } from "./dom.js";
 import { heat } from "./heat.js";
 import { locks } from "./locks.js";
 import { metrics } from "./metrics.js";
+import { nodes } from "./nodes.js";
 import { overview, verdict } from "./overview.js";
 import { regions } from "./regions.js";
+import { slow } from "./slow.js";
 import { stores } from "./store-pages.js";
 import { badge, clock, empty, route } from "./widgets.js";
 
 const VIEWS = new Map(
-  Object.entries({ overview, metrics, stores, heat, regions, locks, scheduling, events }),
+  Object.entries({
+    overview,
+    metrics,
+    nodes,
+    stores,
+    heat,
+    regions,
+    locks,
+    slow,
+    scheduling,
+    events,
+  }),
 );
 const REFRESH_MS = 1000;
 /** Responses that are refreshed less often. A lock scan visits every region, so it never repeats. */
-const MAX_AGE_MS = { charts: 2500, storeCharts: 2500, locks: Infinity };
+const MAX_AGE_MS = { charts: 2500, storeCharts: 2500, slow: 2500, locks: Infinity };
 const TIMEOUT_MS = 10000;
 
 /** Responses by name: `{ url, data, at, error }`. A failure keeps the same URL's earlier data. */

@@ -8,9 +8,11 @@ import {
   card,
   count,
   duration,
+  empty,
   exact,
   facts,
   link,
+  moment,
   plural,
   storeLink,
   table,
@@ -23,6 +25,8 @@ const VERDICTS = {
   UNAVAILABLE: ["bad", "Unavailable", "Some keys are not served."],
 };
 const TONES = { up: "good", down: "bad", away: "bad", left: "idle" };
+/** Twice the longest `--interval` of a backup stream. */
+const LAGGING_MS = 120e3;
 
 export const verdict = (status) => VERDICTS[status.health];
 export const processState = (state) => badge(TONES[state] ?? "warn", state);
@@ -33,7 +37,7 @@ export const build = ({ version, commit }) => (commit ? `${version} (${commit})`
 export const overview = {
   title: "Overview",
   requests: () => ({ charts: "charts" }),
-  render: ({ cluster: { status, events }, outage, responses, params, update }) => [
+  render: ({ cluster: { status, events, backups }, outage, responses, params, update }) => [
     health(status, outage),
     charts(responses.charts, ["throughput", "latency", "error-summary"], { params, update }),
     card("store-list", "Stores", null, stores(status.stores)),
@@ -42,6 +46,7 @@ export const overview = {
       card("members", "Placement", null, members(status.placement)),
       card("latest", "Latest events", link("#events", "All events"), eventList(events.slice(-5))),
     ),
+    backups && card("backups", "Continuous backup", null, streams(backups)),
     status.tls?.some((one) => one.mode !== "off" || one.exposed.length) &&
       card("tls", "TLS", null, transports(status.tls)),
   ],
@@ -49,8 +54,9 @@ export const overview = {
 
 function health(status, outage) {
   const [tone, word, meaning] = verdict(status);
-  const survives = status.survives_store_failures;
-  const reserve = survives ? plural(survives, "store failure") : "no store failure";
+  const survives = status.survives_node_failures ?? status.survives_store_failures;
+  const failure = status.survives_node_failures == null ? "store failure" : "node failure";
+  const reserve = survives ? plural(survives, failure) : `no ${failure}`;
   const list = (title, items) =>
     items.length > 0 &&
     h(
@@ -82,16 +88,20 @@ function health(status, outage) {
 
 function advice(status) {
   const command = (text) => h("code.command", `quorate ${text}`);
-  const steps = [];
+  const steps = status.advice.map((text) => text[0].toUpperCase() + text.slice(1));
+  const nodeOf = (name) => status.nodes.find((one) => [one.store, one.placement].includes(name));
   // Both ends of a broken link are running.
   const linked = new Set(status.broken_links.flatMap(({ from, to }) => [from, to]));
   if (linked.size) {
     steps.push(`Check the firewalls, routes and MTU between ${[...linked].join(", ")}.`);
+    steps.push(["See ", link("#nodes", "which links are broken"), "."]);
   }
   const away = status.stores.filter(
     ({ store, state }) => ["silent", "suspect", "down"].includes(state) && !linked.has(store),
   );
   for (const { store, address } of away) {
+    // `status.advice` covers the nodes.
+    if (nodeOf(store)) continue;
     if (status.without_quorum) {
       // Without a majority no replica can be replaced.
       if (address) steps.push(`Start ${store} at ${address}.`);
@@ -109,10 +119,11 @@ function advice(status) {
     steps.push([reason, "If the stores are permanently lost: ", command(`recover plan --lost ${lost}`)]);
   }
   for (const { placement, address, state } of status.placement) {
-    if (state === "up" || linked.has(placement)) continue;
+    if (state === "up" || linked.has(placement) || nodeOf(placement)) continue;
     steps.push(`Start ${placement} at ${address}, or repair its network.`);
   }
-  if (status.stores.filter(({ state }) => state !== "left").length < status.replicas) {
+  const present = status.stores.filter(({ state }) => state !== "left");
+  if (!status.nodes.length && present.length < status.replicas) {
     const reason = `Add stores: ${plural(status.replicas, "replica")} need as many. `;
     steps.push([reason, command("store --join PLACEMENT")]);
   }
@@ -140,6 +151,22 @@ function stores(all) {
     ["Disk", (one) => bar(one.disk, parseInt(one.disk))],
     ["Data", (one) => one.data, "number"],
     ["Last heartbeat", heartbeat, "number"],
+  ]);
+}
+
+function streams(all) {
+  if (!all.length) {
+    return empty(["No stream is running. See ", h("code.command", "quorate backup stream --help")]);
+  }
+  const state = ({ holds_gc, lag_ms }) => {
+    if (!holds_gc) return badge("bad", "stopped");
+    return lag_ms > LAGGING_MS ? badge("warn", "lagging or stopped") : badge("good", "current");
+  };
+  return table(all, (one) => one.name, [
+    ["Stream", (one) => h("code", one.name)],
+    ["State", state],
+    ["Stored until", (one) => moment(one.stored_until)],
+    ["Lag", (one) => duration(one.lag_ms), "number"],
   ]);
 }
 
