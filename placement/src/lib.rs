@@ -20,6 +20,8 @@ mod shell;
 
 pub use config::PlacementConfig;
 pub use error::PlacementError;
+#[doc(hidden)]
+pub use shell::pd_http;
 pub use shell::recovery::MemberDataDir;
 #[doc(hidden)]
 pub use shell::recovery::MemberDataDir as MemberFolder;

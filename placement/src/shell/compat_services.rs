@@ -31,7 +31,7 @@ impl Cluster for EtcdService {
         &self,
         request: Request<etcdserverpb::MemberListRequest>,
     ) -> Result<Response<etcdserverpb::MemberListResponse>, Status> {
-        let scheme = super::dispatch::scheme(Caller::of(request.extensions())?);
+        let scheme = super::pd_http::scheme(Caller::of(request.extensions())?);
         let members = self.0.with_driver(|driver, state, _| {
             let members = driver.local().members(state).map(|member| {
                 let urls = vec![format!("{scheme}://{}", member.address)];

@@ -1,26 +1,30 @@
-//! Dispatches requests on the listen port to the gRPC services or to the one HTTP endpoint there.
+//! Dispatches requests on the listen port to the gRPC services or to PD's HTTP paths.
 //!
 //! The services accept only HTTP/2, which browsers do not use without TLS. That keeps a web page
 //! from changing a plaintext cluster on the user's network. TiKV's tools query the region count
-//! over plain HTTP at the same address; no other HTTP path is served.
+//! and the pages of [`pd_http`] at the same address; no other HTTP path is served.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either, FutureExt as _};
-use quorate_proto::access::Principal;
 use quorate_server::forward::Forwarding;
 use quorate_server::listen::Caller;
 use quorate_server::security::{Authorized, authorize_page};
+use quorate_wire::placement::placement_client::PlacementClient;
+use quorate_wire::placement::{StatusRequest, StatusResponse};
 use serde_json::json;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 
 use super::context::ServiceContext;
 use super::forward::MemberForwarding;
+use super::pd_http::{self, json_page, scheme, text};
+use super::status;
 use crate::core::driver::requests::routes::CountRegions;
 
 /// The path of PD's region list.
@@ -60,6 +64,13 @@ impl Service<Request<Body>> for Dispatcher {
             let ctx = Arc::clone(&self.ctx);
             return Either::Right(async move { Ok(regions(&ctx, &caller).await) }.boxed());
         }
+        if pd_http::is_page(&request)
+            && let Ok(caller) = Caller::of(request.extensions()).cloned()
+        {
+            let (ctx, uri) = (Arc::clone(&self.ctx), request.uri().clone());
+            let page = async move { Ok(pd_http::page(&caller, &uri, leader_status(&ctx)).await) };
+            return Either::Right(page.boxed());
+        }
         if request.version() == Version::HTTP_2 {
             return Either::Left(self.routes.call(request));
         }
@@ -70,18 +81,28 @@ impl Service<Request<Body>> for Dispatcher {
     }
 }
 
+/// Returns the cluster's status. A follower fetches it from the leader with its own certificate.
+async fn leader_status(ctx: &ServiceContext) -> Result<StatusResponse, String> {
+    let leader = ctx.with_driver(|driver, state, _| driver.leader(state));
+    let result = match leader.filter(|leader| leader.id != ctx.local.me.id) {
+        Some(leader) => {
+            let channel = ctx.security.dialer().dial(&leader.address).await;
+            let channel = channel.map_err(|why| format!("cannot reach {}: {why}", leader.name))?;
+            let response = PlacementClient::new(channel).status(StatusRequest::default()).await;
+            response.map(tonic::Response::into_inner)
+        }
+        None => status::status(ctx, &MetadataMap::new()).await,
+    };
+    result.map_err(|refusal| refusal.message().to_owned())
+}
+
 /// Returns the region count, or a redirect if another member is the leader.
 async fn regions(ctx: &ServiceContext, caller: &Caller) -> Response<Body> {
     if let Err((status, message)) = authorize_page(caller, REGIONS) {
         return text(status, message);
     }
     let refused = match ctx.execute(CountRegions).await {
-        Ok(count) => {
-            let mut page = text(StatusCode::OK, format!("{}\n", json!({ "count": count })));
-            let json = HeaderValue::from_static("application/json");
-            page.headers_mut().insert(header::CONTENT_TYPE, json);
-            return page;
-        }
+        Ok(count) => return json_page(format!("{}\n", json!({ "count": count }))),
         Err(refused) => refused,
     };
     let leader = ctx.with_driver(|driver, state, _| driver.leader(state));
@@ -98,16 +119,4 @@ async fn regions(ctx: &ServiceContext, caller: &Caller) -> Response<Body> {
         }
         None => text(StatusCode::SERVICE_UNAVAILABLE, message),
     }
-}
-
-/// Returns the URL scheme that the caller used. Both HTTP and HTTPS are in use while TLS is being
-/// enabled.
-pub(super) fn scheme(caller: &Caller) -> &'static str {
-    if *caller.principal() == Principal::Plain { "http" } else { "https" }
-}
-
-fn text(status: StatusCode, message: String) -> Response<Body> {
-    let mut page = Response::new(Body::new(message));
-    *page.status_mut() = status;
-    page
 }

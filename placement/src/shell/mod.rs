@@ -30,6 +30,7 @@ mod keyspaces;
 mod metrics;
 mod pages;
 mod pd;
+pub mod pd_http;
 mod placement_service;
 pub(crate) mod recovery;
 mod server;

@@ -44,7 +44,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetMembersRequest>,
     ) -> GrpcResult<pdpb::GetMembersResponse> {
-        let scheme = super::dispatch::scheme(Caller::of(request.extensions())?);
+        let scheme = super::pd_http::scheme(Caller::of(request.extensions())?);
         let request = request.into_inner();
         let mut members =
             self.0.with_driver(|driver, state, _| driver.get_members(&request, state));

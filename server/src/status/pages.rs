@@ -63,6 +63,8 @@ pub async fn serve_pages(
         .route("/health", get(health))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
+        // TiKV's liveness probe.
+        .route("/status", get(async || StatusCode::OK))
         .with_state(Arc::clone(&pages))
         .merge(pages.routes())
         .layer(middleware::from_fn(authorize));

@@ -35,7 +35,7 @@ pub(super) fn store(store: &StoreInfo) -> metapb::Store {
         labels: labels_to_wire(&store.labels),
         version: store.version.clone(),
         peer_address: store.address.clone(),
-        status_address: store.status_address.clone(),
+        status_address: status_address(store),
         node_state: node_state.into(),
     }
 }
@@ -90,5 +90,14 @@ pub(super) fn member(member: &PlacementMember) -> pdpb::Member {
         member_id: member.id.0,
         peer_urls: vec![url.clone()],
         client_urls: vec![url],
+    }
+}
+
+/// Returns where other machines find a store's status pages. If those listen on all interfaces,
+/// that is at the store's advertised host.
+fn status_address(store: &StoreInfo) -> String {
+    match (store.status_address.rsplit_once(':'), store.address.rsplit_once(':')) {
+        (Some(("0.0.0.0" | "[::]", port)), Some((host, _))) => format!("{host}:{port}"),
+        _ => store.status_address.clone(),
     }
 }
