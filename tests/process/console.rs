@@ -1,6 +1,7 @@
 //! The web console in a real browser, served by a follower, on a healthy and then a failing
 //! cluster.
 
+use std::process::Command;
 use std::time::Duration;
 
 use crate::browser::Browser;
@@ -9,7 +10,9 @@ use quorate_client::Transaction;
 use quorate_proto::key;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
+use quorate_tests::process::{
+    BackgroundCommand, Cluster, ClusterShape, TestProcess, eventually, isolated, program, until,
+};
 use serde_json::{Value, json};
 
 use crate::RECOVERY_TIMEOUT;
@@ -65,6 +68,7 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     each_store_has_a_page(&browser, &cluster).await;
     an_import_does_not_wash_out_the_heat_map(&browser, &cluster).await;
     load.abort();
+    backups_and_slow_requests_are_shown(&browser, &cluster).await;
     let holder = locks_are_listed_with_their_waiters(&browser, &cluster).await;
     fits_a_narrow_dark_window(&browser, &cluster).await;
     holder.rollback().unwrap();
@@ -110,7 +114,7 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
 }
 
 async fn keys_are_searchable_and_never_parsed_as_markup(browser: &Browser, cluster: &Cluster) {
-    browser.press(&(TAB.repeat(5) + ENTER)).await;
+    browser.press(&(TAB.repeat(6) + ENTER)).await;
     browser.wait_for_text("#region-list", MARKUP).await;
     // Set the field directly, because typing 32,768 characters takes too long.
     let search = async |text: &str, css: &str, expected: &str| {
@@ -217,6 +221,35 @@ async fn an_import_does_not_wash_out_the_heat_map(browser: &Browser, cluster: &C
     assert!(green.as_u64().unwrap() < 160, "the hot row has faded to {green}");
 }
 
+async fn backups_and_slow_requests_are_shown(browser: &Browser, cluster: &Cluster) {
+    go_to(browser, "overview").await;
+    browser.wait_for_text("#backups", "No stream is running").await;
+    let mut stream = isolated(Command::new(program()), cluster.home());
+    stream.args(["backup", "stream", "repo", "--interval=1s", "--placement"]);
+    stream.arg(cluster.placement_addresses().join(","));
+    let stream = BackgroundCommand::start(stream);
+    browser.wait_for_text("#backups", "current").await;
+    drop(stream);
+
+    let set_threshold = |setting| {
+        for store in cluster.store_ids() {
+            cluster.quorate(&["config", "set", &store.to_string(), setting]).with_code(0);
+        }
+    };
+    set_threshold("log.slow_request_ms=1");
+    let client = cluster.client().await;
+    eventually("a write takes a millisecond", RECOVERY_TIMEOUT, || async {
+        client.put("<img>", vec![7_u8; 1 << 20]).await.map_err(|error| error.to_string())?;
+        let is_logged = cluster.stores.iter().any(|it| it.log_text().contains("key=<img>"));
+        is_logged.then_some(()).ok_or(String::new())
+    })
+    .await;
+    set_threshold("log.slow_request_ms=0");
+    go_to(browser, "slow").await;
+    browser.wait_for_text("#slow-list", "<img>").await;
+    browser.wait_for_text("#slow-list", "127.0.0.1:").await;
+}
+
 /// Returns a transaction that still holds locks.
 async fn locks_are_listed_with_their_waiters(browser: &Browser, cluster: &Cluster) -> Transaction {
     go_to(browser, "locks").await;
@@ -260,6 +293,8 @@ async fn fits_a_narrow_dark_window(browser: &Browser, cluster: &Cluster) {
         ("metrics", "#by-store table"),
         ("stores", "#store-regions table"),
         ("locks", "#lock-list table"),
+        ("nodes", "#links table"),
+        ("slow", "#slow-list table"),
         ("scheduling", "#ended li"),
         ("events", "#event-log li"),
         ("overview", "#store-list table"),
@@ -285,6 +320,10 @@ async fn a_lost_store_is_explained(browser: &Browser, cluster: &mut Cluster) {
     browser.wait_for_text("#throughput", "1 store missing").await;
     browser.evaluate("location.hash = 'regions?unhealthy=true'").await;
     browser.wait_for_text("#region-list", "2 of 3 voters are alive").await;
+    go_to(browser, "nodes").await;
+    browser.wait_for_text(&format!("#links [data-key={store}]"), "unknown").await;
+    let leaders = format!("#node-list [data-key={store}] [data-label=Leaders]");
+    browser.until(&format!("$('{leaders}').innerText === '0'")).await;
 
     go_to(browser, "events").await;
     browser.wait_for_text("#event-log", "store-joined").await;

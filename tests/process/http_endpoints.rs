@@ -1,8 +1,9 @@
-//! The HTTP endpoints of every process: `/health`, `/ready` and `/metrics`.
+//! The HTTP endpoints of every process: `/health`, `/ready`, `/metrics` and PD's paths.
 
 use std::collections::BTreeSet;
 
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_tests::process::{Cluster, ClusterShape, eventually, until};
+use serde_json::{Value, json};
 
 use crate::RECOVERY_TIMEOUT;
 
@@ -84,4 +85,25 @@ fn alerts_are_about_metrics_that_exist(cluster: &Cluster) {
         }
     }
     assert!(checked >= 10, "only {checked} metrics found in the rules");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_store_is_disconnected_and_leads_nothing() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    // PD's paths are on the gRPC port.
+    cluster.placements[0].status_address = cluster.placements[0].address.clone();
+    let await_store = |cluster: &Cluster, state: &str, leaders: u64| {
+        until(state, RECOVERY_TIMEOUT, || {
+            let parsed = |text: String| serde_json::from_str::<Value>(&text).map_err(|_| text);
+            let listed = parsed(cluster.quorate(&["store", "list", "-o", "json"]).stdout)?;
+            let page = cluster.placements[0].page("/pd/api/v1/stores");
+            let page = parsed(page.map_err(|error| error.to_string())?.body)?;
+            let (store, status) = (&page["stores"][0]["store"], &page["stores"][0]["status"]);
+            let shown = json!([store["state_name"], status["leader_count"], listed[0]["leaders"]]);
+            (shown == json!([state, leaders, leaders])).then_some(()).ok_or(shown.to_string())
+        });
+    };
+    await_store(&cluster, "Up", 2);
+    cluster.stores[0].kill();
+    await_store(&cluster, "Disconnected", 0);
 }

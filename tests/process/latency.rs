@@ -59,7 +59,7 @@ async fn local_delays_show_in_histograms_the_log_and_the_dashboard() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_followers_show_as_quorum_and_read_index_waits() {
     let shape = ClusterShape { stores: 3, ..ClusterShape::small() };
-    let (cluster, disks) = start(shape.store_flag("--log-slow-request-ms=100")).await;
+    let (mut cluster, disks) = start(shape.store_flag("--log-slow-request-ms=100")).await;
     let (client, ids) = (cluster.client().await, cluster.store_ids());
     let follower_reads = client.with_consistency(ReadFrom::Follower);
     let lead_on_first_store = async || {
@@ -87,6 +87,23 @@ async fn slow_followers_show_as_quorum_and_read_index_waits() {
     })
     .await;
     assert!(over_100_ms(&cluster.stores[0], "quorate_raft_replication_seconds") > before);
+
+    // With one follower left, only that one can complete the quorum.
+    cluster.stores[2].kill();
+    let line = eventually("the leader waits for the remaining follower", TIMEOUT, || async {
+        lead_on_first_store().await;
+        client.put("c", SECRET).await.map_err(|error| error.to_string())?;
+        let log = cluster.stores[0].log_text();
+        let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let line = lines.find(|it| {
+            let (span, follower) = (&it["span"], &it["fields"]["follower"]);
+            span["key"] == "c" && span["outcome"] == "ok" && follower.is_string()
+        });
+        line.ok_or(log)
+    })
+    .await;
+    assert_eq!(line["fields"]["follower"], ids[1].to_string());
+    assert!(line["span"]["client"].as_str().unwrap().starts_with("127.0.0.1:"), "{line}");
 }
 
 async fn slow_fsyncs(client: &Client, store: &TestProcess) {

@@ -5,6 +5,7 @@ mod foreign;
 mod forwarding;
 mod keyspaces;
 mod limits;
+mod outside;
 mod procedures;
 mod rebuilt;
 mod relays;
@@ -51,12 +52,17 @@ async fn connect(dialer: Dialer, placement: &[String]) -> Client {
 
 /// Sends an HTTPS GET and returns the whole response, or the error text.
 fn https(dialer: &Dialer, address: &str, path: &str) -> String {
+    https_to(dialer, address, address, path)
+}
+
+/// Like [`https`], for a server whose certificate names `host`.
+fn https_to(dialer: &Dialer, address: &str, host: &str, path: &str) -> String {
     let config = dialer.certificates().unwrap().current().client.clone();
     let get = || {
         let socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         let mut stream =
-            StreamOwned::new(ClientConnection::new(config, server_name(address)?).unwrap(), socket);
+            StreamOwned::new(ClientConnection::new(config, server_name(host)?).unwrap(), socket);
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut response = String::new();
         stream.read_to_string(&mut response).map(|_| response)

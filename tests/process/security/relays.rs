@@ -200,4 +200,11 @@ async fn a_client_uses_relays_with_its_own_role_and_returns_to_the_direct_path()
         is_direct.then_some(()).ok_or(format!("{bytes:?}"))
     })
     .await;
+
+    // If all advertised addresses drop packets, another address of one member is enough.
+    drop(shop);
+    links.iter().for_each(|link| link.is_cut.store(true, SeqCst));
+    let outside = connect(dialer(certs, "shop"), &[processes[0].address.clone()]).await;
+    outside.put("shop/1", "forwarded").await.unwrap();
+    outside.transaction(|txn: Transaction| async move { txn.put("shop/2", "w") }).await.unwrap();
 }

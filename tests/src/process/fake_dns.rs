@@ -14,13 +14,17 @@ const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <netdb.h>
+#include <stdlib.h>
 #include <string.h>
 
 int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints,
                 struct addrinfo **found) {
     int (*system_lookup)(const char *, const char *, const struct addrinfo *, struct addrinfo **);
     *(void **)&system_lookup = dlsym(RTLD_NEXT, "getaddrinfo");
-    if (name && strstr(name, ".quorate.test")) name = "127.0.0.1";
+    if (name && strstr(name, ".quorate.test")) {
+        if (getenv("FAKE_DNS_OUTSIDE")) return EAI_NONAME;
+        name = "127.0.0.1";
+    }
     return system_lookup(name, port, hints, found);
 }
 "#;
@@ -50,6 +54,11 @@ impl FakeDns {
     /// Preloads the library into a process from its next start.
     pub fn install(&self, node: &mut TestProcess) {
         node.set_variable("LD_PRELOAD", &self.library);
+    }
+
+    /// Makes the names unknown to a command, as if it ran outside the cluster's network.
+    pub fn hide_from(&self, command: &mut Command) {
+        self.install_in_command(command.env("FAKE_DNS_OUTSIDE", "1"));
     }
 
     /// Preloads the library into a command.

@@ -83,6 +83,25 @@ fn killed_stores_count_as_soon_as_their_streams_end() {
 }
 
 #[test]
+fn a_store_counts_no_leaders_that_it_has_lost() {
+    let mut cluster = Cluster::settled(3, 1);
+    let report_leaders = |cluster: &mut Cluster, store, leaders, regions| {
+        let mut report = report(store, false, regions);
+        report.stats.leaders = leaders;
+        cluster.deliver_report(report);
+    };
+    let counts = |it: &Cluster| [1, 2].map(|store| it.leader.leader_count(StoreId(store), it.now));
+    report_leaders(&mut cluster, 1, 1, Vec::new());
+    report_leaders(&mut cluster, 2, 1, Vec::new());
+    assert_eq!(counts(&cluster), [1, 1]);
+    let elected = status_led_by(&cluster.regions[&FIRST].region, 2, 7);
+    report_leaders(&mut cluster, 2, 2, vec![elected]);
+    assert_eq!(counts(&cluster), [0, 2], "s1 has not reported since the election");
+    cluster.leader.on_disconnected(StoreId(2));
+    assert_eq!(counts(&cluster), [0, 0], "a dead store leads nothing, even without a successor");
+}
+
+#[test]
 fn paused_stores_count_within_three_seconds_and_one_late_report_does_not() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.idle_second(&[1]);
