@@ -144,6 +144,16 @@ fn offered_timestamp_is_used_unless_the_key_was_read_at_or_above_it() {
 }
 
 #[test]
+fn an_offer_that_is_also_the_maximum_is_used_or_falls_back_to_2pc() {
+    for (read_at, committed_at) in [(49, 50), (50, 0)] {
+        let mut store = Store::with_timestamp();
+        store.get("a", read_at).unwrap();
+        let request = PrewriteRequest { max_commit_ts: 50, ..store.offer("a", 50) };
+        assert_eq!(store.commit(request), committed_at);
+    }
+}
+
+#[test]
 fn reads_of_other_keys_do_not_matter_and_later_reads_wait() {
     let mut store = Store::with_timestamp();
     store.get("b", 60).unwrap();

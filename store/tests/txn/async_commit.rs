@@ -81,6 +81,17 @@ fn commit_above_max_commit_ts_falls_back_to_2pc() {
     }
 }
 
+#[test]
+fn a_1pc_that_allows_one_timestamp_falls_back_to_locks_that_readers_cannot_push() {
+    let world = World::default();
+    let txn = Txn::put(30, "k", "v").with(|request| {
+        request.min_commit_ts = ts(35);
+        request.mode = CommitMode::OnePhase { max_commit_ts: ts(35) };
+    });
+    assert_eq!(world.prewrite_at(&txn, 40), Ok(PrewriteOutcome::TwoPhase));
+    assert!(world.lock("k").unwrap().min_commit_ts.is_zero());
+}
+
 /// The prewrite must not return a timestamp of 0: the client would interpret that as a fallback to
 /// 2PC, and report a commit that did not happen.
 #[test]

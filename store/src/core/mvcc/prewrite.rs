@@ -293,17 +293,25 @@ impl PendingCommit for PendingPrewrite {
     /// Returns the commit timestamp that the client proposes in `min_commit_ts`, as the SDK does to
     /// save a round trip. Only an optimistic 1PC transaction can propose one, because its conflict
     /// check has shown that no commit of its keys is later than `start_ts`. The value from the Go
-    /// client, which is recognized by its `max_commit_ts`, is ignored: placement may not have
+    /// client, which is recognized by its later `max_commit_ts`, is ignored: placement may not have
     /// allocated that timestamp yet.
     fn proposed_commit_ts(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
         let is_unbounded_1pc = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
-        (is_unbounded_1pc && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
+        let is_proposal = is_unbounded_1pc || self.allows_one_commit_ts();
+        (is_proposal && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
             .then_some(*min_commit_ts)
     }
 }
 
 impl PendingPrewrite {
+    /// Returns true for a 1PC whose `min_commit_ts` equals its `max_commit_ts`. A serializable
+    /// transaction sends that after validating its reads for this timestamp (ADR 94).
+    fn allows_one_commit_ts(&self) -> bool {
+        let at = self.request.min_commit_ts;
+        !at.is_zero() && self.request.mode == CommitMode::OnePhase { max_commit_ts: at }
+    }
+
     /// Returns the lowest commit timestamp that the request and its locks allow.
     fn min_commit_ts(&self) -> Tso {
         let request = &self.request;
@@ -335,6 +343,8 @@ impl PendingPrewrite {
 
     /// Locks all keys: for async commit if `async_ts` is set, and otherwise for 2PC.
     fn lock(self, async_ts: Option<Tso>) -> TxnEffect<PrewriteOutcome> {
+        // Readers cannot push a lock without `min_commit_ts`. A push would void the next validation.
+        let is_unpushable = self.allows_one_commit_ts() && self.request.for_update_ts.is_none();
         let request = self.request;
         let mut writes = WriteBatch::with_capacity(self.planned_locks.len());
         for planned in self.planned_locks {
@@ -355,7 +365,10 @@ impl PendingPrewrite {
                 start_ts: request.start_ts,
                 ttl_ms: planned.ttl_ms,
                 for_update_ts: planned.for_update_ts,
-                min_commit_ts: async_ts.unwrap_or(planned.min_commit_ts),
+                min_commit_ts: match is_unpushable {
+                    true => Tso::ZERO,
+                    false => async_ts.unwrap_or(planned.min_commit_ts),
+                },
                 txn_size: request.txn_size,
                 value: None,
                 async_commit,
