@@ -37,7 +37,7 @@
 //! | [`change_feed`] | the commits of transactional keys, in timestamp order |
 //! | [`watch`] | [`Watcher`], a stream of changes to raw keys |
 //! | `history` | detects that the cluster's history has forked |
-//! | `txn` | [`Transaction`]: Percolator transactions with snapshot isolation |
+//! | `txn` | [`Transaction`]: Percolator transactions, at either level of [`Isolation`] |
 //! | `raw` | operations on raw keys, and [`Operation`], a write with a user-chosen idempotency key |
 //! | `dispatch` | [`Client`], and the retry loop of one operation on one region |
 //! | [`idempotency`] | the operation ids that make retried writes idempotent |
@@ -69,7 +69,7 @@ mod txn;
 pub mod watch;
 
 pub use base::error::{Error, Result};
-pub use base::options::{ClientOptions, ReadFrom, ReadOptions};
+pub use base::options::{ClientOptions, Isolation, ReadFrom, ReadOptions};
 pub use base::range::{IntoKeyRange, only, prefix};
 pub use dispatch::client::{Client, KvPair, RegionRoute};
 pub use placement::{PlacementClient, PlacementOptions, RegionInfo, Timestamp};

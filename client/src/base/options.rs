@@ -7,6 +7,22 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The default deadline of an operation.
 pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 
+/// The isolation level of transactions; see [`Client::with_isolation`](crate::Client::with_isolation).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Isolation {
+    /// Snapshot isolation: transactions conflict only over keys that both write or lock. It allows
+    /// write skew.
+    #[default]
+    Snapshot,
+    /// Strict serializability: transactions appear to run one at a time, each at an instant between
+    /// its start and its end. One that writes fails with a conflict if a key or range that it read
+    /// has changed. An invariant is safe only if all its writers use this level.
+    ///
+    /// A transaction that writes can read up to 128 MiB of keys, counting 100 extra bytes for each.
+    Serializable,
+}
+
 /// The configuration of a [`Client`](crate::Client). Start from [`Default`].
 ///
 /// A duration of more than a year, such as [`Duration::MAX`], counts as a year.

@@ -22,7 +22,7 @@ use crate::{
     base::{
         error::{Error, Result},
         limits::{TxnLimits, check_bound},
-        options::{ClientOptions, ReadFrom, ReadOptions},
+        options::{ClientOptions, Isolation, ReadFrom, ReadOptions},
     },
     idempotency::OperationIdIssuer,
     placement::{PlacementClient, PlacementOptions},
@@ -81,6 +81,7 @@ pub(crate) struct Inner {
     pub(crate) awaits_lock_release: bool,
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
     pub(crate) fixed_operation_id: Option<Box<OperationId>>,
+    pub(crate) isolation: Isolation,
     pub(crate) txn_limits: TxnLimits,
     pub(crate) io: Io,
     pub(crate) routers: Arc<Routers>,
@@ -226,6 +227,7 @@ impl Client {
                 has_operation_ids: true,
                 awaits_lock_release: false,
                 fixed_operation_id: None,
+                isolation: Isolation::default(),
                 txn_limits,
                 routers,
                 lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
@@ -261,6 +263,13 @@ impl Client {
     #[must_use]
     pub fn with_consistency(&self, from: ReadFrom) -> Client {
         self.clone_with(|inner| inner.read_options.from = from)
+    }
+
+    /// Returns a clone whose transactions have this isolation level. It is cheap enough to create
+    /// for a single transaction.
+    #[must_use]
+    pub fn with_isolation(&self, isolation: Isolation) -> Client {
+        self.clone_with(|inner| inner.isolation = isolation)
     }
 
     /// Returns a clone that sends each write at most once, without an operation id. That is

@@ -7,6 +7,10 @@
 //! - Otherwise it uses **two-phase commit** (2PC): it prewrites all keys, then commits the primary,
 //!   which is the commit point.
 //!
+//! A transaction whose reads need validation must commit at a timestamp for which they were
+//! validated. It therefore never uses async commit, and uses 1PC only at the timestamp that it
+//! proposes. If the store cannot use that, it locks the keys for 2PC.
+//!
 //! With 1PC and async commit, any prewrite whose response is lost may have committed the
 //! transaction. With 2PC, this is true only of the request that commits the primary. In those cases
 //! the client checks the primary's status, which rolls the transaction back unless it has committed
@@ -30,6 +34,9 @@ use crate::base::error::Error;
 
 /// Maximum total bytes of the keys in an async commit.
 const ASYNC_BYTES: usize = 4 * 1024;
+/// Number of pushes after which a commit that must validate each new timestamp fails. Only stores
+/// before 0.1.3 let readers push such a commit.
+const MAX_PUSHES: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitProtocol {
@@ -41,8 +48,8 @@ enum CommitProtocol {
 /// The next step of a commit.
 #[derive(Debug)]
 pub(super) enum CommitStep {
-    /// Get a commit timestamp, commit the primary, and pass the result to
-    /// [`Committer::on_primary_result`].
+    /// Get a commit timestamp, validate any reads at it, commit the primary, and pass the result to
+    /// [`Committer::on_primary_result`]. Pass an earlier failure to [`Committer::abandon`].
     CommitPrimary,
     /// Determine the transaction's outcome, and pass it to [`Committer::on_outcome`].
     DetermineOutcome,
@@ -71,6 +78,13 @@ pub(super) struct Committer {
     /// [`Committer::propose_commit_ts`]).
     proposed_commit_ts: Option<Tso>,
     commit_ts: Option<Tso>,
+    /// True if the transaction's reads must be validated for its commit timestamp.
+    validates_reads: bool,
+    /// Number of commit timestamps that readers have made unusable.
+    pushes: u32,
+    /// True if a 1PC prewrite got no response, and its keys were then prewritten in several parts.
+    /// Those parts also succeed if the transaction has committed.
+    lost_1pc_before_split: bool,
     /// True if a request that may have committed the transaction got no response.
     maybe_applied: bool,
     /// True if some of the transaction's keys may be locked.
@@ -98,6 +112,9 @@ impl Committer {
             min_commit_ts: start.next(),
             proposed_commit_ts: None,
             commit_ts: None,
+            validates_reads: false,
+            pushes: 0,
+            lost_1pc_before_split: false,
             maybe_applied: false,
             may_hold_locks: false,
             seen_txns: BTreeSet::new(),
@@ -112,6 +129,14 @@ impl Committer {
         pessimistic_keys: BTreeSet<Bytes>,
     ) -> Self {
         Self { primary, may_hold_locks: !pessimistic_keys.is_empty(), pessimistic_keys, ..self }
+    }
+
+    /// Restricts the commit to timestamps that the client chooses, so that it can validate them.
+    pub(super) fn require_validation(&mut self) {
+        self.validates_reads = true;
+        if !self.can_propose_commit_ts() {
+            self.protocol = CommitProtocol::TwoPhases;
+        }
     }
 
     /// Returns true if the store can use a commit timestamp that the client proposes.
@@ -152,6 +177,15 @@ impl Committer {
             false => PessimisticAction::DoConstraintCheck.into(),
         };
         let is_pessimistic_txn = !self.pessimistic_keys.is_empty();
+        // The region may have split since the protocol was chosen.
+        let try_one_pc = self.protocol == CommitProtocol::OnePhase && mutations.len() == all.len();
+        let earliest = self.proposed_commit_ts.unwrap_or(self.start.next()).0;
+        let (min_commit_ts, max_commit_ts) = match (self.validates_reads, try_one_pc) {
+            (false, _) => (earliest, 0),
+            (true, true) => (earliest, earliest),
+            // Without a minimum, readers wait instead of pushing, which would void the validation.
+            (true, false) => (0, 0),
+        };
         PrewriteRequest {
             pessimistic_actions: mutations
                 .iter()
@@ -162,11 +196,11 @@ impl Committer {
             primary_lock: primary.clone(),
             start_version: self.start.0,
             txn_size: all.len() as u64,
-            min_commit_ts: self.proposed_commit_ts.unwrap_or(self.start.next()).0,
+            min_commit_ts,
+            max_commit_ts,
             use_async_commit: self.protocol == CommitProtocol::Async,
             secondaries: secondaries.map(|mutation| mutation.key.clone()).collect(),
-            // The region may have split since the protocol was chosen.
-            try_one_pc: self.protocol == CommitProtocol::OnePhase && mutations.len() == all.len(),
+            try_one_pc,
             assertion_level: level.into(),
             mutations,
             ..PrewriteRequest::default()
@@ -184,6 +218,8 @@ impl Committer {
         // With 2PC, a lost prewrite can leave locks but cannot commit.
         self.maybe_applied |= maybe_applied && self.protocol != CommitProtocol::TwoPhases;
         self.may_hold_locks |= maybe_applied;
+        self.lost_1pc_before_split |=
+            self.maybe_applied && self.protocol == CommitProtocol::OnePhase && keys < self.keys;
         let response = match response {
             Ok(response) => response,
             Err(error) => {
@@ -271,6 +307,15 @@ impl Committer {
         }
     }
 
+    /// Handles a failure of [`CommitStep::CommitPrimary`] that left the primary unchanged.
+    pub(super) fn abandon(&mut self, reason: TxnError) -> CommitStep {
+        if !self.lost_1pc_before_split {
+            return CommitStep::Failed(reason);
+        }
+        self.fail(reason);
+        CommitStep::DetermineOutcome
+    }
+
     /// Handles the result of committing the primary at `at`.
     pub(super) fn on_primary_result(
         &mut self,
@@ -288,7 +333,14 @@ impl Committer {
             // A reader has pushed the lock's `min_commit_ts` past this timestamp.
             Ok(CommitResponse {
                 error: Some(KeyError { commit_ts_expired: Some(_), .. }), ..
-            }) => CommitStep::CommitPrimary,
+            }) => {
+                self.pushes += 1;
+                if self.validates_reads && self.pushes >= MAX_PUSHES {
+                    let reason = "readers kept postponing its commit".to_owned();
+                    return CommitStep::Failed(TxnError::RolledBack { reason });
+                }
+                CommitStep::CommitPrimary
+            }
             // The transaction is too old for the store to check, and the lost attempt may have
             // committed it.
             Ok(CommitResponse { error: Some(error), .. })
@@ -298,13 +350,13 @@ impl Committer {
                 CommitStep::DetermineOutcome
             }
             Ok(CommitResponse { error: Some(error), .. }) => {
-                CommitStep::Failed(from_key_error("commit", error))
+                self.abandon(from_key_error("commit", error))
             }
             Err(error) if self.maybe_applied => {
                 self.fail(error.into());
                 CommitStep::DetermineOutcome
             }
-            Err(error) => CommitStep::Failed(error.into()),
+            Err(error) => self.abandon(error.into()),
         }
     }
 

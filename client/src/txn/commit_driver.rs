@@ -20,6 +20,7 @@ use super::{
     commit::{CommitStep, Committer},
     error::TxnResult,
     pessimistic::TxnStart,
+    read_set::ReadSet,
     resolve::LockResolver,
 };
 use crate::dispatch::{
@@ -41,6 +42,8 @@ pub(super) struct CommitDriver {
     pub(super) locked_keys: BTreeSet<Bytes>,
     /// The transaction's writes, sorted by key. Never empty.
     pub(super) mutations: Vec<Mutation>,
+    /// The reads of a serializable transaction that prewrite does not check.
+    pub(super) unchecked_reads: Option<ReadSet>,
     /// A prefetched timestamp to propose as the 1PC commit timestamp, instead of fetching a new
     /// one.
     pub(super) proposed_commit_ts: Option<Tso>,
@@ -158,8 +161,13 @@ impl CommitDriver {
     async fn commit_primary(&self, commit: &mut Committer) -> CommitStep {
         let at = match self.client.inner.io.timestamp().await {
             Ok(at) => at,
-            Err(error) => return CommitStep::Failed(error.into()),
+            Err(error) => return commit.abandon(error.into()),
         };
+        if let Some(reads) = &self.unchecked_reads
+            && let Err(error) = self.client.validate(reads, at, Some(self.txn_start.start)).await
+        {
+            return commit.abandon(error);
+        }
         let primary = &self.primary;
         let request = CommitRequest {
             start_version: self.txn_start.start.0,
@@ -189,11 +197,11 @@ impl CommitDriver {
         let (start, held) = (self.txn_start.start, self.locked_keys.clone());
         let mut commit = Committer::new(start, &self.mutations, parts, inner.txn_limits.async_keys)
             .with_pessimistic_locks(self.primary.clone(), held);
+        if self.unchecked_reads.is_some() {
+            commit.require_validation();
+        }
         if commit.can_propose_commit_ts() {
-            commit.propose_commit_ts(match self.proposed_commit_ts {
-                Some(offer) => offer,
-                None => inner.io.timestamps(1, inner.options.deadline).await?,
-            });
+            commit.propose_commit_ts(self.one_phase_commit_ts().await?);
         }
         let mut to_prewrite = self.mutations.clone();
         while !to_prewrite.is_empty() {
@@ -234,6 +242,22 @@ impl CommitDriver {
             }
         }
         Ok(commit)
+    }
+
+    /// Returns the commit timestamp to propose for 1PC, after validating any reads for it.
+    async fn one_phase_commit_ts(&self) -> TxnResult<Tso> {
+        let inner = &self.client.inner;
+        match (&self.unchecked_reads, self.proposed_commit_ts) {
+            (None, Some(offer)) => Ok(offer),
+            (None, None) => Ok(inner.io.timestamps(1, inner.options.deadline).await?),
+            (Some(reads), _) => {
+                // The store accepts only a timestamp above all reads, including these. No other
+                // transaction can commit at either of two consecutive timestamps.
+                let at = inner.io.timestamps(2, inner.options.deadline).await?;
+                self.client.validate(reads, at, None).await?;
+                Ok(at.next())
+            }
+        }
     }
 
     async fn keep_alive(&self) {

@@ -226,3 +226,56 @@ fn older_of_two_deadlocked_commits_aborts() {
         assert_eq!(commit.has_failed(), gives_up);
     }
 }
+
+fn validating(keys: usize, parts: usize) -> Committer {
+    let mut commit = committer(keys, parts);
+    commit.require_validation();
+    commit
+}
+
+#[test]
+fn a_validated_commit_never_lets_a_store_or_a_reader_choose_its_timestamp() {
+    let all = puts(2);
+    let terms = |commit: &Committer, keys: usize| {
+        let request = commit.prewrite(&all[..keys], &all);
+        assert!(!request.use_async_commit);
+        (request.try_one_pc, request.min_commit_ts, request.max_commit_ts)
+    };
+    let mut one_region = validating(2, 1);
+    one_region.propose_commit_ts(Tso(120));
+    assert_eq!(terms(&one_region, 2), (true, 120, 120));
+    assert_eq!(terms(&one_region, 1), (false, 0, 0), "after a split");
+    assert_eq!(terms(&validating(2, 2), 1), (false, 0, 0));
+    let mut pessimistic = committer(2, 1).with_pessimistic_locks(key(0), [key(0)].into());
+    pessimistic.require_validation();
+    assert_eq!(terms(&pessimistic, 2), (false, 0, 0));
+}
+
+#[test]
+fn a_validated_commit_gives_up_after_three_pushes() {
+    let mut commit = validating(1, 1);
+    let mut push = || {
+        let commit_ts_expired = Some(CommitTsExpired::default());
+        let error = Some(KeyError { commit_ts_expired, ..KeyError::default() });
+        commit.on_primary_result(
+            Tso(120),
+            false,
+            Ok(CommitResponse { error, ..Default::default() }),
+        )
+    };
+    assert!(matches!((push(), push()), (CommitStep::CommitPrimary, CommitStep::CommitPrimary)));
+    assert!(failure(push()).is_retryable());
+}
+
+#[test]
+fn a_failed_validation_does_not_hide_a_1pc_whose_response_was_lost_before_a_split() {
+    let mut commit = validating(2, 1);
+    for _part in 0..2 {
+        commit.on_prewrite_result(1, true, prewrite_ok(0, 0));
+    }
+    assert!(matches!(commit.next(), CommitStep::CommitPrimary));
+    let step = commit.abandon(TxnError::Conflict { key: key(0) });
+    assert!(matches!(step, CommitStep::DetermineOutcome), "{step:?}");
+    let step = commit.on_outcome(Ok(TxnOutcome::Committed(Tso(120))));
+    assert_eq!(committed(&step), Some((120, true)));
+}

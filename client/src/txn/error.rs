@@ -14,7 +14,8 @@ use crate::{base::error::Error, placement::Timestamp};
 #[derive(Clone, Debug, ThisError)]
 #[non_exhaustive]
 pub enum TxnError {
-    /// A write conflict: another transaction committed a write to the key after this one began.
+    /// Another transaction committed a write to the key after this one began. This transaction
+    /// writes or locks the key, or is serializable and has read it or a range that contains it.
     #[error("{} was changed since the transaction began; run it again", display(key))]
     Conflict {
         /// The key that the other transaction wrote.

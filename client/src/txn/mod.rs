@@ -1,4 +1,4 @@
-//! Distributed transactions with snapshot isolation, using TiKV's Percolator protocol.
+//! Distributed transactions, using TiKV's Percolator protocol.
 //!
 //! A [`Transaction`] reads at its start timestamp and buffers its writes ([`writes`]). Its commit
 //! locks all written keys and then makes the writes visible atomically ([`commit`] is the state
@@ -6,6 +6,10 @@
 //! checks that transaction's status, and resolves it if it is abandoned ([`lock`] has the rules,
 //! [`resolve`] sends the requests). Progress therefore does not depend on any client staying alive.
 //! Contended keys can be locked pessimistically ([`pessimistic`]).
+//!
+//! That gives snapshot isolation. A serializable transaction also records its reads ([`read_set`]),
+//! repeats them when it commits ([`validate`]), and locks its keys if it keeps losing conflicts
+//! ([`starvation`]).
 //!
 //! Requests use the ordinary retry loop ([`call`]). They are idempotent, so they are always retried
 //! after a lost response.
@@ -39,8 +43,11 @@ mod lock;
 mod maintenance;
 mod pessimistic;
 mod read;
+mod read_set;
 mod resolve;
 mod snapshot;
+mod starvation;
+mod validate;
 mod writes;
 
 pub(crate) use self::lock::TxnOutcome;
@@ -54,9 +61,11 @@ pub use self::{
 
 use self::{
     commit_driver::CommitDriver,
-    pessimistic::{PessimisticLocks, TxnStart},
+    pessimistic::{LockMode, PessimisticLocks, TxnStart},
     read::TxnSnapshot,
+    read_set::ReadSet,
     resolve::ResolvedLocks,
+    starvation::Contention,
     writes::WriteBuffer,
 };
 use crate::{
@@ -64,10 +73,11 @@ use crate::{
         backoff::{BackoffKind, RetryDelays},
         error::Error,
         limits::{check_key, check_pair, check_range},
-        options::MAX_TIMEOUT,
+        options::{Isolation, MAX_TIMEOUT},
     },
     dispatch::client::{Client, KvPair},
     placement::Timestamp,
+    raw::scan::key_after,
     transport::io::AsyncMutex,
 };
 
@@ -84,9 +94,9 @@ const RESERVED_TIMESTAMPS: u8 = 2;
 /// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 
-/// A transaction with snapshot isolation. It sees the data committed before it began, and its own
-/// writes. It commits only if no other transaction has changed a key that it writes, inserts,
-/// deletes or reads for update.
+/// A transaction. It sees the data committed before it began, and its own writes. It commits only
+/// if no other transaction has changed a key that it writes, inserts, deletes or reads for update.
+/// With [`Isolation::Serializable`], the same holds for every key and range that it reads.
 ///
 /// Cheap to clone; all clones are the same transaction, so reads can run concurrently. Writes are
 /// buffered in the client until [`Transaction::commit`]. Dropping the transaction earlier discards
@@ -117,6 +127,8 @@ struct PendingTxn {
     /// Total bytes written, including overwritten values.
     bytes: usize,
     locks: PessimisticLocks,
+    /// Empty under snapshot isolation.
+    reads: ReadSet,
 }
 
 impl Client {
@@ -132,7 +144,7 @@ impl Client {
             self.inner.io.timestamps(1 + RESERVED_TIMESTAMPS, self.inner.options.deadline).await?;
         let shared = TxnShared {
             client: self.clone(),
-            txn_start: Mutex::new(TxnStart { start, instant: at, is_fixed: false }),
+            txn_start: Mutex::new(TxnStart::new(start, at)),
             resolved_locks: ResolvedLocks::default(),
             is_start_observed: AtomicBool::new(false),
             lock_requests: AsyncMutex::default(),
@@ -149,6 +161,10 @@ impl Client {
     /// commit timestamp may be one that was reserved before `body` ran, which saves a round trip to
     /// placement. If it only puts and deletes keys of one region, and does not call
     /// [`Transaction::start`], the leader orders it after concurrent commits without a conflict.
+    ///
+    /// If a [serializable](Isolation::Serializable) transaction still conflicts after two attempts
+    /// and a second, its next attempts first lock the keys that it used, so that other writers wait.
+    /// The time limit is extended until one such attempt has been made.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -178,13 +194,16 @@ impl Client {
         let started_at = self.inner.io.now();
         let time_limit = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
         let mut backoff = RetryDelays::new(self.inner.io.random());
+        let mut contention = Contention::new(self);
         loop {
-            let error = match self.run_once(&body).await {
+            let error = match self.run_once(&body, &mut contention).await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
-            if !error.is_retryable() || self.inner.io.now() - started_at + wait >= time_limit {
+            let elapsed = self.inner.io.now() - started_at;
+            let has_extra_time = contention.on_failure(&error, elapsed);
+            if !error.is_retryable() || (elapsed + wait >= time_limit && !has_extra_time) {
                 return Err(error);
             }
             self.inner.io.sleep(wait).await;
@@ -204,10 +223,11 @@ impl Client {
         let (io, time_limit) = (&self.inner.io, self.inner.options.deadline.min(MAX_TIMEOUT));
         let (end, mut backoff) = (io.now() + time_limit, RetryDelays::new(io.random()));
         let end = self.inner.end.map_or(end, |limit| limit.min(end));
+        let (started_at, mut contention) = (io.now(), Contention::new(self));
         loop {
             let client = self.with_deadline(end.saturating_duration_since(io.now()));
-            let Some(result) = io.timeout_at(end + DEADLINE_MARGIN, client.run_once(&body)).await
-            else {
+            let attempt = client.run_once(&body, &mut contention);
+            let Some(result) = io.timeout_at(end + DEADLINE_MARGIN, attempt).await else {
                 let cause = format!("no result within {time_limit:?}");
                 return Err(
                     crate::base::error::Error::Undetermined { operation: "commit", cause }.into()
@@ -215,28 +235,40 @@ impl Client {
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
             match result {
-                Err(error) if error.is_retryable() && io.now() + wait + DEADLINE_MARGIN < end => {}
+                Err(error) if error.is_retryable() && io.now() + wait + DEADLINE_MARGIN < end => {
+                    contention.on_failure(&error, io.now() - started_at);
+                }
                 result => return result,
             }
             io.sleep(wait).await;
         }
     }
 
-    async fn run_once<T, F>(&self, body: &impl Fn(Transaction) -> F) -> TxnResult<T>
+    async fn run_once<T, F>(
+        &self,
+        body: &impl Fn(Transaction) -> F,
+        contention: &mut Contention,
+    ) -> TxnResult<T>
     where
         F: Future<Output = TxnResult<T>>,
     {
         let transaction = self.begin().await?;
         let start = transaction.shared.txn_start.lock().start;
-        let reserved = Tso(start.0 + u64::from(RESERVED_TIMESTAMPS));
+        let mut reserved = Some(Tso(start.0 + u64::from(RESERVED_TIMESTAMPS)));
+        if let Some(keys) = contention.keys_to_lock() {
+            transaction.shared.lock_before_reading(keys).await?;
+            reserved = None;
+        }
         let mut body = pin!(body(transaction.clone()));
         // A body that suspends may be waiting for another transaction and must commit after it, so
         // it cannot use the reserved timestamp, which may be below that transaction's commit
         // timestamp.
         let (value, offer) = match futures::poll!(&mut body) {
-            Poll::Ready(value) => (value?, Some(reserved)),
-            Poll::Pending => (body.await?, None),
+            Poll::Ready(value) => (value, reserved),
+            Poll::Pending => (body.await, None),
         };
+        contention.record_keys(&transaction.shared);
+        let value = value?;
         match transaction.commit_with_proposed_ts(offer).await {
             // `Ended` means that the body itself committed or rolled back.
             Ok(_) | Err(TxnError::Ended) => Ok(value),
@@ -248,10 +280,11 @@ impl Client {
 impl Transaction {
     /// Returns the start timestamp, which is the read snapshot and identifies the transaction, for
     /// example in `quorate txn locks`. [`Transaction::get_for_update`] may advance it until the
-    /// first read.
+    /// first read. If [`Client::transaction`] has locked keys in advance, their locks show an earlier
+    /// timestamp.
     pub fn start(&self) -> Timestamp {
         self.shared.is_start_observed.store(true, Ordering::Relaxed);
-        Timestamp::from_u64(self.shared.txn_start.lock().start.0)
+        Timestamp::from_u64(self.shared.txn_start.lock().read_ts.0)
     }
 
     /// Returns the value of `key`, or `None` if it is absent.
@@ -265,7 +298,12 @@ impl Transaction {
         if let Some(own) = self.shared.with_pending(|pending| pending.writes.get(&key))? {
             return Ok(own);
         }
-        self.snapshot().get(&key).await
+        let value = self.snapshot().get(&key).await?;
+        if self.shared.is_serializable() {
+            self.shared
+                .with_pending(|pending| pending.reads.record_point(&key, value.as_deref()))?;
+        }
+        Ok(value)
     }
 
     /// Like [`Self::get`], but also locks `key` pessimistically until the transaction ends, waiting
@@ -281,11 +319,15 @@ impl Transaction {
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
         let key = key.into();
         check_key(&key)?;
-        let committed = self.shared.lock_pessimistic(&key).await?;
+        // Serialize lock requests, because the first may still move the start timestamp.
+        let _guard = self.shared.lock_requests.lock().await;
+        let committed = self.shared.lock_pessimistic(&key, LockMode::IfUnchanged).await?;
         Ok(self.shared.with_pending(|pending| pending.writes.get(&key))?.unwrap_or(committed))
     }
 
     /// Returns the first `limit` pairs of `[start, end)` in key order. An empty `end` is unbounded.
+    /// In a serializable transaction, a scan that reaches its limit conflicts only with changes up
+    /// to its last key.
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -297,15 +339,20 @@ impl Transaction {
     ) -> TxnResult<Vec<KvPair>> {
         let (start, end) = (start.into(), end.into());
         check_range(&start, &end)?;
-        let mut found = Vec::new();
+        let mut found: Vec<KvPair> = Vec::new();
         let mut cursor = Some(start).filter(|start| end.is_empty() || *start < end);
         while let Some(from) = cursor.filter(|_| found.len() < limit) {
             let (pairs, next) =
                 self.snapshot().page(&from, &end, limit - found.len(), false).await?;
             let to = next.as_ref().unwrap_or(&end);
-            found.extend(
-                self.shared.with_pending(|pending| pending.writes.overlay(pairs, &from, to))?,
-            );
+            let stored = self.shared.is_serializable().then(|| pairs.clone());
+            self.shared.with_pending(|pending| {
+                found.extend(pending.writes.overlay(pairs, &from, to));
+                if let Some(stored) = stored {
+                    let cut = found.get(limit - 1).map(|(last, _)| key_after(last));
+                    pending.reads.record_range(&from, cut.as_ref().unwrap_or(to), &stored);
+                }
+            })?;
             cursor = next;
         }
         found.truncate(limit);
@@ -381,12 +428,16 @@ impl Transaction {
             && held.is_empty()
             && !self.shared.is_start_observed.load(Ordering::Relaxed)
             && mutations.iter().all(|it| matches!(it.op(), Op::Put | Op::Del));
+        let unchecked_reads = pending.reads.into_unchecked(&mutations).inspect_err(|_| {
+            self.shared.release_locks(txn_start.start, held.iter().cloned());
+        })?;
         let at = CommitDriver {
             client,
             txn_start,
             primary,
             locked_keys: held,
             mutations,
+            unchecked_reads,
             proposed_commit_ts: offer,
             is_blind,
         }
@@ -409,7 +460,7 @@ impl Transaction {
         let TxnShared { client, txn_start, resolved_locks, .. } = &*self.shared;
         let mut txn_start = txn_start.lock();
         txn_start.is_fixed = true;
-        TxnSnapshot { client, read_ts: txn_start.start, resolved_locks }
+        TxnSnapshot { client, read_ts: txn_start.read_ts, resolved_locks }
     }
 
     fn write<T>(&self, bytes: usize, update: impl FnOnce(&mut WriteBuffer) -> T) -> TxnResult<T> {
@@ -429,6 +480,10 @@ impl Transaction {
 }
 
 impl TxnShared {
+    fn is_serializable(&self) -> bool {
+        self.client.inner.isolation == Isolation::Serializable
+    }
+
     /// Runs `update` on the buffered writes and locks. Fails if the transaction has ended.
     fn with_pending<T>(&self, update: impl FnOnce(&mut PendingTxn) -> T) -> TxnResult<T> {
         self.open.lock().as_mut().map(update).ok_or(TxnError::Ended)

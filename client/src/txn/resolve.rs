@@ -38,18 +38,34 @@ const MAX_RESOLVED_LOCKS: usize = 1_024;
 
 /// Transactions whose status a reader knows, so that it can bypass their locks.
 #[derive(Debug, Default)]
-pub(super) struct ResolvedLocks(Mutex<TxnContext>);
+pub(super) struct ResolvedLocks {
+    known: Mutex<TxnContext>,
+    /// The reader's own start timestamp, if it has prewritten its keys.
+    prewritten: Option<Tso>,
+}
 
 impl ResolvedLocks {
+    pub(super) fn new(prewritten: Option<Tso>) -> Self {
+        Self { prewritten, ..Self::default() }
+    }
+
     /// Returns the request context that lists these transactions.
     pub(super) fn context(&self) -> TxnContext {
-        self.0.lock().clone()
+        let mut context = self.known.lock().clone();
+        context.resolved_locks.extend(self.prewritten.map(|start| start.0));
+        context
+    }
+
+    /// Returns false if waiting for the transaction `start` could deadlock. Like a prewrite, a reader
+    /// that has prewritten keys waits only for older transactions.
+    fn may_wait_for(&self, start: u64) -> bool {
+        self.prewritten.is_none_or(|own| start < own.0)
     }
 
     /// Records a transaction's status for a read at `read_ts`. Returns false if the read must wait
     /// for it.
     fn add(&self, start: u64, outcome: TxnOutcome, read_ts: Tso) -> bool {
-        let mut context = self.0.lock();
+        let mut context = self.known.lock();
         if context.resolved_locks.len() + context.committed_locks.len() >= MAX_RESOLVED_LOCKS {
             // Reset the lists. A lock that is encountered again is checked again.
             *context = TxnContext::default();
@@ -81,7 +97,7 @@ impl Client {
     /// retries.
     ///
     /// # Errors
-    /// [`TxnError::Blocked`] if a lock is still held at the deadline.
+    /// [`TxnError::Blocked`] if a lock is still held at the deadline, or waiting could deadlock.
     pub(super) fn resolve_locks<'a>(
         &'a self,
         attempt: &'a mut RetryState,
@@ -106,7 +122,14 @@ impl Client {
                 };
                 match outcome {
                     TxnOutcome::Alive { .. } if can_bypass => {}
-                    TxnOutcome::Alive { .. } => waits_for = Some(locks[0].clone()),
+                    TxnOutcome::Alive { .. } => {
+                        if let LockResolver::Reader(_, reader) = caller
+                            && !reader.may_wait_for(start)
+                        {
+                            return Err(blocked_by(&locks[0]));
+                        }
+                        waits_for = Some(locks[0].clone());
+                    }
                     TxnOutcome::Committed(_) | TxnOutcome::RolledBack if can_bypass => {
                         let (client, attempt) = (self.clone(), attempt.for_part());
                         let release = async move { client.release(&attempt, locks, outcome).await };

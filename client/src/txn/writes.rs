@@ -76,6 +76,14 @@ impl WriteBuffer {
         self.keys.entry(key).or_insert(BufferedWrite::Lock);
     }
 
+    pub(super) fn forget(&mut self, key: &Bytes) {
+        self.keys.remove(key);
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.keys()
+    }
+
     /// Returns the transaction's own write to `key`, or `None` if it has not written the key.
     pub(super) fn get(&self, key: &Bytes) -> Option<Option<Bytes>> {
         self.keys.get(key)?.visible_value().map(|value| value.cloned())

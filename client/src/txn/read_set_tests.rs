@@ -1,0 +1,65 @@
+//! Tests of the read set's comparisons and its size limit.
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+
+fn pairs(text: &'static str) -> Vec<KvPair> {
+    let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+    pairs.map(|(key, value)| (key.into(), value.into())).collect()
+}
+
+fn mutation(op: Op, key: &'static str) -> Mutation {
+    Mutation { op: op.into(), key: key.into(), ..Mutation::default() }
+}
+
+#[test]
+fn every_change_of_a_range_names_its_key() {
+    let mut reads = ReadSet::default();
+    reads.record_range(b"a", b"f", &pairs("b=1 d= f=beyond"));
+    assert_eq!(Vec::from_iter(reads.keys().cloned()), ["b", "d"]);
+    for (now, changed) in [
+        ("b=1 d=", None),
+        ("a=0 b=1 d=", Some("a")),
+        ("b=1 c= d=", Some("c")),
+        ("b=1 d= e=5", Some("e")),
+        ("b=2 d=", Some("b")),
+        ("d=", Some("b")),
+        ("b=1", Some("d")),
+        ("", Some("b")),
+    ] {
+        let found = reads.first_change(&"a".into(), &"f".into(), &pairs(now));
+        assert_eq!(found, changed.map(Bytes::from), "{now}");
+    }
+    // A split divides the range into two pages.
+    assert_eq!(reads.first_change(&"a".into(), &"d".into(), &pairs("b=1")), None);
+    assert_eq!(reads.first_change(&"d".into(), &"f".into(), &pairs("d=")), None);
+}
+
+#[test]
+fn only_reads_that_prewrite_does_not_check_are_validated() {
+    let needs_validation = |mutations: &[Mutation]| {
+        let mut reads = ReadSet::default();
+        reads.record_point(b"a", None);
+        reads.record_point(b"b", Some(b"1"));
+        reads.into_unchecked(mutations).unwrap().is_some()
+    };
+    assert!(needs_validation(&[mutation(Op::Put, "a")]));
+    assert!(!needs_validation(&[mutation(Op::Put, "a"), mutation(Op::Del, "b")]));
+    assert!(!needs_validation(&[mutation(Op::Put, "a"), mutation(Op::Lock, "b")]));
+    assert!(!needs_validation(&[mutation(Op::Lock, "c")]));
+}
+
+#[test]
+fn the_limit_applies_only_to_transactions_that_write() {
+    let with_room_for_one = |keys: [&[u8]; 2]| {
+        let mut reads = ReadSet { bytes: MAX_BYTES - ENTRY_BYTES - 1, ..ReadSet::default() };
+        keys.into_iter().for_each(|key| reads.record_point(key, None));
+        reads
+    };
+    let put = [mutation(Op::Put, "z")];
+    assert!(with_room_for_one([b"a", b"a"]).into_unchecked(&put).unwrap().is_some());
+    assert_eq!(with_room_for_one([b"a", b"b"]).keys().count(), 0);
+    assert!(with_room_for_one([b"a", b"b"]).into_unchecked(&[]).unwrap().is_none());
+    let error = with_room_for_one([b"a", b"b"]).into_unchecked(&put).unwrap_err();
+    assert!(error.to_string().contains("at most 128 MiB"), "{error}");
+}
