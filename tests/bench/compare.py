@@ -30,6 +30,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         parser.add_argument(flag, type=str.split, default=default)
     for flag in ("--against", "--etcd", "--plot"):
         parser.add_argument(flag, type=lambda path: Path(path).resolve())
+    parser.add_argument("--regions", type=int, default=REGIONS)
     parser.add_argument("--csv", type=ROOT.joinpath)
     aliases = {"--quick": ["--rounds=1", "--seconds=3"]}
     options = parser.parse_args([word for argument in arguments for word in aliases.get(argument, [argument])])
@@ -41,6 +42,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     for is_invalid, message in (
         (options.slice_ms and not 10 <= options.slice_ms <= 999, "--slice-ms takes a number from 10 to 999"),
         (not 100 <= options.keys < 10**12, "--keys takes a number from 100"),
+        (not 1 <= options.regions <= options.keys, "--regions takes a number from 1 to that of --keys"),
         (options.value_size >= 10**7, "--value-size takes a number of bytes"),
         (options.sync_ms and options.sync_ms > 9999, "--sync-ms takes a number from 1 to 9999"),
         (options.slice_ms and options.sync_ms, "--sync-ms excludes --slice-ms: delays would pass during pauses"),
@@ -67,12 +69,13 @@ def measure(environment: Environment, options: argparse.Namespace) -> None:
             starting = start_cluster(environment, launcher=launcher, verbose=True, same_session=True, **flags)
             cluster = cleanup.enter_context(starting)
             say(f"loading {description}")
-            cluster.prepare(regions=REGIONS, load=True, balanced=True, verbose=True, **data)
+            cluster.prepare(regions=options.regions, load=True, balanced=True, verbose=True, **data)
             rounds.systems[name] = cluster.load(**data)
             return cluster
 
         ours = start(
-            "quorate", f"{options.keys} keys of 16 B with values of {options.value_size} B into {REGIONS} regions"
+            "quorate",
+            f"{options.keys} keys of 16 B with values of {options.value_size} B into {options.regions} regions",
         )
         signal_all(ours.pids, SIGSTOP)
         if options.other == "tls":
@@ -143,7 +146,7 @@ class Comparison:
 
     def transactions(self) -> Iterator[str]:
         self._begin("loading the same keys with transactions, into separate regions")
-        self._load("transactions", regions=REGIONS, balanced=True)
+        self._load("transactions", regions=self.options.regions, balanced=True)
         both = ["transactions", "etcd-transactions"]
         self.rounds.measure(("put", 64, ["raw", *both]), ("get", 64, ["raw", "snapshots", *both]))
         yield self.rounds.ratios("snapshots", "raw")
