@@ -56,6 +56,8 @@ const ROW_CACHE_BASE_BYTES: usize = 128 << 20;
 /// RocksDB's mandatory column family. It holds the keys that detect lost WAL syncs (module `chain`)
 /// and the MANIFEST's checksum.
 pub(super) const DEFAULT_FAMILY: &str = "default";
+/// Length of the prefixes `link` and `sync` of the keys that every sync writes to that family.
+const SYNC_PREFIX_BYTES: usize = 4;
 
 /// Tunable RocksDB options. The defaults suit a small, shared machine.
 #[derive(Clone)]
@@ -164,8 +166,8 @@ impl RocksOptions {
     }
 
     pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
-        let mut families =
-            vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.metadata_options(cache))];
+        let default = with_insert_hints(self.metadata_options(cache), SYNC_PREFIX_BYTES);
+        let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, default)];
         for cf in Cf::ALL {
             families.push(ColumnFamilyDescriptor::new(cf.name(), self.family(cf, cache)));
         }
@@ -175,7 +177,7 @@ impl RocksOptions {
     pub(super) fn family(&self, cf: Cf, cache: &Cache) -> Options {
         let mut options = match cf {
             Cf::Raft => self.raft_options(cache),
-            Cf::Meta => self.with_insert_hints(self.metadata_options(cache)),
+            Cf::Meta => with_insert_hints(self.metadata_options(cache), self.log_prefix_bytes),
             // Lookups in these families usually hit.
             Cf::Data | Cf::Value | Cf::Journal => self.data_options(cache),
             Cf::Lock | Cf::Rollback => self.miss_optimized(cache),
@@ -281,22 +283,9 @@ impl RocksOptions {
     /// Options for the Raft log, which is written once, soon deleted by range, and read only for a
     /// lagging follower. Large memtables keep much of it out of SST files. No Bloom filters.
     fn raft_options(&self, cache: &Cache) -> Options {
-        let mut options = self.with_insert_hints(family());
+        let mut options = with_insert_hints(family(), self.log_prefix_bytes);
         options.set_block_based_table_factory(&table_options(cache, 16 << 10));
         options
-    }
-
-    /// Adds memtable insert hints, which RocksDB exposes only through option strings.
-    fn with_insert_hints(&self, mut options: Options) -> Options {
-        if self.log_prefix_bytes == 0 {
-            return options;
-        }
-        let hint = format!(
-            "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{}",
-            self.log_prefix_bytes
-        );
-        // The hint is only an optimization, so ignore a failure to set it.
-        options.get_options_from_string(hint).unwrap_or(options)
     }
 
     /// Options for metadata: a few hundred bytes per region, constantly overwritten. The memtable
@@ -355,6 +344,18 @@ fn family() -> Options {
     options.set_compression_per_level(&[none, lz4, lz4, lz4, lz4, lz4, lz4]);
     options.set_compression_type(lz4);
     options
+}
+
+/// Makes a memtable insert start its search at the last key with the same first `prefix_bytes`,
+/// unless that is 0. RocksDB exposes this only through option strings.
+fn with_insert_hints(mut options: Options, prefix_bytes: usize) -> Options {
+    if prefix_bytes == 0 {
+        return options;
+    }
+    let hint =
+        format!("memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{prefix_bytes}");
+    // The hint is only an optimization, so ignore a failure to set it.
+    options.get_options_from_string(hint).unwrap_or(options)
 }
 
 fn never_compress(options: &mut Options) {
