@@ -249,7 +249,7 @@ impl Applier {
             (merging, merged_regions),
             applied,
         );
-        self.slots.insert(region.id, slot);
+        self.slots.insert(region.id, Box::new(slot));
         // Publish a new `Arc`, so that reads that started earlier detect the change when they
         // recheck the region before responding.
         self.directory.set_merging(local, Arc::clone(region), merging);

@@ -247,7 +247,7 @@ impl Applier {
         }
         // The target inherits the source's size estimate.
         slot.local.stats().record_write(std::mem::take(&mut slot.uncounted));
-        Ok((slot, pending.batch))
+        Ok((*slot, pending.batch))
     }
 }
 

@@ -88,7 +88,7 @@ pub struct Applier {
     pub(in crate::core) engine: Arc<dyn Engine>,
     pub(in crate::core) directory: Arc<RegionDirectory>,
     /// The apply state (*slot*) of each initialized region. It is taken out while in use.
-    pub(in crate::core) slots: HashMap<RegionId, AppliedRegion, FxBuildHasher>,
+    pub(in crate::core) slots: HashMap<RegionId, Box<AppliedRegion>, FxBuildHasher>,
     /// Damaged ranges that the engine is currently excising (dropping from its files).
     pub(in crate::core) excising: Vec<Damage>,
     /// Damage whose replicas are quarantined (taken out of service), but which has not been
@@ -206,7 +206,7 @@ impl Applier {
             self.engine.write(pending.batch)?;
         }
         for progress in &outcome.progress {
-            self.slots.entry(progress.group).and_modify(AppliedRegion::on_written);
+            self.slots.entry(progress.group).and_modify(|slot| slot.on_written());
         }
         if pending.needs_compaction {
             self.engine.purge_deletions(Cf::Data);
@@ -218,7 +218,7 @@ impl Applier {
     /// Takes a region's apply state out of `slots`. Returns `None` for a region that another store
     /// reported as merged: its replica may be destroyed, or replaced by a snapshot of the merge
     /// target, based on its current range, which further entries could change.
-    fn take_region(&mut self, region: RegionId) -> Option<AppliedRegion> {
+    fn take_region(&mut self, region: RegionId) -> Option<Box<AppliedRegion>> {
         let slot = self.slots.remove(&region)?;
         if slot.local.known_merged().is_none() {
             return Some(slot);
@@ -282,7 +282,7 @@ impl Applier {
             RegionChange::Split(split) => {
                 let mut created = Vec::new();
                 outcome.created.extend(split.publish(slot, &self.directory, &mut created));
-                self.slots.extend(created.into_iter().map(|slot| (slot.region.id, slot)));
+                self.slots.extend(created.into_iter().map(|slot| (slot.region.id, Box::new(slot))));
             }
             RegionChange::Peers(region) => {
                 let changes = &mut outcome.reconfigured;
@@ -398,7 +398,7 @@ impl Applier {
     ) -> NewGroup {
         let at = (LogIndex(applied.index), Term(applied.term));
         let group = new_group(&local, &region, at, false);
-        self.slots.insert(region.id, AppliedRegion::new(local, region, history, applied));
+        self.slots.insert(region.id, Box::new(AppliedRegion::new(local, region, history, applied)));
         group
     }
 }

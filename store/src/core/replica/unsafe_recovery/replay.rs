@@ -62,7 +62,7 @@ pub(super) fn finish(
         }
     }
 
-    let mut slots: Vec<AppliedRegion> = old.slots.into_values().collect();
+    let mut slots: Vec<AppliedRegion> = old.slots.into_values().map(|slot| *slot).collect();
     slots.sort_by(|one, other| one.region.range.start.cmp(&other.region.range.start));
     let regions: Vec<Region> = slots.iter().map(|slot| slot.region.as_ref().clone()).collect();
     let mut batch = WriteBatch::new();
