@@ -77,26 +77,22 @@ impl<T> Proposals<T> {
 
     /// Drains the queue into entries. Commands share an entry up to a size of `entry_bytes`.
     pub(crate) fn take_batch(&mut self, entry_bytes: usize) -> ProposalBatch<T> {
-        let mut batch =
-            ProposalBatch { entries: Vec::new(), tokens: Vec::new(), suspends_lease: false };
-        let mut parts: Vec<Bytes> = Vec::new();
-        let mut size = 0;
+        let suspends_lease = self.queue.iter().any(|queued| queued.suspends_lease);
+        // Usually there is one entry, and a growing vector would allocate four.
+        let (mut entries, mut tokens) = (Vec::with_capacity(1), Vec::with_capacity(1));
         self.queued_bytes = 0;
-        for queued in self.queue.drain(..) {
-            batch.suspends_lease |= queued.suspends_lease;
-            if parts.is_empty() || size + queued.command.len() > entry_bytes {
-                batch.entries.extend(join(&mut parts));
-                batch.tokens.push(Vec::new());
-                size = 0;
-            }
-            size += queued.command.len();
-            parts.push(queued.command);
-            if let Some(tokens) = batch.tokens.last_mut() {
-                tokens.push(queued.token);
-            }
+        let mut rest = self.queue.drain(..);
+        while !rest.as_slice().is_empty() {
+            let mut size = 0;
+            let fitting = rest.as_slice().iter().take_while(|queued| {
+                size += queued.command.len();
+                size <= entry_bytes
+            });
+            let count = fitting.count().max(1);
+            entries.push(Entry { data: join(&rest.as_slice()[..count]), ..Entry::default() });
+            tokens.push(rest.by_ref().take(count).map(|queued| queued.token).collect());
         }
-        batch.entries.extend(join(&mut parts));
-        batch
+        ProposalBatch { entries, tokens, suspends_lease }
     }
 
     /// Records that a batch was appended to the log, starting at index `first`.
@@ -186,17 +182,16 @@ impl<T> Proposals<T> {
     }
 }
 
-fn join(parts: &mut Vec<Bytes>) -> Option<Entry> {
-    let data = if parts.len() <= 1 {
-        parts.pop()?
-    } else {
-        let mut joined = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
-        for part in parts.drain(..) {
-            joined.extend_from_slice(&part);
-        }
-        joined.freeze()
-    };
-    Some(Entry { data, ..Entry::default() })
+/// Concatenates commands. A single one is not copied.
+fn join<T>(parts: &[Queued<T>]) -> Bytes {
+    if let [only] = parts {
+        return only.command.clone();
+    }
+    let mut joined = BytesMut::with_capacity(parts.iter().map(|part| part.command.len()).sum());
+    for part in parts {
+        joined.extend_from_slice(&part.command);
+    }
+    joined.freeze()
 }
 
 #[cfg(test)]

@@ -124,7 +124,9 @@ fn numbers<const N: usize>(value: &[u8]) -> Option<[u64; N]> {
 
 /// `[version][kind, high bit: has a context][term][context length u32, context]?[data]`
 pub(crate) fn put_entry(group: RegionId, entry: &Entry, batch: &mut WriteBatch) {
-    let mut value = BytesMut::with_capacity(14 + entry.context.len() + entry.data.len());
+    // With spare capacity, `freeze` would allocate again.
+    let header = if entry.context.is_empty() { 10 } else { 14 + entry.context.len() };
+    let mut value = BytesMut::with_capacity(header + entry.data.len());
     value.put_u8(VERSION);
     let kind = entry.entry_type as u8;
     if entry.context.is_empty() {

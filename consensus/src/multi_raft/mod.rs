@@ -244,7 +244,7 @@ impl<T> MultiRaft<T> {
         let mut effects = std::mem::take(&mut self.pending);
         let number = self.last_issued_write + 1;
         let context = context(&self.options, &self.nodes, &self.shared, now);
-        let mut batch = WriteBatch::new();
+        let mut batch = WriteBatch::with_capacity(self.touched.len());
         let mut sync = false;
         let mut writing = Vec::with_capacity(self.touched.len());
         // Messages are large, so avoid repeated reallocation.

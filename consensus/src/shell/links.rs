@@ -36,8 +36,6 @@ const RECONNECT_BACKOFF: Backoff =
 /// A link that stays up this long counts as established. If it then fails, the backoff restarts
 /// and the error is logged even if it is a repeat.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// Maximum number of messages preallocated for each node and plane.
-const MAX_PREALLOCATED: usize = 32;
 /// Idle time after which the peer is pinged.
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(2);
 /// The same for the control plane, unless the vote promise is longer.
@@ -145,14 +143,15 @@ impl Links {
     /// Sends messages, in order for each process and plane.
     pub(super) fn send(&self, messages: Vec<OutgoingMessage>) {
         let mut batches: Vec<((NodeId, Plane), Vec<peer::Envelope>)> = Vec::new();
-        // Preallocate, because envelopes are large. The messages usually go to two nodes.
-        let capacity = messages.len().div_ceil(2).min(MAX_PREALLOCATED);
-        for message in messages {
+        let mut rest = messages.into_iter();
+        while let Some(message) = rest.next() {
             let key = (message.to, message.plane);
             match batches.iter_mut().find(|(known, _)| *known == key) {
                 Some((_, envelopes)) => envelopes.push(message.envelope),
                 None => {
-                    let mut envelopes = Vec::with_capacity(capacity);
+                    // Preallocate, because envelopes are large.
+                    let later = rest.as_slice().iter().filter(|it| (it.to, it.plane) == key);
+                    let mut envelopes = Vec::with_capacity(1 + later.count());
                     envelopes.push(message.envelope);
                     batches.push((key, envelopes));
                 }

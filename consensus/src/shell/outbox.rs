@@ -52,23 +52,24 @@ pub(super) fn size_of(envelope: &Envelope) -> usize {
 
 impl Outbox {
     /// Queues messages; returns how many were dropped.
-    pub(super) fn push(&self, envelopes: impl IntoIterator<Item = Envelope>) -> usize {
-        let mut dropped = 0;
-        {
-            let mut queue = self.queue.lock();
-            let capacity = if queue.up { CAPACITY } else { CAPACITY_WHILE_DOWN };
-            let envelopes = envelopes.into_iter();
-            queue.envelopes.reserve(envelopes.size_hint().0.min(capacity));
-            for envelope in envelopes {
-                let size = size_of(&envelope);
-                if queue.envelopes.len() >= capacity || queue.bytes + size > CAPACITY_BYTES {
-                    dropped += 1;
-                    continue;
-                }
-                queue.bytes += size;
-                queue.envelopes.push(envelope);
+    pub(super) fn push(&self, mut envelopes: Vec<Envelope>) -> usize {
+        let offered = envelopes.len();
+        let mut queue = self.queue.lock();
+        let capacity = if queue.up { CAPACITY } else { CAPACITY_WHILE_DOWN };
+        envelopes.truncate(capacity.saturating_sub(queue.envelopes.len()));
+        envelopes.retain(|envelope| {
+            let bytes = queue.bytes + size_of(envelope);
+            if bytes <= CAPACITY_BYTES {
+                queue.bytes = bytes;
             }
+            bytes <= CAPACITY_BYTES
+        });
+        let dropped = offered - envelopes.len();
+        match queue.envelopes.is_empty() {
+            true => queue.envelopes = envelopes,
+            false => queue.envelopes.append(&mut envelopes),
         }
+        drop(queue);
         self.waker.wake();
         dropped
     }

@@ -40,8 +40,8 @@ fn drain(frames: &mut Frames) -> (Vec<Frame>, bool) {
 fn the_handshake_comes_first_and_messages_stay_in_order() {
     let outbox = Arc::new(Outbox::default());
     outbox.set_link_up(true);
-    assert_eq!(outbox.push((0..3).map(numbered)), 0);
-    assert_eq!(outbox.push((3..5).map(numbered)), 0);
+    assert_eq!(outbox.push((0..3).map(numbered).collect()), 0);
+    assert_eq!(outbox.push((3..5).map(numbered).collect()), 0);
     outbox.set_heartbeat(Beat { incarnation: 1, sequence: 1, ..Beat::default() });
     outbox.set_heartbeat(Beat { incarnation: 1, sequence: 2, ..Beat::default() });
     let first = Some(Frame { hello: Some(Hello::default()), ..Frame::default() });
@@ -64,12 +64,12 @@ fn the_newest_messages_are_dropped_and_counted() {
     let outbox = Arc::new(Outbox::default());
     outbox.set_link_up(true);
     let over_capacity = CAPACITY as u64 + 10;
-    assert_eq!(outbox.push((0..over_capacity).map(numbered)), 10);
+    assert_eq!(outbox.push((0..over_capacity).map(numbered).collect()), 10);
     let (all, _) = drain(&mut frames(&outbox));
     let last = all.last().unwrap().envelopes.last().unwrap().index;
     assert_eq!(last, CAPACITY as u64 - 1);
     // The queue has capacity again.
-    assert_eq!(outbox.push([numbered(0)]), 0);
+    assert_eq!(outbox.push(vec![numbered(0)]), 0);
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn queued_bytes_and_frame_sizes_are_bounded() {
     let outbox = Arc::new(Outbox::default());
     outbox.set_link_up(true);
     let size = 1024 * 1024;
-    let dropped = outbox.push((0..100).map(|_| sized(size)));
+    let dropped = outbox.push((0..100).map(|_| sized(size)).collect());
     let kept = 100 - dropped;
     assert!(kept * size <= CAPACITY_BYTES && (kept + 1) * (size + 88) > CAPACITY_BYTES);
     let (all, _) = drain(&mut frames(&outbox));
@@ -91,7 +91,7 @@ fn queued_bytes_and_frame_sizes_are_bounded() {
 fn a_disconnected_outbox_buffers_little_and_a_disconnect_clears_it() {
     let outbox = Arc::new(Outbox::default());
     let over_capacity = CAPACITY_WHILE_DOWN as u64 + 1;
-    assert_eq!(outbox.push((0..over_capacity).map(numbered)), 1);
+    assert_eq!(outbox.push((0..over_capacity).map(numbered).collect()), 1);
     // Messages queued while the link was down are kept when it comes up.
     assert_eq!(outbox.set_link_up(true), 0);
     assert_eq!(outbox.set_link_up(false), CAPACITY_WHILE_DOWN);
@@ -102,7 +102,7 @@ fn a_disconnected_outbox_buffers_little_and_a_disconnect_clears_it() {
 #[test]
 fn a_closed_outbox_ends_its_stream_after_the_last_message() {
     let outbox = Arc::new(Outbox::default());
-    outbox.push([numbered(1)]);
+    outbox.push(vec![numbered(1)]);
     outbox.close();
     let (all, ended) = drain(&mut frames(&outbox));
     assert_eq!(all.len(), 1);
@@ -116,7 +116,7 @@ fn a_replaced_connection_takes_no_messages() {
     let mut replaced = frames(&outbox);
     outbox.set_link_up(false);
     outbox.set_link_up(true);
-    outbox.push([numbered(1)]);
+    outbox.push(vec![numbered(1)]);
     assert_eq!(drain(&mut replaced), (Vec::new(), true));
     assert_eq!(drain(&mut frames(&outbox)).0.len(), 1);
 }
