@@ -21,7 +21,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("shapes.rs"), shapes::generate(&full, |path| within(&extended, path))?)?;
-    let mut generator = codegen::generator("quorate_proto::codec::Messages");
+    let mut generator = codegen::generator("quorate_proto::codec::Messages")
+        // These rare fields would double the size of every Raft message.
+        .boxed(".quorate.peer.Envelope.snapshot")
+        .boxed(".quorate.peer.Envelope.region");
     for (file, public_file) in full.file.iter_mut().zip(&public.file) {
         let package = file.package().to_owned();
         // Create an empty file first: the generator writes none for a package without differences.

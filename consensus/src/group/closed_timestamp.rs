@@ -105,8 +105,10 @@ impl<T> RaftGroup<T> {
     /// Renews the lease of a non-quiescent leader whose closed timestamp is old. Called once per
     /// tick.
     pub(super) fn renew_closed_timestamp(&mut self, context: &GroupContext<'_>) {
-        let stale = context.now.since(self.view.closed_timestamp().received_at) >= RENEW_INTERVAL;
-        if stale && context.time_ms > 0 && self.is_leader() && !self.quiescence.is_quiescent() {
+        let is_stale =
+            || context.now.since(self.view.closed_timestamp().received_at) >= RENEW_INTERVAL;
+        if context.time_ms > 0 && self.is_leader() && !self.quiescence.is_quiescent() && is_stale()
+        {
             self.reads.request_renewal();
         }
     }

@@ -20,6 +20,9 @@ use crate::time::Instant;
 
 /// Maximum number of distinct election timeouts. Voters of higher ranks share the last one.
 pub(super) const MAX_RANKS: usize = 64;
+/// A leader that has proposed this many entries in one tick expects another append soon, which can
+/// replace its heartbeat.
+const BUSY_ENTRIES: usize = 4;
 
 impl<T> RaftGroup<T> {
     pub(super) fn is_only_voter(&self) -> bool {
@@ -84,6 +87,10 @@ impl<T> RaftGroup<T> {
                 .is_none_or(|leader_contact| context.now.since(leader_contact) >= promise)
     }
 
+    fn may_campaign(&self, context: &GroupContext<'_>) -> bool {
+        !self.is_writing() && (self.is_only_voter() || self.may_vote(context))
+    }
+
     /// Campaigns, unless this peer has promised its last leader not to vote yet.
     pub(super) fn campaign(&mut self, context: &GroupContext<'_>) {
         if self.is_only_voter() || self.may_vote(context) {
@@ -94,7 +101,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Advances the group by one tick. Returns true if there may be effects to collect. With
-    /// `defer_commit`, a leader sends no heartbeat merely for a new commit index.
+    /// `defer_commit`, or if it is busy, a leader sends no heartbeat merely for a new commit index.
     pub(crate) fn tick(
         &mut self,
         defer_commit: bool,
@@ -110,6 +117,8 @@ impl<T> RaftGroup<T> {
         if self.propose_quiescence(context, effects) {
             return true;
         }
+        let is_busy = std::mem::take(&mut self.recent_entries) >= BUSY_ENTRIES;
+        let defer_commit = defer_commit || is_busy;
         let skips_heartbeat = self.can_skip_heartbeat(defer_commit, context);
         self.sends_exact_commit = skips_heartbeat && defer_commit;
         if skips_heartbeat {
@@ -117,10 +126,9 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let is_pledged = self.tick_pledge(context, effects);
-        let may_campaign = !self.is_writing() && (self.is_only_voter() || self.may_vote(context));
         let would_campaign = !self.is_leader()
             && self.raw_node.raft.election_elapsed + 1 >= self.election_timeout_ticks;
-        if self.pauses_election_timer() || (would_campaign && !may_campaign) {
+        if self.pauses_election_timer() || (would_campaign && !self.may_campaign(context)) {
             // Skip the tick. A campaign must wait for the vote promise and for the log's fsync.
             return !self.reads.is_idle();
         }

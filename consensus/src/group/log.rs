@@ -1,7 +1,7 @@
 //! raft-rs's `Storage` for one group: an in-memory tail of entries on top of the engine.
 //!
 //! Entries stay in memory from the time raft-rs hands them out for writing until they are applied
-//! locally and replicated to all reachable members. Older ones are read from the engine inside
+//! locally and, on a leader, replicated to all members. Older ones are read from the engine inside
 //! `step`. That is acceptable because followers rarely lag beyond the tail, raft-rs's message size
 //! bounds the read, and the `raft` column family is small enough to stay cached.
 
@@ -27,6 +27,9 @@ pub(crate) struct GroupLog {
     truncated: (u64, u64),
     last: (u64, u64),
     applied: (u64, u64),
+    /// An index from which all entries have the term of the last one. Truncation needs the term of
+    /// an evicted entry, and would otherwise read it from the engine.
+    last_term_since: u64,
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     /// Estimated size of the log in bytes. Entries written before `load` are not counted.
@@ -93,6 +96,7 @@ impl GroupLog {
             truncated,
             last,
             applied,
+            last_term_since: last.0,
             tail: VecDeque::new(),
             tail_bytes: 0,
             bytes: 0,
@@ -140,12 +144,18 @@ impl GroupLog {
                 self.bytes = self.bytes.saturating_sub(size_of(&entry) as u64);
             }
         }
-        for entry in entries {
-            records::put_entry(self.group, &entry, batch);
+        for entry in &entries {
+            records::put_entry(self.group, entry, batch);
+            if self.last != (entry.index - 1, entry.term) {
+                self.last_term_since = entry.index;
+            }
             self.last = (entry.index, entry.term);
-            self.tail_bytes += size_of(&entry);
-            self.bytes += size_of(&entry) as u64;
-            self.tail.push_back(entry);
+            self.tail_bytes += size_of(entry);
+            self.bytes += size_of(entry) as u64;
+        }
+        match self.tail.is_empty() {
+            true => self.tail = entries.into(),
+            false => self.tail.extend(entries),
         }
         if self.last.0 < old_last {
             batch.delete_range(
@@ -196,6 +206,11 @@ impl GroupLog {
         if self.tail.is_empty() {
             self.tail = VecDeque::new();
         }
+    }
+
+    /// Returns true if the tail has entries that [`GroupLog::shrink_tail`] can evict.
+    pub(crate) fn holds_applied_entries(&self) -> bool {
+        self.tail.front().is_some_and(|entry| entry.index <= self.applied.0)
     }
 
     pub(crate) fn tail_bytes(&self) -> usize {
@@ -257,6 +272,7 @@ impl GroupLog {
         self.bytes = 0;
         self.truncated = (index, term);
         self.last = (index, term);
+        self.last_term_since = index;
         self.conf = conf;
         records::put_truncated(self.group, index, term, batch);
         hard.commit = index;
@@ -376,7 +392,7 @@ impl Storage for GroupLog {
         if index > self.last.0 {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        if index == self.last.0 {
+        if index >= self.last_term_since {
             return Ok(self.last.1);
         }
         if index == self.applied.0 {

@@ -77,7 +77,7 @@ fn snapshot() -> Envelope {
         conf: Some(conf),
         state: Bytes::from_static(b"state"),
     };
-    Envelope { kind: 7, snapshot: Some(meta), ..vote() }
+    Envelope { kind: 7, snapshot: Some(Box::new(meta)), ..vote() }
 }
 
 /// Returns the error with which a valid envelope is rejected after `change`.

@@ -102,7 +102,7 @@ pub(crate) fn merge_notice(envelope: &Envelope) -> Option<MergeNotice> {
     (envelope.kind == message::MERGED).then(|| MergeNotice {
         group: RegionId(envelope.group),
         target: RegionId(envelope.merged_into),
-        region: envelope.region.clone().unwrap_or_default(),
+        region: envelope.region.as_deref().cloned().unwrap_or_default(),
     })
 }
 
@@ -177,9 +177,11 @@ pub(crate) struct RaftGroup<T> {
     /// ReadIndex response reaches a follower before the entries do, the follower's reads wait until
     /// an append tells it that this index is committed.
     max_read_index_sent: u64,
-    /// Whether appends carry the exact commit index instead of one that is rounded down (see
-    /// `ready.rs`). Set if the last tick skipped the heartbeat that would have carried it.
+    /// Whether the next append carries the exact commit index instead of one that is rounded down
+    /// (see `ready.rs`). Set if the last tick skipped the heartbeat that would have carried it.
     sends_exact_commit: bool,
+    /// Entries proposed since the last tick.
+    recent_entries: usize,
     /// The index up to which every member has the log, as reported by the leader.
     safe_truncate: u64,
     is_log_damaged: bool,
@@ -280,6 +282,7 @@ impl<T> RaftGroup<T> {
             io: PendingIo::new(),
             max_read_index_sent: 0,
             sends_exact_commit: false,
+            recent_entries: 0,
             safe_truncate: 0,
             is_log_damaged: false,
             inactive_since: BTreeMap::new(),

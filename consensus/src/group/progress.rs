@@ -114,6 +114,11 @@ impl<T> RaftGroup<T> {
         self.match_stall_ticks = behind.collect();
     }
 
+    /// Returns true if the member lacked the entries after `matched` at the previous tick.
+    pub(super) fn was_behind_at(&self, peer: PeerId, matched: u64) -> bool {
+        self.match_stall_ticks.get(&peer.0).is_some_and(|(index, _)| *index == matched)
+    }
+
     fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
         let stall = self.match_stall_ticks.get(&peer.0);
         stall.is_some_and(|(_, ticks)| ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)

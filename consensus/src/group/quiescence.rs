@@ -62,8 +62,8 @@ impl<T> RaftGroup<T> {
         context: &GroupContext<'_>,
         effects: &mut Effects<T>,
     ) -> bool {
-        let stays_awake = self.view.is_kept_awake() || self.rebuilds.is_needed();
-        if !self.is_leader() || context.options.sleep_after_ticks == 0 || stays_awake {
+        let stays_awake = || self.view.is_kept_awake() || self.rebuilds.is_needed();
+        if !self.is_leader() || context.options.sleep_after_ticks == 0 || stays_awake() {
             return false;
         }
         let busy =

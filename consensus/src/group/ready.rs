@@ -55,6 +55,7 @@ impl<T> RaftGroup<T> {
             effects.replies.push((token, Reply::ReadAt(LogIndex(applied))));
         });
         self.publish_lease(context);
+        self.evict_entries();
         self.truncate(context, effects, batch);
         self.rebuilds.save(self.id, batch) || sync
     }
@@ -92,6 +93,7 @@ impl<T> RaftGroup<T> {
             Ok(()) => {
                 let last = self.raw_node.raft.raft_log.last_index();
                 let first = last + 1 - batch.tokens.len() as u64;
+                self.recent_entries += batch.tokens.len();
                 self.proposals.on_proposed(
                     first,
                     self.raw_node.raft.term,
@@ -190,6 +192,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let entries = ready.take_entries();
+        self.sends_exact_commit &= entries.is_empty();
         let has_log_write = !entries.is_empty() || sync;
         let reconfigures = entries.iter().any(|e| e.entry_type != EntryType::EntryNormal);
         self.raw_node.mut_store().append(entries, batch);
@@ -213,23 +216,13 @@ impl<T> RaftGroup<T> {
         self.raw_node.advance_append_async(ready);
         self.queue_for_apply(committed, effects);
         if has_log_write {
-            let held = Vec::new();
             let write = PendingWrite {
                 number: write,
                 ready_number: number,
                 changes_vote,
-                held_messages: held,
+                held_messages: Vec::with_capacity(held.len()),
             };
             self.io.writes.push_back(write);
-        }
-        for message in held {
-            let must_await_fsync = self.is_writing() && depends_on_log(message.msg_type);
-            let envelope = message::pack(self.id, message);
-            if must_await_fsync {
-                held_envelopes.push(envelope)
-            } else {
-                self.send(envelope, effects)
-            }
         }
         match self.io.writes.back_mut() {
             Some(last) => {
@@ -237,6 +230,14 @@ impl<T> RaftGroup<T> {
                 last.held_messages.append(&mut held_envelopes);
             }
             None => self.raw_node.on_persist_ready(number),
+        }
+        for message in held {
+            let awaited = self.io.writes.back_mut().filter(|_| depends_on_log(message.msg_type));
+            let envelope = message::pack(self.id, message);
+            match awaited {
+                Some(write) => write.held_messages.push(envelope),
+                None => self.send(envelope, effects),
+            }
         }
         sync
     }
@@ -341,6 +342,9 @@ impl<T> RaftGroup<T> {
     /// Fails timed-out reads and, if this peer is not the leader, timed-out proposals. Called once
     /// per tick.
     pub(crate) fn expire(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) {
+        if self.reads.is_idle() && self.proposals.is_idle() {
+            return;
+        }
         let timeout = self.request_timeout(context).as_nanos() as u64;
         let Some(oldest) = context.now.0.checked_sub(timeout).map(Instant) else {
             return;

@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use quorate_proto::{PeerId, Role};
 use quorate_wire::peer::Envelope;
-use raft::{Progress, StateRole};
+use raft::{Progress, ProgressState, StateRole};
 
 use super::members::MAX_BEHIND;
 use super::message::{self, HIBERNATE_ACK, WAKE};
@@ -209,33 +209,40 @@ impl<T> RaftGroup<T> {
 
     /// Returns true if this is a leader whose heartbeat would tell its members nothing: all are
     /// pledged, have responded recently, and know that the log is committed. With `defer_commit`
-    /// they only need to have the log. Voters on nodes that are down do not count.
+    /// they only need to be accepting entries. Voters on nodes that are down do not count.
     pub(super) fn can_skip_heartbeat(
         &self,
         defer_commit: bool,
         context: &GroupContext<'_>,
     ) -> bool {
+        if !self.is_leader() {
+            return false;
+        }
         let raft = &self.raw_node.raft;
         let is_busy = !self.reads.is_idle()
             || raft.lead_transferee.is_some()
             || self.pending_transfer.is_some()
             || self.view.is_kept_awake()
             || self.rebuilds.is_needed();
-        if !self.is_leader() || is_busy {
+        if is_busy {
             return false;
         }
         let last = raft.raft_log.last_index();
         // This leaves time for a heartbeat to arrive before the member queries the leader.
         let max_silence = context.options.election_timeout() * 2 / 3;
-        let is_caught_up = |progress: &Progress| {
-            progress.committed_index >= last || (defer_commit && progress.matched == last)
+        let is_caught_up = |peer: PeerId, progress: &Progress| {
+            // raft-rs resends a lost append only after a heartbeat response or a rejection.
+            let is_accepting = progress.matched == last
+                || (progress.state == ProgressState::Replicate
+                    && !self.was_behind_at(peer, progress.matched));
+            progress.committed_index >= last || (defer_commit && is_accepting)
         };
         let is_covered = |peer: PeerId| {
             let pledged = self.pledges.members.iter().find(|pledged| pledged.peer == peer);
             pledged.is_some_and(|pledged| {
                 pledged.support.until() > context.now
                     && context.now.since(pledged.responded_at) < max_silence
-            }) && raft.prs().get(peer.0).is_some_and(is_caught_up)
+            }) && raft.prs().get(peer.0).is_some_and(|progress| is_caught_up(peer, progress))
                 && self.unapplied(peer) <= MAX_BEHIND
         };
         // A learner needs Raft heartbeats even if its node seems down: a new learner's node sends

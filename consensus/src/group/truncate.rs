@@ -67,6 +67,16 @@ impl<T> RaftGroup<T> {
         });
     }
 
+    /// Evicts applied entries from memory, except those that a leader still has to replicate. An
+    /// entry keeps its whole receive buffer alive, which is cheapest to reuse while it is still in
+    /// the CPU's cache.
+    pub(super) fn evict_entries(&mut self) {
+        if self.raw_node.store().holds_applied_entries() {
+            let index = if self.is_leader() { self.lowest_match() } else { u64::MAX };
+            self.raw_node.mut_store().shrink_tail(index);
+        }
+    }
+
     pub(super) fn truncate(
         &mut self,
         context: &GroupContext<'_>,
@@ -81,14 +91,13 @@ impl<T> RaftGroup<T> {
         let options = context.options;
         let log = self.raw_node.store();
         let (applied, truncated, bytes) = (log.applied_index(), log.truncated_index(), log.bytes());
-        let tail_is_long = log.tail_bytes() as u64 > options.max_append_bytes * 4;
         let span = applied.saturating_sub(truncated);
         let max_bytes = match self.quiescence.is_quiescent() {
             true => options.truncate_bytes.min(QUIESCENT_BYTES),
             false => options.truncate_bytes,
         };
         let due = |span: u64| span >= options.truncate_entries || (span > 0 && bytes > max_bytes);
-        if !due(span) && !tail_is_long {
+        if !due(span) {
             return;
         }
         self.forget_transfers();
@@ -96,10 +105,6 @@ impl<T> RaftGroup<T> {
             self.safe_truncate = self.lowest_match();
         }
         let mut to = self.safe_truncate.min(applied);
-        if tail_is_long {
-            let index = if self.is_leader() { to } else { applied };
-            self.raw_node.mut_store().shrink_tail(index);
-        }
         if span > options.max_log_entries || bytes > options.max_log_bytes {
             let half = truncated + span.div_ceil(2);
             // The log is over its limit, so truncate half of the applied entries, but not past a

@@ -17,7 +17,7 @@ fn with_bytes(bytes: usize) -> Envelope {
 
 fn with_file(id: &str) -> Envelope {
     let meta = SnapshotMeta { id: id.to_owned(), ..SnapshotMeta::default() };
-    Envelope { snapshot: Some(meta), ..Envelope::default() }
+    Envelope { snapshot: Some(Box::new(meta)), ..Envelope::default() }
 }
 
 #[test]

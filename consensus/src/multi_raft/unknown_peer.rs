@@ -39,7 +39,7 @@ impl UnknownPeer {
             from_peer: peer.0,
             to_peer: from_peer.0,
             merged_into: into.0,
-            region: Some(region),
+            region: Some(Box::new(region)),
             ..Envelope::default()
         };
         OutgoingMessage { to: from, plane: Plane::Control, envelope }

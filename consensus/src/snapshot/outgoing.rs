@@ -77,7 +77,7 @@ impl OutgoingSnapshot {
             to_peer: request.to.0,
             kind: MessageType::MsgSnapshot as u32,
             term: request.term.0,
-            snapshot: Some(meta),
+            snapshot: Some(Box::new(meta)),
             ..Envelope::default()
         };
         let chunk_index = ChunkIndex::new(source.start.clone());

@@ -262,7 +262,7 @@ impl Sender {
             to_peer: to,
             kind: 7,
             term: 6,
-            snapshot: Some(meta),
+            snapshot: Some(Box::new(meta)),
             ..Envelope::default()
         };
         let header =

@@ -398,13 +398,13 @@ fn message(request: &SnapshotRequest, source: SnapshotSource) -> Box<Envelope> {
         to_peer: request.to.0,
         kind: 7,
         term: request.term.0,
-        snapshot: Some(SnapshotMeta {
+        snapshot: Some(Box::new(SnapshotMeta {
             id: format!("{}-{}-{}", request.group, request.to, index.0),
             index: index.0,
             term: term.0,
             conf: Some(conf_of(&members)),
             state,
-        }),
+        })),
         ..Envelope::default()
     })
 }

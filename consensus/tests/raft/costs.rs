@@ -1,7 +1,11 @@
 //! Budgets for the work that three replicas do for a write (`docs/adr/0068`). The counts are
 //! deterministic, so they show changes that are too small for a benchmark.
 
+use quorate_consensus::multi_raft::RaftEvent;
+use quorate_proto::RegionId;
+
 use crate::cluster::Work;
+use crate::host::framed;
 use crate::script::Runner;
 
 const TICKS: u64 = 10;
@@ -92,4 +96,68 @@ fn writes_to_many_groups_stay_within_their_budget() {
         allocated_bytes: 60_000.0,
     };
     assert_within(measure(500, 16), budget);
+}
+
+/// Starts a group that node 2 leads, and makes it busy for the next tick.
+fn start_busy() -> Runner {
+    let mut runner = start(1);
+    runner.play("fill 2 r1 4");
+    runner
+}
+
+fn applied_commands(runner: &Runner, node: u64) -> usize {
+    runner.cluster.hosts[&node].groups[&1].applied.commands.len()
+}
+
+#[test]
+fn one_append_replaces_the_heartbeat_of_a_busy_group() {
+    let mut runner = start_busy();
+    let before = runner.cluster.work.messages;
+    runner.play("tick; propose 2 r1 a; propose 2 r1 b");
+    assert_eq!(runner.cluster.work.messages - before, 8, "two appends and responses per write");
+    assert_eq!(applied_commands(&runner, 1), 4);
+    runner.play("tick");
+    assert_eq!(applied_commands(&runner, 1), 6);
+}
+
+#[test]
+fn followers_learn_the_end_of_a_burst_at_the_second_tick() {
+    let mut runner = start_busy();
+    runner.play("tick 2");
+    assert_eq!(applied_commands(&runner, 1), 4);
+}
+
+#[test]
+fn a_lost_append_is_resent_at_the_second_tick() {
+    for groups in [1, 130] {
+        let mut runner = start(groups);
+        runner.play("fill 2 r1 4; cut 2->1 2->3; propose 2 r1 a; heal; tick 2");
+        assert_eq!(applied_commands(&runner, 2), 5, "with {groups} groups");
+    }
+}
+
+#[test]
+fn the_leader_of_a_busy_group_is_replaced_as_fast_as_any() {
+    let mut runner = start_busy();
+    runner.play("tick; fill 2 r1 4; tick; stop 2; tick 6");
+    assert_eq!(runner.cluster.leaders.len(), 2);
+}
+
+#[test]
+fn an_applied_and_replicated_entry_leaves_memory() {
+    let mut runner = start(1);
+    let command = framed("a");
+    let event = RaftEvent::Propose {
+        group: RegionId(1),
+        command: command.clone(),
+        token: 1,
+        suspends_lease: false,
+    };
+    runner.play("cut 2->3");
+    runner.cluster.step(2, event);
+    runner.play("tick 2");
+    assert_eq!(applied_commands(&runner, 1), 1);
+    assert!(!command.is_unique(), "the leader still has to send it to node 3");
+    runner.play("heal; tick 2");
+    assert!(command.is_unique());
 }

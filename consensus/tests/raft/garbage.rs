@@ -77,12 +77,12 @@ fn state(index: u64, term: u64) -> Bytes {
     format!("{index} {term} 1 1,2,3 ").into()
 }
 
-fn snapshot() -> impl Strategy<Value = Option<SnapshotMeta>> {
+fn snapshot() -> impl Strategy<Value = Option<Box<SnapshotMeta>>> {
     let name = prop_oneof![4 => "[a-c]", 1 => Just("../x".to_owned()), 1 => Just("y".repeat(150))];
     let meta = (name, number(), term(), option::weighted(0.9, configuration())).prop_map(
         |(id, index, term, conf)| SnapshotMeta { id, index, term, conf, state: state(index, term) },
     );
-    option::weighted(0.3, meta)
+    option::weighted(0.3, meta.prop_map(Box::new))
 }
 
 prop_compose! {
@@ -126,13 +126,13 @@ fn plausible_snapshot() -> impl Strategy<Value = Envelope> {
         to_peer: 1,
         kind: 7,
         term,
-        snapshot: Some(SnapshotMeta {
+        snapshot: Some(Box::new(SnapshotMeta {
             id: "d".into(),
             index,
             term: 6,
             conf: Some(conf),
             state: state(index, 6),
-        }),
+        })),
         ..Envelope::default()
     })
 }

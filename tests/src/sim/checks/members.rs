@@ -17,7 +17,9 @@ pub(super) fn members(region: &Region) -> Vec<GroupMember> {
 impl Checks {
     /// Checks that a received snapshot's `ConfState` lists the peers of its region descriptor.
     pub(crate) fn check_snapshot_conf(&mut self, node: NodeId, message: &Envelope) {
-        let Some(SnapshotMeta { conf, state, id, .. }) = &message.snapshot else { return };
+        let Some(SnapshotMeta { conf, state, id, .. }) = message.snapshot.as_deref() else {
+            return;
+        };
         let expected = parse_state(state.clone()).map(|state| conf_of(&members(&state.region)));
         if expected.as_ref().ok() != conf.as_ref() {
             self.fail(|| format!("{node}: snapshot {id} has {conf:?}, expected {expected:?}"));
