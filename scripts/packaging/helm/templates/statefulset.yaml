@@ -1,0 +1,97 @@
+{{- if not (regexMatch "^[0-9]+$" (toString .Values.nodes)) }}
+{{- fail "nodes must be a whole number" }}
+{{- end }}
+{{- $labels := include "quorate.labels" (list . "node") }}
+{{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ quote .Release.Name }}
+  labels: {{ $labels }}
+spec:
+  serviceName: {{ quote .Release.Name }}
+  replicas: {{ .Values.nodes }}
+  # After a full stop, no pod is ready until a majority runs.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{ $labels }}
+  template:
+    metadata:
+      labels: {{ $labels }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "quorate.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: 60
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ quote .Values.zoneSpreading }}
+          labelSelector:
+            matchLabels: {{ $labels }}
+      {{- if .Values.onePodPerMachine }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{ $labels }}
+      {{- end }}
+      containers:
+        - name: quorate
+          {{- include "quorate.container" . | nindent 10 }}
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+          # The shell omits the label if Kubernetes does not tell the pod its zone.
+          command: [sh, -c, 'exec quorate "$@" ${ZONE:+"--labels=zone=$ZONE"}', sh]
+          args:
+            - start
+            - --data=/var/lib/quorate/node
+            - {{ printf "--advertise=$(POD).%s" (include "quorate.domain" .) | quote }}
+            - {{ printf "--join=%s" (include "quorate.seeds" .) | quote }}
+            - --status-address=0.0.0.0
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          ports:
+            - {name: node, containerPort: 2379}
+            - {name: console, containerPort: 2380}
+            - {name: store, containerPort: 2381}
+            - {name: status, containerPort: 2382}
+          # Allows half an hour for replaying the write-ahead log.
+          startupProbe:
+            httpGet: {path: /live, port: status, scheme: {{ $scheme }}}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 1800
+          livenessProbe:
+            httpGet: {path: /live, port: status, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # Two successes span a report interval of the stores.
+          readinessProbe:
+            httpGet: {path: /ready, port: status, scheme: {{ $scheme }}}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            successThreshold: 2
+            failureThreshold: 3
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/quorate}
+            {{- include "quorate.tlsMount" . | nindent 12 }}
+      volumes:
+        {{- include "quorate.tlsVolume" (list . "") | nindent 8 }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.storage.size }}}

@@ -1,0 +1,46 @@
+# Required: an image built from scripts/packaging/Dockerfile, such as registry.example.com/quorate:0.1.3.
+image: ""
+imagePullSecrets: []
+
+# The number of pods. Before you lower it, remove the last nodes with `quorate node remove`.
+nodes: 3
+# Whether `helm install` founds the cluster. An upgrade never does.
+init: true
+# Further flags of `quorate start`.
+extraArgs: []
+
+tls:
+  enabled: true
+  # A secret with ca.crt, and a node certificate in tls.crt and tls.key. Default: RELEASE-tls.
+  secret: ""
+
+storage:
+  size: 100Gi
+  # Default: the cluster's default class.
+  className: ""
+
+# A node derives its memory budget from the limit.
+resources:
+  requests: {cpu: "2", memory: 8Gi}
+  limits: {memory: 8Gi}
+
+# DoNotSchedule makes spreading over zones a requirement.
+zoneSpreading: ScheduleAnyway
+# Two pods on one machine fail together. Disable this only to try the chart.
+onePodPerMachine: true
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+clusterDomain: cluster.local
+
+backup:
+  # Runs `quorate backup stream` to s3://BUCKET/PREFIX, or to a directory below /backup.
+  repository: ""
+  # A secret of environment variables, such as AWS_ACCESS_KEY_ID.
+  envSecret: ""
+  # An existing volume claim to mount at /backup.
+  claim: ""
+  # A secret like tls.secret, with a client certificate. Default: tls.secret.
+  tlsSecret: ""
+  extraArgs: []
+  resources: {}
