@@ -48,7 +48,7 @@ class Server:
 
     def is_ready(self) -> bool:
         try:
-            self._page("/ready")
+            self._page("/ready?local=1")
         except OSError:
             return False
         return True

@@ -178,7 +178,7 @@ async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
         let log_length = victim.log_text().len();
         victim.start();
         let pid = victim.pid().unwrap();
-        let refused = until(&trial, TIMEOUT, || match victim.page("/ready") {
+        let refused = until(&trial, TIMEOUT, || match victim.page("/ready?local=1") {
             Ok(page) if page.status == 200 => Ok(false),
             _ => has_ended(pid).then_some(true).ok_or("the process is still starting".to_owned()),
         });

@@ -33,7 +33,7 @@ async fn every_process_serves_health_readiness_and_metrics() {
     }
 
     for node in cluster.placements.iter().chain(&cluster.stores) {
-        assert_eq!(node.page("/ready").unwrap().status, 200, "{}", node.name);
+        assert_eq!(node.page("/ready?local=1").unwrap().status, 200, "{}", node.name);
         assert_eq!(node.page("/nowhere").unwrap().status, 404, "{}", node.name);
         let page = node.page("/metrics").unwrap();
         assert_eq!(page.status, 200);

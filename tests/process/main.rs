@@ -58,6 +58,7 @@ mod older_copies;
 mod pd_service;
 mod placement;
 mod placement_growth;
+mod probes;
 mod prometheus;
 mod quorum;
 mod rebuild;

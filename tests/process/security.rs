@@ -92,6 +92,24 @@ fn use_certificates(node: &mut TestProcess, certs: &Path) {
 }
 
 #[test]
+fn probes_need_no_certificate_and_disclose_no_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let (home, certs) = (dir.path(), &dir.path().join("certs"));
+    make_certificates(home);
+    let mut store = TestProcess::new(home, "store", 1, vec!["--placement=127.0.0.1:0".to_owned()]);
+    use_certificates(&mut store, certs);
+    store.start();
+    let anonymous = Dialer::tls(TlsFiles::new(certs.join("ca.crt"))).unwrap();
+    let address = &store.status_address;
+    await_text("\r\n\r\nlive\n", || https(&anonymous, address, "/live"));
+    for path in ["/ready", "/ready?local=1"] {
+        await_text("\r\n\r\nnot ready\n", || https(&anonymous, address, path));
+        await_text("response from placement", || https(&dialer(certs, "node"), address, path));
+    }
+    await_text("403 Forbidden", || https(&anonymous, address, "/health"));
+}
+
+#[test]
 fn wrong_certificates_are_refused_before_anything_is_opened() {
     let home = tempfile::tempdir().unwrap();
     let run = |line: &str| quorate(home.path(), line);
@@ -217,7 +235,7 @@ async fn tls_is_switched_on_under_load() {
                 node.terminate();
                 assert!(node.wait_for_exit(TIMEOUT).success());
                 node.start();
-                await_text("200 OK", || https(&admin, &node.status_address, "/ready"));
+                await_text("200 OK", || https(&admin, &node.status_address, "/ready?local=1"));
                 load.wait_for_progress(&all_prefixes(), 1, TIMEOUT).await;
             }
         }

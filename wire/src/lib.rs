@@ -10,6 +10,7 @@ pub mod change_id;
 pub mod footprint;
 pub mod legacy;
 pub mod metadata;
+pub mod readiness;
 pub mod route;
 pub mod settings;
 

@@ -1,8 +1,8 @@
-//! The query for the number of failures that the cluster currently tolerates.
+//! The queries for the failures that the cluster tolerates, and for a store's readiness.
 
 use quorate_proto::wire::placement as public;
 use quorate_wire::placement::resilience_client::ResilienceClient;
-use quorate_wire::placement::{ResilienceRequest, ResilienceResponse};
+use quorate_wire::placement::{ReadinessRequest, ResilienceRequest, ResilienceResponse};
 
 use super::PlacementClient;
 use super::calls::{DECODE_BYTES, status_request};
@@ -18,6 +18,19 @@ impl PlacementClient {
     pub async fn resilience(&self) -> Result<public::ResilienceResponse> {
         quorate_wire::transcode(&self.full_resilience().await?)
             .map_err(|error| Error::Refused { operation: "status", reason: error.to_string() })
+    }
+
+    /// Returns why a store is not ready, if it is not. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn readiness(&self, request: ReadinessRequest) -> Result<Option<String>> {
+        let call = |channel| {
+            let request = request.clone();
+            async move {
+                let response = ResilienceClient::new(channel).readiness(request).await;
+                quorate_wire::readiness::reason(response).map(tonic::Response::new)
+            }
+        };
+        self.core.call("readiness", self.deadline(), call).await
     }
 
     /// Like [`Self::resilience`], with all fields of the response. This is not a stable API.

@@ -315,7 +315,7 @@ impl LocalCluster {
                 return Err(self.launch_context().exit_error(exited));
             }
             waiting.retain(|member| {
-                !probe::fetch_page(&dialer, &member.status_address, "/ready")
+                !probe::fetch_page(&dialer, &member.status_address, "/ready?local=1")
                     .is_ok_and(|page| page.status == 200)
             });
             if waiting.is_empty() {

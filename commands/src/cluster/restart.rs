@@ -159,7 +159,7 @@ async fn stop_blocker(
     }
     let dialer = local.cluster().dialer()?;
     let is_ready = |address: &str| {
-        probe::fetch_page(&dialer, address, "/ready").is_ok_and(|p| p.status == 200)
+        probe::fetch_page(&dialer, address, "/ready?local=1").is_ok_and(|p| p.status == 200)
     };
     if let Some(not_ready) = members.iter().find(|member| !is_ready(&member.status_address)) {
         return Ok(Some(format!("{} is not ready", not_ready.name())));

@@ -117,7 +117,7 @@ pub(super) fn local_dialer(cluster: &ClusterDescription) -> CliResult<Dialer> {
     // Settings apply from the next start, so running processes may still be without certificates.
     let running = cluster.members.iter().find(|member| member.running_process().is_some());
     let is_plain = running.is_some_and(|member| {
-        let ready = |dialer| probe::fetch_page(dialer, &member.status_address, "/ready");
+        let ready = |dialer| probe::fetch_page(dialer, &member.status_address, "/ready?local=1");
         ready(&dialer).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
             && ready(&Dialer::default()).is_ok_and(|page| page.status != 403)
     });

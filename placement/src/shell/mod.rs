@@ -32,6 +32,7 @@ mod pages;
 mod pd;
 pub mod pd_http;
 mod placement_service;
+mod readiness;
 pub(crate) mod recovery;
 mod server;
 mod start;
@@ -56,7 +57,7 @@ use quorate_engine::{Engine, RocksEngine};
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::security::Security;
-use quorate_server::status::{ProcessHealth, StatusPages as _, serve_pages, supervisor};
+use quorate_server::status::{ProcessHealth, RaftStart, StatusPages as _, serve_pages, supervisor};
 
 use crate::config::{OPEN_FILES, PlacementConfig};
 use crate::core::driver::PlacementDriver;
@@ -205,8 +206,12 @@ async fn run_member(
     let driver_task = tokio::spawn(drive(Arc::clone(&context), event_rx));
     let monitor = Arc::clone(node.monitor());
     let reports = tokio::spawn(conditions::report_loop(Arc::clone(&context), monitor));
-    let pages =
-        pages::MemberPages { context: Arc::clone(&context), engine: Arc::clone(&engine), extra };
+    let pages = pages::MemberPages {
+        context: Arc::clone(&context),
+        engine: Arc::clone(&engine),
+        extra,
+        start: RaftStart::now(RaftOptions::default().node_silence_ms),
+    };
     let pages = Arc::new(pages);
     let readiness = Arc::clone(&pages);
     let pages = tokio::spawn(async move {

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use axum::Router;
+use futures::future::BoxFuture;
 use quorate_engine::Engine;
 use quorate_proto::tls::Dialer;
 use quorate_server::metrics::Exposition;
-use quorate_server::status::StatusPages;
+use quorate_server::status::{RaftStart, StatusPages};
 use serde_json::{Value, json};
 
 use super::context::ServiceContext;
@@ -21,6 +22,7 @@ pub(crate) struct MemberPages {
     pub(crate) context: Arc<ServiceContext>,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) extra: ExtraPages,
+    pub(crate) start: RaftStart,
 }
 
 impl StatusPages for MemberPages {
@@ -113,6 +115,10 @@ impl StatusPages for MemberPages {
             return Err("this member is taking over the leadership".to_owned());
         }
         Ok(())
+    }
+
+    fn ready_in_cluster(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(super::readiness::check(&self.context, self.start))
     }
 
     fn may_block(&self) -> bool {

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_consensus::multi_raft::RaftOptions;
 use quorate_engine::Engine;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_server::listen::{Incoming, ListenerLimits, grpc_server};
-use quorate_server::status::{ProcessHealth, serve_pages};
+use quorate_server::status::{ProcessHealth, RaftStart, serve_pages};
 use quorate_wire::access::access_server::AccessServer;
 use quorate_wire::etcdserverpb::cluster_server::ClusterServer;
 use quorate_wire::etcdserverpb::kv_server::KvServer;
@@ -136,6 +137,7 @@ pub(crate) async fn serve_until<T>(
         context: Arc::clone(context),
         engine: Arc::clone(engine),
         extra: sockets.extra_pages,
+        start: RaftStart::now(RaftOptions::default().node_silence_ms),
     };
     let pages = async {
         if let Some(socket) =

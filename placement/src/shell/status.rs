@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status};
 use super::GrpcResult;
 use super::context::ServiceContext;
 use crate::core::cluster::stores::StoreState;
+use crate::core::driver::requests::readiness::CheckReadiness;
 use crate::core::driver::requests::resilience::MeasureResilience;
 use crate::core::health::links;
 
@@ -57,6 +58,13 @@ impl Resilience for ResilienceService {
         request: Request<wire::ResilienceRequest>,
     ) -> GrpcResult<wire::ResilienceResponse> {
         measure(&self.0, request.metadata()).await.map(Response::new)
+    }
+
+    async fn readiness(
+        &self,
+        request: Request<wire::ReadinessRequest>,
+    ) -> GrpcResult<wire::ReadinessResponse> {
+        self.0.handle(request.map(CheckReadiness::from)).await
     }
 
     async fn links(&self, _: Request<wire::LinksRequest>) -> GrpcResult<wire::LinksResponse> {

@@ -132,11 +132,13 @@ impl Member {
         Ok(self.pd().get_members(pdpb::GetMembersRequest { header: None }).await?.into_inner())
     }
 
-    /// Waits until `/ready` returns 200.
+    /// Waits until the process serves requests.
     pub async fn wait_until_ready(&self) {
         eventually("the member is ready", async || {
             assert!(!self.running.is_finished(), "{} ended before it was ready", self.address);
-            page(&self.status_address, "/ready").await.is_some_and(|(status, _)| status == 200)
+            page(&self.status_address, "/ready?local=1")
+                .await
+                .is_some_and(|(status, _)| status == 200)
         })
         .await;
     }

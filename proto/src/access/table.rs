@@ -107,6 +107,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.placement.Placement", "DetectDeadlock") => Reader,
         ("quorate.placement.Placement", "Status") => Monitor,
         ("quorate.placement.Resilience", "Measure" | "Build" | "Links") => Monitor,
+        ("quorate.placement.Resilience", "Readiness") => Node,
         (
             "quorate.placement.Placement",
             "SplitRegion" | "TransferLeader" | "TransferPlacementLeader",
@@ -155,7 +156,7 @@ pub fn audited_as(path: &str) -> Option<&str> {
 /// Returns the requirement of an HTTP page, or `None` if it is unlisted.
 pub fn page_requirement(path: &str) -> Option<Requirement> {
     match path {
-        "/ready" => Some(Requirement::Connected),
+        "/live" | "/ready" => Some(Requirement::Connected),
         "/pd/api/v1/regions" => Some(Requirement::AnyRole),
         "/health" | "/metrics" | "/" | "/console" => Some(Requirement::Monitor),
         "/pd/api/v1/health" | "/pd/api/v1/members" | "/pd/api/v1/leader" | "/pd/api/v1/stores" => {

@@ -3,7 +3,9 @@
 
 mod health;
 mod pages;
+mod probes;
 pub mod supervisor;
 
 pub use health::ProcessHealth;
 pub use pages::{StatusPages, serve_pages};
+pub use probes::RaftStart;

@@ -1,4 +1,4 @@
-//! The HTTP status pages of a process: `/health`, `/ready` and `/metrics`.
+//! The HTTP status pages of a process: `/health`, `/metrics` and the probes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::serve::IncomingStream;
 use axum::{Json, Router};
+use futures::future::BoxFuture;
 use serde::Deserialize;
 
 use crate::listen::{Caller, Connection, Incoming, ListenerLimits};
@@ -27,6 +28,11 @@ pub trait StatusPages: Send + Sync + 'static {
     /// # Errors
     /// Returns a human-readable reason if the process is not ready.
     fn ready(&self) -> Result<(), String>;
+    /// Asks placement's leader whether the process does its part in all its Raft groups. Called only
+    /// if [`Self::ready`] succeeds.
+    fn ready_in_cluster(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
     /// Writes all metrics except the generic process and TLS ones.
     fn metrics(&self, page: &mut Exposition);
     /// Returns whether `health` and `metrics` may take long, so that they need a blocking thread.
@@ -61,12 +67,12 @@ pub async fn serve_pages(
         StatusListener(Incoming::new(listener, ListenerLimits::for_status_pages(), security)?);
     let router = Router::new()
         .route("/health", get(health))
-        .route("/ready", get(ready))
         .route("/metrics", get(metrics))
         // TiKV's liveness probe.
         .route("/status", get(async || StatusCode::OK))
         .with_state(Arc::clone(&pages))
         .merge(pages.routes())
+        .merge(super::probes::routes(pages))
         .layer(middleware::from_fn(authorize));
     axum::serve(listener, router.into_make_service_with_connect_info::<Caller>())
         .with_graceful_shutdown(stop)
@@ -105,13 +111,6 @@ impl axum::serve::Listener for StatusListener {
 async fn health(State(pages): State<SharedPages>, Query(options): Query<HealthQuery>) -> Response {
     render(pages.may_block(), move || Json(pages.health(options.regions != 0)).into_response())
         .await
-}
-
-async fn ready(State(pages): State<SharedPages>) -> Response {
-    match pages.ready() {
-        Ok(()) => (StatusCode::OK, "ready\n").into_response(),
-        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
-    }
 }
 
 async fn metrics(caller: ConnectInfo<Caller>, State(pages): State<SharedPages>) -> Response {

@@ -40,7 +40,9 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
         use_certificates(process, certs);
     }
     let ready = |it: &TestProcess| {
-        await_text("200 OK", || https(&dialer(certs, "admin"), &it.status_address, "/ready"))
+        await_text("200 OK", || {
+            https(&dialer(certs, "admin"), &it.status_address, "/ready?local=1")
+        })
     };
     let tls = "--tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
     let run = |line: &str| {

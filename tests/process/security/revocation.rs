@@ -53,7 +53,9 @@ impl TlsCluster {
         }
         // The store needs only a majority, so another member may not know the leader yet.
         for it in members.iter().chain([&store]) {
-            await_text("200 OK", || https(&dialer(certs, "admin"), &it.status_address, "/ready"));
+            await_text("200 OK", || {
+                https(&dialer(certs, "admin"), &it.status_address, "/ready?local=1")
+            });
         }
         let admin = connect(dialer(certs, "admin"), &addresses).await;
         let shop = connect(dialer(certs, "shop"), &addresses).await;

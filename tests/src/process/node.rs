@@ -304,7 +304,7 @@ impl TestProcess {
         serde_json::from_str(&page.body).map_err(io::Error::other)
     }
 
-    /// Waits until `/ready` returns 200.
+    /// Waits until the process serves requests.
     ///
     /// # Panics
     /// If it does not within `timeout`, or the process ended.
@@ -315,7 +315,7 @@ impl TestProcess {
             if let Some(status) = self.child.as_mut().and_then(|child| child.try_wait().ok()?) {
                 panic!("{name} ended with {status}: {}", self.log_text());
             }
-            match self.page("/ready") {
+            match self.page("/ready?local=1") {
                 Ok(page) if page.status == 200 => Ok(()),
                 Ok(page) => Err(page.body),
                 Err(error) => Err(error.to_string()),

@@ -170,6 +170,13 @@ impl FailureDetector {
         cannot_reach(one, other) || cannot_reach(other, one)
     }
 
+    /// Returns whether the last report of either store says that it cannot reach the other.
+    pub fn is_link_suspect(&self, one: StoreId, other: StoreId) -> bool {
+        [(one, other), (other, one)].iter().any(|(from, to)| {
+            self.stores.get(from).is_some_and(|last| last.unreachable.contains_key(to))
+        })
+    }
+
     /// Iterates over the broken links, as (sender, receiver). Both stores must have been reporting
     /// while the link was broken, which excludes a sender that has just stopped or restarted.
     pub fn confirmed_broken_links(&self) -> impl Iterator<Item = (StoreId, StoreId)> {

@@ -29,6 +29,7 @@
 //! | Region merges | `merge.rs` |
 //! | Adding, removing and replacing stores | `store.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
+//! | Whether a process is ready | `readiness.rs` |
 //! | Stores with slow disks | `slow_stores.rs` |
 //! | Status counts | `health_scan.rs` |
 //! | Region health and listings | `summary.rs` |
@@ -62,6 +63,7 @@ mod patrol;
 mod placement_membership;
 pub mod plan_batcher;
 mod raft_progress;
+pub mod readiness;
 mod reports;
 mod requests;
 mod seats;

@@ -15,6 +15,7 @@ mod moves;
 mod nodes;
 mod outcomes;
 mod preemption;
+mod readiness;
 mod replace;
 mod scatter;
 mod single_voter;

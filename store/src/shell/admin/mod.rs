@@ -3,6 +3,7 @@
 
 pub(crate) mod consistency;
 pub(crate) mod performance;
+pub(crate) mod readiness;
 pub(crate) mod recovery;
 pub(crate) mod settings;
 pub(crate) mod status_pages;

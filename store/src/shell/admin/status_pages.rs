@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use quorate_engine::Engine;
 use quorate_proto::key;
@@ -13,6 +14,7 @@ use quorate_server::metrics::Exposition;
 use quorate_server::status::StatusPages;
 use serde_json::{Value, json};
 
+use super::readiness::Readiness;
 use crate::core::{LocalRegion, RegionDirectory};
 use crate::shell::process::metrics::StoreMetrics;
 use crate::shell::service::RequestHandler;
@@ -52,6 +54,7 @@ pub(crate) struct RunningComponents {
     pub(crate) handler: Arc<RequestHandler>,
     pub(crate) raft: RaftCounters,
     pub(crate) connections: Arc<AtomicUsize>,
+    pub(crate) readiness: Arc<Readiness>,
 }
 
 /// The data sources of the status pages.
@@ -142,6 +145,11 @@ impl StatusPages for StorePages {
             }
             StorePhase::Stopping => Err("stopping".to_owned()),
         }
+    }
+
+    fn ready_in_cluster(&self) -> BoxFuture<'_, Result<(), String>> {
+        let readiness = self.state.read().running.as_ref().map(|it| Arc::clone(&it.readiness));
+        Box::pin(async move { readiness.ok_or("starting")?.check().await })
     }
 
     fn metrics(&self, page: &mut Exposition) {

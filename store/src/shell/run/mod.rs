@@ -24,7 +24,7 @@ use quorate_server::forward::Forwarding;
 use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, Security};
-use quorate_server::status::{ProcessHealth, StatusPages as _, serve_pages, supervisor};
+use quorate_server::status::{ProcessHealth, RaftStart, StatusPages as _, serve_pages, supervisor};
 use quorate_wire::ingest::ingest_server::IngestServer;
 use quorate_wire::placement::performance_server::PerformanceServer;
 use quorate_wire::tikvpb::tikv_server::TikvServer;
@@ -38,6 +38,7 @@ use crate::core::state::cluster_cache::ClusterCache;
 use crate::core::{Applier, StoreMachine};
 use crate::error::StoreError;
 use crate::shell::admin::performance::PerformanceService;
+use crate::shell::admin::readiness::Readiness;
 use crate::shell::admin::recovery::StoreRecoveryService;
 use crate::shell::admin::settings::DynamicSettings;
 use crate::shell::admin::status_pages::{RunningComponents, StorePages, StorePhase};
@@ -241,6 +242,7 @@ impl Store {
                 return Ok(());
             }
         };
+        let is_new = groups.is_empty();
         let running = self.start(applier, groups, placement)?;
         self.stop_on_raft_failure(&running);
         let health = ProcessHealth::serving(&SERVICES).await;
@@ -250,7 +252,7 @@ impl Store {
         })?;
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&running, incoming, &health);
-        self.publish_status(&running, connections);
+        self.publish_status(&running, connections, is_new);
         tracing::info!(
             store = %self.identity.store,
             cluster = self.identity.cluster_id,
@@ -487,7 +489,7 @@ impl Store {
         });
     }
 
-    fn publish_status(&self, running: &RunningStore, connections: Arc<AtomicUsize>) {
+    fn publish_status(&self, running: &RunningStore, connections: Arc<AtomicUsize>, is_new: bool) {
         let node = Arc::clone(&running.node);
         self.pages.set_running(RunningComponents {
             handler: Arc::clone(&running.handler),
@@ -495,6 +497,13 @@ impl Store {
                 crate::shell::cluster::raft::write_metrics(&node, page)
             }),
             connections,
+            readiness: Arc::new(Readiness {
+                placement: Arc::clone(&running.placement),
+                cluster_id: self.identity.cluster_id,
+                store: self.identity.store,
+                start: RaftStart::now(self.config.raft.node_silence_ms),
+                is_new: is_new.into(),
+            }),
         });
     }
 }

@@ -21,6 +21,7 @@ mod nodes;
 pub mod once;
 pub mod pre_split;
 pub mod query;
+pub mod readiness;
 mod recovery;
 pub mod regions;
 pub mod resilience;
