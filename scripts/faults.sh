@@ -29,6 +29,8 @@
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
+# shellcheck source=scripts/lib/faults.sh
+. "$QUORATE_ROOT/scripts/lib/faults.sh"
 
 quick_faults=(cut:h1:rest drop:s2:p1 mtu:s2:stores cut:c:h1 ahead:h1 power:all)
 single_faults=(
@@ -57,36 +59,17 @@ while [ $# -gt 0 ]; do
     *) faults+=("$1"); shift ;;
     esac
 done
-[ "$(uname)" = Linux ] || fail "network namespaces need Linux"
 
-export PATH="$PATH:/usr/sbin:/sbin"
-for tool in ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs nsenter:util-linux mount:mount; do
-    command -v "${tool%:*}" >/dev/null && continue
-    command -v apt-get >/dev/null || fail "${tool%:*} is missing: install ${tool#*:}"
-    install_packages "${tool%:*}" "${tool#*:}"
-done
-set_up_go
-[ -z "${QUORATE_PROGRAM:-}" ] || QUORATE_PROGRAM="$(realpath -e "$QUORATE_PROGRAM")"
-if [ -z "${QUORATE_EXAMPLES:-}" ]; then
-    set_up
-    cargo build --locked --workspace --example faults
-fi
-build
+set_up_harness faults
 if "$against_etcd"; then
     [ -n "$etcd" ] || build_etcd
     say "etcd $(etcd_version)"
 fi
 
-mkdir -p "$QUORATE_ROOT/data"
-work="$(mktemp -d "$QUORATE_ROOT/data/faults.XXXXXX")"
-trap '[ -n "${QUORATE_KEEP:-}" ] || as_root rm -rf "$work"' EXIT
-trap 'exit 130' INT
-go build -C "$QUORATE_ROOT/tests/compat/go" -buildvcs=false -o "$work/faultclient" ./faultclient
-
 # Runs faults on a new cluster. $1: hosts, $2: replicas, then the faults.
 run() {
     as_root env PATH="$PATH" TMPDIR="$work" QUORATE_KEEP="${QUORATE_KEEP:-}" \
-        QUORATE_PROGRAM="$(realpath "$QUORATE")" "${QUORATE_EXAMPLES:-$CARGO_TARGET_DIR/debug/examples}/faults" \
+        QUORATE_PROGRAM="$(realpath "$QUORATE")" "$harness" \
         "$1" "$2" "$seconds" "$timeout" "$work/faultclient" "$etcd" "${@:3}" || passed=false
 }
 

@@ -57,11 +57,12 @@ lint_compat() {
         [ -z "$unformatted" ] || fail "run gofmt -w in tests/compat/go: $unformatted"
         go vet ./...
     )
-    "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench}
-    "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench}
+    "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench,kubernetes}
+    "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench,kubernetes}
     local examples=("$QUORATE_ROOT"/client/examples/*.py) config="$QUORATE_ROOT/tests/compat/ruff.toml"
     pip_install mypy 2.5.0
     "$COMPAT_VENV/bin/ruff" check --quiet --no-cache --config "$config" "${examples[@]}"
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --config "$config" --diff "${examples[@]}"
-    "$COMPAT_VENV/bin/mypy" --strict --ignore-missing-imports --cache-dir=/dev/null "${examples[@]}"
+    "$COMPAT_VENV/bin/mypy" --strict --ignore-missing-imports --cache-dir=/dev/null "${examples[@]}" \
+        "$QUORATE_ROOT"/tests/kubernetes/*.py
 }

@@ -112,13 +112,13 @@ pub(crate) struct GoClient {
 }
 
 impl GoClient {
-    /// Starts the client for `system`, which is `tikv` or `etcd`. It logs into `home`.
-    pub(crate) fn start(program: &Path, system: &str, endpoints: &[String], home: &Path) -> Self {
+    /// Starts the client for `system`, which is `tikv`, `tikv-tls` or `etcd`. It logs into `home`.
+    pub(crate) fn start(program: &Path, system: &str, arguments: &[String], home: &Path) -> Self {
         let (stdin, requests) = std::io::pipe().unwrap();
         let (replies, stdout) = std::io::pipe().unwrap();
         let log = File::create(home.join("go-client.log")).unwrap();
         let mut command = Command::new(program);
-        command.env_clear().arg(system).args(endpoints).stdin(stdin).stdout(stdout).stderr(log);
+        command.env_clear().arg(system).args(arguments).stdin(stdin).stdout(stdout).stderr(log);
         let client = Self {
             requests: Mutex::new(requests),
             next_id: AtomicU64::new(0),

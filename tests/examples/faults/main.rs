@@ -11,6 +11,7 @@
 mod admin;
 mod clients;
 mod disk;
+mod driven;
 mod etcd;
 mod fault;
 mod layout;
@@ -22,7 +23,7 @@ mod testbed;
 mod workload;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use fault::Fault;
@@ -67,10 +68,17 @@ impl Options {
 }
 
 fn run() -> Result<(), String> {
-    let options = Options::parse(&std::env::args().skip(1).collect::<Vec<_>>())?;
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
     let isolated = system::isolate().map_err(|error| {
         format!("cannot create namespaces, which needs Linux and root: {error}")
     })?;
+    if let [mode, go_client, driver, rest @ ..] = &arguments[..]
+        && mode == "drive"
+    {
+        let (runtime, mut driver) = (tokio::runtime::Runtime::new().unwrap(), Command::new(driver));
+        return runtime.block_on(driven::run(isolated, go_client.as_ref(), driver.args(rest)));
+    }
+    let options = Options::parse(&arguments)?;
     let mut testbed = testbed::Testbed::new(isolated, options.hosts, options.replicas);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let failures = match &options.etcd {

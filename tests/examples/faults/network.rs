@@ -39,7 +39,7 @@ impl Node {
         format!("{}:{port}", self.ip())
     }
 
-    fn ip(self) -> String {
+    pub(crate) fn ip(self) -> String {
         format!("10.23.0.{}", self.number())
     }
 

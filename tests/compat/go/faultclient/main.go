@@ -1,6 +1,7 @@
 // Command faultclient runs the requests of scripts/faults.sh through TiKV's or etcd's Go client.
 //
 //	faultclient tikv|etcd ENDPOINT...
+//	faultclient tikv-tls CERTIFICATE_DIRECTORY ENDPOINT...
 //
 // Requests and replies are lines of JSON on stdin and stdout, matched by id. The caller,
 // tests/examples/faults, records and checks the history.
@@ -30,7 +31,7 @@ type reply struct {
 type handler func(request, *reply) error
 
 func main() {
-	connect := map[string]func([]string) handler{"tikv": connectTiKV, "etcd": connectEtcd}
+	connect := map[string]func([]string) handler{"tikv": connectTiKV, "tikv-tls": connectTiKVWithTLS, "etcd": connectEtcd}
 	handle := connect[os.Args[1]](os.Args[2:])
 	requests, replies := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	var writing sync.Mutex

@@ -6,6 +6,7 @@ import (
 	"os"
 
 	"github.com/pingcap/log"
+	"github.com/tikv/client-go/v2/config"
 	tikverr "github.com/tikv/client-go/v2/error"
 	"github.com/tikv/client-go/v2/rawkv"
 	"github.com/tikv/client-go/v2/txnkv"
@@ -19,7 +20,7 @@ func connectTiKV(endpoints []string) handler {
 	check(err)
 	log.ReplaceGlobals(logger, properties)
 	ctx := context.Background()
-	raw, err := rawkv.NewClientWithOpts(ctx, endpoints)
+	raw, err := rawkv.NewClientWithOpts(ctx, endpoints, rawkv.WithSecurity(config.GetGlobalConfig().Security))
 	check(err)
 	raw.SetAtomicForCAS(true)
 	client, err := txnkv.NewClient(endpoints)
@@ -37,6 +38,14 @@ func connectTiKV(endpoints []string) handler {
 		}
 		panic("unknown operation " + in.Op)
 	}
+}
+
+func connectTiKVWithTLS(arguments []string) handler {
+	certs := arguments[0]
+	config.UpdateGlobal(func(global *config.Config) {
+		global.Security = config.NewSecurity(certs+"/ca.crt", certs+"/admin.crt", certs+"/admin.key", nil)
+	})
+	return connectTiKV(arguments[1:])
 }
 
 func swap(ctx context.Context, raw *rawkv.Client, in request, out *reply) error {

@@ -1,0 +1,193 @@
+"""Takes the Helm chart through the life of a cluster, under checked load. scripts/kubernetes.sh runs it."""
+
+import json
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from control_plane import CORE, NAMESPACE, ApiError, ControlPlane
+from harness import TIMEOUT, request, run, say
+from kubelet import Kubelet, use_own_names
+
+CHART = Path(__file__).parents[2] / "scripts/packaging/helm"
+DOMAIN = f"db.{NAMESPACE}.svc.cluster.local"
+REPOSITORY = "/backup/db"
+# Longer than a pod with a current name takes to become ready.
+STALE_NAME_SECONDS = 10
+VARIANTS = (
+    "nodes=3",
+    "nodes=1,tls.enabled=false,onePodPerMachine=false,init=false",
+    (
+        "backup.repository=s3://bucket/db,backup.envSecret=aws,backup.tlsSecret=reader,backup.extraArgs={--new-window},"
+        "storage.className=fast,tls.secret=certs,nodeSelector.disk=ssd,tolerations[0].operator=Exists,"
+        "imagePullSecrets[0].name=pull"
+    ),
+)
+
+
+class Rehearsal:
+    def __init__(self, home: Path, program: Path) -> None:
+        use_own_names(home)
+        self.program, self.certs = program, home / "certs"
+        self.api = ControlPlane(home)
+        self.kubelet = Kubelet(self.api, home, program)
+        self.cluster_id = None
+
+    def validate(self) -> None:
+        run("helm", "lint", "--strict", CHART, "--set=image=quorate")
+        version = run(self.program, "--version").split()[1]
+        assert f"appVersion: {version}\n" in (CHART / "Chart.yaml").read_text(), "update Chart.yaml's versions"
+        rendered = "".join(run("helm", "template", "db", CHART, f"--set=image=quorate,{it}") for it in VARIANTS)
+        run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f-", stdin=rendered)
+
+    def first_start(self) -> None:
+        for words in ("ca", f"node tls *.{DOMAIN}", "client admin"):
+            run(self.program, "cert", *words.split(), "--dir", self.certs)
+        files = [f"--from-file={self.certs / it}" for it in ("ca.crt", "tls.crt", "tls.key")]
+        run("kubectl", "create", "secret", "generic", "db-tls", *files)
+        values = "image=quorate,zoneSpreading=DoNotSchedule,extraArgs={--memory-mib=512}"
+        run("helm", "install", "db", CHART, "--set", values)
+        self.await_rollout()
+        status = self.healthy_status(3)
+        self.cluster_id = status["cluster_id"]
+        assert sorted(it["labels"]["zone"] for it in status["stores"]) == ["a", "b", "c"], status
+        request("load", self.certs, *(f"db-{index}.{DOMAIN}:2379" for index in range(3)))
+
+    def lose_volume_0(self) -> None:
+        self.lose_volume("db-0")
+
+    def lose_volume_2(self) -> None:
+        self.lose_volume("db-2")
+
+    def drain(self) -> None:
+        """Evicts each pod as soon as the disruption budget allows it."""
+        self.kubelet.before_start = lambda: request("settle")
+        for name in ("db-1", "db-0", "db-2"):
+            self.evict(name)
+        self.await_rollout()
+        self.kubelet.before_start = lambda: None
+
+    def rolling_update(self) -> None:
+        """Requires progress while each pod is gone. The first new pod's name is stale for a while."""
+        old = dict(self.kubelet.pods)
+        self.kubelet.before_start, self.kubelet.updates_names = lambda: request("settle"), False
+        self.upgrade(f"image=quorate:{time.time_ns()}")
+        self.until("db-2 is replaced", lambda: self.kubelet.pods["db-2"] is not old["db-2"])
+        end, new = time.monotonic() + STALE_NAME_SECONDS, self.kubelet.pods["db-2"]
+        self.until("the name is due", lambda: new.is_ready or time.monotonic() > end)
+        assert not new.is_ready and not old["db-1"].deleted.is_set(), "a pod that nobody reaches is ready"
+        self.kubelet.updates_names = True
+        self.await_rollout()
+        self.kubelet.before_start = lambda: None
+        assert all(self.kubelet.pods[it].address != old[it].address for it in ("db-0", "db-1", "db-2"))
+
+    def scale(self) -> None:
+        first = self.kubelet.pods["db-0"]
+        self.upgrade("nodes=5")
+        self.await_rollout()
+        self.healthy_status(5)
+        for index in (4, 3):
+            first.execute("quorate", "node", "remove", f"db-{index}.{DOMAIN}")
+        self.upgrade("nodes=3")
+        self.await_rollout()
+        run("kubectl", "delete", "pvc", "data-db-3", "data-db-4")
+        assert not first.deleted.is_set(), "scaling has restarted a pod"
+
+    def full_stop(self) -> None:
+        for nodes in (0, 3):
+            self.upgrade(f"nodes={nodes}")
+            self.await_rollout()
+
+    def backup(self) -> None:
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        self.api.call("POST", f"{CORE}/persistentvolumeclaims", {"metadata": {"name": "backup"}, "spec": spec})
+        self.upgrade(f"backup.repository={REPOSITORY},backup.claim=backup,backup.extraArgs={{--interval=1s}}")
+        pods = self.kubelet.pods.values()
+        (pod,) = self.until("the stream starts", lambda: [it for it in pods if it.name.startswith("db-backup")])
+        windows = ("quorate", "backup", "list", REPOSITORY, "--windows", "--output=json")
+        self.until("the stream has a window", lambda: json.loads(pod.execute(*windows)))
+        pod.execute("quorate", "backup", "verify", REPOSITORY)
+
+    def lose_volume(self, name: str) -> None:
+        """Replaces a pod and its volume. Once it is ready, the load must survive without another."""
+        old = self.kubelet.pods[name]
+        old.cut_power()
+        run("kubectl", "delete", "--wait=false", f"pvc/data-{name}", f"pod/{name}")
+        self.until(f"{name} is ready", lambda: self.kubelet.pods[name] is not old and self.kubelet.pods[name].is_ready)
+        self.kubelet.before_start = lambda: request("settle")
+        self.evict("db-1")
+        self.await_rollout()
+        self.kubelet.before_start = lambda: None
+
+    def evict(self, name: str) -> None:
+        old = self.kubelet.pods[name]
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+        self.until(f"{name} is evicted", lambda: self.api.call("POST", f"{CORE}/pods/{name}/eviction", eviction))
+        self.until(f"{name} is replaced", lambda: self.kubelet.pods[name] is not old)
+
+    def upgrade(self, values: str) -> None:
+        run("helm", "upgrade", "db", CHART, "--reuse-values", "--set", values)
+
+    def await_rollout(self) -> None:
+        def is_done() -> bool:
+            found = self.api.get(f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/db")
+            status, wanted = found["status"], found["spec"]["replicas"]
+            return (
+                status.get("observedGeneration") == found["metadata"]["generation"]
+                and all(status.get(it, 0) == wanted for it in ("replicas", "readyReplicas", "updatedReplicas"))
+                and all(self.kubelet.pods[f"db-{index}"].is_ready for index in range(wanted))
+            )
+
+        self.until("all pods are updated and ready", is_done)
+
+    def healthy_status(self, nodes: int) -> Any:
+        def status() -> Any:
+            found = json.loads(self.kubelet.pods["db-0"].execute("quorate", "status", "--output=json"))
+            assert self.cluster_id in (None, found["cluster_id"]), "a second cluster was founded"
+            if found["survives_node_failures"] != 1 or sum(it["state"] == "Up" for it in found["nodes"]) != nodes:
+                raise RuntimeError(found)
+            return found
+
+        return self.until("the cluster is healthy", status)
+
+    def until(self, what: str, condition: Callable[[], Any]) -> Any:
+        """Runs the kubelet until `condition` returns a true value, and returns that."""
+        deadline, last = time.monotonic() + TIMEOUT, ""
+        while time.monotonic() < deadline:
+            self.kubelet.sync()
+            try:
+                if result := condition():
+                    return result
+            except (RuntimeError, ApiError) as error:
+                last = str(error)
+            time.sleep(0.2)
+        pods = run("kubectl", "get", "pods,pvc", "--output=wide")
+        raise TimeoutError(f"waiting until {what}: {last}\n{pods}")
+
+
+def main(home: Path, program: Path, steps: list[str]) -> None:
+    rehearsal = Rehearsal(home, program)
+    rehearsal.validate()
+    say("The API server accepts the chart.\n\n| Step | Seconds | Longest gap, SDK | client-go |\n|---|---|---|---|")
+    for step in ["first-start", *steps]:
+        began = time.monotonic()
+        getattr(rehearsal, step.replace("-", "_"))()
+        rehearsal.healthy_status(3)
+        request("settle")
+        say(f"| {step} | {time.monotonic() - began:.0f} | {' | '.join(request('gaps'))} |")
+    request("check")
+
+
+if __name__ == "__main__":
+    os.umask(0o022)
+    # An ordinary exit would wait for the pods' threads.
+    try:
+        main(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:])
+        os._exit(0)
+    finally:
+        traceback.print_exc()
+        os._exit(1)
