@@ -221,6 +221,8 @@ pub(crate) enum PdRequest {
     JoinMember(MemberJoinRequest),
     /// Reports a node, and fetches its orders into the given cell.
     ReportNode(wire::NodeReport, Arc<OnceLock<wire::NodeOrders>>),
+    /// Fetches the verdict on a readiness request into the given cell.
+    Readiness(wire::ReadinessRequest, Arc<OnceLock<wire::ReadinessResponse>>),
     /// Replaces a placement member.
     ReplaceMember {
         member: NodeId,

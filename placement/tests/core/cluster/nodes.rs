@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::time::Instant;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::leader::readiness::PlacementGroup;
 use quorate_placement::core::leader::{MemberProgress, PlacementGroupStep, RaftProgress};
 use quorate_placement::core::replicated::command::{
     Command, CommandOutcome, MemberJoinRequest, StoreJoinRequest,
 };
-use quorate_proto::{LogIndex, NodeId, Role, StoreId};
+use quorate_proto::{LogIndex, NodeId, RegionId, Role, StoreId};
 use quorate_wire::placement::NodeReport;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -223,6 +224,21 @@ impl Nodes {
         assert!(events.iter().any(|text| text.contains(part)), "{part}: {events:#?}");
     }
 
+    fn run_until_all_are_ready(&mut self) {
+        for _ in 0..1_200 {
+            self.tick();
+            let Cluster { leader, machine, now, .. } = &self.cluster;
+            let members = machine.state.members().values().collect();
+            let group = PlacementGroup { members, progress: self.progress() };
+            let mut requests = self.running.keys().map(|it| super::readiness::request(*it));
+            let check = |it| leader.store_readiness(&it, RegionId(0), &group, &machine.state, *now);
+            if requests.all(|it| check(it).is_ok()) {
+                return;
+            }
+        }
+        panic!("a node never becomes ready: {:#?}", self.placement_events());
+    }
+
     fn unmet_rules(&self) -> usize {
         self.cluster.leader.rule_conditions(&self.cluster.machine.state, self.cluster.now).len()
     }
@@ -243,6 +259,22 @@ fn the_second_node_learns_and_is_promoted_with_the_third() {
     nodes.assert_seats(&[1, b, c], &[]);
     nodes.cluster.assert_all_on([1, b, c]);
     nodes.assert_event(&format!("s{c} is offered a placement seat: 2 of 3 seats are filled"));
+}
+
+#[test]
+fn three_nodes_are_ready_only_once_all_of_them_vote_everywhere() {
+    let (mut nodes, [a, b]) = Nodes::grown();
+    nodes.run_until_all_are_ready();
+    let c = nodes.add(3, "a");
+    nodes.run_until_all_are_ready();
+    assert_eq!(nodes.seats(Role::Voter), [a, b, c]);
+    nodes.cluster.assert_all_on([a, b, c]);
+
+    let machine = nodes.lose(a);
+    let new = nodes.add(machine, "a");
+    nodes.run_until_all_are_ready();
+    assert_eq!(nodes.seats(Role::Voter), [b, c, new]);
+    assert!(nodes.cluster.regions.keys().all(|it| nodes.cluster.voters(*it) == [b, c, new]));
 }
 
 #[test]

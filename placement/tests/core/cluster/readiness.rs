@@ -15,7 +15,7 @@ use crate::support::{health, report, status_led_by, store_join_request};
 const LAST_INDEX: LogIndex = LogIndex(5_000);
 
 /// Returns the request of a store that has been running for an hour.
-fn request(store_id: u64) -> ReadinessRequest {
+pub(super) fn request(store_id: u64) -> ReadinessRequest {
     ReadinessRequest { store_id, uptime_ms: 3_600_000, settled_ms: 3_598_000, ..Default::default() }
 }
 

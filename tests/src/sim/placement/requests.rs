@@ -3,6 +3,7 @@
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::requests::key_lookup::{KeyEncoding, Lookup};
 use quorate_placement::core::driver::requests::once::{AdminChange, Once};
+use quorate_placement::core::driver::requests::readiness::CheckReadiness;
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::stores::{Heartbeat, ReportOutcome};
 use quorate_placement::core::driver::requests::tso::Timestamps;
@@ -160,6 +161,12 @@ impl PendingCall {
                 response.get_or_init(|| orders);
                 PdReply::Done
             }),
+            PdRequest::Readiness(request, response) => {
+                mapped_call(CheckReadiness::from(request), now, move |verdict| {
+                    response.get_or_init(|| verdict);
+                    PdReply::Done
+                })
+            }
             PdRequest::Replica(request) => change_call(request, now),
             PdRequest::RemoveStore(request) => change_call(request, now),
             PdRequest::JoinMember(joining) => {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use quorate_proto::{NodeId, Region, Role, StoreId};
-use quorate_wire::placement::{NodeOrders, NodeReport};
+use quorate_wire::placement::{NodeOrders, NodeReport, ReadinessRequest};
 
 use super::World;
 use super::faults::Fault;
@@ -82,12 +82,30 @@ impl World {
             } else if self.cx.net.faulty {
                 self.heal();
             } else {
-                let Some(problem) = self.node_problem(nodes, count) else { return };
+                let problem = self.node_problem(nodes, count).or_else(|| self.unready_node(nodes));
+                let Some(problem) = problem else { return };
                 if elapsed > STEP_TIMEOUT {
                     self.cx.checks.fail(|| format!("{count} nodes did not settle: {problem}"));
                 }
             }
         }
+    }
+
+    /// Probes the nodes, and returns why one is not ready. No fault may leave one so for good.
+    fn unready_node(&mut self, nodes: &SimNodes) -> Option<String> {
+        let mut verdicts = Vec::new();
+        for store in nodes.keys() {
+            let request =
+                ReadinessRequest { store_id: store.0, settled_ms: 2_000, ..Default::default() };
+            let verdict = Arc::new(OnceLock::new());
+            self.ask_placement(&PdRequest::Readiness(request, Arc::clone(&verdict)));
+            verdicts.push((store, verdict));
+        }
+        self.run_for(REPORT_INTERVAL);
+        verdicts.iter().find_map(|(store, verdict)| {
+            let reason = verdict.get().map_or("no response", |it| it.reason.as_str());
+            (!reason.is_empty()).then(|| format!("{store} is not ready: {reason}"))
+        })
     }
 
     fn member_of(&self, node: &SimNode) -> Option<NodeId> {
